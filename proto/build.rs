@@ -2,7 +2,7 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=addax");
     let files = protox::compile(["addax/engine/v1/engine.proto", "addax/credentials/v1/credentials.proto"], ["."])?;
-    // Counters are passed on as JSON, from the data plane to `addax top`; limits are kept so by the agent.
+    // Counters are passed as JSON from the data plane to `addax top`, and the agent stores limits as JSON.
     let with_serde = |builder: tonic_prost_build::Builder, message| {
         builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]")
     };
@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     println!("cargo:rerun-if-changed=csi");
     let files = protox::compile(["csi/v1/csi.proto"], ["."])?;
-    // What carries secrets cannot be printed.
+    // Messages that carry secrets must not implement `Debug`.
     let messages = files.file.iter().flat_map(|file| &file.message_type);
     let secret = messages.filter(|message| message.field.iter().any(|field| field.name() == "secrets"));
     let secret: Vec<String> = secret.map(|message| format!(".csi.v1.{}", message.name())).collect();

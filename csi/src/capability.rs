@@ -1,4 +1,5 @@
-//! How a volume is to be used, and which uses there are: any on one node; on several, reading, or anything as a block device.
+//! Validation of CSI volume capabilities. A single node can use a volume in any mode. Multiple nodes can share it
+//! read-only, or read-write as a block device.
 
 use addax_api::MIB;
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use crate::pb::volume_capability::AccessType;
 use crate::pb::volume_capability::access_mode::Mode;
 use crate::{Result, pb};
 
-/// A file system that volumes can have.
+/// A supported file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FileSystem {
@@ -22,12 +23,12 @@ pub enum FileSystem {
 }
 
 impl FileSystem {
-    /// The one that the kernel calls so.
+    /// Parses the kernel's name of a file system.
     pub fn named(name: &str) -> Option<Self> {
         [Self::Ext4, Self::Xfs, Self::Btrfs].into_iter().find(|known| known.name() == name)
     }
 
-    /// What the kernel calls it.
+    /// Returns the kernel's name of the file system.
     pub fn name(self) -> &'static str {
         match self {
             Self::Ext4 => "ext4",
@@ -37,27 +38,27 @@ impl FileSystem {
     }
 }
 
-/// A use that is possible.
+/// A validated volume capability.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Use {
-    /// As a device, not mounted.
+    /// Whether the volume is used as a raw block device.
     pub block: bool,
-    /// `None` for the one that it has, or the default.
+    /// `None` accepts the existing file system, and formats a blank volume with the default one.
     pub file_system: Option<FileSystem>,
     pub flags: Vec<String>,
-    /// The group that is to have all files.
+    /// Group that must own all files (the pod's `fsGroup`).
     #[serde(skip)]
     pub group: Option<u32>,
     pub read_only: bool,
-    /// On several nodes.
+    /// Whether multiple nodes can use the volume.
     pub shared: bool,
-    /// By one workload alone.
+    /// Whether only one workload can use the volume (`ReadWriteOncePod`).
     pub exclusive: bool,
 }
 
 impl Use {
-    /// `INVALID_ARGUMENT` for a capability that is absent, incomplete or not possible.
+    /// Validates a capability. Fails with `INVALID_ARGUMENT` if it is missing, incomplete or unsupported.
     pub fn of(capability: Option<&pb::VolumeCapability>) -> Result<Self> {
         let refused = |why: &str| Status::invalid_argument(format!("volume_capability{why}"));
         let capability = capability.ok_or_else(|| refused(" is required"))?;
@@ -72,7 +73,7 @@ impl Use {
             ..Self::default()
         };
         if mode == Mode::MultiNodeSingleWriter {
-            return Err(refused(".access_mode: MULTI_NODE_SINGLE_WRITER is not offered; every other one is"));
+            return Err(refused(".access_mode: MULTI_NODE_SINGLE_WRITER is not supported; use any other access mode"));
         }
         let mount = match capability.access_type.as_ref().ok_or_else(|| refused(".access_type is required"))? {
             AccessType::Block(_) => return Ok(Self { block: true, ..how }),
@@ -80,29 +81,30 @@ impl Use {
         };
         if how.shared && !how.read_only {
             return Err(refused(
-                ": a file system that several nodes write is destroyed; ReadWriteMany needs volumeMode: Block",
+                ": concurrent writes from several nodes would corrupt the file system; ReadWriteMany needs \
+                 volumeMode: Block",
             ));
         }
         let file_system = FileSystem::named(&mount.fs_type);
         if file_system.is_none() && !mount.fs_type.is_empty() {
-            return Err(refused(&format!(".fs_type is {:?}: ext4, xfs or btrfs is allowed", mount.fs_type)));
+            return Err(refused(&format!(".fs_type is {:?}: must be ext4, xfs or btrfs", mount.fs_type)));
         }
         let group = mount.volume_mount_group.parse().ok();
         if group.is_none() && !mount.volume_mount_group.is_empty() {
             let given = &mount.volume_mount_group;
-            return Err(refused(&format!(".volume_mount_group is {given:?}: a group's number is allowed")));
+            return Err(refused(&format!(".volume_mount_group is {given:?}: must be a numeric group ID")));
         }
         let read_only = how.read_only || mount.mount_flags.iter().any(|flags| flags.split(',').any(|one| one == "ro"));
         Ok(Self { file_system, flags: mount.mount_flags.clone(), group, read_only, ..how })
     }
 
-    /// The fewest bytes with which it works.
+    /// Minimum volume size for this capability, in bytes.
     pub fn least_size(&self) -> i64 {
         MIB * match self.file_system.unwrap_or_default() {
             _ if self.block => 1,
             FileSystem::Ext4 => 16,
             FileSystem::Xfs => 300,
-            // The kernel resizes none that is smaller, and every stage asks it to.
+            // The kernel cannot resize a smaller Btrfs, and staging always requests a resize.
             FileSystem::Btrfs => 256,
         }
     }
@@ -126,6 +128,6 @@ mod tests {
         assert!(of(Mode::MultiNodeMultiWriter, AccessType::Block(BlockVolume {})).unwrap().shared);
         let readers = of(Mode::MultiNodeReaderOnly, mount("xfs")).unwrap();
         assert!(readers.shared && readers.read_only);
-        assert!(of(Mode::SingleNodeWriter, mount("vfat")).unwrap_err().message().contains("\"vfat\": ext4, xfs"));
+        assert!(of(Mode::SingleNodeWriter, mount("vfat")).unwrap_err().message().contains("\"vfat\": must be ext4, xfs"));
     }
 }

@@ -1,13 +1,13 @@
-//! How the controller has a node freeze a file system, by two annotations of the Volume. A label names the node, so that each
-//! watches only what is for it.
+//! The protocol by which the controller plugin has a node plugin freeze a file system, using two annotations of the
+//! Volume. A label names the node, so that each node watches only its own requests.
 //!
 //! ```text
-//! controller:  freeze ID ─────────────▶ (snapshot) ─▶ thaw ID ────────────▶ takes all away
+//! controller:  freeze ID ─────────────▶ (snapshot) ─▶ thaw ID ────────────▶ clears label and annotations
 //! node:                  └─▶ frozen ID                        └─▶ thawed ID
 //! ```
 //!
-//! *Invariants.* A node thaws after [`LIMIT`] whatever happens, and when its plugin starts. It says `thawed` only if it has kept
-//! the file system frozen all the time since it said `frozen`; else `failed ID WHY`.
+//! *Invariants.* A node always thaws after [`LIMIT`], and when its plugin starts. It responds `thawed` only if the file
+//! system stayed frozen ever since it responded `frozen`. Otherwise it responds `failed ID REASON`.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use tonic::Status;
 use crate::Result;
 use crate::objects::{Objects, Patience};
 
-/// Label: the node that is asked.
+/// Label that names the node to which the request is addressed.
 pub const NODE: &str = "addax.io/csi-freeze-node";
 const REQUEST: &str = "addax.io/csi-freeze";
 const ANSWER: &str = "addax.io/csi-freeze-response";
 
-/// The longest time that a file system is frozen.
+/// Maximum time for which a file system stays frozen.
 pub const LIMIT: Duration = Duration::from_secs(30);
 
-/// What a node is asked for.
+/// Operation that a node is requested to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Freeze,
@@ -34,7 +34,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// As it is asked for, and as it is answered.
+    /// Returns the keywords of the request and of its response.
     fn words(self) -> (&'static str, &'static str) {
         match self {
             Self::Freeze => ("freeze", "frozen"),
@@ -43,13 +43,13 @@ impl Step {
     }
 }
 
-/// What is asked of the volume's node, and under which id.
+/// Returns the current request to the volume's node, and its ID.
 pub fn request(volume: &Volume) -> Option<(Step, &str)> {
     let (word, id) = volume.annotations().get(REQUEST)?.split_once(' ')?;
     [Step::Freeze, Step::Thaw].into_iter().find(|step| step.words().0 == word).map(|step| (step, id))
 }
 
-/// What has become of the request; `None` while it is open.
+/// Returns the result of the current request, or `None` while it is pending.
 pub fn outcome(volume: &Volume) -> Option<std::result::Result<(), &str>> {
     let (step, id) = request(volume)?;
     let answer = volume.annotations().get(ANSWER)?;
@@ -59,7 +59,7 @@ pub fn outcome(volume: &Volume) -> Option<std::result::Result<(), &str>> {
     answer.strip_prefix(&format!("failed {id} ")).map(Err)
 }
 
-/// The node's part.
+/// Writes the node plugin's response.
 pub async fn answer(objects: &Objects, volume: &str, step: Step, id: &str, outcome: Result<()>) -> Result<()> {
     let answer = match outcome {
         Ok(()) => format!("{} {id}", step.words().1),
@@ -68,7 +68,7 @@ pub async fn answer(objects: &Objects, volume: &str, step: Step, id: &str, outco
     objects.patch::<Volume>(volume, json!({"metadata": {"annotations": {ANSWER: answer}}})).await.map(drop)
 }
 
-/// The controller's part: asks, and waits for the answer.
+/// Sends a request from the controller plugin and waits for the response.
 pub async fn ask(objects: &Objects, volume: &str, node: &str, step: Step, id: &str) -> Result<()> {
     let word = step.words().0;
     let patch = json!({"metadata": {"labels": {NODE: node}, "annotations": {REQUEST: format!("{word} {id}")}}});
@@ -81,13 +81,13 @@ pub async fn ask(objects: &Objects, volume: &str, node: &str, step: Step, id: &s
         if let Some(outcome) = outcome(&found) {
             return outcome.map_err(|why| Status::aborted(format!("volume {volume} on node {node}: {why}")));
         }
-        let hint = "a snapshot without it is taken with the parameter freeze: \"false\"";
-        patience.pause(format!("the plugin of node {node} does not {word} volume {volume}; {hint}")).await?;
+        let hint = "to take the snapshot without freezing, set the parameter freeze: \"false\"";
+        patience.pause(format!("waiting for the plugin of node {node} to {word} volume {volume}; {hint}")).await?;
         found = objects.get(volume).await?;
     }
 }
 
-/// Takes the request away, which also thaws.
+/// Withdraws the request, which also thaws the file system.
 pub async fn withdraw(objects: &Objects, volume: &str) -> Result<()> {
     let patch = json!({"metadata": {"labels": {NODE: null}, "annotations": {REQUEST: null, ANSWER: null}}});
     objects.patch::<Volume>(volume, patch).await.map(drop)

@@ -7,7 +7,7 @@ use crate::pb::plugin_capability::{Service, Type, VolumeExpansion, service, volu
 use crate::{Answer, Map, pb};
 
 pub struct Identity {
-    /// Whether the metadata of snapshots is served.
+    /// Whether the snapshot metadata service is available.
     pub has_metadata: bool,
 }
 
@@ -34,7 +34,8 @@ impl pb::identity_server::Identity for Identity {
         Ok(Response::new(pb::GetPluginCapabilitiesResponse { capabilities: all.collect() }))
     }
 
-    /// Does not ask the API server: a plugin that fails this is started again, which would not bring that back.
+    /// Does not check the API server. A failed probe restarts the plugin, which would not make the API server available
+    /// again.
     async fn probe(&self, _: Request<pb::ProbeRequest>) -> Answer<pb::ProbeResponse> {
         Ok(Response::new(pb::ProbeResponse { ready: Some(true) }))
     }

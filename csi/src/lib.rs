@@ -1,11 +1,13 @@
-//! The CSI driver: [`controller`] turns an orchestrator's calls into objects of the API, [`node`] turns attached volumes into
-//! devices and mounts.
+//! The CSI driver. [`controller`] translates the orchestrator's calls into API objects, and [`node`] turns attached
+//! volumes into devices and mounts.
 //!
-//! *Invariants.* Every call can be repeated, also after the plugin was killed anywhere in it: each looks at what is there and does
-//! what is missing. A call that changes something runs to its end though its caller hangs up, and no other one on the same volume
-//! runs in that process meanwhile. Between processes the API's versions decide. Keys are never logged or given as arguments.
+//! *Invariants.* Every call is idempotent, even if the plugin was killed partway through it: each call inspects the
+//! current state and performs only the missing steps. A mutating call runs to completion even if its caller
+//! disconnects, and no other call for the same volume runs concurrently in that process. Resource versions resolve
+//! conflicts between processes. Keys are never logged or passed as command-line arguments.
 //!
-//! *When things fail.* An error has the code that the specification names, and says what was waited for or what to do.
+//! *Failures.* Errors use the codes of the CSI specification. Their messages state what the call was waiting for or
+//! what to do next.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,12 +32,12 @@ pub use server::parse_endpoint;
 use addax_proto::csi_v1 as pb;
 
 type Result<T> = std::result::Result<T, tonic::Status>;
-/// What a method of a service gives.
+/// Return type of a gRPC method.
 type Answer<T> = Result<tonic::Response<T>>;
 /// Parameters, contexts and secrets.
 type Map = std::collections::BTreeMap<String, String>;
 
-/// Refuses a request without a field that it needs.
+/// Rejects a request in which a required field is empty.
 fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     match value {
         "" => Err(tonic::Status::invalid_argument(format!("{field} is required"))),

@@ -1,6 +1,6 @@
-//! One operation at a time on each volume.
+//! Per-volume locks that serialize operations.
 //!
-//! *Invariant.* All names of an operation are taken at once, so no two wait for each other.
+//! *Invariants.* An operation acquires all its locks atomically, so two operations cannot deadlock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use tonic::{Response, Status};
 
 use crate::{Answer, Result};
 
-/// How long an operation waits for its turn.
+/// Maximum time to wait for a lock.
 const TURN: Duration = Duration::from_secs(15);
 
-/// The names that are being worked on.
+/// Set of the names that are currently locked.
 #[derive(Clone, Default)]
 pub struct Locks(Arc<watch::Sender<BTreeSet<String>>>);
 
-/// The turn of an operation; it ends when this is dropped.
+/// Guard that releases its locks when it is dropped.
 pub struct Turn(Locks, Vec<String>);
 
 impl Locks {
-    /// Waits for the turn; `ABORTED` when that takes long.
+    /// Locks all `names`. Fails with `ABORTED` after a timeout.
     pub async fn take(&self, names: &[&str]) -> Result<Turn> {
         let mut changes = self.0.subscribe();
         let is_taken = || {
@@ -35,7 +35,7 @@ impl Locks {
         let until = tokio::time::Instant::now() + TURN;
         while !is_taken() {
             if tokio::time::timeout_at(until, changes.changed()).await.is_err() {
-                return Err(Status::aborted(format!("another operation on {} is under way", names.join(" or "))));
+                return Err(Status::aborted(format!("another operation on {} is in progress", names.join(" or "))));
             }
         }
         Ok(Turn(self.clone(), names.iter().map(|name| (*name).to_owned()).collect()))
@@ -48,7 +48,7 @@ impl Drop for Turn {
     }
 }
 
-/// Runs an operation in a task of its own, so that it is not cut short when its caller hangs up, and logs how it has ended.
+/// Runs an operation in its own task, so that it is not cancelled when the caller disconnects, and logs the result.
 pub async fn to_its_end<T: Send + 'static>(
     call: &'static str,
     subject: String,

@@ -1,38 +1,40 @@
-//! What the driver calls its objects, and the labels and annotations in which it keeps all that it knows of them.
+//! Names of the driver's objects, and the labels and annotations in which the driver stores all its state.
 //!
-//! *Invariant.* The id of a volume or a snapshot is the name of its object, and follows from the name that was asked for.
+//! *Invariants.* The ID of a volume or a snapshot is the name of its object, and is derived deterministically from the
+//! requested name.
 
 use addax_api::name::{MAX_VOLUME_NAME, validate_label};
 use uuid::Uuid;
 
-/// The key of a node's topology.
+/// Topology key of a node.
 pub const TOPOLOGY_NODE: &str = "topology.addax.io/node";
-/// Annotation of a Volume: what it was asked for with, as JSON.
+/// Annotation of a Volume: the parameters and source of its CreateVolume request, as JSON.
 pub const ORIGIN: &str = "addax.io/csi-origin";
-/// Label of a Volume that was deleted, and stays for its snapshots.
+/// Label of a Volume that was deleted through CSI, but is kept for its snapshots.
 pub const RETIRED: &str = "addax.io/csi-retired";
-/// Annotation of a Volume: the UUID of what is being made on it. Nobody was given the volume since.
+/// Annotation of a Volume: the UUID of the file system or LUKS header that is being created. While it is set, no
+/// workload has used the volume since formatting began.
 pub const FORMATTING: &str = "addax.io/csi-formatting";
-/// Annotation of a VolumeAttachment: on what terms each node has the volume, as JSON.
+/// Annotation of a VolumeAttachment: the access mode of each node to which the volume is published, as JSON.
 pub const TERMS: &str = "addax.io/csi-publish-options";
-/// Label of a Snapshot of the driver: what it is for.
+/// Label of a Snapshot that the driver created: its purpose.
 pub const PURPOSE: &str = "addax.io/csi-purpose";
-/// Label of a Snapshot: the group that it is of, or the clone that it is for.
+/// Label of a Snapshot: the group to which it belongs, or the clone for which it was taken.
 pub const PART_OF: &str = "addax.io/csi-part-of";
-/// Annotation of a Snapshot: it was taken as it was asked for.
+/// Annotation of a Snapshot: it was taken with the requested consistency.
 pub const CONFIRMED: &str = "addax.io/csi-confirmed";
 
-/// The name of the object for a name that may be anything: the same, where that is allowed.
+/// Returns the object name for an arbitrary CSI name. A valid name is used unchanged.
 pub fn object(name: &str) -> String {
     if validate_label("name", name, MAX_VOLUME_NAME).is_ok() { name.to_owned() } else { derived("csi", name) }
 }
 
-/// A name that only this text gives.
+/// Derives a unique object name from `text`.
 pub fn derived(kind: &str, text: &str) -> String {
     format!("{kind}-{}", uuid(text).simple())
 }
 
-/// A UUID that only this text gives.
+/// Derives a unique UUID from `text`.
 pub fn uuid(text: &str) -> Uuid {
     Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes())
 }

@@ -1,4 +1,4 @@
-//! The API as the driver uses it: every request with a deadline, every failure as a status of gRPC.
+//! API access for the driver. Every request has a timeout, and every failure is mapped to a gRPC status.
 
 use std::fmt::{Debug, Display};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use tonic::{Code, Status};
 
 use crate::Result;
 
-/// Bounds one request.
+/// Timeout of one API request.
 const REQUEST: Duration = Duration::from_secs(30);
-/// Bounds one wait for the managers.
+/// Timeout of one wait for the managers.
 const PATIENCE: Duration = Duration::from_secs(100);
 
-/// A kind of Addax's namespace.
+/// A kind whose objects live in the Addax namespace.
 pub trait Kind:
     Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned
 {
@@ -33,7 +33,7 @@ impl<K> Kind for K where
 {
 }
 
-/// The objects of Addax's namespace.
+/// Client for the objects in the Addax namespace.
 #[derive(Clone)]
 pub struct Objects(pub Client);
 
@@ -42,7 +42,7 @@ impl Objects {
         Api::namespaced(self.0.clone(), addax_api::NAMESPACE)
     }
 
-    /// The object of a name that may be anything.
+    /// Finds an object by an untrusted name. An invalid name is treated as not found.
     pub async fn find<K: Kind>(&self, name: &str) -> Result<Option<K>> {
         if !name.split('.').all(|part| addax_api::name::validate_label("name", part, 253).is_ok()) {
             return Ok(None);
@@ -54,7 +54,7 @@ impl Objects {
         self.find(name).await?.ok_or_else(|| absent::<K>(name))
     }
 
-    /// Those that a selector of labels chooses; all for an empty one.
+    /// Lists the objects that match a label selector. An empty selector matches all objects.
     pub async fn list<K: Kind>(&self, labels: &str) -> Result<Vec<K>> {
         let chosen = if labels.is_empty() { ListParams::default() } else { ListParams::default().labels(labels) };
         Ok(ask(self.api::<K>().list(&chosen)).await?.items)
@@ -64,12 +64,12 @@ impl Objects {
         ask(self.api::<K>().create(&PostParams::default(), object)).await
     }
 
-    /// Merges; `ABORTED` when the patch names a version that the object has no more.
+    /// Applies a merge patch. Fails with `ABORTED` if the patch has an outdated resource version.
     pub async fn patch<K: Kind>(&self, name: &str, patch: Value) -> Result<K> {
         ask(self.api::<K>().patch(name, &PatchParams::default(), &Patch::Merge(patch))).await
     }
 
-    /// Asks for the deletion of an object, if it is there.
+    /// Requests the deletion of an object, if it exists.
     pub async fn delete<K: Kind>(&self, name: &str) -> Result<()> {
         match ask(self.api::<K>().delete(name, &DeleteParams::default())).await {
             Err(status) if status.code() != Code::NotFound => Err(status),
@@ -77,7 +77,7 @@ impl Objects {
         }
     }
 
-    /// The same, unless it has changed since it was read.
+    /// Requests the deletion of an object, unless it has changed since it was read.
     pub async fn delete_as_seen<K: Kind>(&self, object: &K) -> Result<()> {
         let seen = Preconditions { resource_version: object.resource_version(), uid: object.uid() };
         match ask(self.api::<K>().delete(&object.name_any(), &DeleteParams::default().preconditions(seen))).await {
@@ -108,11 +108,11 @@ async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
             Err(Status::new(code, status.message.clone()))
         }
         Ok(Err(error)) => Err(Status::unavailable(format!("the API server cannot be reached: {error}"))),
-        Err(_) => Err(Status::unavailable(format!("the API server gives no answer in {} s", REQUEST.as_secs()))),
+        Err(_) => Err(Status::unavailable(format!("the API server did not respond within {} s", REQUEST.as_secs()))),
     }
 }
 
-/// The pauses between looks at something that is waited for: the longer it takes, the longer they are.
+/// Backoff for polling. The delay grows with the elapsed time, until a timeout expires.
 pub struct Patience {
     began: Instant,
     limit: Duration,
@@ -127,11 +127,11 @@ impl Patience {
         Self { began: Instant::now(), limit }
     }
 
-    /// Pauses, or gives up with what is still in the way.
+    /// Sleeps before the next poll, or fails with `why` if the timeout has expired.
     pub async fn pause(&self, why: impl Display) -> Result<()> {
         let waited = self.began.elapsed();
         if waited > self.limit {
-            return Err(Status::deadline_exceeded(format!("after {} s: {why}", self.limit.as_secs())));
+            return Err(Status::deadline_exceeded(format!("timed out after {} s: {why}", self.limit.as_secs())));
         }
         tokio::time::sleep((waited / 8).clamp(Duration::from_millis(20), Duration::from_secs(1))).await;
         Ok(())

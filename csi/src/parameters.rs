@@ -1,7 +1,8 @@
-//! The parameters of StorageClasses, VolumeAttributesClasses and VolumeSnapshotClasses: all are checked here, by one table.
+//! Validation of the parameters of StorageClasses, VolumeAttributesClasses and VolumeSnapshotClasses, driven by one
+//! table.
 //!
-//! *Invariant.* A parameter that is not in the table is refused, but for those that Kubernetes adds. The table of docs/guide/csi.md is
-//! this one.
+//! *Invariants.* Unknown parameters are rejected, except those that Kubernetes adds. The table in docs/guide/csi.md
+//! matches this one.
 
 use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::placement::{AutoBalance, DataLocality, Isolation};
@@ -11,57 +12,57 @@ use tonic::Status;
 
 use crate::{Map, Result};
 
-/// Begins the names of what Kubernetes adds.
+/// Prefix of the parameters that Kubernetes adds.
 pub(crate) const KUBERNETES: &str = "csi.storage.k8s.io/";
 pub(crate) const REPLICAS: &str = "numberOfReplicas";
 const ENCRYPTED: &str = "encrypted";
 const MKFS_OPTIONS: &str = "mkfsOptions";
 const CLONE_MODE: &str = "cloneMode";
 
-/// Bytes at the start of an encrypted volume that are not its user's.
+/// Size of the LUKS header at the start of an encrypted volume, in bytes.
 pub(crate) const LUKS_HEADER: i64 = 16 * addax_api::MIB;
 
-/// A parameter of volumes.
+/// Definition of a volume parameter.
 #[derive(Debug)]
 pub struct Parameter {
-    /// Its name.
+    /// Name of the parameter.
     pub name: &'static str,
-    /// What it may be.
+    /// Allowed values.
     pub values: Values,
-    /// What holds without it.
+    /// Default value, as shown in the documentation.
     pub default: &'static str,
-    /// What it does.
+    /// Description, as shown in the documentation.
     pub meaning: &'static str,
     place: Place,
 }
 
-/// What a parameter may be.
+/// Allowed values of a parameter.
 #[derive(Clone, Copy, Debug)]
 pub enum Values {
-    /// A number, from one to the other.
+    /// An integer in an inclusive range.
     Count(u32, u32),
-    /// One of these.
+    /// One of the listed values.
     Words(&'static [&'static str]),
     /// `true` or `false`.
     Switch,
-    /// Names with commas between.
+    /// A comma-separated list of names.
     Names,
-    /// Anything.
+    /// Any string.
     Text,
 }
 
-/// Where the value of a parameter goes.
+/// Destination of a parameter's value.
 #[derive(Clone, Copy, Debug)]
 enum Place {
-    /// The field of the same name of the Volume's spec.
+    /// The Volume spec field with the same name.
     Spec,
-    /// The same, but it cannot change.
+    /// Like `Spec`, but immutable.
     Fixed,
-    /// That of `spec.qos`.
+    /// The `spec.qos` field with the same name.
     Qos,
-    /// Labels of the Volume that begin so.
+    /// Labels of the Volume with this prefix.
     Labels(&'static str),
-    /// The driver itself looks at it.
+    /// Interpreted by the driver itself.
     Driver,
 }
 
@@ -75,7 +76,7 @@ const fn row(
     Parameter { name, values, default, meaning, place }
 }
 
-/// All parameters of volumes.
+/// All volume parameters.
 #[rustfmt::skip]
 pub const PARAMETERS: &[Parameter] = {
     use Place::{Driver, Fixed, Labels, Qos, Spec};
@@ -83,32 +84,32 @@ pub const PARAMETERS: &[Parameter] = {
     const IOPS: Values = Count(0, 100_000_000);
     const MIBS: Values = Count(0, 1_000_000);
     &[
-        row(REPLICAS, Count(1, 20), Spec, "the setting", "copies to keep"),
-        row("minInSync", Count(1, 20), Fixed, "1", "the fewest copies that must have a write"),
-        row("checksums", Switch, Spec, "false", "checksums beside the data, from the next attachment on"),
-        row("writeThrough", Switch, Fixed, "false", "every write is durable before it is acknowledged"),
-        row("reservations", Switch, Spec, "false", "NVMe reservations, from the next attachment on"),
-        row("dataLocality", Words(DataLocality::WORDS), Spec, "disabled", "a copy on the node of the pod"),
-        row("replicaAutoBalance", Words(AutoBalance::WORDS), Spec, "the setting", "copies move to better places"),
-        row("replicaSoftAntiAffinity", Switch, Spec, "the setting", "copies may share a node"),
-        row("replicaZoneSoftAntiAffinity", Switch, Spec, "the setting", "copies may share a zone"),
-        row("replicaDiskSoftAntiAffinity", Switch, Spec, "the setting", "copies may share a disk"),
-        row("offlineReplicaRebuilding", Switch, Spec, "the setting", "rebuilds while no pod has it"),
-        row("isolation", Words(Isolation::WORDS), Spec, "the setting", "the process of its engine"),
-        row("nodeSelector", Names, Spec, "none", "tags that the node of a copy must have"),
-        row("diskSelector", Names, Spec, "none", "tags that the disk of a copy must have"),
-        row("snapshotMaxCount", Count(0, 500), Spec, "the setting", "snapshots that it may have"),
-        row("iops", IOPS, Qos, "0", "reads and writes in a second; 0 for no limit"),
-        row("readIops", IOPS, Qos, "0", "reads in a second"),
-        row("writeIops", IOPS, Qos, "0", "writes in a second"),
-        row("mibPerSecond", MIBS, Qos, "0", "MiB read and written in a second"),
-        row("readMibPerSecond", MIBS, Qos, "0", "MiB read in a second"),
-        row("writeMibPerSecond", MIBS, Qos, "0", "MiB written in a second"),
-        row("burstSeconds", Count(0, 3600), Qos, "0", "for how long unused rates are saved up"),
-        row("recurringJobs", Names, Labels(LABEL_JOB_PREFIX), "none", "recurring jobs that it gets"),
-        row("recurringJobGroups", Names, Labels(LABEL_GROUP_PREFIX), "default", "groups of such jobs"),
-        row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a source is copied, or rested on"),
-        row(ENCRYPTED, Switch, Driver, "false", "LUKS2 on the node of the pod"),
+        row(REPLICAS, Count(1, 20), Spec, "cluster setting", "number of replicas"),
+        row("minInSync", Count(1, 20), Fixed, "1", "minimum number of replicas that must have a write before it is acknowledged"),
+        row("checksums", Switch, Spec, "false", "store and verify block checksums; takes effect at the next attachment"),
+        row("writeThrough", Switch, Fixed, "false", "make every write durable before it is acknowledged"),
+        row("reservations", Switch, Spec, "false", "enable NVMe reservations; takes effect at the next attachment"),
+        row("dataLocality", Words(DataLocality::WORDS), Spec, "disabled", "keep a replica on the node of the pod"),
+        row("replicaAutoBalance", Words(AutoBalance::WORDS), Spec, "cluster setting", "policy for rebalancing replicas"),
+        row("replicaSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a node"),
+        row("replicaZoneSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a zone"),
+        row("replicaDiskSoftAntiAffinity", Switch, Spec, "cluster setting", "allow replicas to share a disk"),
+        row("offlineReplicaRebuilding", Switch, Spec, "cluster setting", "rebuild replicas while the volume is detached"),
+        row("isolation", Words(Isolation::WORDS), Spec, "cluster setting", "run the engine in the shared process of the node, or in a dedicated one"),
+        row("nodeSelector", Names, Spec, "none", "tags that a node must have to hold a replica"),
+        row("diskSelector", Names, Spec, "none", "tags that a disk must have to hold a replica"),
+        row("snapshotMaxCount", Count(0, 500), Spec, "cluster setting", "maximum number of snapshots"),
+        row("iops", IOPS, Qos, "0", "maximum combined read and write operations per second; 0 means unlimited"),
+        row("readIops", IOPS, Qos, "0", "maximum read operations per second"),
+        row("writeIops", IOPS, Qos, "0", "maximum write operations per second"),
+        row("mibPerSecond", MIBS, Qos, "0", "maximum combined read and write throughput, in MiB/s"),
+        row("readMibPerSecond", MIBS, Qos, "0", "maximum read throughput, in MiB/s"),
+        row("writeMibPerSecond", MIBS, Qos, "0", "maximum write throughput, in MiB/s"),
+        row("burstSeconds", Count(0, 3600), Qos, "0", "seconds of unused I/O allowance that can be spent in a burst"),
+        row("recurringJobs", Names, Labels(LABEL_JOB_PREFIX), "none", "recurring jobs that apply to the volume"),
+        row("recurringJobGroups", Names, Labels(LABEL_GROUP_PREFIX), "default", "recurring job groups to which the volume belongs"),
+        row(CLONE_MODE, Words(&["full", "linked"]), Driver, "full", "whether a clone copies its source or is backed by it"),
+        row(ENCRYPTED, Switch, Driver, "false", "encrypt with LUKS2 on the node of the pod"),
         row(MKFS_OPTIONS, Text, Driver, "none", "[allowed options](#mkfs-options) for mkfs, separated by spaces"),
     ]
 };
@@ -119,7 +120,7 @@ impl std::fmt::Display for Values {
             Self::Count(least, most) => write!(f, "{least} to {most}"),
             Self::Words(words) => f.write_str(&words.join(" or ")),
             Self::Switch => f.write_str("true or false"),
-            Self::Names => f.write_str("a list of names with commas between"),
+            Self::Names => f.write_str("a comma-separated list of names"),
             Self::Text => f.write_str("any text"),
         }
     }
@@ -134,7 +135,7 @@ impl Values {
             Self::Names => Some(names(text).collect()).filter(|_| names(text).all(|one| one.len() <= MAX_LABEL)),
             Self::Text => Some(text.into()),
         };
-        value.ok_or_else(|| Status::invalid_argument(format!("parameter {name} is {text:?}: {self} is allowed")))
+        value.ok_or_else(|| Status::invalid_argument(format!("parameter {name} is {text:?}: must be {self}")))
     }
 }
 
@@ -143,13 +144,13 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Parameter {
-    /// Whether a VolumeAttributesClass may have it.
+    /// Whether a VolumeAttributesClass can set the parameter.
     pub fn is_mutable(&self) -> bool {
         matches!(self.place, Place::Spec | Place::Qos)
     }
 }
 
-/// Parameters that were checked.
+/// Validated parameters.
 #[derive(Debug, Default)]
 pub(crate) struct Class {
     /// A merge patch of the Volume's spec.
@@ -158,7 +159,7 @@ pub(crate) struct Class {
 }
 
 impl Class {
-    /// Those of a StorageClass, and over them those of a VolumeAttributesClass.
+    /// Parses the parameters of a StorageClass, overridden by those of a VolumeAttributesClass.
     pub fn parse(fixed: &Map, mutable: &Map) -> Result<Self> {
         let mut class = Self::default();
         for (given, only_mutable) in [(fixed, false), (mutable, true)] {
@@ -166,10 +167,10 @@ impl Class {
             for (name, text) in own(given) {
                 let Some(known) = allowed().find(|known| known.name == name) else {
                     let all: Vec<&str> = allowed().map(|known| known.name).collect();
-                    let kind = if only_mutable { " that can change" } else { "" };
+                    let kind = if only_mutable { " that can be modified" } else { "" };
                     let all = all.join(", ");
                     return Err(Status::invalid_argument(format!(
-                        "there is no parameter {name:?}{kind}; there are {all}"
+                        "there is no parameter {name:?}{kind}; valid parameters are {all}"
                     )));
                 };
                 class.put(known, &text)?;
@@ -196,7 +197,7 @@ impl Class {
     }
 }
 
-/// Without what Kubernetes adds.
+/// Returns the parameters without those that Kubernetes adds.
 pub(crate) fn own(given: &Map) -> Map {
     given.clone().into_iter().filter(|(name, _)| !name.starts_with(KUBERNETES)).collect()
 }
@@ -205,7 +206,7 @@ pub(crate) fn is_linked(parameters: &Map) -> bool {
     parameters.get(CLONE_MODE).is_some_and(|mode| mode == "linked")
 }
 
-/// What a node has to know of a volume's parameters.
+/// Volume parameters that the node plugin needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Context {
     pub encrypted: bool,
@@ -213,8 +214,8 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Of parameters, or of a volume context. One that was written by hand must not lose its encryption by a slip, so it is
-    /// checked like parameters, but for the names with a domain that sidecars add.
+    /// Parses parameters or a volume context. A hand-written context is validated like parameters, so that a typo
+    /// cannot disable encryption. Keys with a domain prefix, which sidecars add, are ignored.
     pub fn parse(given: &Map) -> Result<Self> {
         Class::parse(&given.clone().into_iter().filter(|(name, _)| !name.contains('/')).collect(), &Map::new())?;
         let options = given.get(MKFS_OPTIONS).into_iter().flat_map(|options| options.split_whitespace());
@@ -231,11 +232,11 @@ pub(crate) fn is_encrypted(parameters: &Map) -> bool {
     parameters.get(ENCRYPTED).is_some_and(|text| text == "true")
 }
 
-/// Of the parameters of a VolumeSnapshotClass: whether a mounted file system is frozen.
+/// Parses the parameters of a VolumeSnapshotClass, and returns whether a mounted file system must be frozen.
 pub(crate) fn freezes(given: &Map) -> Result<bool> {
     own(given).iter().try_fold(true, |_, (name, text)| match name.as_str() {
         "freeze" => Ok(Values::Switch.parse(name, text)? == true),
-        _ => Err(Status::invalid_argument(format!("there is no parameter {name:?} of snapshots; there is freeze"))),
+        _ => Err(Status::invalid_argument(format!("there is no parameter {name:?} for snapshots; the only valid parameter is freeze"))),
     })
 }
 
@@ -271,9 +272,9 @@ mod tests {
     fn a_refusal_says_the_name_the_value_and_what_is_allowed() {
         let said = |fixed: &Map, mutable: &Map| Class::parse(fixed, mutable).unwrap_err().message().to_owned();
         let none = Map::new();
-        assert_eq!(said(&one(REPLICAS, "0"), &none), "parameter numberOfReplicas is \"0\": 1 to 20 is allowed");
-        assert!(said(&one("replicas", "2"), &none).contains("\"replicas\"; there are numberOfReplicas, minInSync"));
-        assert!(said(&none, &one(ENCRYPTED, "true")).contains("\"encrypted\" that can change"));
+        assert_eq!(said(&one(REPLICAS, "0"), &none), "parameter numberOfReplicas is \"0\": must be 1 to 20");
+        assert!(said(&one("replicas", "2"), &none).contains("\"replicas\"; valid parameters are numberOfReplicas, minInSync"));
+        assert!(said(&none, &one(ENCRYPTED, "true")).contains("\"encrypted\" that can be modified"));
         assert!(said(&one("recurringJobs", "a,B"), &none).contains("recurringJobs: 'B'"));
         assert!(Context::parse(&one("encrypt", "true")).is_err() && Context::parse(&one(ENCRYPTED, "yes")).is_err());
         assert!(freezes(&one("type", "snap")).is_err());

@@ -1,6 +1,6 @@
-//! The socket of a plugin.
+//! The gRPC server of a plugin.
 //!
-//! *When things fail.* The socket that an earlier plugin has left is replaced; any other file is not.
+//! *Failures.* A stale socket of an earlier plugin is replaced. Any other file at the path causes an error.
 
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -12,16 +12,16 @@ use tonic::service::Routes;
 use crate::identity::Identity;
 use crate::pb::identity_server::IdentityServer;
 
-/// The path in `unix:///PATH`.
+/// Extracts the path from `unix:///PATH`.
 ///
 /// # Errors
-/// Says what is allowed.
+/// Returns a message with the expected format.
 pub fn parse_endpoint(text: &str) -> Result<PathBuf, String> {
     let path = text.strip_prefix("unix://").filter(|path| path.starts_with('/'));
-    path.map(PathBuf::from).ok_or_else(|| format!("{text:?}: unix:///PATH is allowed"))
+    path.map(PathBuf::from).ok_or_else(|| format!("invalid endpoint {text:?}: expected unix:///PATH"))
 }
 
-/// Serves these services and the identity, until it is dropped.
+/// Serves `services` and the identity service until the future is dropped.
 pub async fn serve(socket: &Path, services: Routes, identity: Identity) -> io::Result<()> {
     if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
         std::fs::remove_file(socket)?;

@@ -1,21 +1,22 @@
 //! Handles to I/O buffers, and the aliasing contract.
 //!
-//! A [`Buf`] is a counted handle to one buffer; a [`BufSlice`] is a handle to a part of one. Clones are cheap (one
-//! atomic add) and share the bytes. The buffer goes back to its pool when its last handle is dropped, on any thread.
+//! A [`Buf`] is a reference-counted handle to one buffer, and a [`BufSlice`] is a handle to part of one. Clones are
+//! cheap (one atomic add) and share the bytes. The buffer returns to its pool when its last handle is dropped, on any
+//! thread.
 //!
-//! # Who may write when
+//! # Write and read phases
 //! A buffer is plain memory that is shared with the kernel.
-//! 1. **Write phase.** Whoever took the buffer is its only writer. It may fill the bytes itself, or lend the buffer to
-//!    one kernel read (receive, disk read), and then must not touch it until that read has completed.
-//! 2. **Read phase.** Handing a clone or slice down (to a mirror member, to a send) ends the write phase. From then on
-//!    all holders, and the kernel on their behalf, only read.
-//! 3. The write phase begins again when one handle is left: [`Buf::get_mut`] checks that.
+//! 1. **Write phase.** The code that took the buffer is its only writer. It may fill the bytes itself, or lend the
+//!    buffer to one kernel read (receive, disk read), and must then not touch it until that read has completed.
+//! 2. **Read phase.** Passing a clone or slice down (to a replica, to a send) ends the write phase. From then on all
+//!    holders, and the kernel on their behalf, only read.
+//! 3. The write phase begins again when only one handle is left, which [`Buf::get_mut`] checks.
 //!
-//! Whoever submits to the kernel keeps a handle until the completion has been seen, also when the operation is
-//! cancelled. The handle is what keeps the memory from being reused.
+//! Code that submits a buffer to the kernel keeps a handle until it has seen the completion, even if the operation is
+//! cancelled. The handle prevents the memory from being reused.
 //!
-//! Rules 1 and 2 protect the content, and memory safety does not depend on them: safe code that breaks them reads mixed bytes
-//! (see [`Memory`]). Code that hands an address to the kernel is unsafe, and must keep its handle as described.
+//! Rules 1 and 2 protect the content, and memory safety does not depend on them: safe code that breaks them reads mixed
+//! bytes (see [`Memory`]). Code that passes an address to the kernel is unsafe, and must keep its handle as described.
 #![allow(unsafe_code)]
 
 use std::alloc::{self, Layout};
@@ -46,14 +47,14 @@ pub struct BufSlice {
 }
 
 enum Home {
-    /// All handles to one slot together own one strong count of the pool's `Arc`, taken when the slot is taken and
-    /// given up with the last handle. So a clone costs one atomic operation, not two.
+    /// All handles to one slot share one strong count of the pool's `Arc`. It is acquired with the slot and released
+    /// with the last handle, so a clone costs one atomic operation instead of two.
     Pool {
         pool: NonNull<PoolInner>,
         slot: u32,
     },
     Heap(Arc<HeapBlock>),
-    /// A part of a block whose rest belongs to others: this handle covers its memory and nothing else.
+    /// Part of a block whose remainder has other owners. This handle covers only its own memory.
     Part(Arc<HeapBlock>),
 }
 
@@ -83,7 +84,7 @@ impl Buf {
     /// Allocates a zeroed, 4096-aligned buffer outside any pool, for control paths and tests.
     ///
     /// # Panics
-    /// When `len` is more than an address space holds. Running out of memory ends the process, as for any allocation.
+    /// If `len` exceeds the address space. Running out of memory aborts the process, as for any allocation.
     #[must_use]
     pub fn alloc_unpooled(len: usize) -> Self {
         let block = HeapBlock::new(len);
@@ -148,7 +149,7 @@ impl Buf {
         try_slice(&self.memory, self, range)
     }
 
-    /// The whole length as a [`BufSlice`], without counting up.
+    /// Converts the whole buffer into a [`BufSlice`] without changing the reference count.
     #[must_use]
     pub fn into_slice(self) -> BufSlice {
         BufSlice { memory: self.memory.alias(), buf: self }
@@ -169,9 +170,10 @@ impl Buf {
         }
     }
 
-    /// The bytes in place, when this is the only handle and therefore no one else reads or writes them.
+    /// Borrows the bytes mutably if this is the only handle, so that nothing else reads or writes them.
     ///
-    /// The kernel counts as a holder: whoever submitted the buffer keeps a handle until completion (see the module).
+    /// The kernel counts as a holder, because the submitter of a buffer keeps a handle until completion (see the
+    /// module).
     ///
     /// No second handle can be created while the slice lives:
     /// ```compile_fail,E0502
@@ -222,7 +224,7 @@ impl Clone for Buf {
                 // Relaxed, because the new handle comes from one that keeps the slot taken anyway.
                 let was = self.references().map_or(0, |count| count.fetch_add(1, Ordering::Relaxed));
                 if was >= MAX_REFERENCES {
-                    // A wrapped count would free a buffer in use, and there is no way to go on from here.
+                    // A wrapped count would free a buffer that is in use, and recovery is impossible.
                     process::abort();
                 }
                 Home::Pool { pool: *pool, slot: *slot }

@@ -1,11 +1,12 @@
 //! A lock-free list of free slot numbers.
 //!
-//! Slots `0..count` start free. [`FreeList::pop`] hands out the slot freed last (its memory is still in the cache);
-//! when none was freed it hands out the lowest slot never used, so memory that load never needed is never touched.
+//! Slots `0..count` start free. [`FreeList::pop`] returns the most recently freed slot, whose memory is still in the
+//! cache. If there is none, it returns the lowest slot that was never used, so memory that the load does not need is
+//! never touched.
 //!
-//! The list is a stack linked by slot number. Its head carries a change count beside the slot, so that a head which
-//! went away and came back between load and exchange is told apart from one that stayed. The count has 32 bits: for
-//! a mix-up, one thread would have to stand still for exactly a multiple of 2^32 changes.
+//! The list is a stack linked by slot number. Its head carries a change count alongside the slot, to avoid the ABA
+//! problem. The count has 32 bits, so a false match would require a thread to stall for an exact multiple of 2^32
+//! changes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -33,7 +34,7 @@ impl FreeList {
         }
     }
 
-    /// Takes a free slot, or none when all are out.
+    /// Takes a free slot, or returns `None` if all are in use.
     pub(crate) fn pop(&self) -> Option<u32> {
         let mut head = self.head.load(Ordering::Acquire);
         loop {
@@ -51,7 +52,7 @@ impl FreeList {
         }
     }
 
-    /// Gives back a slot that [`pop`](Self::pop) handed out. Each hand-out is given back at most once.
+    /// Frees a slot that [`pop`](Self::pop) returned. Each popped slot must be pushed at most once.
     pub(crate) fn push(&self, slot: u32) {
         let mut head = self.head.load(Ordering::Relaxed);
         loop {

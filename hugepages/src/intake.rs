@@ -15,11 +15,11 @@ use std::sync::atomic::{Ordering, fence};
 use crate::buf::{Buf, BufSlice, HeapBlock};
 use crate::memory::Memory;
 
-/// See the module.
+/// A receive buffer with shareable parts; see the module documentation.
 pub struct Intake {
     block: Arc<HeapBlock>,
     len: usize,
-    /// Bytes from the front that others may hold.
+    /// Length of the prefix that shared slices may reference.
     shared: usize,
 }
 
@@ -42,7 +42,7 @@ impl Intake {
         self.len
     }
 
-    /// Whether it has no room at all.
+    /// Whether the buffer has zero length.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
@@ -52,10 +52,10 @@ impl Intake {
         self.block.ptr()
     }
 
-    /// The bytes from `start` on, to be written; `start` is at least as far as what was shared.
+    /// The writable bytes from `start` on. `start` must not be inside the shared prefix.
     ///
     /// # Panics
-    /// When `start` lies in the shared part or beyond the end.
+    /// If `start` lies in the shared part or beyond the end.
     pub fn room(&mut self, start: usize) -> &mut [u8] {
         assert!(start >= self.shared && start <= self.len, "byte {start} of {} ({} shared)", self.len, self.shared);
         // SAFETY: the range lies in the block, which this handle keeps alive, and is initialised (the block began as
@@ -97,7 +97,7 @@ impl Intake {
         unsafe { Buf::part_of(Arc::clone(&self.block), Memory::new(self.base().add(from), to - from)) }.into_slice()
     }
 
-    /// Whether others still hold parts.
+    /// Whether any shared slice is still alive.
     #[must_use]
     pub fn is_held(&self) -> bool {
         let held = Arc::strong_count(&self.block) > 1;
@@ -108,7 +108,7 @@ impl Intake {
         held
     }
 
-    /// Begins anew at the front; false, and nothing changed, while others hold parts.
+    /// Restarts at the front of the buffer. Returns false, without any change, while shared slices are alive.
     pub fn restart(&mut self) -> bool {
         if self.shared > 0 && self.is_held() {
             return false;
@@ -117,11 +117,11 @@ impl Intake {
         true
     }
 
-    /// Moves a range that nobody else holds to the front and begins anew there; for the start of something whose rest
-    /// does not fit behind it. False, and nothing changed, while others hold parts.
+    /// Moves an unshared range to the front and restarts there. Use it for a partial message whose remainder would not
+    /// fit. Returns false, without any change, while shared slices are alive.
     ///
     /// # Panics
-    /// When the range lies beyond the end.
+    /// If the range lies beyond the end.
     pub fn restart_with(&mut self, from: usize, to: usize) -> bool {
         if !self.restart() {
             return false;

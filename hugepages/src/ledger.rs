@@ -1,9 +1,9 @@
-//! What was reserved, kept in a file so that a restart still knows it.
+//! The record of reserved hugepages, stored in a file so that it survives a restart.
 //!
-//! The file is locked while a ledger is open, so that two processes of one host take turns; waiting for the lock ends
-//! after [`LOCK_DEADLINE`]. It is replaced as a whole by rename, so a crash leaves the old or the new one. It names the
-//! boot it belongs to: pools do not outlive a boot, so a ledger of an earlier boot counts as empty. A file that cannot
-//! be understood is an error and stays as it is, because a guess could release pages of someone else.
+//! The file is locked while a ledger is open, which serializes the processes of one host. Waiting for the lock times
+//! out after [`LOCK_DEADLINE`]. The file is replaced by rename, so a crash leaves either the old or the new version. It
+//! records the boot ID: pools do not survive a reboot, so a ledger from an earlier boot counts as empty. An unparsable
+//! file is an error and is left unchanged, because a guess could release another owner's pages.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::sysfs::PoolId;
 
-/// Longest wait for another process; its turn takes as long as the kernel needs to gather pages.
+/// Timeout for the lock. Another process holds it for as long as the kernel needs to gather pages.
 const LOCK_DEADLINE: Duration = Duration::from_secs(10);
 const LOCK_POLL: Duration = Duration::from_millis(10);
 
@@ -24,7 +24,7 @@ pub enum LedgerError {
     /// A file operation failed.
     #[error("cannot {action} the hugepage ledger {path}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// The file.
         path: PathBuf,
@@ -53,12 +53,13 @@ pub(crate) struct Entry {
     pub(crate) pool: PoolId,
     /// Pages added by us.
     pub(crate) pages: u64,
-    /// Size of the pool before our first page. Below it nothing is ours, whatever else changed the pool since.
+    /// Size of the pool before our first page was added. Pages below this size are never ours, regardless of later
+    /// changes.
     pub(crate) baseline: u64,
 }
 
 impl Entry {
-    /// How many of our pages a pool of this size still holds. Less than `pages` when someone shrank the pool.
+    /// How many of our pages a pool of this size still holds. Less than `pages` if another program shrank the pool.
     pub(crate) fn held(&self, persistent: u64) -> u64 {
         self.pages.min(persistent.saturating_sub(self.baseline))
     }

@@ -1,17 +1,18 @@
-//! Memory for the data path: hugepages where the host has them, plain pages where it does not.
+//! Memory for the data path: hugepages if the host has them, and regular pages otherwise.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`map`] | one anonymous mapping ([`Region`]), huge or plain, on a NUMA node when asked |
+//! | [`map`] | one anonymous mapping ([`Region`]) of huge or regular pages, optionally on a NUMA node |
 //! | [`pool`] | [`BufPool`]: fixed-size, 4096-aligned I/O buffers carved from one region |
 //! | [`buf`] | [`Buf`] and [`BufSlice`]: the reference-counted handles, and the aliasing contract |
-//! | [`Intake`] | a receive buffer whose filled parts are handed on without copying |
-//! | [`reserve`] | reserve and release hugepages per NUMA node, and remember which are ours |
-//! | [`sysfs`] | the kernel's hugepage pools, behind a seam |
-//! | [`status`] | what each node has, what is free, what is ours |
+//! | [`Intake`] | a receive buffer whose filled parts are shared without copying |
+//! | [`reserve`] | reserve and release hugepages per NUMA node, and record which are ours |
+//! | [`sysfs`] | the kernel's hugepage pools, behind a trait |
+//! | [`status`] | total, free and reserved pages of each node |
 //!
-//! Nothing here needs hugepages to run: a missing page costs one warning and some speed, never a start-up.
-//! `unsafe` stays in the modules that open with `#![allow(unsafe_code)]`, and each block says why it is sound.
+//! Hugepages are optional: without them, the process logs one warning and runs somewhat slower, but still starts.
+//! `unsafe` is confined to the modules that begin with `#![allow(unsafe_code)]`, and each block explains why it is
+//! sound.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -40,5 +41,5 @@ pub use reserve::{ReserveError, Reserver};
 pub use status::{PoolStatus, Status};
 pub use sysfs::{Counts, KernelPages, PoolId, Sysfs, SysfsError};
 
-/// Alignment in bytes of every buffer: what `O_DIRECT` asks for on every disk in use.
+/// Alignment of every buffer in bytes. It satisfies `O_DIRECT` on all disks in use.
 pub const BUFFER_ALIGN: usize = 4096;

@@ -48,7 +48,7 @@ pub struct MapPolicy {
     pub hugepages: Hugepages,
     /// NUMA node to take the pages from; `None` leaves it to the kernel (the node of the thread that touches first).
     pub numa_node: Option<u32>,
-    /// Hugepage size to ask for. `Auto` also tries 2 MiB when a larger size is not to be had.
+    /// The requested hugepage size. `Auto` also tries 2 MiB if a larger size is unavailable.
     pub page_size: PageSize,
 }
 
@@ -60,7 +60,7 @@ impl MapPolicy {
     }
 }
 
-/// What backs a region.
+/// The kind of pages that back a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RegionKind {
@@ -79,7 +79,7 @@ pub enum MapError {
         /// The length asked for.
         bytes: usize,
     },
-    /// Hugepages were required and are not to be had.
+    /// Hugepages were required but are unavailable.
     #[error("{pages} hugepages of {size} are required for {bytes} bytes but not available: {reason}")]
     HugepagesUnavailable {
         /// The length asked for, in bytes.
@@ -88,7 +88,7 @@ pub enum MapError {
         size: PageSize,
         /// How many pages that length takes.
         pages: u64,
-        /// What the kernel said, in words.
+        /// A description of the kernel's error.
         reason: String,
     },
     /// The kernel has no plain memory or no address space left.
@@ -116,11 +116,11 @@ unsafe impl Send for Region {}
 unsafe impl Sync for Region {}
 
 impl Region {
-    /// Maps at least `bytes` of zeroed memory, rounded up to whole pages of the kind that was got.
+    /// Maps at least `bytes` of zeroed memory, rounded up to whole pages of the kind that was obtained.
     ///
     /// # Errors
-    /// [`MapError::Length`] for zero or absurd lengths, [`MapError::HugepagesUnavailable`] only under
-    /// [`Hugepages::Require`], [`MapError::Plain`] when the kernel refuses even plain memory.
+    /// [`MapError::Length`] for a zero or excessive length, [`MapError::HugepagesUnavailable`] only under
+    /// [`Hugepages::Require`], and [`MapError::Plain`] if the kernel cannot map even regular pages.
     pub fn map(bytes: usize, policy: MapPolicy) -> Result<Self, MapError> {
         if bytes == 0 {
             return Err(MapError::Length { bytes });
@@ -164,13 +164,13 @@ impl Region {
         self.bytes == 0
     }
 
-    /// What backs the region.
+    /// The kind of pages that back the region.
     #[must_use]
     pub fn kind(&self) -> RegionKind {
         self.kind
     }
 
-    /// The NUMA node the pages are preferred from, when one was asked for and the kernel took the wish.
+    /// The preferred NUMA node of the pages, if one was requested and the kernel accepted it.
     #[must_use]
     pub fn numa_node(&self) -> Option<u32> {
         self.numa_node
@@ -244,12 +244,13 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        // SAFETY: the region owns the whole range, and whoever hands out pointers into it keeps the region alive.
+        // SAFETY: the region owns the whole range, and any code that hands out pointers into it keeps the region alive.
         log_unmap(unsafe { sys::unmap(self.base, self.bytes) });
     }
 }
 
-/// A failed unmap leaves the range mapped, which wastes memory but breaks nothing; there is no one to tell but the log.
+/// Logs a failed unmap. The range stays mapped, which wastes memory but is harmless, and there is no caller to return
+/// the error to.
 fn log_unmap(result: io::Result<()>) {
     if let Err(error) = result {
         tracing::error!(%error, "cannot unmap memory; it stays mapped until the process ends");

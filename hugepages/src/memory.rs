@@ -158,10 +158,10 @@ impl Memory {
         }
     }
 
-    /// The bytes in place, for a handle that is known to be the only one.
+    /// Borrows the bytes mutably, for a handle that is known to be the only one.
     ///
     /// # Safety
-    /// Nobody else, neither another holder nor the kernel, touches this range while the slice lives.
+    /// Neither another holder nor the kernel accesses this range while the slice lives.
     pub(crate) unsafe fn as_mut_slice(&mut self) -> &mut [u8] {
         // SAFETY: the range is allocated and initialised while `self` lives, and touched by no one else, by the
         // caller's promise.

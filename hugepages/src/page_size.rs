@@ -14,7 +14,7 @@ const SMALLEST_BYTES: u64 = 64 << 10;
 #[serde(try_from = "u64", into = "u64")]
 pub struct PageSize(u64);
 
-/// A number or a name that is no hugepage size.
+/// A number or name that is not a valid hugepage size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("hugepage size {0:?} is not allowed: a power of two of at least 65536 bytes is needed")]
 pub struct ParsePageSizeError(String);
@@ -22,7 +22,7 @@ pub struct ParsePageSizeError(String);
 impl PageSize {
     /// 2 MiB, the size every x86-64 and arm64 host with 4 KiB base pages has.
     pub const MIB_2: Self = Self(2 << 20);
-    /// 1 GiB, usually set aside only at boot.
+    /// 1 GiB, usually reserved only at boot.
     pub const GIB_1: Self = Self(1 << 30);
 
     /// Checks a size in bytes.

@@ -60,7 +60,7 @@ impl Default for PoolConfig {
     }
 }
 
-/// Why a pool could not be made.
+/// The reason that a pool could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// A buffer size is not allowed.
@@ -97,7 +97,7 @@ pub enum PoolError {
 /// Why no buffer could be taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TakeError {
-    /// All buffers of the fitting class are out; one will come back.
+    /// All buffers of the matching class are in use. A later attempt can succeed.
     #[error("all buffers of {class_bytes} bytes are in use")]
     Exhausted {
         /// Buffer size of the class that is empty.
@@ -120,11 +120,11 @@ pub struct ClassStats {
     pub bytes: usize,
     /// Buffers in the class.
     pub count: u32,
-    /// Buffers that are out.
+    /// Number of buffers in use.
     pub taken: u32,
     /// Buffers that can be taken.
     pub free: u32,
-    /// Most buffers that were ever out at once.
+    /// Maximum number of buffers that were in use simultaneously.
     pub high_water: u32,
     /// How often a request found the class empty.
     pub exhausted: u64,
@@ -139,7 +139,7 @@ pub struct PoolStats {
     pub large: ClassStats,
     /// Length of the region in bytes.
     pub region_bytes: usize,
-    /// What backs the region.
+    /// The kind of pages that back the region.
     pub region_kind: RegionKind,
 }
 
@@ -150,10 +150,10 @@ pub struct BufPool {
 }
 
 impl BufPool {
-    /// Maps the memory and makes the pool.
+    /// Maps the memory and creates the pool.
     ///
     /// # Errors
-    /// When a size or count is not allowed, or the memory cannot be mapped (see [`Region::map`]).
+    /// If a size or count is invalid, or the memory cannot be mapped (see [`Region::map`]).
     pub fn new(config: PoolConfig) -> Result<Self, PoolError> {
         let bytes = config.region_bytes()?;
         let region = Region::map(bytes, config.policy)?;
@@ -165,8 +165,8 @@ impl BufPool {
         Ok(Self { inner: Arc::new(PoolInner { region, small, large, references }) })
     }
 
-    /// Takes a buffer of length `len` with the content its last user left; `None` when the class is exhausted or no
-    /// class is that long. See [`try_take`](Self::try_take) to tell the two apart.
+    /// Takes a buffer of length `len`, which still has its previous contents. Returns `None` if the class is exhausted
+    /// or no class is large enough. Use [`try_take`](Self::try_take) to distinguish the two cases.
     #[must_use]
     pub fn take(&self, len: usize) -> Option<Buf> {
         self.try_take(len).ok()
@@ -194,14 +194,14 @@ impl BufPool {
         Ok(unsafe { Buf::from_pool(Arc::clone(inner), slot, len) })
     }
 
-    /// Buffers of the class for `len` that nobody has, as far as one look tells; 0 when no class is that long.
+    /// Approximate number of free buffers in the class for `len`, or 0 if no class is large enough.
     #[must_use]
     pub fn free(&self, len: usize) -> u32 {
         let free = |class: &Class| class.count - class.taken.load(Ordering::Relaxed).min(class.count);
         self.inner.class_for(len).map_or(0, free)
     }
 
-    /// Buffers for `len` bytes that the pool has, taken or not.
+    /// Total number of buffers in the class for `len`, whether free or in use.
     #[must_use]
     pub fn count(&self, len: usize) -> u32 {
         self.inner.class_for(len).map_or(0, |class| class.count)
@@ -215,9 +215,9 @@ impl BufPool {
 
     /// Base and length of the pool's memory, for io_uring buffer registration as one buffer.
     ///
-    /// The range is valid while the pool or any of its buffers lives: keep a `BufPool` beside the ring. Registration
-    /// pins the range, which makes all of it resident and counts against `RLIMIT_MEMLOCK` on old kernels. io_uring
-    /// takes at most 1 GiB per registered buffer.
+    /// The range is valid while the pool or any of its buffers lives, so keep a `BufPool` for as long as the ring.
+    /// Registration pins the range, which makes all of it resident and counts against `RLIMIT_MEMLOCK` on old kernels.
+    /// io_uring accepts at most 1 GiB per registered buffer.
     #[must_use]
     pub fn region_iovec(&self) -> libc::iovec {
         let region = &self.inner.region;
@@ -236,7 +236,7 @@ impl BufPool {
         buf.pool_ptr() == Some(NonNull::from(&*self.inner))
     }
 
-    /// Usage now.
+    /// The current usage.
     #[must_use]
     pub fn stats(&self) -> PoolStats {
         PoolStats {
@@ -309,7 +309,7 @@ impl PoolInner {
         self.class_of(slot).bytes
     }
 
-    /// Puts a slot back whose last handle is gone.
+    /// Frees a slot whose last handle was dropped.
     pub(crate) fn give_back(&self, slot: u32) {
         self.class_of(slot).give_back(slot);
     }

@@ -1,16 +1,16 @@
 //! Reserving and releasing hugepages per NUMA node.
 //!
 //! Contract:
-//! - [`Reserver::reserve`] says how many pages of a pool this host's data plane wants to hold in all. Calling it again
-//!   with the same number, also after a restart, changes nothing. It gets all of them or leaves the pool as it was.
-//! - [`Reserver::release`] gives back what was reserved here and never more. What was in the pool before our first
-//!   page is not ours, whatever others did to the pool since.
-//! - What is ours is kept in a ledger file and outlives the process. The kernel is told first and the ledger second:
-//!   a crash in between leaves pages that no one claims, never a claim on pages of others.
-//! - Pages in use when they are released stay usable; the kernel takes each back when its user unmaps it.
+//! - [`Reserver::reserve`] sets the total number of pages of a pool that this host's data plane holds. Calling it again
+//!   with the same number changes nothing, even after a restart. It either gets all pages or leaves the pool unchanged.
+//! - [`Reserver::release`] releases what was reserved here, and never more. Pages that were in the pool before our
+//!   first page are not ours, regardless of later changes by other programs.
+//! - Our share is recorded in a ledger file and outlives the process. The kernel is updated before the ledger, so a
+//!   crash in between leaves unclaimed pages, never a claim on another owner's pages.
+//! - Pages that are in use when they are released stay usable. The kernel reclaims each one when it is unmapped.
 //!
-//! The kernel has no compare-and-swap for pool sizes. Processes that use this module take turns by the ledger's lock;
-//! an administrator who resizes the same pool in the same instant can still be overwritten.
+//! The kernel has no compare-and-swap for pool sizes. The ledger's lock serializes processes that use this module, but
+//! an administrator's concurrent resize of the same pool can still be overwritten.
 
 use std::fs;
 use std::path::PathBuf;
@@ -28,12 +28,12 @@ pub enum ReserveError {
     Shortage {
         /// The pool.
         pool: PoolId,
-        /// Pages that were missing to the number asked for.
+        /// Number of additional pages that were needed.
         asked: u64,
         /// How many of these the kernel found.
         got: u64,
     },
-    /// The number of pages cannot be.
+    /// The page count overflows.
     #[error("{pool}: {pages} pages are not allowed: with the {persistent} there the count does not fit 64 bits")]
     Pages {
         /// The pool.
@@ -49,7 +49,7 @@ pub enum ReserveError {
     /// The ledger could not be used.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
-    /// The boot could not be identified, so reservations could not be told from those of an earlier boot.
+    /// The boot ID could not be read, so reservations cannot be distinguished from those of an earlier boot.
     #[error("cannot read the boot id from {BOOT_ID}: {0}")]
     BootId(std::io::Error),
 }
@@ -63,10 +63,11 @@ pub struct Reserver<K = Sysfs> {
 }
 
 impl Reserver {
-    /// The running kernel, with the ledger at `ledger` (beside it a `.lock` and a `.new` file are used).
+    /// A reserver for the running kernel, with the ledger at `ledger`. It also uses a `.lock` and a `.new` file in the
+    /// same directory.
     ///
     /// # Errors
-    /// [`ReserveError::BootId`] when `/proc` is not there.
+    /// [`ReserveError::BootId`] if `/proc` is not mounted.
     pub fn host(ledger: impl Into<PathBuf>) -> Result<Self, ReserveError> {
         let boot_id = fs::read_to_string(BOOT_ID).map_err(ReserveError::BootId)?;
         Ok(Self::new(Sysfs::default(), ledger, boot_id.trim()))
@@ -100,11 +101,12 @@ impl<K: KernelPages> Reserver<K> {
             self.kernel.set_persistent(pool, before)?;
             return Err(ReserveError::Shortage { pool, asked, got });
         }
-        // Someone shrank the pool below the old baseline: what is left is theirs, and ours starts above it.
+        // If another program shrank the pool below the old baseline, the remaining pages are not ours, and our share
+        // starts above them.
         let baseline = entry.baseline.min(before);
         let recorded = ledger.record(Entry { pool, pages, baseline });
         if let Err(error) = recorded {
-            // Unrecorded pages would stay reserved for ever.
+            // Unrecorded pages would stay reserved permanently.
             self.kernel.set_persistent(pool, before)?;
             return Err(error.into());
         }
@@ -112,15 +114,15 @@ impl<K: KernelPages> Reserver<K> {
         Ok(asked)
     }
 
-    /// Gives back our pages of `pool`; returns how many that were. None reserved is no error.
+    /// Releases our pages of `pool` and returns their number. It is not an error if none are reserved.
     ///
     /// # Errors
-    /// When the kernel or the ledger cannot be used. What could not be given back stays recorded as ours.
+    /// If the kernel or the ledger cannot be accessed. Pages that could not be released stay recorded as ours.
     pub fn release(&self, pool: PoolId) -> Result<u64, ReserveError> {
         self.release_from(&mut self.open()?, pool)
     }
 
-    /// Gives back our pages of all pools; returns how many that were.
+    /// Releases our pages of all pools and returns their number.
     ///
     /// # Errors
     /// The first error, after all pools were tried.
@@ -138,7 +140,7 @@ impl<K: KernelPages> Reserver<K> {
         Ok(held_of(&self.open()?, pool, self.kernel.counts(pool)?))
     }
 
-    /// Counts of every pool, with our share, under one turn of the ledger.
+    /// The counts of every pool and our share of it, read under one lock of the ledger.
     pub(crate) fn shares(&self) -> Result<Vec<(PoolId, Counts, u64)>, ReserveError> {
         let ledger = self.open()?;
         let share = |pool| {
@@ -148,7 +150,7 @@ impl<K: KernelPages> Reserver<K> {
         self.kernel.pools()?.into_iter().map(share).collect()
     }
 
-    /// The kernel's side.
+    /// The kernel interface.
     pub fn kernel(&self) -> &K {
         &self.kernel
     }
@@ -216,7 +218,7 @@ mod tests {
 
         fn counts(&self, pool: PoolId) -> Result<Counts, SysfsError> {
             let persistent = self.persistent.borrow().get(&pool).copied().ok_or(SysfsError::NoPool(pool))?;
-            // Surplus pages are there all the time, to catch code that takes them for reserved ones.
+            // Surplus pages are always present, to catch code that mistakes them for reserved ones.
             Ok(Counts { total: persistent + 3, free: persistent, surplus: 3 })
         }
 

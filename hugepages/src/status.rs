@@ -1,8 +1,7 @@
-//! The hugepage pools of a host at a glance.
+//! A summary of a host's hugepage pools.
 //!
-//! A [`Status`] is a snapshot: one row per NUMA node and page size, read one after the other. It serialises for
-//! programs and prints as a table for people. Reading it changes nothing; it fails only when the kernel's files or the
-//! ledger cannot be read.
+//! A [`Status`] has one row per NUMA node and page size. The rows are not read atomically. It can be serialized, or
+//! printed as a table. Reading it changes nothing, and fails only if the kernel's files or the ledger cannot be read.
 
 use std::fmt;
 
@@ -19,7 +18,7 @@ pub struct PoolStatus {
     pub pool: PoolId,
     /// Pages in the pool.
     pub total: u64,
-    /// Pages no one has faulted in.
+    /// Pages that have not been faulted in.
     pub free: u64,
     /// Pages in use above the size that was set.
     pub surplus: u64,

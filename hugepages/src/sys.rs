@@ -20,10 +20,11 @@ pub(crate) fn base_page_bytes() -> usize {
     usize::try_from(bytes).unwrap_or(crate::BUFFER_ALIGN)
 }
 
-/// Maps zeroed private memory; with `huge` from the hugepage pool, where the kernel sets the pages aside at once.
+/// Maps zeroed private memory. With `huge`, it comes from the hugepage pool, and the kernel reserves the pages
+/// immediately.
 ///
-/// Plain memory is mapped without reserving swap for it, because pools are sized for the worst case and mostly
-/// stay untouched.
+/// Regular memory is mapped without reserving swap for it, because pools are sized for the worst case and mostly stay
+/// untouched.
 pub(crate) fn map_anonymous(bytes: usize, huge: Option<PageSize>) -> io::Result<NonNull<u8>> {
     let extra = match huge {
         Some(size) => libc::MAP_HUGETLB | ((size.log2() as libc::c_int) << libc::MAP_HUGE_SHIFT),

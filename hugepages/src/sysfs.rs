@@ -1,11 +1,11 @@
-//! The kernel's hugepage pools, as sysfs shows them.
+//! The kernel's hugepage pools, as exposed in sysfs.
 //!
-//! One pool is one page size on one NUMA node: `devices/system/node/node<N>/hugepages/hugepages-<size>kB/`. A kernel
-//! without NUMA has only `kernel/mm/hugepages/`, which is shown as node 0.
+//! A pool is one page size on one NUMA node: `devices/system/node/node<N>/hugepages/hugepages-<size>kB/`. A kernel
+//! without NUMA has only `kernel/mm/hugepages/`, which is reported as node 0.
 //!
-//! [`KernelPages`] is the seam: the reservation logic is tested against a model of the kernel that runs out of memory
-//! on demand. [`Sysfs`] does the file access, below a root that tests replace. It keeps no state, so every call sees
-//! what other programs changed in between.
+//! The [`KernelPages`] trait lets the reservation logic be tested against a model of the kernel that runs out of memory
+//! on demand. [`Sysfs`] implements the file access, below a root that tests can replace. It keeps no state, so every
+//! call sees changes made by other programs.
 
 use std::fmt;
 use std::fs::{self, OpenOptions};
@@ -31,12 +31,12 @@ impl fmt::Display for PoolId {
     }
 }
 
-/// What a pool holds, in pages.
+/// The page counts of a pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     /// Pages in the pool, surplus included.
     pub total: u64,
-    /// Pages no one has faulted in.
+    /// Pages that have not been faulted in.
     pub free: u64,
     /// Pages in use above the size that was set; the kernel takes each back when it is freed.
     pub surplus: u64,
@@ -64,7 +64,7 @@ pub enum SysfsError {
         /// The system's error.
         source: io::Error,
     },
-    /// A file could not be written; without root rights this is the usual error.
+    /// A file could not be written. This is the usual error without root privileges.
     #[error("cannot set {path} to {pages} pages: {source}")]
     Write {
         /// The file.
@@ -74,12 +74,12 @@ pub enum SysfsError {
         /// The system's error.
         source: io::Error,
     },
-    /// A file holds something else than a page count.
+    /// A file does not contain a page count.
     #[error("{path} holds {text:?} where a page count is expected")]
     Count {
         /// The file.
         path: PathBuf,
-        /// What it holds.
+        /// The file's contents.
         text: String,
     },
 }
@@ -149,7 +149,7 @@ impl Sysfs {
 }
 
 impl Default for Sysfs {
-    /// The running kernel's, at `/sys`.
+    /// The running kernel's pools, at `/sys`.
     fn default() -> Self {
         Self::new("/sys")
     }

@@ -1,4 +1,5 @@
-//! The fallback to plain pages is said once per process. This file has one test because the count is per process.
+//! The fallback to regular pages is logged once per process. This file has only one test, because the count is per
+//! process.
 
 #![allow(clippy::unwrap_used)]
 

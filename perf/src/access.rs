@@ -1,12 +1,12 @@
-//! Which extent comes next: sequential or random, read or write.
+//! Access patterns: selects the next extent (sequential or random) and the direction (read or write).
 //!
-//! *What it is.* An endless, seeded sequence over a range of extents of equal size. Sequential ones start over at the
-//! end; reads and writes of a sequential mix share one sequence, as fio's do.
+//! *What it is.* An endless, seeded sequence over a range of equally sized extents. Sequential patterns wrap around at
+//! the end. As in fio, the reads and writes of a sequential mix share one sequence.
 
 use clap::ValueEnum;
 use serde::Serialize;
 
-/// Kind of load.
+/// I/O pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pattern {
@@ -41,7 +41,7 @@ impl Pattern {
 pub struct Rng(u64);
 
 impl Rng {
-    /// The sequence of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
@@ -79,7 +79,7 @@ pub struct Choice {
     pub extent: u64,
 }
 
-/// The sequence; see the module.
+/// An access sequence; see the module documentation.
 #[derive(Debug, Clone)]
 pub struct Access {
     random: bool,

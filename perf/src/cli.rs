@@ -1,6 +1,6 @@
-//! The command line.
+//! Command-line interface.
 //!
-//! Everything that can be refused without a connection is refused here, with what is allowed.
+//! Arguments that can be validated without a connection are validated here. Errors state the allowed values.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -19,8 +19,7 @@ use crate::session::SessionParams;
 use crate::units::{parse_size, parse_target, parse_time};
 use addax_engine::cpus::{Cpus, parse_cpus};
 
-const EXAMPLES: &str = "\
-Examples:
+const EXAMPLES: &str = "Examples:
   Random 4 KiB reads for ten seconds, with the keys that `addax volume attach` saved on this machine:
     addax-perf run --target 127.0.0.1:4420 --nqn nqn.2026-11.io.addax:volume:data --host-nqn nqn.2026-11.io.example:me
   With keys that `addax host-secret export` wrote:
@@ -32,20 +31,19 @@ Examples:
   Check one replica of that volume with the same log:
     addax-perf verify --target 127.0.0.1:4431 --nqn REPLICA --log data.wlog --expect-volume NQN --phase check
 
-Exit codes: 0 all right; 1 mismatch; 2 usage; 3 I/O error or no connection.";
+Exit codes: 0 success; 1 mismatch; 2 usage error; 3 I/O or connection error.";
 
-const BENCH_EXAMPLES: &str = "\
-Examples:
+const BENCH_EXAMPLES: &str = "Examples:
   The quick subset against a built SPDK tree, report under target/bench:
     SPDK_DIR=/usr/src/spdk addax-perf bench
-  One cell, longer:
+  One cell, with longer runs:
     addax-perf bench --cells malloc/read/4k/qd32/c1 --pairs 9 --seconds 5 --rest no
-  What a change has done:
+  Compare the results before and after a change:
     addax-perf bench-compare before.json target/bench/bench.json
 
-Exit codes: 0 all right; 2 usage; 3 a run has failed.";
+Exit codes: 0 success; 2 usage error; 3 a run failed.";
 
-/// Load and verification for NVMe/TCP namespaces.
+/// Load generator and data verifier for NVMe/TCP namespaces.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
 pub struct Cli {
@@ -53,112 +51,112 @@ pub struct Cli {
     pub command: CommandLine,
 }
 
-/// What to do.
+/// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum CommandLine {
-    /// Measure: IOPS, bandwidth and latencies.
+    /// Measure IOPS, bandwidth and latency.
     #[command(after_help = EXAMPLES)]
     Run(RunArgs),
-    /// Judge: write self-describing blocks, read them back, tell lost, stale, torn and misplaced ones apart.
+    /// Write self-describing blocks, read them back, and report lost, stale, torn and misplaced data.
     #[command(after_help = EXAMPLES)]
     Verify(VerifyArgs),
-    /// Race a data plane against a stock SPDK target and the floor, over a matrix of devices and loads.
+    /// Benchmark the data plane against upstream SPDK and a loopback baseline, over a matrix of devices and workloads.
     #[command(after_help = BENCH_EXAMPLES)]
     Bench(BenchArgs),
-    /// Compare two results of bench: what a change has done.
+    /// Compare two result files written by bench.
     BenchCompare(CompareArgs),
 }
 
-/// Form of the results on standard output.
+/// Format of the results on standard output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Output {
     Table,
     Json,
 }
 
-/// Whom to connect to and how.
+/// Target and connection options.
 #[derive(Debug, Clone, Args)]
 pub struct TargetArgs {
-    /// Address of the target: address, address:port or [address]:port; the port is 4420 unless given.
+    /// Target address, as address, address:port or [address]:port. The port defaults to 4420.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_target)]
     pub target: SocketAddr,
-    /// Subsystem to connect to.
+    /// NQN of the subsystem to connect to.
     #[arg(long)]
     pub nqn: String,
-    /// Name of this host, as in the subsystem's list of allowed hosts.
+    /// Host NQN, as it appears in the subsystem's list of allowed hosts.
     #[arg(long, default_value = "nqn.2026-11.io.addax:perf")]
     pub host_nqn: String,
-    /// Identifier of this host; made from its name unless given.
+    /// Host ID. Defaults to a UUID derived from the host NQN.
     #[arg(long, value_name = "UUID")]
     pub host_id: Option<Uuid>,
     #[command(flatten)]
     pub keys: KeyArgs,
-    /// Namespace.
+    /// Namespace ID.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=0xFFFF_FFFE))]
     pub nsid: u32,
-    /// I/O queues (one TCP connection each) on every core.
+    /// Number of I/O queues per core. Each queue uses one TCP connection.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub connections: u16,
-    /// I/Os in flight on every connection.
+    /// Queue depth: the number of in-flight I/Os per connection.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1023))]
     pub qd: u16,
-    /// Processors to run on: a hexadecimal mask (0x3) or a list in brackets ([0,2-3]).
+    /// CPUs to run on, as a hexadecimal mask (0x3) or a list in brackets ([0,2-3]).
     #[arg(long, default_value = "0x1", value_parser = parse_cpus)]
     pub cores: Cpus,
-    /// Do not pin threads to their processors.
+    /// Do not pin threads to CPUs.
     #[arg(long)]
     pub no_pin: bool,
-    /// How long a lost connection is tried again before I/O fails.
+    /// Time to keep reconnecting after a connection is lost, before I/O fails.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_time)]
     pub ctrl_loss_timeout: Duration,
-    /// How long an I/O may take on one connection before the connection counts as lost.
+    /// I/O timeout. A connection is considered lost when an I/O exceeds it.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_time)]
     pub io_timeout: Duration,
-    /// Keep-alive timeout; 0 for none.
+    /// Keep-alive timeout; 0 disables keep-alive.
     #[arg(long, value_name = "TIME", default_value = "15s", value_parser = parse_time)]
     pub keep_alive: Duration,
-    /// Digests of PDU headers.
+    /// Enable PDU header digests.
     #[arg(long)]
     pub header_digest: bool,
-    /// Digests of data.
+    /// Enable PDU data digests.
     #[arg(long)]
     pub data_digest: bool,
 }
 
-/// The load.
+/// Workload options.
 #[derive(Debug, Clone, Args)]
 pub struct LoadArgs {
     /// Percentage of reads in rw and randrw.
     #[arg(long, default_value_t = 70, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub mix: u32,
-    /// Bytes of one I/O.
+    /// I/O size in bytes.
     #[arg(long, value_name = "SIZE", default_value = "4k", value_parser = parse_size)]
     pub bs: u64,
-    /// How long to run (10s unless --size is given).
+    /// Run time. Defaults to 10s if --size is not set.
     #[arg(long, value_parser = parse_time, conflicts_with = "size")]
     pub time: Option<Duration>,
-    /// How much to do: bytes read and written in all by run, bytes written by verify.
+    /// Amount of data: total bytes read and written for run, bytes written for verify.
     #[arg(long, value_parser = parse_size)]
     pub size: Option<u64>,
-    /// I/Os per second in all, at most; as fast as it goes unless given.
+    /// Maximum total IOPS. Unlimited by default.
     #[arg(long, value_name = "IOPS", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
-    /// First byte of the region to use; a multiple of --bs.
+    /// Start of the region to use, in bytes. Must be a multiple of --bs.
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_size)]
     pub offset: u64,
-    /// Bytes of the region to use (up to the end of the namespace unless given).
+    /// Length of the region to use, in bytes. Defaults to the rest of the namespace.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub range: Option<u64>,
-    /// Seed of the order and of the data of run.
+    /// Random seed for the access order and for the data that run writes.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// I/O errors after which to end; 0 for no limit.
+    /// Number of I/O errors after which to abort; 0 means no limit.
     #[arg(long, default_value_t = 100)]
     pub max_errors: u64,
-    /// Form of the results.
+    /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Output,
-    /// No progress on standard error.
+    /// Do not print progress to standard error.
     #[arg(short, long)]
     pub quiet: bool,
 }
@@ -168,7 +166,7 @@ pub struct LoadArgs {
 pub struct RunArgs {
     #[command(flatten)]
     pub target: TargetArgs,
-    /// Kind of load.
+    /// I/O pattern.
     #[arg(long, value_enum, default_value = "randread")]
     pub rw: Pattern,
     #[command(flatten)]
@@ -178,18 +176,18 @@ pub struct RunArgs {
 /// Which phases of a verification to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PhaseChoice {
-    /// Writes and judged reads under load.
+    /// Write under load and verify the reads that are part of the workload.
     Write,
-    /// Read everything and judge it.
+    /// Read back and verify all data.
     Check,
-    /// First one, then the other.
+    /// Run the write phase, then the check phase.
     Both,
 }
 
-/// What units must hold that the log has never written.
+/// Expected content of units that the log has no write for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Unwritten {
-    /// Anything, unless it is a block of this log.
+    /// Any content except a block from this log.
     Any,
     /// Zeroes.
     Zero,
@@ -200,38 +198,40 @@ pub enum Unwritten {
 pub struct VerifyArgs {
     #[command(flatten)]
     pub target: TargetArgs,
-    /// Write log; made when it does not exist, continued when it does. Takes 8 bytes of memory for each 4 KiB of the
-    /// volume (128 MiB for 64 GiB) and is compacted when it has grown beyond 64 MiB and twice its compacted size.
+    /// Write log file. It is created if it does not exist, and continued otherwise. The log uses 8 bytes of memory per
+    /// 4 KiB of the volume (128 MiB for 64 GiB). The file is compacted when it exceeds both 64 MiB and twice its
+    /// compacted size.
     #[arg(long, value_name = "FILE")]
     pub log: PathBuf,
     /// Phases to run.
     #[arg(long, value_enum, default_value = "both")]
     pub phase: PhaseChoice,
-    /// Volume that the blocks name (the subsystem unless given); needed to check a replica by itself.
+    /// Volume name that the blocks must contain. Defaults to the subsystem NQN. Required to check a replica directly.
     #[arg(long, value_name = "NAME")]
     pub expect_volume: Option<String>,
-    /// Kind of load in the write phase.
+    /// I/O pattern of the write phase.
     #[arg(long, value_enum, default_value = "randrw")]
     pub rw: Pattern,
     #[command(flatten)]
     pub load: LoadArgs,
-    /// Bytes that a write changes at once: a power of two from 512 (the block size, at most 4k, unless given). Beyond 4k
-    /// whole I/Os of up to that size must be atomic.
+    /// Atomic write size in bytes: a power of two, at least 512. Defaults to the block size, capped at 4k. With a value
+    /// above 4k, whole I/Os of up to that size must be atomic.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub atomic: Option<u64>,
-    /// What was never written must be: anything, or zeroes.
+    /// Expected content of blocks that were never written.
     #[arg(long, value_enum, default_value = "any")]
     pub unwritten: Unwritten,
-    /// Check only what was ever written, instead of the whole region.
+    /// Check only the blocks that were written, instead of the whole region.
     #[arg(long)]
     pub written_only: bool,
-    /// Mismatches to describe.
+    /// Maximum number of mismatches to report in detail.
     #[arg(long, value_name = "COUNT", default_value_t = 20)]
     pub samples: usize,
-    /// Wait for the disk at every append to the log, so that it outlives a crash of this machine.
+    /// Sync the log after every append, so that it survives a crash of this machine.
     #[arg(long)]
     pub sync_log: bool,
-    /// Before anything of unknown fate is read after a restart: time for the target to end what the last run had sent.
+    /// Time for the target to complete the previous run's in-flight writes, before blocks with an unknown outcome are
+    /// read.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_time)]
     pub settle: Duration,
 }
@@ -279,7 +279,7 @@ impl TargetArgs {
 }
 
 impl LoadArgs {
-    /// When to end.
+    /// The stop condition.
     #[must_use]
     pub fn limit(&self) -> Limit {
         match (self.size, self.time) {
@@ -288,33 +288,33 @@ impl LoadArgs {
         }
     }
 
-    /// The region of a namespace of `bytes` bytes: first byte and length, the latter whole I/Os.
+    /// Returns the offset and length, in bytes, of the region to use in a namespace of `bytes` bytes.
     ///
     /// # Errors
-    /// What is not allowed, and what is.
+    /// The region is misaligned, out of range or smaller than one I/O.
     pub fn region(&self, bytes: u64) -> Result<(u64, u64), String> {
         let Self { bs, offset, .. } = *self;
         if !offset.is_multiple_of(bs) {
-            return Err(format!("--offset {offset} is not allowed: a multiple of --bs {bs} is needed"));
+            return Err(format!("--offset {offset} must be a multiple of --bs {bs}"));
         }
         let most = bytes.saturating_sub(offset);
         let range = self.range.unwrap_or(most);
         if range > most {
-            return Err(format!("--range {range} from --offset {offset} ends beyond the namespace of {bytes} bytes"));
+            return Err(format!("--range {range} at --offset {offset} extends beyond the namespace of {bytes} bytes"));
         }
         if range < bs {
-            return Err(format!("a region of {range} bytes has no room for one I/O of --bs {bs}"));
+            return Err(format!("a region of {range} bytes is too small for one I/O of --bs {bs}"));
         }
         Ok((offset, range))
     }
 
-    /// Checks the size of I/Os against the namespace.
+    /// Validates the I/O size against the namespace.
     ///
     /// # Errors
-    /// What is not allowed, and what is.
+    /// The size is zero, misaligned or too large.
     pub fn check_io_size(&self, unit: u64, most: u64) -> Result<(), String> {
         if self.bs == 0 || !self.bs.is_multiple_of(unit) || self.bs > most {
-            return Err(format!("--bs {} is not allowed: a multiple of {unit} up to {most} is needed here", self.bs));
+            return Err(format!("--bs {} must be a multiple of {unit} and at most {most} for this namespace", self.bs));
         }
         Ok(())
     }

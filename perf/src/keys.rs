@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 /// The NQN of a volume without the volume's name.
 const VOLUME_NQN_PREFIX: &str = "nqn.2026-11.io.addax:volume:";
-/// More bytes than any key has.
+/// Upper bound on the length of a key, in bytes.
 const KEY_BYTES_MAX: usize = 256;
 
 /// The flags that select keys.

@@ -1,20 +1,20 @@
-//! `addax-perf`: load and verification for NVMe/TCP namespaces, with the initiator that volumes use.
+//! `addax-perf`: a load generator and data verifier for NVMe/TCP namespaces, built on the initiator that volumes use.
 //!
-//! | Module | Job |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`cli`], [`units`] | command line; sizes, times, processors |
-//! | [`access`] | which block comes next: sequential, random, mixed |
+//! | [`cli`], [`units`] | command line; parsing of sizes, durations and addresses |
+//! | [`access`] | access patterns: sequential, random, mixed |
 //! | [`keys`] | key files for authentication and TLS |
-//! | [`session`] | one host association: connect, reconnect, retry what was in flight |
-//! | [`worker`] | keeps a queue depth of I/O running on one core; latencies, pauses |
-//! | [`load`] | the workload that only measures |
-//! | [`verify`] | the workload that judges |
-//! | [`run`], [`progress`] | puts them together on the engine's reactors |
+//! | [`session`] | one host association: connect, reconnect, retry in-flight I/O |
+//! | [`worker`] | maintains the queue depth on one core; records latencies and pauses |
+//! | [`load`] | the measurement workload |
+//! | [`verify`] | the verification workload |
+//! | [`run`], [`progress`] | run the workloads on the engine's reactors |
 //! | [`report`] | results as tables and JSON |
-//! | [`bench`] | races of data planes over a matrix of cells, and their comparison |
-//! | [`plane`], [`wirehost`] | a data plane as a process; a small host for what load is not |
+//! | [`bench`] | A/B benchmarks of data planes over a matrix of cells, and their comparison |
+//! | [`plane`], [`wirehost`] | data-plane process control; a minimal host for uses other than load generation |
 //!
-//! Exit codes: 0 all right, 1 mismatch, 2 usage, 3 I/O error or no connection.
+//! Exit codes: 0 success, 1 mismatch, 2 usage error, 3 I/O or connection error.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

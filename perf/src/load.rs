@@ -1,7 +1,6 @@
-//! The workload that only measures: random or sequential reads and writes of random bytes, for a time or an amount.
+//! The measurement workload: random or sequential reads and writes, limited by time or by bytes.
 //!
-//! *Data.* Every buffer is filled once with random bytes, which no device can compress; what is read back is not looked
-//! at.
+//! *Data.* Each buffer is filled once with random bytes, so that devices cannot compress it. Read data is not verified.
 
 use addax_engine::reactor::driver::Nanos;
 
@@ -9,7 +8,7 @@ use crate::access::{Access, Rng};
 use crate::session::IoError;
 use crate::worker::{Next, Request, Workload};
 
-/// When to end.
+/// Stop condition of a workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
     /// After this many nanoseconds.
@@ -19,7 +18,7 @@ pub enum Limit {
 }
 
 impl Limit {
-    /// Whether it is reached.
+    /// Whether the limit has been reached.
     #[must_use]
     pub fn reached(self, elapsed: Nanos, bytes: u64) -> bool {
         match self {
@@ -28,7 +27,7 @@ impl Limit {
         }
     }
 
-    /// The part that is done, from 0 to 1.
+    /// The completed fraction, from 0 to 1.
     #[must_use]
     pub fn part(self, elapsed: Nanos, bytes: u64) -> f64 {
         let (done, all) = match self {
@@ -39,7 +38,7 @@ impl Limit {
     }
 }
 
-/// The load of one worker; see the module.
+/// The workload of one worker; see the module documentation.
 #[derive(Debug)]
 pub struct Load {
     access: Access,
@@ -50,7 +49,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// I/Os of `io_bytes`, numbered as extents by `access`.
+    /// Creates a workload of `io_bytes`-sized I/Os on the extents that `access` selects.
     #[must_use]
     pub fn new(access: Access, io_bytes: u32, limit: Limit, seed: u64) -> Self {
         Self { access, io_bytes, limit, issued: 0, data: Rng::new(seed ^ 0xdada) }

@@ -71,6 +71,6 @@ fn print(output: Output, report: &impl Serialize, table: &str) {
 
 fn write(text: &str) {
     use std::io::Write;
-    // A reader that has gone does not change the outcome.
+    // A closed pipe must not change the exit code.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }

@@ -1,33 +1,34 @@
-//! How fast a worker may issue, when it is not to be as fast as it can.
+//! Rate limiter for a worker.
 //!
-//! *What it is.* Turns at a fixed distance. Who comes late may make up for at most [`LATE_NS`]: a pause of the target is not
-//! followed by a flood.
+//! *What it is.* Issue times at a fixed interval. A worker that falls behind may catch up by at most [`LATE_NS`], so
+//! that a target stall is not followed by a large burst.
 
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 
-/// Time whose missed turns are made up for.
+/// Maximum backlog that a worker may catch up on.
 const LATE_NS: Nanos = 50 * NANOS_PER_MS;
 
-/// The turns of a worker; see the module.
+/// The rate limiter of one worker; see the module documentation.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// Between two turns; 0 for no limit.
+    /// Interval between two I/Os; 0 means no limit.
     interval_ns: Nanos,
     next: Nanos,
 }
 
 impl Pace {
-    /// Of one of `workers` that together issue at most `rate` I/Os per second; as fast as it goes without a rate.
+    /// Creates the limiter for one of `workers` workers that together issue at most `rate` I/Os per second. `None`
+    /// means no limit.
     #[must_use]
     pub fn new(rate: Option<u32>, workers: usize) -> Self {
         let interval_ns = rate.map_or(0, |rate| 1_000_000_000 * workers as u64 / u64::from(rate.max(1)));
         Self { interval_ns, next: 0 }
     }
 
-    /// Takes a turn, if one has come by `elapsed`.
+    /// Takes the permit for one I/O, if one is due at `elapsed`.
     ///
     /// # Errors
-    /// The time until the next one.
+    /// Returns the time until the next permit is due.
     pub fn take(&mut self, elapsed: Nanos) -> Result<(), Nanos> {
         if self.interval_ns == 0 {
             return Ok(());
@@ -68,7 +69,7 @@ mod tests {
     fn a_pause_is_followed_by_no_flood() {
         let mut pace = Pace::new(Some(1000), 1);
         assert_eq!(taken(&mut pace, 0, SECOND), 1000);
-        // Ten seconds of silence: of their turns fifty are left, and the one that is due.
+        // After ten idle seconds, the burst is limited to fifty missed I/Os plus the one that is due.
         let burst = (0..).take_while(|_| pace.take(11 * SECOND).is_ok()).count();
         assert_eq!(burst, 51);
         assert_eq!(pace.take(11 * SECOND), Err(1_000_000));

@@ -1,7 +1,7 @@
-//! One line on standard error that says how far a long run is.
+//! Progress line on standard error.
 //!
-//! On a terminal the line is rewritten every second; elsewhere a line is added every ten seconds. With `--quiet` there
-//! is none.
+//! On a terminal, the line is rewritten every second. Otherwise a new line is printed every ten seconds. `--quiet`
+//! disables it.
 
 use std::io::{IsTerminal, Write};
 use std::rc::Rc;
@@ -14,13 +14,13 @@ use addax_engine::reactor::driver::NANOS_PER_S;
 use crate::units::Bytes;
 use crate::worker::Live;
 
-/// Seconds between lines where they are not rewritten.
+/// Seconds between lines when standard error is not a terminal.
 const PLAIN_EVERY_S: u64 = 10;
 
 /// Shows progress until it is dropped.
 #[derive(Debug)]
 pub struct Progress {
-    /// Only here is it held strongly: when it goes, the ticking ends.
+    /// The only strong reference. Dropping it ends the update task.
     _shown: Option<Rc<Shown>>,
 }
 
@@ -34,14 +34,14 @@ struct Shown {
 impl Drop for Shown {
     fn drop(&mut self) {
         if self.terminal {
-            // Progress is a courtesy: a closed standard error is no reason to fail.
+            // Progress output is best effort, so a closed standard error is ignored.
             let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }
 }
 
 impl Progress {
-    /// Begins to show the sum of `workers`.
+    /// Starts showing the combined progress of `workers`.
     #[must_use]
     pub fn start(core: &Core, what: &str, workers: Vec<Arc<Live>>, quiet: bool) -> Self {
         if quiet {

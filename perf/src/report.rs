@@ -1,7 +1,7 @@
-//! Results, for people and for programs.
+//! Results as tables and as JSON.
 //!
-//! *JSON.* Field names carry their unit (`_s` seconds, `_us` microseconds, `bytes`). They do not change their meaning;
-//! new ones may be added.
+//! *JSON.* Field names include their unit (`_s` seconds, `_us` microseconds, `bytes`). Existing fields keep their
+//! meaning; new fields may be added.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -27,7 +27,7 @@ pub struct Latency {
     pub max: f64,
 }
 
-/// Reads, writes or both.
+/// Results for reads, writes or both.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Direction {
     pub ios: u64,
@@ -38,16 +38,16 @@ pub struct Direction {
     pub latency_us: Option<Latency>,
 }
 
-/// A time, in seconds since the start.
+/// A time interval, in seconds since the start.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Span {
     pub start_s: f64,
     pub length_s: f64,
-    /// Which worker saw it.
+    /// Index of the worker that observed it.
     pub worker: usize,
 }
 
-/// What one phase of load has measured, over all cores.
+/// Results of one load phase, aggregated over all cores.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct LoadReport {
     pub elapsed_s: f64,
@@ -56,20 +56,20 @@ pub struct LoadReport {
     pub total: Direction,
     pub errors: u64,
     pub error_samples: Vec<String>,
-    /// I/Os that were sent again.
+    /// Number of I/O retries.
     pub retries: u64,
     pub reconnects: u64,
-    /// Times without connection.
+    /// Intervals without a connection.
     pub outages: Vec<Span>,
-    /// Times of at least 0.1 s with I/O outstanding and none completed.
+    /// Intervals of at least 0.1 s in which I/O was outstanding and none completed.
     pub pauses: Vec<Span>,
-    /// Why connections were lost or could not be made.
+    /// Reasons for lost connections and failed connection attempts.
     pub messages: Vec<String>,
     /// Why the phase ended early, if it did.
     pub aborted: Option<String>,
 }
 
-/// What was asked for.
+/// Parameters of the run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Setup {
     pub target: String,
@@ -102,14 +102,14 @@ pub struct VerifyReport {
     pub log_id: String,
     /// Number of this run in the log.
     pub run: u32,
-    /// Bytes of log that a crash had left incomplete.
+    /// Bytes dropped from the end of the log because a crash left them incomplete.
     pub log_dropped_bytes: u64,
-    /// Units whose last write was of unknown fate when the run began.
+    /// Units whose last write had an unknown outcome when the run started.
     pub uncertain_units: u64,
     pub written_units: u64,
     pub written_bytes: u64,
     pub checked_units: u64,
-    /// Whether the final read has covered all it was to cover.
+    /// Whether the check phase read its entire range.
     pub check_complete: bool,
     pub mismatches: BTreeMap<Class, u64>,
     pub mismatches_total: u64,
@@ -117,7 +117,7 @@ pub struct VerifyReport {
     pub mismatch_samples: Vec<Finding>,
     pub write: Option<LoadReport>,
     pub check: Option<LoadReport>,
-    /// Why a phase could not begin, if so.
+    /// Why a phase failed to start, if one did.
     pub failure: Option<String>,
 }
 
@@ -154,12 +154,12 @@ fn merge(into: &mut Measures, from: &Measures) {
     into.bytes += from.bytes;
     // All histograms have the same bounds, so that every value fits.
     if let Err(error) = into.latency.add(&from.latency) {
-        tracing::error!(%error, "latencies of a core are left out");
+        tracing::error!(%error, "failed to merge the latencies of a core");
     }
 }
 
 impl LoadReport {
-    /// The sum of all workers.
+    /// Aggregates the reports of all workers.
     #[must_use]
     pub fn new(workers: &[WorkerReport]) -> Self {
         let (mut read, mut write, mut total) = (Measures::default(), Measures::default(), Measures::default());
@@ -214,7 +214,7 @@ impl LoadReport {
             "time {:.2} s, errors {}, retries {}, reconnects {}",
             self.elapsed_s, self.errors, self.retries, self.reconnects
         );
-        for (what, spans) in [("without connection", &self.outages), ("pause", &self.pauses)] {
+        for (what, spans) in [("disconnected", &self.outages), ("pause", &self.pauses)] {
             for span in spans {
                 let _ = writeln!(out, "  {what}: {:.3} s, from {:.3} s", span.length_s, span.start_s);
             }
@@ -223,7 +223,7 @@ impl LoadReport {
             let _ = writeln!(out, "  {message}");
         }
         if let Some(why) = &self.aborted {
-            let _ = writeln!(out, "ended early: {why}");
+            let _ = writeln!(out, "aborted: {why}");
         }
     }
 }
@@ -246,7 +246,7 @@ impl Setup {
 }
 
 impl RunReport {
-    /// For people.
+    /// Formats the report as a human-readable table.
     #[must_use]
     pub fn table(&self) -> String {
         let mut out = String::new();
@@ -257,7 +257,7 @@ impl RunReport {
 }
 
 impl VerifyReport {
-    /// Takes over what was wrong.
+    /// Copies the mismatches into the report.
     pub fn set_findings(&mut self, findings: &Findings) {
         self.mismatches = Class::ALL.iter().map(|c| (*c, findings.counts.get(c).copied().unwrap_or(0))).collect();
         self.mismatches_total = findings.total();
@@ -265,14 +265,14 @@ impl VerifyReport {
         self.mismatch_samples.clone_from(&findings.samples);
     }
 
-    /// For people.
+    /// Formats the report as a human-readable table.
     #[must_use]
     pub fn table(&self) -> String {
         let mut out = String::new();
         self.setup.table(&mut out);
         let _ = writeln!(
             out,
-            "volume {}, log {} (run {}), {} units written, {} of unknown fate at the start",
+            "volume {}, log {} (run {}), {} units written, {} with an unknown outcome at the start",
             self.volume, self.log, self.run, self.written_units, self.uncertain_units
         );
         for (name, phase) in [("write phase", &self.write), ("check phase", &self.check)] {
@@ -293,7 +293,7 @@ impl VerifyReport {
         }
         for finding in &self.mismatch_samples {
             let Finding { class, unit, offset, expected, found, transient } = finding;
-            let transient = if *transient { ", right at a later read" } else { "" };
+            let transient = if *transient { ", correct on a later read" } else { "" };
             let _ =
                 writeln!(out, "  {class}: unit {unit} at byte {offset}: expected {expected}; found {found}{transient}");
         }

@@ -1,9 +1,9 @@
-//! Puts target, workloads and reactors together.
+//! Runs workloads against a target on the engine's reactors.
 //!
-//! *Flow.* The engine's reactors start, one data core per processor asked for. The control core asks what the namespace
-//! is, makes the workloads, runs a worker on every data core, and stops the reactors.
+//! *Flow.* The reactors start, with one data core per requested CPU. The control core identifies the namespace, creates
+//! the workloads, runs a worker on each data core, and stops the reactors.
 //!
-//! *When things fail.* [`Failure`] carries the exit code: usage or I/O.
+//! *Failures.* [`Failure`] determines the exit code: usage error or I/O error.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -34,26 +34,27 @@ use crate::verify::workload::{Phase, Region, Verifier};
 use crate::verify::writelog::{Header, Opened, WriteLog};
 use crate::worker::{self, Live, WorkerParams, WorkerReport, Workload};
 
-/// Why there is no report.
+/// An error that prevents a report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Something asked for is not allowed.
+    /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
-    /// No connection, or the log cannot be used.
+    /// The connection failed, or the log is unusable.
     #[error("{0}")]
     Io(String),
 }
 
-/// What can be told to stop.
+/// The workers that a signal stops.
 type Stops = Arc<Mutex<Vec<Arc<Live>>>>;
 
-/// The signals that end a run early. They are blocked before any thread starts, so that all inherit it.
+/// Handles the signals that end a run early. They are blocked before any thread starts, so that all threads inherit the
+/// mask.
 fn end_on_signals(stops: &Stops) -> Result<(), Failure> {
     let mut set = SigSet::empty();
     set.add(Signal::SIGINT);
     set.add(Signal::SIGTERM);
-    set.thread_block().map_err(|e| Failure::Io(format!("signals: {e}")))?;
+    set.thread_block().map_err(|e| Failure::Io(format!("cannot block signals: {e}")))?;
     let stops = Arc::clone(stops);
     let listen = move || {
         for count in 0.. {
@@ -61,7 +62,7 @@ fn end_on_signals(stops: &Stops) -> Result<(), Failure> {
                 return;
             }
             if count > 0 {
-                // Asked twice: the target may never answer what is in flight.
+                // On a second signal, exit immediately: the target may never complete the in-flight I/O.
                 std::process::exit(130);
             }
             if let Ok(lives) = stops.lock() {
@@ -72,11 +73,11 @@ fn end_on_signals(stops: &Stops) -> Result<(), Failure> {
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(listen)
-        .map_err(|e| Failure::Io(format!("signals: {e}")))?;
+        .map_err(|e| Failure::Io(format!("cannot start the signal thread: {e}")))?;
     Ok(())
 }
 
-/// Runs `job` on the control core of fresh reactors.
+/// Starts reactors and runs `job` on the control core.
 fn on_reactors<T, F>(target: &TargetArgs, job: impl FnOnce(Host) -> F + 'static) -> Result<T, Failure>
 where
     T: 'static,
@@ -85,11 +86,11 @@ where
     let keys = target.keys.load(&target.host_nqn, &target.nqn).map_err(Failure::Usage)?;
     let stops = Stops::default();
     end_on_signals(&stops)?;
-    // I/O buffers are the workers' own; the reactors only need a pool to exist.
+    // Workers allocate their own I/O buffers, so the reactors need only a minimal pool.
     let small = ClassConfig { bytes: 8 << 10, count: 8 };
     let policy = MapPolicy { hugepages: Hugepages::Never, ..MapPolicy::default() };
     let pool = BufPool::new(PoolConfig { small, large: ClassConfig { bytes: 16 << 10, count: 0 }, policy })
-        .map_err(|e| Failure::Io(format!("buffers: {e}")))?;
+        .map_err(|e| Failure::Io(format!("cannot allocate buffers: {e}")))?;
     let cpus = target.cores.0.clone();
     let (rpc_socket, rebuild_limit) = (PathBuf::new(), std::sync::Arc::default());
     let options = Options { rpc_socket, cpus: cpus.clone(), interrupt_mode: false, rebuild_limit };
@@ -104,20 +105,20 @@ where
             core.stop();
         });
     };
-    start::run(config, init).map_err(|e| Failure::Io(format!("start: {e}")))?;
+    start::run(config, init).map_err(|e| Failure::Io(format!("cannot start the reactors: {e}")))?;
     let result = outcome.borrow_mut().take();
-    result.unwrap_or_else(|| Err(Failure::Io("a reactor has ended early".to_owned())))
+    result.unwrap_or_else(|| Err(Failure::Io("a reactor exited unexpectedly".to_owned())))
 }
 
-/// What came of workers.
+/// Combined outcome of the workers.
 struct Worked<W> {
     reports: Vec<WorkerReport>,
     workloads: Vec<W>,
-    /// Why a worker could not begin.
+    /// Why a worker failed to start.
     failure: Option<Failure>,
 }
 
-/// The control core, for a job.
+/// Context of a job on the control core.
 struct Host {
     app: App,
     stops: Stops,
@@ -133,7 +134,7 @@ impl Host {
         })
     }
 
-    /// Runs one workload per data core, in order, and gives them back.
+    /// Runs one workload per data core and returns the workloads in their original order.
     async fn work<W: Workload>(
         &self,
         what: &str,
@@ -169,7 +170,7 @@ impl Host {
         let mut worked = Worked { reports: Vec::new(), workloads: Vec::new(), failure: None };
         for worker in running {
             let Some((report, workload)) = worker.await else {
-                return Err(Failure::Io("a reactor has ended early".to_owned()));
+                return Err(Failure::Io("a reactor exited unexpectedly".to_owned()));
             };
             worked.workloads.push(workload);
             match report {
@@ -182,10 +183,11 @@ impl Host {
     }
 }
 
-/// A namespace that comes back under another identifier is judged by its data; another format cannot be used.
+/// Rejects a namespace that shrank or changed its format. A changed identifier is accepted, because the data is what is
+/// verified.
 fn same_format(expected: &NamespaceInfo, found: &NamespaceInfo) -> Result<(), String> {
     if found.limits != expected.limits || found.blocks < expected.blocks {
-        return Err("the namespace has become smaller or has another format since it was looked at".to_owned());
+        return Err("the namespace shrank or changed its format after it was probed".to_owned());
     }
     Ok(())
 }
@@ -212,10 +214,10 @@ fn setup(target: &TargetArgs, load: &LoadArgs, pattern: Pattern, reports: &[&Wor
     }
 }
 
-/// `addax-perf run`.
+/// Implements `addax-perf run`.
 ///
 /// # Errors
-/// When nothing could be measured.
+/// The measurement could not start.
 pub fn run(args: RunArgs) -> Result<RunReport, Failure> {
     let target = args.target.clone();
     on_reactors(&target, move |host| async move { measure(host, args).await })
@@ -236,7 +238,8 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
             Limit::Bytes(all) => Limit::Bytes(all / count + if worker < all % count { 1 } else { 0 }),
             time => time,
         };
-        // Each core has its own part in sequential order, so that together they touch everything once.
+        // In sequential patterns each core has its own part of the range, so that together they access every extent
+        // once.
         let (from, to) = if rw.is_random() || extents < count {
             (0, extents)
         } else {
@@ -254,13 +257,13 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
     Ok(RunReport { setup, load: LoadReport::new(&reports) })
 }
 
-/// `addax-perf verify`.
+/// Implements `addax-perf verify`.
 ///
 /// # Errors
-/// When nothing could be judged.
+/// The verification could not start.
 pub fn verify(args: VerifyArgs) -> Result<VerifyReport, Failure> {
     if args.target.cores.0.len() != 1 {
-        return Err(Failure::Usage("--cores: a verification runs on one core; use --connections for more".to_owned()));
+        return Err(Failure::Usage("--cores: verify runs on one core; use --connections for more parallelism".to_owned()));
     }
     let target = args.target.clone();
     on_reactors(&target, move |host| async move { judge(host, args).await })
@@ -270,19 +273,19 @@ fn rules(args: &VerifyArgs, namespace: &NamespaceInfo) -> Result<Rules, Failure>
     let block = u64::from(namespace.limits.block_size);
     let atomic = args.atomic.unwrap_or(block.min(UNIT_BYTES as u64));
     if !atomic.is_power_of_two() || !(512..=1 << 30).contains(&atomic) {
-        return Err(Failure::Usage(format!("--atomic {atomic} is not allowed: a power of two from 512 is needed")));
+        return Err(Failure::Usage(format!("--atomic {atomic} must be a power of two from 512 to 1G")));
     }
     Ok(Rules { atomic_bytes: atomic as usize, unwritten_zero: args.unwritten == Unwritten::Zero })
 }
 
-/// The log and its model, opened or made.
+/// Opens or creates the write log and its model.
 fn open_log(args: &VerifyArgs, units: u64, rules: Rules) -> Result<Opened, Failure> {
     let volume = args.expect_volume.as_ref().unwrap_or(&args.target.nqn);
     let exists = args.log.try_exists().map_err(|e| Failure::Io(format!("log {}: {e}", args.log.display())))?;
     if !exists {
         if args.phase == PhaseChoice::Check {
             return Err(Failure::Usage(format!(
-                "--log {}: nothing to check against: no such file",
+                "--log {}: no such file; the check phase needs an existing write log",
                 args.log.display()
             )));
         }
@@ -294,14 +297,15 @@ fn open_log(args: &VerifyArgs, units: u64, rules: Rules) -> Result<Opened, Failu
     let header = opened.log.header();
     if header.volume != *volume {
         return Err(Failure::Usage(format!(
-            "--log {} is of volume {}, not of {volume}: give --expect-volume to check another copy of it",
+            "--log {} belongs to volume {}, not to {volume}; pass --expect-volume to check a replica or \
+             clone of that volume",
             args.log.display(),
             header.volume
         )));
     }
     if units < header.units {
         return Err(Failure::Usage(format!(
-            "the namespace has {units} units of {UNIT_BYTES} bytes, the log is of a volume of {}",
+            "the namespace has {units} units of {UNIT_BYTES} bytes, but the log is for a volume of {} units",
             header.units
         )));
     }
@@ -378,7 +382,7 @@ async fn judge(host: Host, args: VerifyArgs) -> Result<VerifyReport, Failure> {
     }
 }
 
-/// Runs a phase of the verification; without measures when it could not begin.
+/// Runs one verification phase. Returns no report if the phase failed to start.
 async fn phase(
     host: &Host,
     args: &VerifyArgs,
@@ -389,7 +393,7 @@ async fn phase(
 ) -> Result<(Option<LoadReport>, Verifier), Failure> {
     let Worked { reports, mut workloads, failure } =
         host.work(what, (&args.target, &args.load), namespace, vec![verifier]).await?;
-    let Some(mut verifier) = workloads.pop() else { return Err(Failure::Io("a reactor has ended early".to_owned())) };
+    let Some(mut verifier) = workloads.pop() else { return Err(Failure::Io("a reactor exited unexpectedly".to_owned())) };
     report.failure = failure.map(|failure| failure.to_string());
     let Some(worker) = reports.into_iter().next() else { return Ok((None, verifier)) };
     verifier.settle();

@@ -1,17 +1,17 @@
-//! One association of this host with a subsystem, on one core: connects, sends I/O, and when the connection is lost,
-//! reconnects and sends again what was in flight, as a real host does.
+//! One association between this host and a subsystem, on one core. Like a real host, it reconnects after a connection
+//! loss and resends the I/O that was in flight.
 //!
-//! *States.* Up: a controller and its I/O queues. Down: reconnecting, every [`BACKOFF_FIRST_NS`], later less often, for
-//! at most [`SessionParams::ctrl_loss_ns`]. Dead: given up; everything ends with an error.
+//! *States.* Up: the controller and its I/O queues are connected. Down: reconnecting, with a backoff that starts at
+//! [`BACKOFF_FIRST_NS`], for at most [`SessionParams::ctrl_loss_ns`]. Dead: reconnecting timed out, and all I/O fails.
 //!
-//! *Invariants.* An I/O that was submitted ends exactly once, through [`IoSink::io_done`], never from inside
-//! [`Session::submit`]. It is sent again only after the socket it was sent on is closed, or after its error.
+//! *Invariants.* A submitted I/O completes exactly once, through [`IoSink::io_done`], and never from inside
+//! [`Session::submit`]. It is resent only after its socket is closed or after it failed.
 //!
-//! *What is retried.* Everything when a connection ends. Path errors and aborts by queue deletion until the loss timeout;
-//! other errors without Do Not Retry at most [`RETRIES_MAX`] times. The rest is the caller's to count.
+//! *Retries.* All in-flight I/O is retried after a connection loss. Path errors and aborts due to queue deletion are
+//! retried until the controller loss timeout. Other errors without Do Not Retry are retried at most [`RETRIES_MAX`]
+//! times. The remaining errors are returned to the caller.
 //!
-//! *When things fail.* The loss of any queue ends the whole association: Linux does the same, and half a controller helps
-//! no one.
+//! *Failures.* As in Linux, the loss of any queue ends the whole association.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -32,44 +32,44 @@ use nvme_wire::{Cqe, Sgl, Status};
 use serde::Serialize;
 use slab::Slab;
 
-/// Pause before the first attempt to reconnect, and before an I/O is sent again after an error.
+/// Delay before the first reconnect attempt, and before a failed I/O is retried.
 pub const BACKOFF_FIRST_NS: Nanos = 100 * NANOS_PER_MS;
-/// Longest pause between attempts.
+/// Maximum delay between reconnect attempts.
 pub const BACKOFF_MAX_NS: Nanos = 500 * NANOS_PER_MS;
-/// How often an I/O that failed without Do Not Retry is sent again.
+/// Maximum number of retries for an I/O that failed without Do Not Retry.
 pub const RETRIES_MAX: u32 = 5;
-/// Errors of attempts that are kept for the report.
+/// Maximum number of connection errors kept for the report.
 const MESSAGES_MAX: usize = 16;
 
-/// How to connect and when to give up.
+/// Connection parameters and timeouts.
 #[derive(Debug, Clone)]
 pub struct SessionParams {
     pub controller: ControllerParams,
     pub nsid: u32,
-    /// I/O queues wanted.
+    /// Requested number of I/O queues.
     pub queues: u16,
-    /// How long a lost connection is tried again, and an I/O sent again.
+    /// Time limit for reconnecting and for retrying an I/O.
     pub ctrl_loss_ns: Nanos,
 }
 
-/// An I/O to be done.
+/// An I/O request.
 #[derive(Debug, Clone)]
 pub struct SessionIo {
     pub write: bool,
     pub lba: u64,
     pub blocks: u32,
     pub buf: BufSlice,
-    /// Given back with the result.
+    /// Returned with the completion.
     pub tag: u64,
 }
 
-/// Who hears of the end of I/O.
+/// Receives I/O completions.
 pub trait IoSink {
-    /// An I/O has ended.
+    /// Called when an I/O completes.
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, result: Result<(), IoError>);
 }
 
-/// Why an I/O has failed for good.
+/// A permanent I/O failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
     #[error("{0}")]
@@ -78,22 +78,22 @@ pub enum IoError {
     Unreachable(String),
 }
 
-/// A time without connection, in nanoseconds since the start of the session.
+/// An interval without a connection, in nanoseconds since the start of the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Outage {
     pub start_ns: Nanos,
-    /// Until the connection was back, or the attempts were given up.
+    /// Time until the connection was restored or reconnecting timed out.
     pub length_ns: Nanos,
 }
 
-/// What a session has been through.
+/// Statistics of a session.
 #[derive(Debug, Clone, Default)]
 pub struct SessionStats {
     pub reconnects: u64,
-    /// I/Os that were sent again.
+    /// Number of I/O retries.
     pub retries: u64,
     pub outages: Vec<Outage>,
-    /// Why connections ended or could not be made; the first few.
+    /// The first few reasons for lost connections and failed connection attempts.
     pub messages: Vec<String>,
 }
 
@@ -101,7 +101,7 @@ struct Pending {
     io: SessionIo,
     since: Nanos,
     attempts: u32,
-    /// Sent on the present association and not ended.
+    /// Whether the I/O is in flight on the current association.
     sent: bool,
 }
 
@@ -127,7 +127,7 @@ pub struct Session {
     pending: RefCell<Slab<Pending>>,
     waiting: RefCell<VecDeque<usize>>,
     next_conn: Cell<usize>,
-    /// Tells associations apart, so that late news of an old one is not taken for the present one's.
+    /// Association counter, used to ignore late events from an earlier association.
     association: Cell<u64>,
     pump_queued: Cell<bool>,
     closed: Cell<bool>,
@@ -167,7 +167,7 @@ impl Owner for Ears {
 
 impl ControllerEvents for Ears {
     fn event(self: Rc<Self>, _core: &Core, event: AsyncEvent) {
-        tracing::info!(?event, "event of the controller");
+        tracing::info!(?event, "asynchronous event from the controller");
     }
     fn lost(self: Rc<Self>, _core: &Core, loss: &Loss) {
         if let Some(session) = self.session() {
@@ -185,10 +185,10 @@ async fn connect(core: &Core, net: &dyn Net, params: &SessionParams) -> Result<(
     made
 }
 
-/// Asks what the namespace is, over an association of its own.
+/// Identifies the namespace over a temporary association.
 ///
 /// # Errors
-/// The first step that failed.
+/// Returns the error of the first step that failed.
 pub async fn probe(core: &Core, net: &dyn Net, params: &SessionParams) -> Result<NamespaceInfo, HostError> {
     let controller = Controller::connect(core, net, params.controller.clone()).await?;
     let namespace = namespace(core, &controller, params.nsid).await;
@@ -201,7 +201,7 @@ async fn namespace(core: &Core, controller: &Rc<Controller>, nsid: u32) -> Resul
     namespaces.into_iter().find(|n| n.nsid == nsid).ok_or_else(|| HostError::Invalid {
         field: "nsid",
         value: nsid.to_string(),
-        allowed: "an active namespace of the subsystem is needed",
+        allowed: "must be an active namespace of the subsystem",
     })
 }
 
@@ -232,10 +232,10 @@ async fn connect_queues(
 }
 
 impl Session {
-    /// Connects. The first connect is not tried again.
+    /// Connects. The initial connection attempt is not retried.
     ///
     /// # Errors
-    /// The first step that failed.
+    /// Returns the error of the first step that failed.
     pub async fn open(core: &Core, net: Rc<dyn Net>, params: SessionParams) -> Result<Rc<Self>, HostError> {
         let (up, namespace) = connect(core, &*net, &params).await?;
         let session = Rc::new(Self {
@@ -258,7 +258,7 @@ impl Session {
         Ok(session)
     }
 
-    /// Who hears of the end of I/O.
+    /// Sets the receiver of I/O completions.
     pub fn set_sink(&self, sink: Rc<dyn IoSink>) {
         *self.sink.borrow_mut() = Some(sink);
     }
@@ -284,13 +284,13 @@ impl Session {
         matches!(*self.state.borrow(), State::Up(_))
     }
 
-    /// What it has been through so far.
+    /// The statistics so far.
     #[must_use]
     pub fn stats(&self) -> SessionStats {
         self.stats.borrow().clone()
     }
 
-    /// Takes an I/O.
+    /// Queues an I/O.
     pub fn submit(self: &Rc<Self>, io: SessionIo) {
         let pending = Pending { io, since: self.core.now(), attempts: 0, sent: false };
         let key = self.pending.borrow_mut().insert(pending);
@@ -298,7 +298,7 @@ impl Session {
         self.queue_pump();
     }
 
-    /// Ends the association in good order.
+    /// Shuts down the association cleanly.
     pub async fn close(self: &Rc<Self>) {
         self.closed.set(true);
         self.association.set(self.association.get() + 1);
@@ -328,7 +328,7 @@ impl Session {
         }
     }
 
-    /// Sends what waits, as far as there is room; ends it when there is no hope.
+    /// Sends queued I/O while the queues have capacity, or fails it if the session is dead.
     fn pump(self: &Rc<Self>, core: &Core) {
         loop {
             let Some(key) = self.waiting.borrow_mut().pop_front() else { return };
@@ -355,7 +355,7 @@ impl Session {
         Some(Rc::clone(&up.conns[found]))
     }
 
-    /// Sends one; false when there is no room.
+    /// Sends one I/O. Returns false if no queue can accept it.
     fn send(&self, core: &Core, key: usize) -> bool {
         let Some(conn) = self.conn_with_room() else { return false };
         let mut all = self.pending.borrow_mut();
@@ -389,7 +389,7 @@ impl Session {
             is_retried(status, pending.attempts, waited < self.params.ctrl_loss_ns)
         };
         if again {
-            tracing::debug!(%status, "sent again after an error");
+            tracing::debug!(%status, "retrying a failed I/O");
             let session = Rc::clone(self);
             let retry = move |_: &Core| {
                 session.waiting.borrow_mut().push_back(key);
@@ -424,7 +424,7 @@ impl Session {
         let broken = up.conns.iter().any(|conn| !conn.is_open());
         *self.state.borrow_mut() = State::Up(up);
         if broken {
-            // It ended before anybody listened.
+            // A connection closed before its owner was set, so no event reports the loss.
             self.lost(&Loss::PeerClosed);
         }
         self.queue_pump();
@@ -442,7 +442,7 @@ impl Session {
             let mut all = self.pending.borrow_mut();
             all.iter_mut().filter_map(|(key, p)| std::mem::take(&mut p.sent).then_some(key)).collect()
         };
-        // Oldest first, before what was never sent.
+        // Resend these ahead of the I/O that was never sent.
         let mut waiting = self.waiting.borrow_mut();
         sent.into_iter().rev().for_each(|key| waiting.push_front(key));
         drop(waiting);
@@ -464,7 +464,7 @@ impl Session {
             let error = match self.core.timeout(left, attempt).await {
                 Some(Ok((up, namespace))) => return self.reconnected(since, up, namespace),
                 Some(Err(error)) => error.to_string(),
-                None => "no connection in time".to_owned(),
+                None => "connection attempt timed out".to_owned(),
             };
             self.note(format!("reconnect: {error}"));
             if self.core.now() >= give_up {
@@ -488,7 +488,7 @@ impl Session {
         self.outage(since);
         self.stats.borrow_mut().reconnects += 1;
         if !namespace.is_same_medium(&self.namespace.borrow()) {
-            self.note("the namespace is another after the reconnect".to_owned());
+            self.note("the namespace identity changed after the reconnect".to_owned());
         }
         *self.namespace.borrow_mut() = namespace;
         self.came_up(up);
@@ -501,7 +501,7 @@ impl Session {
     }
 }
 
-/// Whether an I/O that ended so is sent again.
+/// Whether an I/O that completed with `status` is retried.
 fn is_retried(status: Status, attempts: u32, in_time: bool) -> bool {
     if status.is_success() || !in_time {
         return false;

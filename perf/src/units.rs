@@ -1,4 +1,4 @@
-//! Sizes, times, processors and addresses as people write them, and back.
+//! Parsing and formatting of human-readable sizes, durations and addresses.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -9,7 +9,7 @@ pub const DEFAULT_PORT: u16 = 4420;
 
 /// A size: digits and a suffix of K, M, G or T (powers of 1024; `KiB` and `kb` mean the same).
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    let allowed = || format!("{text:?} is not a size: a number with K, M, G or T, such as 4k or 256M");
+    let allowed = || format!("{text:?} is not a size: expected a number with K, M, G or T, such as 4k or 256M");
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, suffix) = text.split_at(digits);
     let number: u64 = number.parse().map_err(|_| allowed())?;
@@ -24,9 +24,9 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     number.checked_mul(1 << shift).ok_or_else(allowed)
 }
 
-/// A time: a number with ms, s (the default), m or h.
+/// Parses a duration: a number with ms, s (the default), m or h.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
-    let allowed = || format!("{text:?} is not a time: a number with ms, s, m or h, such as 500ms or 10s");
+    let allowed = || format!("{text:?} is not a duration: expected a number with ms, s, m or h, such as 500ms or 10s");
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
     let (number, suffix) = text.split_at(digits);
     let number: f64 = number.parse().map_err(|_| allowed())?;
@@ -40,7 +40,7 @@ pub fn parse_time(text: &str) -> Result<Duration, String> {
     Duration::try_from_secs_f64(seconds).ok().filter(|t| t.as_secs() < 1 << 32).ok_or_else(allowed)
 }
 
-/// `address`, `address:port` or `[v6]:port`; names are looked up. The port is 4420 unless given.
+/// Parses `address`, `address:port` or `[v6]:port`, resolving host names. The port defaults to 4420.
 pub fn parse_target(text: &str) -> Result<SocketAddr, String> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     if let Ok(ip) = bare.parse::<std::net::IpAddr>() {
@@ -48,10 +48,10 @@ pub fn parse_target(text: &str) -> Result<SocketAddr, String> {
     }
     let with_port = if text.contains(':') { text.to_owned() } else { format!("{text}:{DEFAULT_PORT}") };
     let mut found = with_port.to_socket_addrs().map_err(|e| format!("{text:?} is not an address: {e}"))?;
-    found.next().ok_or_else(|| format!("{text:?} has no address"))
+    found.next().ok_or_else(|| format!("{text:?} does not resolve to an address"))
 }
 
-/// Bytes for people.
+/// A byte count that displays with a unit.
 #[derive(Debug, Clone, Copy)]
 pub struct Bytes(pub f64);
 
@@ -69,7 +69,7 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// Nanoseconds for people.
+/// A duration in nanoseconds that displays with a unit.
 #[derive(Debug, Clone, Copy)]
 pub struct Time(pub f64);
 

@@ -1,13 +1,13 @@
-//! A small NVMe/TCP host on plain blocking sockets: no reactor, no thread, one connection per queue.
+//! A minimal NVMe/TCP host on blocking sockets, with one connection per queue and no reactor or threads.
 //!
-//! *What it is for.* What the load generator cannot do: hold hundreds of idle associations, leave answers unread, come
-//! and go thousands of times, and time a single I/O without sleeping in between.
+//! *What it is for.* Cases that the load generator does not cover: holding hundreds of idle associations, leaving
+//! responses unread, connecting and disconnecting thousands of times, and timing a single I/O without sleeping.
 //!
-//! *Invariants.* One command at a time per call of [`Queue::run`]; [`Queue::send`] alone may have more in flight. No
-//! digests and no authentication: it connects only to data planes that a benchmark or a test has configured.
+//! *Invariants.* [`Queue::run`] executes one command at a time; only [`Queue::send`] allows more in flight. Digests and
+//! authentication are not supported, because it connects only to data planes that a benchmark or a test has configured.
 //! Every wait has a deadline.
 //!
-//! *When things fail.* After any error the queue is of no use any more; dropping closes its socket.
+//! *Failures.* A queue is unusable after any error. Dropping it closes its socket.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -21,34 +21,34 @@ use nvme_wire::pdu::{H2cData, IcReq};
 use nvme_wire::property::{Configuration, offset};
 use nvme_wire::{Cqe, Decoded, IoCommand, Link, NulPadded, Pdu, Role, Sgl, Sqe, Status, TermError};
 
-/// Longest wait for anything that a target must do.
+/// Timeout for any response from the target.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 /// The namespace of every command.
 const NSID: u32 = 1;
-/// In-capsule data that every target here takes on I/O queues, in bytes.
+/// In-capsule data size, in bytes, that all targets used here accept on I/O queues.
 const IN_CAPSULE_BYTES: usize = 4096;
 
-/// Why a queue cannot go on.
+/// A fatal queue error.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
-    /// The socket failed, or nothing came until the deadline.
+    /// The socket failed or timed out.
     #[error("socket: {0}")]
     Io(#[from] io::Error),
     /// The target has closed the connection.
     #[error("the target has closed the connection")]
     Closed,
-    /// The target broke the protocol.
-    #[error("the target broke the protocol: {0}")]
+    /// The target violated the protocol.
+    #[error("protocol violation by the target: {0}")]
     Protocol(String),
     /// A name does not fit into its field.
     #[error("name {0:?} is too long: at most 223 bytes are allowed")]
     Name(String),
-    /// A command ended with an error.
+    /// A command failed.
     #[error("{what}: {status}")]
     Refused {
-        /// What was asked for.
+        /// Name of the command.
         what: &'static str,
-        /// How it ended.
+        /// Completion status.
         status: Status,
     },
 }
@@ -62,9 +62,9 @@ impl From<TermError> for WireError {
 /// How to wait for bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// In the kernel.
+    /// Block in the kernel.
     Block,
-    /// Asking again and again: the waiting adds no wake-up of this host to a latency.
+    /// Busy-poll, so that this host's wake-up time is not part of a measured latency.
     Spin,
 }
 
@@ -81,7 +81,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// A connection after its initialisation.
+    /// Connects and exchanges ICReq and ICResp.
     ///
     /// # Errors
     /// See [`WireError`].
@@ -102,17 +102,17 @@ impl Queue {
         Ok(queue)
     }
 
-    /// How the answers are waited for from now on.
+    /// Sets how to wait for subsequent responses.
     ///
     /// # Errors
-    /// When the socket refuses.
+    /// The socket mode cannot be changed.
     pub fn set_wait(&mut self, wait: Wait) -> Result<(), WireError> {
         self.stream.set_nonblocking(wait == Wait::Spin)?;
         self.wait = wait;
         Ok(())
     }
 
-    /// The socket, for a host that behaves badly.
+    /// The raw socket, for simulating a misbehaving host.
     #[must_use]
     pub fn stream(&self) -> &TcpStream {
         &self.stream
@@ -184,8 +184,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Sends a command without waiting for its end; `data` goes by R2T, or in the capsule when the command says so.
-    /// Gives its identifier.
+    /// Sends a command without waiting for its completion, and returns its command ID. `data` is sent in the capsule if
+    /// the command's SGL specifies that, and otherwise in response to R2T.
     ///
     /// # Errors
     /// See [`WireError`].
@@ -204,7 +204,7 @@ impl Queue {
         Ok(cid)
     }
 
-    /// The next completion; data that was asked for is sent on the way, data that was read is dropped.
+    /// Waits for the next completion, serving R2Ts and discarding read data in the meantime.
     ///
     /// # Errors
     /// See [`WireError`].
@@ -215,7 +215,7 @@ impl Queue {
                 Pdu::R2t(r2t) => {
                     let (from, to) = (r2t.r2to as usize, r2t.r2to as usize + r2t.r2tl as usize);
                     let whole = self.writes.get(&r2t.cid).and_then(|data| data.get(from..to)).map(<[u8]>::to_vec);
-                    let part = whole.ok_or_else(|| WireError::Protocol(format!("R2T for nothing: {r2t:?}")))?;
+                    let part = whole.ok_or_else(|| WireError::Protocol(format!("R2T matches no pending write: {r2t:?}")))?;
                     let h2c = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
                     self.send_pdu(&Pdu::H2cData(h2c), &part)?;
                 }
@@ -238,7 +238,7 @@ impl Queue {
         let cid = self.send(sqe, data)?;
         let cqe = self.wait()?;
         if cqe.cid.get() != cid {
-            return Err(WireError::Protocol(format!("{what}: answer to {} instead of {cid}", cqe.cid.get())));
+            return Err(WireError::Protocol(format!("{what}: received the completion of command {} instead of {cid}", cqe.cid.get())));
         }
         match cqe.status() {
             status if status.is_success() => Ok(cqe),
@@ -254,13 +254,13 @@ impl Queue {
         self.run("Connect", FabricsCommand::Connect(connect).to_sqe(0, sgl), &data.encode())
     }
 
-    /// A read of `blocks` blocks of `block_size` bytes, not yet sent.
+    /// Builds a read of `blocks` blocks of `block_size` bytes.
     #[must_use]
     pub fn read_command(lba: u64, blocks: u32, block_size: u32) -> Sqe {
         IoCommand::Read(BlockRange::new(lba, blocks)).to_sqe(0, NSID, Sgl::transport(blocks * block_size))
     }
 
-    /// A write of `blocks` blocks of `block_size` bytes whose data is sent when it is asked for, not yet sent.
+    /// Builds a write of `blocks` blocks of `block_size` bytes whose data is sent in response to R2T.
     #[must_use]
     pub fn write_command(lba: u64, blocks: u32, block_size: u32) -> Sqe {
         IoCommand::Write(BlockRange::new(lba, blocks)).to_sqe(0, NSID, Sgl::transport(blocks * block_size))
@@ -286,7 +286,7 @@ impl Queue {
     }
 }
 
-/// Who connects to what.
+/// Host and subsystem identities of a connection.
 #[derive(Debug, Clone)]
 pub struct Names {
     /// NQN of the subsystem.
@@ -298,7 +298,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// A host of this name, with an identifier made from it.
+    /// Creates the identities, deriving the host ID from the host NQN.
     #[must_use]
     pub fn new(subsystem: &str, host: &str) -> Self {
         let host_id = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, host.as_bytes()).into_bytes();
@@ -344,7 +344,7 @@ impl Host {
         Ok(queue)
     }
 
-    /// Tells the target that this host lives.
+    /// Sends a Keep Alive command.
     ///
     /// # Errors
     /// See [`WireError`].

@@ -1,13 +1,14 @@
-//! Keeps a queue depth of I/O running on one core, for any [`Workload`], and measures it.
+//! Maintains the queue depth of a [`Workload`] on one core and measures its I/O.
 //!
-//! *Flow.* ask the workload for I/O until every slot is taken → [`Workload::flush`] → submit → … → [`Workload::done`],
-//! then ask again, once per turn of the loop, so that what ends together is refilled together.
+//! *Flow.* Request I/O from the workload until all slots are in use → [`Workload::flush`] → submit → … →
+//! [`Workload::done`]. Slots are refilled once per poll iteration, so that I/Os that complete together are replaced in
+//! one batch.
 //!
-//! *Measures.* Latency runs from the first submission to the final end, retries and reconnects included. A *pause* is a
-//! time of at least [`PAUSE_MIN_NS`] during which I/O was outstanding and none ended.
+//! *Measurements.* Latency runs from the first submission to the final completion, including retries and reconnects. A
+//! *pause* is an interval of at least [`PAUSE_MIN_NS`] in which I/O was outstanding and none completed.
 //!
-//! *When things fail.* An I/O error is the workload's to judge and is counted here; above `max_errors`, or when the
-//! workload cannot go on, nothing new is issued and the report says why.
+//! *Failures.* I/O errors are counted here and interpreted by the workload. When `max_errors` is reached or the
+//! workload cannot continue, no new I/O is issued and the report gives the reason.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,16 +29,16 @@ use crate::session::{IoError, IoSink, Session, SessionIo, SessionParams, Session
 
 /// Shortest time without completions that is listed as a pause.
 pub const PAUSE_MIN_NS: Nanos = 100 * NANOS_PER_MS;
-/// Most pauses that are kept.
+/// Maximum number of pauses recorded.
 const PAUSES_MAX: usize = 10_000;
-/// Most errors that are described.
+/// Maximum number of errors reported in detail.
 const ERROR_SAMPLES: usize = 16;
-/// When to ask a workload again that had nothing to do although nothing was outstanding.
+/// Delay before polling a workload again when it had no I/O to issue and none was outstanding.
 const ASK_AGAIN_NS: Nanos = NANOS_PER_MS;
-/// Longest time between two looks at what else there is to do.
+/// Maximum time between two checks of the stop flag while rate-limited.
 const ASK_AT_LEAST_NS: Nanos = 100 * NANOS_PER_MS;
 
-/// An I/O that a workload wants done.
+/// An I/O requested by a workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
     pub write: bool,
@@ -46,36 +47,36 @@ pub struct Request {
     pub bytes: u32,
 }
 
-/// What a workload wants next.
+/// The next step of a workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
     Io(Request),
-    /// Nothing until some I/O has ended.
+    /// Issue nothing until an I/O completes.
     Wait,
-    /// Nothing any more.
+    /// The workload has finished.
     Done,
 }
 
-/// What to do, apart from doing it.
+/// Decides which I/O to issue. The worker performs it.
 pub trait Workload: Send + 'static {
-    /// Data that every buffer starts with.
+    /// Initializes the content of a buffer.
     fn prepare(&mut self, buffer: &mut [u8]);
     /// The next I/O for `slot`; the data of a write goes into `buffer`. `elapsed` is the time since the start.
     fn next(&mut self, slot: usize, buffer: &mut [u8], elapsed: Nanos) -> Next;
-    /// Called after a batch of [`Self::next`], before any of it is sent.
+    /// Called after a batch of [`Self::next`] calls, before any I/O of the batch is sent.
     ///
     /// # Errors
-    /// Why nothing of the batch may be sent.
+    /// On error, no I/O of the batch is sent.
     fn flush(&mut self) -> Result<(), String>;
-    /// The I/O of `slot` has ended; the data of a read is in `buffer`.
+    /// Called when the I/O of `slot` completes. For a read, `buffer` contains the data.
     fn done(&mut self, slot: usize, request: &Request, buffer: &[u8], result: Result<(), &IoError>);
-    /// How much is done, from 0 to 1.
+    /// The completed fraction, from 0 to 1.
     fn progress(&self, elapsed: Nanos) -> f64;
     /// Whether [`Self::done`] needs the data of reads.
     fn wants_data(&self) -> bool;
 }
 
-/// Counters that other threads look at while a worker runs.
+/// Counters that other threads read while a worker runs.
 #[derive(Debug, Default)]
 pub struct Live {
     pub read_ios: AtomicU64,
@@ -87,33 +88,33 @@ pub struct Live {
     pub progress_ppm: AtomicU64,
     /// The connection is down.
     pub down: AtomicBool,
-    /// Set from outside to end early.
+    /// Set by another thread to stop the worker early.
     pub stop: AtomicBool,
 }
 
-/// How a worker is to work.
+/// Worker configuration.
 #[derive(Debug, Clone)]
 pub struct WorkerParams {
     pub session: SessionParams,
-    /// I/Os in flight in all.
+    /// Total number of in-flight I/Os.
     pub depth: usize,
     /// Bytes of the largest I/O.
     pub io_bytes: usize,
-    /// Errors after which nothing new is issued; 0 for no limit.
+    /// Number of errors after which no new I/O is issued; 0 means no limit.
     pub max_errors: u64,
-    /// When it may issue.
+    /// Rate limit.
     pub pace: Pace,
     pub live: Arc<Live>,
 }
 
-/// A time without completions, in nanoseconds since the start of the worker.
+/// An interval without completions, in nanoseconds since the start of the worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Pause {
     pub start_ns: Nanos,
     pub length_ns: Nanos,
 }
 
-/// One direction's measures.
+/// Measurements for reads or for writes.
 #[derive(Debug, Clone)]
 pub struct Measures {
     pub bytes: u64,
@@ -127,14 +128,14 @@ impl Default for Measures {
     }
 }
 
-/// 1 ns to an hour at three digits; values beyond are counted as the largest.
+/// Creates a histogram from 1 ns to one hour with three significant digits. Larger values are recorded as the maximum.
 fn histogram() -> Histogram<u64> {
     let made = Histogram::new_with_bounds(1, 3_600_000_000_000, 3);
     // The bounds are constants that the constructor accepts.
     made.unwrap_or_else(|error| unreachable!("histogram bounds: {error}"))
 }
 
-/// What a worker has measured.
+/// Results of one worker.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerReport {
     pub read: Measures,
@@ -150,7 +151,7 @@ pub struct WorkerReport {
     pub aborted: Option<String>,
 }
 
-/// Finds pauses from submissions and completions; the last of either is enough to know.
+/// Detects pauses from the times of submissions and completions.
 #[derive(Debug, Default)]
 pub struct PauseFinder {
     outstanding: u64,
@@ -159,7 +160,7 @@ pub struct PauseFinder {
 }
 
 impl PauseFinder {
-    /// I/O was issued.
+    /// Records a submission.
     pub fn issued(&mut self, now: Nanos) {
         if self.outstanding == 0 {
             self.quiet_since = now;
@@ -167,7 +168,7 @@ impl PauseFinder {
         self.outstanding += 1;
     }
 
-    /// I/O has ended.
+    /// Records a completion.
     pub fn ended(&mut self, now: Nanos) {
         let length_ns = now.saturating_sub(self.quiet_since);
         if length_ns >= PAUSE_MIN_NS && self.pauses.len() < PAUSES_MAX {
@@ -177,7 +178,7 @@ impl PauseFinder {
         self.outstanding = self.outstanding.saturating_sub(1);
     }
 
-    /// What was found.
+    /// The pauses detected so far.
     #[must_use]
     pub fn pauses(&self) -> &[Pause] {
         &self.pauses
@@ -208,15 +209,15 @@ struct Worker<W> {
     began: Nanos,
     inner: RefCell<Inner<W>>,
     issue_queued: Cell<bool>,
-    /// A timer for the next turn of its pace runs.
+    /// Whether a timer for the next issue attempt is pending.
     waits: Cell<bool>,
     finished: RefCell<Option<oneshot::Sender<()>>>,
 }
 
-/// Runs a workload on this core to its end. `check` sees the session before the first I/O, and may refuse it.
+/// Runs a workload to completion on this core. `check` inspects the session before the first I/O and may reject it.
 ///
 /// # Errors
-/// When the first connect fails, or what `check` says. The workload is given back in any case.
+/// The initial connection or `check` failed. The workload is returned in either case.
 pub async fn run<W: Workload>(
     core: Core,
     params: WorkerParams,
@@ -239,7 +240,7 @@ pub async fn run<W: Workload>(
     let _ = finished.await;
     worker.session.close().await;
     let began = worker.began;
-    // Deferred work of this turn may still hold the worker.
+    // Work deferred in this poll iteration may still hold a reference to the worker.
     let mut worker = worker;
     let inner = loop {
         match Rc::try_unwrap(worker) {
@@ -309,7 +310,7 @@ impl<W: Workload> Worker<W> {
         }
     }
 
-    /// Issues again after a time, unless that is to happen already.
+    /// Schedules an issue attempt after `time`, unless one is already scheduled.
     fn issue_after(self: &Rc<Self>, core: &Core, time: Nanos) {
         if !self.waits.replace(true) {
             let worker = Rc::clone(self);
@@ -323,7 +324,7 @@ impl<W: Workload> Worker<W> {
         }
     }
 
-    /// Fills the free slots; ends when there is nothing more to do.
+    /// Fills the free slots, and finishes when no work remains.
     fn issue(self: &Rc<Self>, core: &Core) {
         let elapsed = self.elapsed(core);
         let live = &self.params.live;
@@ -341,7 +342,7 @@ impl<W: Workload> Worker<W> {
         live.progress_ppm.store((inner.workload.progress(elapsed) * 1e6) as u64, Ordering::Relaxed);
         live.down.store(!self.session.is_up(), Ordering::Relaxed);
         if let Some(turn) = turn {
-            // An end from outside is looked for now and then.
+            // Cap the delay so that a stop request is noticed promptly.
             self.issue_after(core, turn.min(ASK_AT_LEAST_NS));
         }
         if inner.free.len() < inner.slots.len() {
@@ -415,7 +416,7 @@ impl<W: Workload> IoSink for Worker<W> {
         } else if let Some(data) = inner.slots[slot].buffer.get_mut() {
             inner.workload.done(slot, &request, &data[..bytes], outcome);
         } else {
-            // Somebody still holds the buffer: judge a copy, and use a buffer of our own from now on.
+            // The buffer is still shared: verify a copy and allocate a new buffer for this slot.
             let copy = inner.slots[slot].buffer.to_vec();
             inner.slots[slot].buffer = Buf::alloc_unpooled(self.params.io_bytes);
             inner.workload.done(slot, &request, &copy[..bytes], outcome);
@@ -432,8 +433,8 @@ impl<W: Workload> Inner<W> {
         self.report.aborted.get_or_insert(why);
     }
 
-    /// Asks for I/O while there are free slots and turns; the slots taken, and the time to the next turn if that is what
-    /// is missing.
+    /// Requests I/O from the workload while free slots and the rate limit allow. Returns the slots used and, if the
+    /// rate limit was reached, the time until the next I/O is due.
     fn choose(&mut self, elapsed: Nanos) -> (Vec<usize>, Option<Nanos>) {
         let mut batch = Vec::new();
         while !self.ending {
@@ -462,7 +463,7 @@ impl<W: Workload> Inner<W> {
         (batch, None)
     }
 
-    /// Undoes [`Self::choose`] for what must not be sent.
+    /// Undoes [`Self::choose`] for a batch that must not be sent.
     fn take_back(&mut self, batch: &[usize]) {
         for slot in batch {
             self.slots[*slot].request = None;
@@ -484,7 +485,7 @@ mod tests {
         finder.issued(10 * MS);
         finder.ended(20 * MS);
         finder.ended(150 * MS);
-        // Idle time is no pause.
+        // Idle time is not a pause.
         finder.issued(900 * MS);
         finder.ended(950 * MS);
         assert_eq!(finder.pauses(), [Pause { start_ns: 20 * MS, length_ns: 130 * MS }]);

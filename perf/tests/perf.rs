@@ -1,4 +1,5 @@
-//! The program against the engine's own target: measures, verdicts, restarts of either side, exit codes.
+//! Tests of `addax-perf` against the engine's target: measurements, verification, restarts of either side and exit
+//! codes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -21,10 +22,10 @@ const NQN: &str = "nqn.2026-11.io.addax:volume:perf-test";
 const UUID: &str = "6b0cf3ac-3f5b-4a39-9d35-b1a2c5f6a001";
 const IMAGE_BYTES: u64 = 4 << 20;
 const UNIT: u64 = 4096;
-/// For things that take a moment; nothing is asserted about how long they take.
+/// Generous timeout for quick operations. The tests make no assertions about timing.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Tells [`target_process`] what to serve: a port and a path.
+/// Environment variable with the port and path that [`target_process`] serves.
 const SERVE: &str = "ADDAX_PERF_TEST_SERVE";
 
 /// A process with the engine's target that serves a file. Dropping it is `kill -9`.
@@ -52,7 +53,7 @@ async fn serve(app: &App, image: &Path, port: u16) -> Result<(), String> {
     Ok(())
 }
 
-/// Not a test but the target's process: this program, started anew, with [`SERVE`] set.
+/// Not a test: the entry point of the target process, which is this binary run with [`SERVE`] set.
 #[test]
 fn target_process() {
     let Ok(what) = std::env::var(SERVE) else { return };
@@ -79,7 +80,7 @@ fn target_process() {
 impl Target {
     fn start(image: &Path, port: u16) -> Self {
         let began = Instant::now();
-        // The kernel lets go of what a killed process had in io_uring some time after the process is gone.
+        // The kernel releases the io_uring resources of a killed process asynchronously.
         while TcpListener::bind(("127.0.0.1", port)).is_err() {
             assert!(began.elapsed() < PATIENCE, "the port stays taken");
             thread::sleep(Duration::from_millis(5));
@@ -172,7 +173,7 @@ impl Bench {
     }
 }
 
-/// A program that does not outlive a failed test.
+/// A child process that is killed when dropped, so that it does not outlive a failed test.
 struct Running(Option<Child>);
 
 impl Running {
@@ -222,7 +223,7 @@ fn two_cores_share_an_amount_and_digests_work() {
     assert!((0..IMAGE_BYTES / UNIT).all(|unit| bench.read(unit).iter().any(|b| *b != 0)));
 }
 
-/// The last of 100 has its turn after 99 pauses, however fast the target is.
+/// The last of 100 I/Os is issued after 99 intervals, however fast the target is.
 #[test]
 fn a_rate_is_not_exceeded() {
     let bench = Bench::new();

@@ -1,7 +1,7 @@
-//! The project's gRPC interfaces, generated at build time from the `.proto` files beside this crate.
+//! The project's gRPC interfaces, generated at build time from this crate's `.proto` files.
 //!
-//! `addax.engine.v1` is what managers and other agents ask of a node's agent; the file itself is the contract. `csi.v1` is what
-//! a container orchestrator asks of the driver.
+//! `addax.engine.v1` is the API of a node's agent, which managers and other agents call. The `.proto` file is its
+//! contract. `csi.v1` is the API that a container orchestrator calls on the CSI driver.
 
 /// `csi.v1`: the Container Storage Interface.
 #[allow(missing_debug_implementations, clippy::all)]

@@ -1,8 +1,9 @@
 //! State and logs of a node's data planes, for support bundles.
 //!
-//! *Invariant.* No secrets: only [`METHODS`] are called, and no file is read but logs.
+//! *Invariants.* No secrets are collected: only [`METHODS`] are called, and only log files are read.
 //!
-//! *When things fail.* What cannot be had is named, with the reason; a process that hangs is asked once.
+//! *Failures.* An item that cannot be collected is listed with the reason. After one call times out, that process is
+//! not queried again.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -15,13 +16,13 @@ use serde_json::Value;
 use crate::rpc::{Client, RpcError};
 use crate::supervise::{isolated, process::LOG_FILE};
 
-/// Of each question.
+/// Timeout of each RPC call.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Bytes of the end of a log.
+/// Number of bytes collected from the end of a log.
 const LOG_BYTES: u64 = 8 << 20;
-/// Bytes of a [packed](pack) archive: it has to fit into one object of the API.
+/// Maximum size of a [packed](pack) archive, in bytes. The archive must fit into one Kubernetes object.
 const ARCHIVE_BYTES: usize = 900_000;
-/// What data planes are asked. No answer to these holds a key.
+/// RPC methods called on each data plane. None of their responses contains a key.
 pub const METHODS: [&str; 8] = [
     "spdk_get_version",
     "framework_get_reactors",
@@ -33,22 +34,23 @@ pub const METHODS: [&str; 8] = [
     "addax_mirror_get",
 ];
 
-/// Names, each with its bytes or why there are none.
+/// File names, each with the file's contents or the reason why it is missing.
 pub type Files = Vec<(String, Result<Vec<u8>, String>)>;
 
-/// Where a node's data planes are.
+/// Location of a node's data planes.
 #[derive(Clone, Debug, Default)]
 pub struct Whereabouts {
-    /// The node.
+    /// Name of the node.
     pub node: String,
-    /// The agent's folder.
+    /// The agent's runtime directory.
     pub runtime_dir: PathBuf,
-    /// The socket of the node's own process.
+    /// RPC socket of the node's main data-plane process.
     pub socket: PathBuf,
 }
 
 impl Whereabouts {
-    /// `logs/<process>-data-plane.log` and `data-planes/<process>/<method>.json` of every process. It needs no agent.
+    /// Collects `logs/<process>-data-plane.log` and `data-planes/<process>/<method>.json` for every process. Works
+    /// without a running agent.
     pub async fn gather(&self) -> Files {
         let mut all = vec![of_process(self.node.clone(), self.runtime_dir.clone(), self.socket.clone())];
         for (port, folder) in isolated::folders(&self.runtime_dir) {
@@ -80,10 +82,10 @@ async fn of_process(name: String, folder: PathBuf, socket: PathBuf) -> Files {
     files
 }
 
-/// The end of a log.
+/// Reads the end of a log file.
 ///
 /// # Errors
-/// The file system's.
+/// Fails if the file cannot be read.
 pub fn tail(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES)))?;
@@ -104,7 +106,8 @@ pub fn append(archive: &mut tar::Builder<impl Write>, name: &str, bytes: &[u8]) 
     archive.append_data(&mut header, name, bytes)
 }
 
-/// One small archive. Of files that are too long it has the end, as `<name>.end`; a reason stands in `<name>.missing`.
+/// Packs the files into a size-limited archive. A file that is too long is truncated to its end and named `<name>.end`.
+/// For a missing file, `<name>.missing` holds the reason.
 pub(crate) fn pack(files: &Files) -> io::Result<Vec<u8>> {
     for most in (0..12).map(|step| LOG_BYTES as usize >> (2 * step)) {
         let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));

@@ -1,9 +1,9 @@
-//! What a call to the agent can end with.
+//! Errors returned by the agent.
 //!
-//! *What it is.* One enum for all services; each variant is one thing that a caller can do about it. The gRPC codes are
-//! given in [`crate::server`] and nowhere else.
+//! All services share one enum. Each variant corresponds to one way in which a caller can react. Only [`crate::server`]
+//! maps variants to gRPC codes.
 //!
-//! *Invariants.* Messages name the field or object, the value and what is allowed.
+//! *Invariants.* Messages name the field or object, the value, and the allowed values.
 
 use crate::rpc::RpcError;
 use crate::state::slots::SlotsError;
@@ -12,43 +12,43 @@ use crate::state::slots::SlotsError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AgentError {
-    /// The request is wrong and will stay so.
+    /// The request is invalid, and retrying will not help.
     #[error("{field} is '{value}': {allowed}")]
     Invalid {
         /// The field.
         field: &'static str,
         /// Its value.
         value: String,
-        /// What is allowed.
+        /// Description of the allowed values.
         allowed: String,
     },
     /// The object is not on this node.
     #[error("{kind} '{name}' is not on this node")]
     NotFound {
-        /// What it is.
+        /// Kind of the object.
         kind: &'static str,
         /// Its name.
         name: String,
     },
-    /// An object of that name is there, but another one than asked for.
+    /// An object with that name exists but differs from the requested one.
     #[error("{0}")]
     Exists(String),
-    /// A rule forbids it now.
+    /// The current state does not permit the operation.
     #[error("{0}")]
     Forbidden(String),
     /// A disk has too little unreserved space; nothing was changed.
     #[error("{0}")]
     NoSpace(String),
-    /// It cannot be done now; the same call may succeed later.
+    /// The operation is temporarily unavailable. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The caller is old: a newer epoch exists.
+    /// The caller has been superseded by a newer epoch.
     #[error("{0}")]
     Superseded(String),
-    /// Data or state is damaged.
+    /// Data or state is corrupted.
     #[error("{0}")]
     Damaged(String),
-    /// The data plane or the system failed in a way that is nobody's fault.
+    /// Unexpected failure of the data plane or the operating system.
     #[error("{0}")]
     Internal(String),
 }
@@ -70,11 +70,11 @@ impl From<SlotsError> for AgentError {
     }
 }
 
-/// Runs blocking file work away from the reactor threads.
+/// Runs blocking file I/O outside the async worker threads.
 pub(crate) async fn blocking<T, F>(work: F) -> Result<T, AgentError>
 where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    tokio::task::spawn_blocking(work).await.map_err(|error| AgentError::Internal(format!("file work failed: {error}")))
+    tokio::task::spawn_blocking(work).await.map_err(|error| AgentError::Internal(format!("file operation failed: {error}")))
 }

@@ -1,14 +1,14 @@
-//! What this node has and what changed, for any number of watchers.
+//! The node's objects and their changes, for any number of watchers.
 //!
-//! *What it is.* A table of objects, each with the version of its last change. A watcher remembers the version that it
-//! has seen and asks for what is newer.
+//! The hub is a table of objects, each with the version of its last change. A watcher remembers the last version it saw
+//! and requests newer changes.
 //!
-//! *Invariants.* A watcher's memory here is one number, so a slow one costs nothing and is never cut off for being
-//! slow: it sees the newest state of each object, and changes between may be merged into one message. Order is that of
-//! the changes.
+//! *Invariants.* A watcher's state is a single number, so a slow watcher uses no memory here and is not disconnected
+//! for being slow. It sees the latest state of each object, and intermediate changes may be coalesced. Changes are
+//! delivered in order.
 //!
-//! *When things fail.* Names of objects that went are kept for [`GONE_MAX`] changes. A watcher that is further behind
-//! gets [`Behind`] and begins anew.
+//! *Failures.* The last [`GONE_MAX`] deletions are retained. A watcher that is further behind gets [`Behind`] and must
+//! restart its watch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,10 +17,10 @@ use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 use tokio::sync::watch;
 
-/// How many objects that went are remembered.
+/// Maximum number of deletions that are retained.
 pub const GONE_MAX: usize = 1024;
 
-/// Which object.
+/// Identifies an object in the hub.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     /// The agent itself.
@@ -33,9 +33,9 @@ pub enum Key {
     Engine(String),
 }
 
-/// The watcher has missed that objects went and must begin anew.
+/// The watcher has missed deletions and must restart its watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too far behind: watch again")]
+#[error("the watcher is too far behind; restart the watch")]
 pub struct Behind;
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct Entry {
 struct Table {
     version: u64,
     entries: BTreeMap<Key, Entry>,
-    /// Everything that went at or before this version may be forgotten.
+    /// Deletions at or before this version may have been dropped from the table.
     forgotten: u64,
 }
 
@@ -67,12 +67,12 @@ impl Default for Hub {
 }
 
 impl Hub {
-    /// Tells an object's whole state. Nothing happens when it is as it was.
+    /// Publishes the full state of an object. Does nothing if the state is unchanged.
     pub fn set(&self, key: Key, object: Object) {
         self.change(key, object, false);
     }
 
-    /// Tells that a disk, a replica or an engine went.
+    /// Publishes the deletion of a disk, replica or engine.
     pub fn remove(&self, key: Key) {
         let object = match &key {
             Key::Replica(name) => Object::ReplicaRemoved(name.clone()),
@@ -100,17 +100,17 @@ impl Hub {
         self.version.send_replace(version);
     }
 
-    /// What is there now, and the version that this is.
+    /// Returns all current objects and the current version.
     pub fn all(&self) -> (Vec<Object>, u64) {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let objects = table.entries.values().filter(|entry| !entry.gone).map(|entry| entry.object.clone()).collect();
         (objects, table.version)
     }
 
-    /// What changed after a version, in order, and the version that this is.
+    /// Returns the changes after version `seen`, in order, and the current version.
     ///
     /// # Errors
-    /// [`Behind`].
+    /// [`Behind`] if deletions after `seen` are no longer retained.
     pub fn after(&self, seen: u64) -> Result<(Vec<Object>, u64), Behind> {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         if seen < table.forgotten {
@@ -126,7 +126,7 @@ impl Hub {
         self.version.subscribe()
     }
 
-    /// A disk as last told.
+    /// Returns the last published state of a disk.
     pub fn disk(&self, name: &str) -> Option<pb::Disk> {
         match self.get(&Key::Disk(name.to_owned())) {
             Some(Object::Disk(disk)) => Some(disk),
@@ -134,7 +134,7 @@ impl Hub {
         }
     }
 
-    /// A replica as last told.
+    /// Returns the last published state of a replica.
     pub fn replica(&self, name: &str) -> Option<pb::Replica> {
         match self.get(&Key::Replica(name.to_owned())) {
             Some(Object::Replica(replica)) => Some(replica),
@@ -142,7 +142,7 @@ impl Hub {
         }
     }
 
-    /// An engine as last told.
+    /// Returns the last published state of an engine.
     pub fn engine(&self, volume: &str) -> Option<pb::Engine> {
         match self.get(&Key::Engine(volume.to_owned())) {
             Some(Object::Engine(engine)) => Some(engine),
@@ -150,7 +150,7 @@ impl Hub {
         }
     }
 
-    /// The agent as last told.
+    /// Returns the last published information about the agent.
     pub fn info(&self) -> Option<pb::Info> {
         match self.get(&Key::Info) {
             Some(Object::Info(info)) => Some(info),

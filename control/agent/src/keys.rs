@@ -1,12 +1,14 @@
-//! Keys of NVMe/TCP connections, and their one way into a data plane.
+//! Keys for NVMe/TCP connections, and how they are passed to a data plane.
 //!
-//! *What it is.* [`Keys`] are what one host shares with one subsystem. A data plane takes keys only by the names of files in its
-//! keyring, so they are *lent*: written beside its socket, named in one call, and removed as soon as it does not need them. The
-//! bundled data plane has read them when the call is answered; a stock one reads them for every connection, and counts their uses.
+//! [`Keys`] are the secrets shared by one host and one subsystem. A data plane accepts keys only as files registered in
+//! its keyring. Each key is therefore written to a temporary file next to the RPC socket, referenced by name in one
+//! call, and removed once it is no longer needed. The bundled data plane reads the files before the call returns.
+//! Upstream SPDK reads them for every connection and counts references to them.
 //!
-//! *Invariants.* No key is in a log, an error, an argument of a process or a call. Files with keys are their owner's alone.
+//! *Invariants.* Keys never appear in logs, errors, process arguments or RPC parameters. Only the owner can access key
+//! files.
 //!
-//! *When things fail.* What a call that was given up has left is removed when the data plane is next greeted.
+//! *Failures.* Files left by a cancelled call are removed the next time the agent connects to the data plane.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -26,7 +28,7 @@ use crate::rpc::{AttachParams, CALL_DEADLINE, RpcError};
 use crate::state::reserve::with_space;
 use crate::supervise::Plane;
 
-/// Begins the name of every key that is lent.
+/// Name prefix of every temporary key.
 const PREFIX: &str = "addax-key-";
 
 impl From<nvme_auth::RandomError> for AgentError {
@@ -35,37 +37,37 @@ impl From<nvme_auth::RandomError> for AgentError {
     }
 }
 
-/// What one host shares with one subsystem; by default nothing.
+/// Keys shared by one host and one subsystem. The default has no keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Keys {
-    /// By which the host proves itself.
+    /// DH-HMAC-CHAP key that authenticates the host.
     pub dhchap: Option<Key>,
-    /// By which the target proves itself.
+    /// DH-HMAC-CHAP key that authenticates the target.
     pub dhchap_ctrlr: Option<Key>,
-    /// By which all is encrypted.
+    /// TLS pre-shared key.
     pub psk: Option<Key>,
 }
 
 impl Keys {
-    /// New ones by which both ends prove themselves.
+    /// Generates keys for bidirectional authentication, and a TLS key if `encrypted` is set.
     ///
     /// # Errors
-    /// When the system gives no random numbers.
+    /// Fails if the system's random number generator fails.
     pub fn generate(encrypted: bool) -> Result<Self, AgentError> {
         let psk = encrypted.then(Key::new_psk).transpose()?;
         Ok(Self { dhchap: Some(Key::new_dhchap()?), dhchap_ctrlr: Some(Key::new_dhchap()?), psk })
     }
 
-    /// Those for a connection to this node, if `is_local`: that one crosses no wire, and is not encrypted.
+    /// Returns the keys to use for a connection. A local connection does not cross the network and is not encrypted.
     pub fn towards(&self, is_local: bool) -> Self {
         Self { psk: self.psk.clone().filter(|_| !is_local), ..self.clone() }
     }
 
-    /// Checks the texts; white space around them is dropped.
+    /// Validates the keys, ignoring surrounding white space.
     ///
     /// # Errors
-    /// [`AgentError::Invalid`], which does not repeat any of them.
+    /// [`AgentError::Invalid`], which never includes a key.
     pub fn parse(keys: pb::Keys) -> Result<Self, AgentError> {
         let key = |text: String| {
             let text = Zeroizing::new(text);
@@ -85,20 +87,20 @@ impl Keys {
         Ok(keys)
     }
 
-    /// For another agent.
+    /// Converts the keys to a message for another agent.
     pub fn to_message(&self) -> pb::Keys {
         let text = |key: &Option<Key>| key.as_ref().map(|key| key.text().to_owned()).unwrap_or_default();
         pb::Keys { dhchap: text(&self.dhchap), dhchap_ctrlr: text(&self.dhchap_ctrlr), psk: text(&self.psk) }
     }
 
-    /// Each with the parameter that names it.
+    /// Iterates over the keys that are set, each with the name of its RPC parameter.
     fn by_parameter(&self) -> impl Iterator<Item = (&'static str, &Key)> {
         let all = [("dhchap_key", &self.dhchap), ("dhchap_ctrlr_key", &self.dhchap_ctrlr), ("psk", &self.psk)];
         all.into_iter().filter_map(|(parameter, key)| Some((parameter, key.as_ref()?)))
     }
 }
 
-/// The names of the keys of calls that are under way.
+/// Names of the keys used by calls in progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lent(Arc<Mutex<BTreeSet<String>>>);
 
@@ -108,7 +110,7 @@ impl Lent {
     }
 }
 
-/// Holds a name in [`Lent`], also for a call that is given up.
+/// Keeps a name in [`Lent`] until dropped, so that a cancelled call also releases it.
 struct Loan<'a> {
     lent: &'a Lent,
     name: String,
@@ -123,22 +125,22 @@ impl Drop for Loan<'_> {
 #[derive(Deserialize)]
 struct Listed {
     name: String,
-    /// The keyring itself counts as one.
+    /// Reference count, including the keyring's own reference.
     refcnt: u32,
 }
 
 impl Plane {
-    /// Lets a host in, if it shows the keys.
+    /// Allows a host that authenticates with the given keys.
     ///
     /// # Errors
-    /// See [`Self::check_can_demand`]; the data plane's.
+    /// See [`Self::check_can_demand`]. Also fails if the RPC fails.
     pub async fn add_host(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
         self.check_can_demand(keys)?;
         let params = json!({"nqn": nqn, "host": host});
         self.call_with("nvmf_subsystem_add_host", params, keys, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Replaces the keys that a host has to show from now on; its connections stay.
+    /// Replaces the keys with which a host must authenticate. Existing connections stay open.
     ///
     /// # Errors
     /// As [`Self::add_host`].
@@ -147,7 +149,8 @@ impl Plane {
         let params = json!({"nqn": nqn, "host": host});
         let mut calls = vec![("nvmf_subsystem_set_keys", Keys { psk: None, ..keys.clone() })];
         if self.is_own() {
-            // What is demanded anew comes before what is not any more: between the two the host's name alone must not do.
+            // Add new requirements before dropping old ones, so that the host NQN alone never grants access between the
+            // two calls.
             let at = usize::from(keys.psk.is_none());
             calls.insert(at, ("addax_nvmf_set_psk", Keys { psk: keys.psk.clone(), ..Keys::default() }));
         }
@@ -157,10 +160,10 @@ impl Plane {
         Ok(())
     }
 
-    /// Connects to a remote subsystem; the names of its devices.
+    /// Connects to a remote subsystem and returns the names of its bdevs.
     ///
     /// # Errors
-    /// The data plane's.
+    /// Fails if the RPC fails.
     pub async fn attach(
         &self,
         params: &AttachParams,
@@ -174,14 +177,14 @@ impl Plane {
         Ok(serde_json::from_value(devices).map_err(unexpected)?)
     }
 
-    /// Whether it can demand the keys of a host.
+    /// Checks that the data plane can require a host to use these keys.
     ///
     /// # Errors
-    /// [`AgentError::Forbidden`] for a PSK on a stock data plane, whose ports are for TLS or for plain connections, never for both:
-    /// it would take the key, and let the host in without it.
+    /// [`AgentError::Forbidden`] for a PSK on upstream SPDK. Its ports serve either TLS or plain connections, never
+    /// both, so it would accept the key but still admit the host without it.
     pub fn check_can_demand(&self, keys: &Keys) -> Result<(), AgentError> {
         match keys.psk.is_some() && !self.is_own() {
-            true => Err(AgentError::Forbidden(format!("the data plane ({}) cannot demand TLS", self.version))),
+            true => Err(AgentError::Forbidden(format!("the data plane ({}) cannot enforce TLS", self.version))),
             false => Ok(()),
         }
     }
@@ -235,16 +238,17 @@ impl Plane {
     }
 
     async fn remove_key(&self, name: &str) {
-        // It may never have been added, or to a process that is gone; a name without its file gives nothing away.
+        // Ignore errors: the key may never have been added, or the process may have exited. A keyring entry without its
+        // file exposes no secret.
         let _ = self.client.call("keyring_file_remove_key", json!({"name": name}), CALL_DEADLINE).await;
         if let Err(error) = tokio::fs::remove_file(self.key_file(name)).await
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, name, "the file of a key is left");
+            tracing::warn!(%error, name, "cannot remove key file");
         }
     }
 
-    /// Removes the keys that neither a call nor the data plane uses; what it cannot, the next time.
+    /// Removes keys that neither a call nor the data plane uses. Failed removals are retried in the next sweep.
     pub(crate) async fn sweep_keys(&self) {
         let socket = self.key_file("");
         let list = move || {
@@ -253,13 +257,14 @@ impl Plane {
             own.filter_map(|path| Some(path.extension()?.to_str()?.to_owned())).collect::<Vec<_>>()
         };
         let mut names = blocking(list).await.unwrap_or_default();
-        // In this order: a call that is over before the uses are read has been counted in them.
+        // Check calls in progress before reading the reference counts, so that the counts include every call that has
+        // finished.
         names.retain(|name| name.starts_with(PREFIX) && !self.lent.lock().contains(name));
         if names.is_empty() {
             return;
         }
         let listed = self.client.call_as::<Vec<Listed>>("keyring_get_keys", Value::Null, CALL_DEADLINE).await;
-        let Ok(listed) = listed.inspect_err(|error| tracing::warn!(%error, "keys that are not used any more are left"))
+        let Ok(listed) = listed.inspect_err(|error| tracing::warn!(%error, "cannot remove unused keys"))
         else {
             return;
         };

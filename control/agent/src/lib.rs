@@ -1,35 +1,37 @@
-//! The agent of a node: instance manager of replicas and engines, owner of the node's data-plane process.
+//! The node agent: manages the node's replicas and engines, and supervises its data-plane process.
 //!
-//! *What it is.* A gRPC server (`addax.engine.v1`) above, one JSON-RPC socket below. [`Agent::run`] is the whole of it:
+//! The agent serves gRPC (`addax.engine.v1`) and controls the data plane over a JSON-RPC socket. [`Agent::run`] is the
+//! entry point:
 //!
 //! ```text
 //!  managers, other agents ──gRPC, mTLS──▶ server ─▶ replica ─┐
 //!                                             └──▶ engine ───┤──▶ rpc ──Unix socket──▶ addax-engine or spdk_tgt
-//!  Kubernetes API ◀── arbiter (read, CAS) ──────────┘        │        ▲
+//!  Kubernetes API ◀── membership store (read, CAS) ─┘        │        ▲
 //!                                     state (files) ◀────────┘   supervise (start, watch, restart, adopt)
 //! ```
-//! | Module | Holds |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`supervise`] | the data-plane process: started, watched, restarted, adopted |
-//! | [`rpc`] | the JSON-RPC client, typed |
-//! | [`state`] | disks, replicas' durable state, the engines to hold |
-//! | [`disk`] | disks: lvstores opened, made, imported |
-//! | [`replica`] | replicas: export, promote (rules 13 and 14) |
-//! | [`engine`] | volumes: open, swaps, rebuilds, close (rules 6, 7, 15 and 23) |
-//! | [`arbiter`] | the record at the Kubernetes API |
-//! | [`keys`] | keys of hosts and of legs, lent to data planes |
+//! | [`supervise`] | starts, monitors, restarts and adopts the data-plane process |
+//! | [`rpc`] | typed JSON-RPC client |
+//! | [`state`] | durable state of disks, replicas and engines |
+//! | [`disk`] | opens, creates and imports lvstores |
+//! | [`replica`] | exports and fences replicas (session rules 13 and 14) |
+//! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (rules 6, 7, 15 and 23) |
+//! | [`arbiter`] | the membership record in the Kubernetes API |
+//! | [`keys`] | passes host and replica keys to data planes |
 //! | [`diagnose`] | state and logs of the data planes |
-//! | [`hub`], [`server`] | what is there and what changed; the gRPC services |
+//! | [`hub`], [`server`] | current objects and their changes; the gRPC services |
 //!
 //! *Invariants.*
-//! - The data plane outlives the agent: neither the agent's end nor its restart disturbs I/O.
-//! - Everything asked for is durable before it is answered, and put back after a restart of either process.
-//! - On a stock `spdk_tgt` replicas get no flush to their disks (rule 28), and engines are its `raid1`. Both are best effort.
-//! - One owner task per replica and per engine; no lock is held across an await; every wait has a deadline.
+//! - The data plane outlives the agent. Stopping or restarting the agent does not disturb I/O.
+//! - Every requested change is durable before the response, and is restored after a restart of either process.
+//! - On upstream `spdk_tgt`, replica flushes do not reach the disk (rule 28) and engines use its `raid1`. Both are best
+//!   effort.
+//! - Each replica and each engine has one owner task. No lock is held across an await, and every wait has a deadline.
 //!
-//! *When things fail.* A data plane that dies is started again and given its replicas with nobody on their allow-lists;
-//! its engines are opened again with a new epoch, unless another node has taken them over. An arbiter that is away
-//! stops acknowledgements that need it, and nothing else.
+//! *Failures.* A crashed data plane is restarted, and its replicas are exported again with empty allow-lists. Its
+//! engines are reopened with a new epoch, unless another node has taken them over. An unavailable membership store
+//! blocks only the acknowledgements that depend on it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,25 +1,26 @@
-//! Which start of which machine an agent runs on (consistency rules 1 and 16).
+//! Machine ID and boot ID of the agent's machine (acknowledgement rule 1 and read lease rule 16).
 //!
-//! *What it is.* Two texts: the machine's identity, which stays with it, and its *boot*, which is another one after every
-//! start. Replicas tell the boot to engines: what a disk with a volatile cache had not flushed may be gone when it is
-//! another one. An agent that finds another boot of the same machine knows that every process of the time before ended.
+//! The machine ID is permanent, and the boot ID changes on every boot. Replicas report the boot ID to engines: if it
+//! has changed, a disk with a volatile cache may have lost unflushed writes. An agent that sees a new boot ID on the
+//! same machine knows that all earlier processes have ended.
 //!
-//! *Invariants.* Two machines never pass for one: an unknown identity is equal to none, not even to itself. So what an agent
-//! knows, carried to another machine, proves nothing there about processes.
+//! *Invariants.* Two machines are never mistaken for one: an unknown machine ID matches no ID, not even itself. Agent
+//! state that is moved to another machine therefore proves nothing about processes there.
 //!
-//! *When things fail.* What cannot be read is unknown. With an unknown boot, disks with a volatile cache count as having
-//! lost what was not flushed each time a volume is opened after an unclean stop.
+//! *Failures.* An ID that cannot be read is unknown. With an unknown boot ID, disks with a volatile cache are assumed
+//! to have lost unflushed writes whenever a volume is opened after an unclean shutdown.
 
 use std::fs;
 use std::path::Path;
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// The firmware's name of the machine. The kernel's own, unlike files of a system image, which many machines may share.
+/// Machine ID from the firmware. It comes from the kernel rather than from a system image, which many machines may
+/// share.
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
-/// Longest text; the meta area of a replica has room for it and for the name of a disk's opening.
+/// Maximum length of an ID. A replica's metadata area has space for it plus the ID of one opening of a disk.
 const TEXT_BYTES_MAX: usize = 64;
 
-/// A start of a machine.
+/// One boot of a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
     identity: Option<String>,
@@ -32,12 +33,12 @@ impl Machine {
     pub fn this() -> Self {
         let found = Self::read(Path::new(PRODUCT_UUID), Path::new(BOOT_ID));
         if found.boot.is_none() {
-            tracing::warn!("{BOOT_ID} cannot be read: after each unclean stop disks count as having lost their caches");
+            tracing::warn!("cannot read {BOOT_ID}: disks are assumed to lose their volatile caches in every unclean shutdown");
         }
         found
     }
 
-    /// A machine of that identity in that boot; for agents on machines that tell neither by themselves.
+    /// Creates a machine with explicit IDs, for systems that do not provide them.
     #[must_use]
     pub fn named(identity: &str, boot: &str) -> Self {
         Self { identity: known(identity), boot: known(boot) }
@@ -48,19 +49,19 @@ impl Machine {
         Self::named(&text(identity), &text(boot))
     }
 
-    /// Another text after every start; empty when it is unknown.
+    /// Returns the boot ID, or an empty string if it is unknown.
     #[must_use]
     pub fn boot(&self) -> &str {
         self.boot.as_deref().unwrap_or_default()
     }
 
-    /// Which machine it is; empty when that is unknown.
+    /// Returns the machine ID, or an empty string if it is unknown.
     #[must_use]
     pub fn identity(&self) -> &str {
         self.identity.as_deref().unwrap_or_default()
     }
 
-    /// Whether this is the machine of that identity, started again since that boot.
+    /// Returns whether this is the machine with ID `identity` and it has rebooted since `boot`.
     #[must_use]
     pub fn has_restarted_since(&self, identity: &str, boot: &str) -> bool {
         let same = self.identity.as_deref().is_some_and(|own| own == identity);

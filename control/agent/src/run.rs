@@ -1,4 +1,4 @@
-//! The agent as a whole: its configuration, and how the parts are put together.
+//! Configuration and startup of the agent.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -34,17 +34,18 @@ use crate::supervise::{self, PlaneStatus, Supervision};
 /// Maximum number of authenticated connections: one from each other agent, and a few from managers.
 const CONNECTIONS_MAX: usize = 2048;
 
-/// The option to wait for [`crate::rpc::Client::framework_start_init`].
+/// Option that makes the data plane wait for [`crate::rpc::Client::framework_start_init`].
 const WAIT_FOR_RPC: &str = "--wait-for-rpc";
 
-/// How the data plane is run.
+/// Configuration of the data-plane process.
 #[derive(Clone, Debug)]
 pub struct DataPlaneConfig {
-    /// The program: `addax-engine`, or a stock `spdk_tgt`. `None`: somebody else runs it at [`Self::rpc_socket`].
+    /// The executable: `addax-engine` or upstream `spdk_tgt`. If `None`, an externally managed process serves
+    /// [`Self::rpc_socket`].
     pub program: Option<PathBuf>,
-    /// Where it listens for NVMe/TCP: IP address and port of this node.
+    /// NVMe/TCP listen address: an IP address of this node and a port.
     pub address: SocketAddr,
-    /// Its JSON-RPC socket.
+    /// Path of the JSON-RPC socket.
     pub rpc_socket: PathBuf,
     /// Core mask (`-m`), `0x1` for example.
     pub cores: String,
@@ -52,12 +53,12 @@ pub struct DataPlaneConfig {
     pub memory_mib: u32,
     /// Whether hugepages are used; otherwise `--no-huge`.
     pub hugepages: bool,
-    /// More arguments.
+    /// Additional command-line arguments.
     pub extra_args: Vec<String>,
 }
 
 impl DataPlaneConfig {
-    /// The program's arguments.
+    /// Returns the command-line arguments of the process.
     pub fn args(&self) -> Vec<String> {
         let socket = self.rpc_socket.display().to_string();
         let mut args: Vec<String> =
@@ -65,7 +66,7 @@ impl DataPlaneConfig {
         if !self.hugepages {
             args.push("--no-huge".to_owned());
         }
-        // A stock one must be told options before it starts.
+        // Upstream SPDK accepts some options only before its framework is initialized.
         if !self.extra_args.iter().any(|arg| arg == WAIT_FOR_RPC) {
             args.push(WAIT_FOR_RPC.to_owned());
         }
@@ -74,7 +75,7 @@ impl DataPlaneConfig {
     }
 }
 
-/// What an agent is run with.
+/// Configuration of the agent.
 #[derive(Clone, Debug)]
 pub struct AgentConfig {
     /// Name of the node.
@@ -83,9 +84,10 @@ pub struct AgentConfig {
     pub listen: SocketAddr,
     /// The data plane.
     pub data_plane: DataPlaneConfig,
-    /// Folder for pid file, log, and what is known of disks, replicas and engines. It must survive restarts of the machine.
+    /// Directory for the PID file, the log, and the state of disks, replicas and engines. It must persist across
+    /// reboots.
     pub runtime_dir: PathBuf,
-    /// Certificates. `None` speaks plain gRPC: for tests.
+    /// TLS certificates. `None` serves plain gRPC, for tests.
     pub tls: Option<TlsFiles>,
 }
 
@@ -93,29 +95,29 @@ pub struct AgentConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
-    /// The runtime folder cannot be used.
-    #[error("runtime folder {path}: {source}")]
+    /// The runtime directory cannot be used.
+    #[error("cannot use runtime directory {path}: {source}")]
     RuntimeDir {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The address is taken or not of this machine.
+    /// The address is in use or does not belong to this machine.
     #[error("cannot listen at {address}: {source}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Certificates.
+    /// The certificates cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificates are invalid.
     #[error(transparent)]
     Certificates(#[from] addax_listener::tls::TlsError),
-    /// Something else.
+    /// Any other error.
     #[error(transparent)]
     Agent(#[from] AgentError),
 }
@@ -127,7 +129,7 @@ pub struct Agent {
     listener: TcpListener,
     services: Services,
     plane: watch::Receiver<PlaneStatus>,
-    /// Ends everything but the server and the supervisor.
+    /// Stops everything except the server and the supervisor.
     shutdown: CancellationToken,
 }
 
@@ -142,8 +144,8 @@ impl Agent {
         agent.serve(shutdown).await
     }
 
-    /// Starts all parts: the data plane, replicas, engines; and opens the listener. Calls are answered once
-    /// [`Self::serve`] runs.
+    /// Starts the data plane, replicas and engines, and binds the listener. Requests are served once [`Self::serve`]
+    /// runs.
     ///
     /// # Errors
     /// See [`RunError`].
@@ -155,7 +157,7 @@ impl Agent {
         Self::start_on(Machine::this(), config, arbiter, shutdown).await
     }
 
-    /// The same on a machine that is told.
+    /// Like [`Self::start`], with explicit machine and boot IDs.
     ///
     /// # Errors
     /// See [`RunError`].
@@ -242,20 +244,20 @@ impl Agent {
         Ok(Self { config, listener, services, plane, shutdown })
     }
 
-    /// Where the gRPC server listens.
+    /// Returns the address of the gRPC server.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the socket's address cannot be read.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// The parts behind the server, for a caller in the same process.
+    /// Returns the services, for callers in the same process.
     pub fn services(&self) -> &Services {
         &self.services
     }
 
-    /// Answers calls until `shutdown`.
+    /// Serves requests until `shutdown` is cancelled.
     ///
     /// # Errors
     /// See [`RunError`].
@@ -301,7 +303,7 @@ impl Agent {
     }
 }
 
-/// Tells what the agent and its data plane are.
+/// Publishes the version and status of the agent and its data plane.
 async fn tell_info(
     node: String,
     hub: Hub,
@@ -322,7 +324,7 @@ async fn tell_info(
     }
 }
 
-/// Gives every data plane the limit on rebuilds, and every new limit to the data plane.
+/// Applies the rebuild rate limit whenever the limit changes or the data plane restarts.
 pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
     loop {
         let able = plane
@@ -334,7 +336,7 @@ pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut 
         if let Some(able) = able
             && let Err(error) = able.client.addax_set_rebuild_limit(bytes_per_second).await
         {
-            tracing::warn!(%error, "the data plane was not told the limit on rebuilds");
+            tracing::warn!(%error, "cannot set the rebuild rate limit on the data plane");
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         }
@@ -360,7 +362,8 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
     }
 }
 
-/// Serving means that the data plane is up: the services answer either way, most of them with UNAVAILABLE.
+/// Reports the services as serving while the data plane is up. They respond either way, but mostly with UNAVAILABLE
+/// while it is down.
 async fn tell_health(
     health: tonic_health::server::HealthReporter,
     mut plane: watch::Receiver<PlaneStatus>,

@@ -1,8 +1,8 @@
-//! The seam by which tests let somebody die between any two steps of an agent.
+//! Fault-injection hook that lets tests kill a process between any two steps of the agent.
 //!
-//! A step is what leaves a trace: a call of the data plane, a write of a volume's record, a write of the agent's own state. In a debug
-//! build whose environment has `ADDAX_STEPS`, the agent tells `<pid> <step>` to the Unix socket of that name before each, and goes on
-//! when the connection is closed. Release builds have none of this.
+//! A step is an action with side effects: a data-plane call, a write of a membership record, or a write of the agent's
+//! state. In a debug build with `ADDAX_STEPS` set, the agent sends `<pid> <step>` to the Unix socket at that path
+//! before each step, and continues when the connection is closed. Release builds omit the hook.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -14,13 +14,13 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 static SOCKET: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("ADDAX_STEPS"));
 
-/// Holds the thread until the test lets the step be taken.
+/// Blocks the thread until the test allows the step.
 pub(crate) fn before(step: &str) {
     if cfg!(debug_assertions)
         && let Some(socket) = &*SOCKET
         && let Err(error) = tell(socket, step)
     {
-        tracing::debug!(%error, step, "nobody follows the steps");
+        tracing::debug!(%error, step, "cannot report the step to the test");
     }
 }
 

@@ -1,5 +1,5 @@
-//! Writes the CustomResourceDefinitions to `deploy/crds/`, and the page about settings to `docs/`: `cargo run -p
-//! addax-api --example crdgen`.
+//! Writes the CustomResourceDefinitions to `deploy/crds/` and the settings reference to `docs/`. Run it with `cargo run
+//! -p addax-api --example crdgen`.
 
 use std::error::Error;
 use std::path::Path;

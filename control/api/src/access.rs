@@ -1,4 +1,4 @@
-//! How hosts reach a volume, and on what terms: its frontend, the Secrets of its hosts, its limits, its reservations.
+//! Host access to a volume: frontend, host Secrets, QoS limits and NVMe reservations.
 
 use std::collections::BTreeMap;
 
@@ -7,86 +7,86 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::is_default;
 
-/// Entry of a host's Secret: `DHHC-1:…`, by which the host proves itself.
+/// Entry of a host's Secret with the `DHHC-1:…` key that authenticates the host.
 pub const ENTRY_DHCHAP: &str = "dhchapKey";
-/// Entry of a host's Secret: `DHHC-1:…`, by which the volume proves itself.
+/// Entry of a host's Secret with the `DHHC-1:…` key that authenticates the volume's controller.
 pub const ENTRY_DHCHAP_CTRLR: &str = "dhchapCtrlrKey";
-/// Entry of a host's Secret: `NVMeTLSkey-1:…`; the host has to connect by TLS.
+/// Entry of a host's Secret with the `NVMeTLSkey-1:…` pre-shared key. If it is present, the host must connect with TLS.
 pub const ENTRY_PSK: &str = "psk";
 
-/// What the name of a Secret may be.
+/// Pattern of a valid Secret name.
 pub(crate) const SECRET_NAME: &str = "^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$";
 
-/// How hosts reach a volume.
+/// Interface through which hosts access a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Frontend {
-    /// By NVMe/TCP.
+    /// NVMe/TCP.
     #[default]
     Nvmf,
-    /// By NBD, at a Unix socket of the node where it is attached.
+    /// NBD, on a Unix socket of the attached node.
     Nbd,
-    /// As a block device of that node, by ublk.
+    /// A ublk block device on the attached node.
     Ublk,
-    /// By vhost-user-blk, for a virtual machine on that node.
+    /// vhost-user-blk, for a virtual machine on the attached node.
     Vhost,
-    /// Not at all: the engine runs without a frontend.
+    /// No frontend. The engine runs, but hosts cannot access the volume.
     None,
 }
 
 impl Frontend {
-    /// The words that the API uses.
+    /// All values, as spelled in the API.
     pub const WORDS: &[&str] = &["nvmf", "nbd", "ublk", "vhost", "none"];
 
-    /// Whether it is for the node itself, which then is the volume's only host: [`crate::nqn::LOCAL_HOST`].
+    /// Whether the frontend is local to the node. The volume's only host is then [`crate::nqn::LOCAL_HOST`].
     pub fn is_local(self) -> bool {
         matches!(self, Self::Nbd | Self::Ublk | Self::Vhost)
     }
 }
 
-/// Limits on what all hosts of a volume ask of it together; 0 or absent for none. Rebuilds do not count.
+/// Limits on the combined I/O of all hosts of a volume. 0 or unset means unlimited. Rebuild traffic is not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Qos {
-    /// Reads and writes in a second.
+    /// Maximum combined read and write operations per second.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 100_000_000))]
     pub iops: u32,
-    /// Reads in a second.
+    /// Maximum read operations per second.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 100_000_000))]
     pub read_iops: u32,
-    /// Writes in a second.
+    /// Maximum write operations per second.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 100_000_000))]
     pub write_iops: u32,
-    /// MiB that are read and written in a second.
+    /// Maximum combined read and write throughput, in MiB/s.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 1_000_000))]
     pub mib_per_second: u32,
-    /// MiB that are read in a second.
+    /// Maximum read throughput, in MiB/s.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 1_000_000))]
     pub read_mib_per_second: u32,
-    /// MiB that are written in a second.
+    /// Maximum write throughput, in MiB/s.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 1_000_000))]
     pub write_mib_per_second: u32,
-    /// For how many seconds what is not used of these rates is saved up, to be used at any speed.
+    /// Seconds of unused I/O allowance that can accumulate and be spent in a burst above the limits.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 3600))]
     pub burst_seconds: u32,
 }
 
-/// On what terms the hosts of an engine are served. They can change while it serves.
+/// Access policy of an engine: host Secrets and QoS limits. It can change while the engine is running.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AccessPolicy {
-    /// By the NQN of a host, the name of the Secret whose keys it has to show.
+    /// Maps a host NQN to the name of the Secret with which the host must authenticate.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub host_secrets: BTreeMap<String, String>,
-    /// The limits.
+    /// QoS limits on host I/O.
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
 }
@@ -94,21 +94,21 @@ pub struct AccessPolicy {
 /// The NVMe reservations of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reservations {
-    /// Raised by registrations and preemptions.
+    /// Reservation generation counter, incremented by registrations and preemptions.
     #[serde(default)]
     #[schemars(range(min = 0, max = 4294967295_u32), with = "i64")]
     pub generation: u32,
-    /// Whether hosts have asked that they persist through a loss of power. They do anyway.
+    /// Whether hosts requested Persist Through Power Loss (PTPL). Reservations are persisted in either case.
     #[serde(default)]
     pub persists: bool,
-    /// The type of the reservation, 1 to 6 as in NVMe; 0 while nobody holds the volume.
+    /// NVMe reservation type, 1 to 6, or 0 if there is no reservation.
     #[serde(default, rename = "type")]
     #[schemars(range(min = 0, max = 6))]
     pub type_: u32,
-    /// The identifier of the host that holds it.
+    /// Host identifier of the reservation holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// The hosts that are registered.
+    /// Registered hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     pub registrants: Vec<Registrant>,
@@ -117,8 +117,8 @@ pub struct Reservations {
 /// A host that is registered with a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Registrant {
-    /// Its identifier.
+    /// NVMe host identifier.
     pub host: String,
-    /// Its reservation key, as 16 hexadecimal digits.
+    /// Reservation key, as 16 hexadecimal digits.
     pub key: String,
 }

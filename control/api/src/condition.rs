@@ -1,7 +1,7 @@
-//! Conditions: named facts about an object, each with the time since which it has been so.
+//! Kubernetes-style status conditions.
 //!
-//! *Invariant.* `lastTransitionTime` moves only when `status` does; writing the same fact again changes nothing, so a
-//! controller may set its conditions in every pass without causing a write.
+//! *Invariants.* `lastTransitionTime` changes only when `status` does. Setting an identical condition changes nothing,
+//! so a controller can set its conditions on every reconcile without causing a write.
 
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -9,34 +9,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::Time;
 
-/// A fact about the object, with its reason.
+/// One aspect of the object's current state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
-    /// Name of the fact, in CamelCase.
+    /// Type of the condition, in CamelCase.
     #[serde(rename = "type")]
     #[schemars(length(min = 1, max = 64))]
     pub type_: String,
-    /// Whether the fact holds.
+    /// Status of the condition: True, False or Unknown.
     pub status: ConditionStatus,
-    /// One CamelCase word for the cause, meant for programs.
+    /// Machine-readable reason for the status, in CamelCase.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// One sentence for people.
+    /// Human-readable explanation of the status.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// When the status last changed.
+    /// Time at which the status last changed.
     pub last_transition_time: Time,
 }
 
-/// Whether a condition holds.
+/// Status of a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum ConditionStatus {
-    /// It holds.
+    /// The condition is met.
     True,
-    /// It does not hold.
+    /// The condition is not met.
     False,
-    /// It cannot be told.
+    /// The status cannot be determined.
     Unknown,
 }
 
@@ -51,12 +51,12 @@ pub fn get<'a>(conditions: &'a [Condition], type_: &str) -> Option<&'a Condition
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
-/// Whether a condition is there and holds.
+/// Whether a condition is present and true.
 pub fn is_true(conditions: &[Condition], type_: &str) -> bool {
     get(conditions, type_).is_some_and(|condition| condition.status == ConditionStatus::True)
 }
 
-/// Sets a condition; keeps `lastTransitionTime` when the status stays. Returns whether anything changed.
+/// Sets a condition, and keeps `lastTransitionTime` if the status is unchanged. Returns whether anything changed.
 pub fn set(
     conditions: &mut Vec<Condition>,
     type_: &str,
@@ -88,7 +88,7 @@ pub fn set(
     }
 }
 
-/// Takes a condition away. Returns whether it was there.
+/// Removes a condition. Returns whether it was present.
 pub fn remove(conditions: &mut Vec<Condition>, type_: &str) -> bool {
     let before = conditions.len();
     conditions.retain(|condition| condition.type_ != type_);

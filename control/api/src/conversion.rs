@@ -1,8 +1,8 @@
-//! The second served version, `v1preview`: a RecurringJob with its fields grouped, and the way there and back.
+//! The second served version, `v1preview`, which groups the fields of a RecurringJob, and its conversion.
 //!
-//! *Invariants.* It has the same values in other places ([`MOVES`]), so a round trip loses nothing. It is never stored, and its
-//! name sorts behind `v1alpha1`: `kubectl`, the garbage collector and the managers never ask for it, and so never wait for a
-//! conversion (ADR 24).
+//! *Invariants.* The version only relocates fields ([`MOVES`]), so a round trip is lossless. It is never stored, and
+//! its name sorts after `v1alpha1`. As a result, `kubectl`, the garbage collector and the managers never request it and
+//! never wait for a conversion (ADR 24).
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     CustomResourceConversion, CustomResourceDefinition, JSONSchemaProps, ServiceReference, ValidationRule,
@@ -13,11 +13,11 @@ use serde_json::{Value, json};
 use crate::kubernetes::WEBHOOK;
 use crate::{GROUP, NAMESPACE, VERSION};
 
-/// The version.
+/// Name of the preview version.
 pub const PREVIEW: &str = "v1preview";
-/// The definition that serves it.
+/// Name of the CRD that serves the preview version.
 pub const DEFINITION: &str = "recurringjobs.addax.io";
-/// Fields of the spec: the stored name, then group and name in the preview.
+/// Relocated spec fields: the stored name, and the group and name in the preview version.
 const MOVES: [(&str, &str, &str); 4] = [
     ("schedule", "when", "cron"),
     ("timeZone", "when", "timeZone"),
@@ -25,7 +25,8 @@ const MOVES: [(&str, &str, &str); 4] = [
     ("retainSeconds", "retention", "seconds"),
 ];
 
-/// A RecurringJob in the other version, or as it is; `None` when it is none, or one of the versions is unknown.
+/// Converts a RecurringJob to `api_version`. Returns `None` if the object is not a RecurringJob or either version is
+/// unknown.
 pub fn convert(object: &Value, api_version: &str) -> Option<Value> {
     let is_preview = |text: &str| match text.split_once('/')? {
         (GROUP, VERSION) => Some(false),
@@ -49,7 +50,7 @@ pub fn convert(object: &Value, api_version: &str) -> Option<Value> {
     Some(object)
 }
 
-/// Adds the version to the definition of RecurringJob.
+/// Adds the preview version to the RecurringJob CRD.
 pub(crate) fn serve_preview(crd: &mut CustomResourceDefinition) {
     let mut version = crd.spec.versions[0].clone();
     (version.name, version.storage) = (PREVIEW.to_owned(), false);
@@ -76,7 +77,7 @@ pub(crate) fn serve_preview(crd: &mut CustomResourceDefinition) {
 fn group_fields(spec: &mut JSONSchemaProps) {
     let fields = spec.properties.get_or_insert_default();
     for (group, description, required) in
-        [("when", "When it runs.", Some("cron")), ("retention", "Which snapshots stay.", None)]
+        [("when", "Schedule of the job.", Some("cron")), ("retention", "Snapshot retention policy.", None)]
     {
         let moved = MOVES.iter().filter(|(_, to, _)| *to == group);
         let schema = JSONSchemaProps {
@@ -92,7 +93,7 @@ fn group_fields(spec: &mut JSONSchemaProps) {
     let rule = "(self.task in ['snapshot', 'snapshot-delete']) == (has(self.retention) && \
         ((has(self.retention.count) && self.retention.count > 0) || (has(self.retention.seconds) && self.retention.seconds > 0)))";
     let message =
-        Some("retention must be given with the tasks snapshot and snapshot-delete, and with no other".to_owned());
+        Some("retention is required for the tasks snapshot and snapshot-delete, and not allowed for other tasks".to_owned());
     spec.x_kubernetes_validations =
         Some(vec![ValidationRule { rule: rule.to_owned(), message, ..ValidationRule::default() }]);
 }

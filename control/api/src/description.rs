@@ -28,7 +28,7 @@ pub struct VolumeDescription {
     pub spec: Option<VolumeSpec>,
     /// Labels of the Volume object.
     pub labels: BTreeMap<String, String>,
-    /// The last membership record that named this replica. Its epoch is always 0.
+    /// The last membership record that listed this replica. Its epoch is always 0.
     pub record: Option<RecordSummary>,
     /// Lineages that a recovery or a forced open has ended.
     pub former_lineages: BTreeSet<String>,
@@ -60,7 +60,7 @@ pub struct SnapshotDescription {
     /// `status.head`.
     #[serde(skip_serializing_if = "is_default")]
     pub head: String,
-    /// `status.headOf`.
+    /// `status.headParent`.
     #[serde(rename = "headOf", skip_serializing_if = "is_default")]
     pub head_parent: String,
     /// `status.size`, in bytes.

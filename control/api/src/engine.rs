@@ -1,4 +1,4 @@
-//! Engine: the single writer of an attached volume, its mirror and its frontend, on one node.
+//! Engine: the single writer of an attached volume, which runs its mirror and frontend on one node.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::volume::{Consistency, ConsistencyReason};
 /// Condition: whether the engine could be started.
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
 
-/// What the engine should be.
+/// Desired state of the engine.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -26,7 +26,7 @@ pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
     namespaced,
     status = "EngineStatus",
     derive = "PartialEq",
-    doc = "The single writer of an attached volume: its mirror and its frontend, on one node.",
+    doc = "The single writer of an attached volume. It runs the volume's mirror and frontend on one node.",
     printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volumeName"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.currentState"),
     printcolumn(name = "Node", type_ = "string", json_path = ".spec.nodeID"),
@@ -35,12 +35,12 @@ pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct EngineSpec {
-    /// The volume it serves.
+    /// Name of the volume that the engine serves. Immutable.
     #[schemars(length(min = 1, max = 52))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("volumeName cannot change"))]
     pub volume_name: String,
 
-    /// The node it runs on. An engine does not move: the volume is detached and another engine made.
+    /// Node on which the engine runs. Immutable: to move a volume, it is detached and a new engine is created.
     #[serde(rename = "nodeID")]
     #[schemars(length(min = 1, max = 253))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("nodeID cannot change: detach the volume first"))]
@@ -51,16 +51,17 @@ pub struct EngineSpec {
     #[x_kube(validation = Rule::new("self >= oldSelf").message("size cannot shrink"))]
     pub size: i64,
 
-    /// Whether it should run.
+    /// Whether the engine should be running or stopped.
     #[serde(default)]
     pub desire_state: DesiredState,
 
-    /// The replicas it should use, by name. A name that is taken away leaves the volume's record first.
+    /// Addresses of the replicas to use, by replica name. A replica that is removed here is first removed from the
+    /// membership record.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 20))]
     pub replica_addresses: BTreeMap<String, ReplicaAddress>,
 
-    /// NQNs of the hosts that may connect; nobody else may.
+    /// NQNs of the hosts that are allowed to connect. All other hosts are denied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 128), inner(length(min = 1, max = 223)))]
     pub allowed_hosts: Vec<String>,
@@ -69,15 +70,15 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub maintenance: bool,
 
-    /// On what terms they are served.
+    /// Access policy for the allowed hosts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub access_policy: AccessPolicy,
 
-    /// How they reach it: what the volume said when it was attached.
+    /// Frontend of the volume, copied from the Volume when it was attached.
     #[serde(default, skip_serializing_if = "is_default")]
     pub frontend: Frontend,
 
-    /// Whether it offers them reservations: what the volume said when it was attached.
+    /// Whether NVMe reservations are enabled, copied from the Volume when it was attached.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reservations: bool,
 
@@ -85,7 +86,7 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uuid: String,
 
-    /// Whether it keeps checksums: what the volume said when it was attached.
+    /// Whether checksums are enabled, copied from the Volume when it was attached.
     #[serde(default, skip_serializing_if = "is_default")]
     pub checksums: bool,
 
@@ -93,117 +94,119 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub write_through: bool,
 
-    /// Whether it reaches the replicas of other nodes by TLS: what the setting said when the volume was attached.
+    /// Whether connections to replicas on other nodes use TLS, copied from the setting `replica-traffic-encryption`
+    /// when the volume was attached.
     #[serde(default, skip_serializing_if = "is_default")]
     pub encrypt_replica_traffic: bool,
 
-    /// Whether it has a process of its own.
+    /// Whether the engine runs in a dedicated process.
     #[serde(default, skip_serializing_if = "is_default")]
     pub isolated: bool,
-    /// The EngineImage of that process; empty for the node's.
+    /// EngineImage of the dedicated process. If empty, the node's image is used.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,
 }
 
-/// What the engine is.
+/// Observed state of the engine.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EngineStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// The instance manager that runs it.
+    /// Name of the InstanceManager that runs the engine.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instance_manager_name: String,
 
-    /// What is known of it.
+    /// Current state of the engine.
     #[serde(default)]
     pub current_state: InstanceState,
 
-    /// Where hosts connect.
+    /// NVMe/TCP address to which hosts connect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Address>,
 
-    /// The EngineImage of the process that it runs in; empty for the program that was installed with the agent.
+    /// EngineImage of the engine's process. Empty for the executable that was installed with the agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,
-    /// Why the image that is wanted does not run.
+    /// Reason why the requested image is not running.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image_error: String,
-    /// The epoch under which it serves.
+    /// Epoch with which the engine opened the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub epoch: u64,
 
-    /// What it promises about acknowledged writes; absent while it does not run.
+    /// Consistency guarantee for acknowledged writes. Unset while the engine is not running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
 
-    /// Why the consistency is `bestEffort`.
+    /// Reason why the consistency is `bestEffort`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency_reason: Option<ConsistencyReason>,
 
-    /// Its view of each replica.
+    /// State of each replica as seen by the engine, by replica name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 40))]
     pub replica_modes: BTreeMap<String, ReplicaMode>,
 
-    /// The hosts that may connect now.
+    /// NQNs of the hosts that are currently allowed to connect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_hosts: Vec<String>,
 
-    /// Why a host is not let in, or not on the terms that are wanted.
+    /// Reason why a host is not admitted, or why the access policy is not in effect.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub access_error: String,
 
-    /// Where a frontend that is for the node itself is.
+    /// Location of a node-local frontend: an NBD URI, a device path or a socket path.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
 
-    /// It could not open the volume, since a copy knows more than the record.
+    /// Whether the engine failed to open the volume because the membership record is older than the metadata on a
+    /// replica.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stale_record: bool,
 
-    /// The replicas that this engine has found rolled back, by name.
+    /// Replicas that this engine found rolled back, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub rollbacks: BTreeMap<String, crate::volume::Rollback>,
 
-    /// One sentence on what it is doing or why it cannot.
+    /// Human-readable description of the engine's current activity or failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 
-    /// Facts about the engine.
+    /// Conditions of the engine.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// An engine's view of one replica.
+/// State of one replica as seen by the engine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaMode {
-    /// What the engine does with it.
+    /// I/O mode of the replica.
     pub mode: Mode,
-    /// How much of a rebuild is done, 0 to 100; only while it is rebuilt.
+    /// Rebuild progress, in percent. Set only during a rebuild.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 100))]
     pub progress_percent: Option<u32>,
-    /// Why it is as it is.
+    /// Human-readable explanation of the mode.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Why the replica left the in-sync set, or why its rebuild ended.
+    /// Reason why the replica left the in-sync set, or why its rebuild ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<FailureCause>,
 }
 
-/// Why a replica left the in-sync set, or why its rebuild ended.
+/// Reason why a replica left the in-sync set, or why its rebuild ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum FailureCause {
     /// The replica's disk ran out of space.
     OutOfSpace,
-    /// The connection to the replica did not return in time.
+    /// The connection to the replica was not restored in time.
     ConnectionLost,
     /// The replica did not complete I/O in time, while the others did.
     Unresponsive,
@@ -217,15 +220,16 @@ pub enum FailureCause {
     OperationMissed,
 }
 
-/// What an engine does with a replica.
+/// I/O mode of a replica in an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Mode {
-    /// In sync: it is read and written.
+    /// In sync. The replica serves reads and writes.
     RW,
-    /// Being rebuilt: it is written, never read.
+    /// Being rebuilt. The replica receives writes but serves no reads.
     WO,
-    /// In sync by the record, but its connection is gone: acknowledgements wait until it is back or out.
+    /// In sync according to the membership record, but disconnected. Writes are not acknowledged until the replica
+    /// reconnects or is removed from the record.
     LOST,
-    /// Out: neither read nor written.
+    /// Failed. The replica receives no I/O.
     ERR,
 }

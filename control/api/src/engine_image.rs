@@ -1,18 +1,19 @@
-//! EngineImage: one version of `addax-engine`, which every node keeps beside its others.
+//! EngineImage: one version of `addax-engine`, which every node stores alongside its other versions.
 //!
-//! *Invariant.* A name stands for one program for ever: agents take a copy of their own, and only of what has the digest.
+//! *Invariants.* A name always refers to the same executable. Each agent makes a private copy, and only if the digest
+//! matches.
 
 use kube::{CustomResource, KubeSchema};
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
 
-/// Condition: whether every node that is ready has it.
+/// Condition: whether the image is deployed on every ready node.
 pub const CONDITION_DEPLOYED: &str = "Deployed";
-/// Condition: whether a setting, a node or a volume uses it, so that it cannot go.
+/// Condition: whether a setting, a node or a volume uses the image, which prevents its deletion.
 pub const CONDITION_IN_USE: &str = "InUse";
 
-/// Which program it is.
+/// Executable of the engine image.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -24,7 +25,7 @@ pub const CONDITION_IN_USE: &str = "InUse";
     namespaced,
     status = "EngineImageStatus",
     derive = "PartialEq",
-    doc = "One version of the data plane, kept on every node beside the others.",
+    doc = "One version of the data plane. Every node stores it alongside the other versions.",
     validation = Rule::new("self.metadata.name.size() <= 63").message("metadata.name must be at most 63 characters"),
     printcolumn(name = "Version", type_ = "string", json_path = ".status.version"),
     printcolumn(name = "Deployed", type_ = "string", json_path = ".status.conditions[?(@.type=='Deployed')].status"),
@@ -33,27 +34,27 @@ pub const CONDITION_IN_USE: &str = "InUse";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct EngineImageSpec {
-    /// Where nodes find the program, until they have their copy. It runs with the agents' rights.
+    /// Absolute path from which each node copies the executable. The executable runs with the privileges of the agent.
     #[schemars(length(max = 4096))]
     #[x_kube(validation = Rule::new("self.matches('^/(.*/)?addax-engine[^/]*$')").message("program must be the absolute path of a file whose name begins with addax-engine"))]
     pub binary: String,
-    /// SHA-256 of the program, in lower-case hexadecimal.
+    /// SHA-256 digest of the executable, in lower-case hexadecimal. Immutable.
     #[schemars(length(max = 64), regex(pattern = r"^[0-9a-f]{64}$"))]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("sha256 cannot change: another program is another image"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("sha256 cannot change: create a new EngineImage for a different executable"))]
     pub sha256: String,
 }
 
-/// What is known of the image.
+/// Observed state of the engine image.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct EngineImageStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
-    /// What the program says that it is.
+    /// Version that the executable reports.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// Facts about it.
+    /// Conditions of the engine image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]

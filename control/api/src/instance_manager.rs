@@ -1,4 +1,4 @@
-//! InstanceManager: the agent of one node and what it runs.
+//! InstanceManager: the agent of one node and the instances that it runs.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::condition::Condition;
 use crate::types::{InstanceState, is_default};
 
-/// Condition: whether the data plane runs the image that the setting `default-engine-image` names, or what that waits for.
+/// Condition: whether the data plane runs the image of the setting `default-engine-image`, and if not, what the upgrade
+/// is waiting for.
 pub const CONDITION_CURRENT: &str = "Current";
 
-/// What the instance manager should be.
+/// Desired state of the instance manager.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -24,7 +25,8 @@ pub const CONDITION_CURRENT: &str = "Current";
     namespaced,
     status = "InstanceManagerStatus",
     derive = "PartialEq",
-    doc = "The agent of one node, which owns the node's data plane, and what it runs.",
+    doc = "The agent of one node. It manages the node's data plane and reports the engines and replicas that run \
+     on it.",
     printcolumn(name = "Node", type_ = "string", json_path = ".spec.nodeID"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.currentState"),
     printcolumn(name = "Address", type_ = "string", json_path = ".status.address"),
@@ -32,22 +34,22 @@ pub const CONDITION_CURRENT: &str = "Current";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceManagerSpec {
-    /// The node it serves.
+    /// Node on which the agent runs. Immutable.
     #[serde(rename = "nodeID")]
     #[schemars(length(min = 1, max = 253))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("nodeID cannot change"))]
     pub node_id: String,
 }
 
-/// What the instance manager is.
+/// Observed state of the instance manager.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct InstanceManagerStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// What is known of the agent.
+    /// Current state of the agent.
     #[serde(default)]
     pub current_state: InstanceState,
 
@@ -59,7 +61,7 @@ pub struct InstanceManagerStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub instances: BTreeMap<String, Instance>,
 
-    /// Identity of the running data-plane process; another one means that it was started again.
+    /// Incarnation ID of the data-plane process. It changes when the process restarts.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub engine_incarnation: String,
 
@@ -67,63 +69,64 @@ pub struct InstanceManagerStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub data_plane: String,
 
-    /// The last EngineImage that has stayed up as the data plane; empty for the program that was installed with the agent.
+    /// Last EngineImage that ran successfully as the data plane. Empty for the executable that was installed with the
+    /// agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,
     /// The EngineImage that the agent was last asked to run; empty for the installed binary.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub desired_image: String,
-    /// The EngineImages that the node has, or cannot get.
+    /// Deployment status of each EngineImage on the node, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, ImageStatus>,
     /// Version of the agent.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// Version of the agent's interface.
+    /// Version of the agent's gRPC API.
     #[serde(default, skip_serializing_if = "is_default")]
     pub api_version: u32,
 
-    /// Facts about the instance manager.
+    /// Conditions of the instance manager.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// Something that an agent runs.
+/// An engine or a replica that an agent runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Instance {
-    /// Whether it is an engine or a replica.
+    /// Whether the instance is an engine or a replica.
     pub kind: InstanceKind,
-    /// What is known of it.
+    /// Current state of the instance.
     pub state: InstanceState,
-    /// Why it is as it is.
+    /// Human-readable explanation of the state.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Identity of this start of it.
+    /// Incarnation ID, which changes each time the instance starts.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
 }
 
-/// What an agent can run.
+/// Kind of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum InstanceKind {
-    /// A copy of a volume.
+    /// A replica of a volume.
     Replica,
-    /// The writer of a volume.
+    /// The engine of a volume.
     Engine,
 }
 
-/// An EngineImage on a node.
+/// Deployment status of an EngineImage on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageStatus {
-    /// What the program says that it is; empty when the node does not have it.
+    /// Version that the executable reports. Empty if the image is not deployed on the node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// Why the node does not have it.
+    /// Reason why the image is not deployed on the node.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }

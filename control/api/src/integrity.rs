@@ -1,10 +1,11 @@
-//! What is known of a volume's integrity: requests to verify it in `spec.verify` of the Volume, outcomes in
-//! `status.integrity`.
+//! Data integrity of a volume: verification requests in the Volume's `spec.verify`, and results in `status.integrity`.
 //!
-//! *Invariants.* A request is carried out once, under its `id`; one that is under way is finished first. What is
-//! verified is compared on all copies with its checksums, and repaired from a copy that is right.
+//! *Invariants.* Each request `id` is executed once, and a running verification finishes before the next one starts.
+//! Verification checks the data on all replicas against its checksums, and repairs corrupted blocks from an intact
+//! replica.
 //!
-//! *When things fail.* A volume that is detached meanwhile is gone on with at `position` when it is attached again.
+//! *Failures.* If the volume is detached during a verification, the verification resumes at `position` after the next
+//! attachment.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -13,38 +14,38 @@ use serde::{Deserialize, Serialize};
 use crate::Time;
 use crate::types::is_default;
 
-/// Most places of damage that are remembered.
+/// Maximum number of corrupted ranges kept in the status.
 pub const PLACES_MAX: usize = 32;
 
-/// What is asked for, once.
+/// A one-time request to verify a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VerifyRequest {
-    /// Names the request; another one for every request.
+    /// Unique ID of the request. Use a new ID for each request.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
 
-    /// Most bytes of the volume in a second; 0 for as fast as hosts hardly notice.
+    /// Rate limit, in bytes of the volume per second. With 0, the rate adapts to keep the impact on host I/O low.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub bytes_per_second: i64,
 }
 
-/// How far it is.
+/// Phase of a verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum VerifyPhase {
-    /// It is under way, or waits for the volume to be attached.
+    /// The verification is running, or is waiting for the volume to be attached.
     #[default]
     Verifying,
-    /// All of the volume was compared. What could not be repaired is counted.
+    /// The whole volume was verified. `lost` and `undecided` count the bytes that could not be repaired.
     Verified,
-    /// It cannot be done.
+    /// The request was rejected.
     Rejected,
 }
 
 impl VerifyPhase {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Verifying => "verifying",
@@ -54,119 +55,120 @@ impl VerifyPhase {
     }
 }
 
-/// The latest time that all of the volume was, or is, compared.
+/// Status of the current or most recent verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VerifyStatus {
-    /// The request's name, or one that the schedule gave.
+    /// ID of the request, or a generated ID for a scheduled verification.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
 
-    /// How far it is.
+    /// Phase of the verification.
     pub phase: VerifyPhase,
 
-    /// One sentence: what it waits for, or why it was refused.
+    /// Reason why the verification is waiting or was rejected.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 2048))]
     pub message: String,
 
-    /// Most bytes in a second; 0 for as fast as hosts hardly notice.
+    /// Rate limit, in bytes per second. With 0, the rate adapts to keep the impact on host I/O low.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub bytes_per_second: i64,
 
-    /// Bytes of the volume that were compared, from its beginning on.
+    /// Number of bytes verified so far, from the start of the volume.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub position: i64,
 
-    /// Bytes that were written anew on a copy.
+    /// Number of bytes that were repaired on a replica.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub repaired: i64,
 
-    /// Bytes that no copy holds as they were written: reads of them fail until they are written again.
+    /// Number of bytes that are corrupted on all replicas. Reads of them fail until they are overwritten.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub lost: i64,
 
-    /// Bytes in which copies differ while nothing tells which one is right, or a copy has no room for what is right.
+    /// Number of bytes that differ between replicas and were not repaired, because the correct data cannot be
+    /// determined or a replica has no space for it.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub undecided: i64,
 
-    /// When it was begun or refused.
+    /// Time at which the verification started or was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
 
-    /// When it was over.
+    /// Time at which the verification ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<Time>,
 }
 
 impl VerifyStatus {
-    /// Whether it is under way.
+    /// Whether the verification is in progress.
     pub fn is_under_way(&self) -> bool {
         self.phase == VerifyPhase::Verifying
     }
 
-    /// Whether all copies were right in the end.
+    /// Whether the verification completed and left all replicas intact.
     pub fn is_good(&self) -> bool {
         self.phase == VerifyPhase::Verified && self.lost == 0 && self.undecided == 0
     }
 }
 
-/// What came of a damaged place.
+/// Outcome of the attempt to repair a corrupted range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum CorruptionOutcome {
-    /// It was written anew with what another copy holds.
+    /// The range was rewritten from another replica.
     Repaired,
-    /// No copy holds what was written there.
+    /// The range is corrupted on all replicas.
     #[default]
     Lost,
-    /// Copies differ, and nothing tells which one is right.
+    /// The replicas differ, and the correct data cannot be determined.
     Undecided,
 }
 
-/// A place where a copy held something else than was written.
+/// A range in which a replica's data was corrupted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Corruption {
-    /// The copy.
+    /// Name of the replica.
     #[schemars(length(min = 1, max = 63))]
     pub replica: String,
 
-    /// First byte of the volume.
+    /// Offset of the range in the volume, in bytes.
     #[schemars(range(min = 0))]
     pub offset: i64,
 
-    /// Bytes.
+    /// Length of the range, in bytes.
     #[schemars(range(min = 0))]
     pub length: i64,
 
-    /// What came of it.
+    /// Outcome of the repair.
     pub outcome: CorruptionOutcome,
 }
 
-/// What is known of a volume's integrity.
+/// Data integrity status of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct IntegrityStatus {
-    /// Whether checksums are kept and every read is compared with them.
+    /// Whether checksums are stored and verified on every read.
     #[serde(default)]
     pub checksums: bool,
 
-    /// Copies that have no room for checksums beside their data, as they are older than these.
+    /// Replicas that have no space for checksums, because their on-disk format predates them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 20), inner(length(min = 1, max = 63)))]
     pub without_checksums: Vec<String>,
 
-    /// The latest time that all of the volume was compared.
+    /// Status of the current or most recent verification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifyStatus>,
 
-    /// Places that were damaged, found by reads or by verifying, the newest last.
+    /// Corrupted ranges that reads or verifications have detected, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub corruptions: Vec<Corruption>,

@@ -13,11 +13,11 @@ use crate::{
 /// The names of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KindInfo {
-    /// The kind, as in manifests.
+    /// Kind, as used in manifests.
     pub kind: &'static str,
-    /// The plural, as in URLs.
+    /// Plural name, as used in URLs.
     pub plural: &'static str,
-    /// The short name for the command line.
+    /// Short name for `kubectl`.
     pub short_name: &'static str,
 }
 
@@ -37,8 +37,8 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo { kind: "VolumeAttachment", plural: "volumeattachments", short_name: "axva" },
 ];
 
-/// The definitions of every kind, in the order of [`KINDS`]. Install these, not the derived ones: an API server warns
-/// about the number formats of the derived ones.
+/// Returns the CRDs of all kinds, in the order of [`KINDS`]. Install these rather than the derived CRDs, whose integer
+/// formats cause API server warnings.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     let mut crds = vec![
         Engine::crd(),
@@ -69,7 +69,8 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
     crds
 }
 
-/// OpenAPI knows `int32` and `int64` only; the ranges in the schema say that the numbers are not negative.
+/// Replaces unsigned formats, because OpenAPI defines only `int32` and `int64`. The ranges in the schema exclude
+/// negative values.
 fn use_known_formats(schema: &mut JSONSchemaProps) {
     schema.format = schema.format.take().map(|format| match format.as_str() {
         "uint8" | "uint16" | "uint32" => "int32".to_owned(),

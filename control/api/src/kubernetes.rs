@@ -1,4 +1,4 @@
-//! What Addax tells of Kubernetes' own objects, and the names by which it knows them.
+//! Names of the built-in Kubernetes objects that Addax uses, and the status that it derives from them.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -7,20 +7,21 @@ use crate::types::is_default;
 
 /// `spec.csi.driver` of PersistentVolumes whose `volumeHandle` is the name of a Volume.
 pub const CSI_DRIVER: &str = "csi.addax.io";
-/// The label of the pod that stands for a node's agent; its value is the node. A drain may evict that pod only when the node can go.
+/// Label of the guard pod that represents a node's agent. Its value is the node name. A drain can evict this pod only
+/// when the node is safe to stop.
 pub const LABEL_AGENT_OF: &str = "addax.io/agent-of";
-/// The ConfigMap whose entries are chosen for the settings of the same names.
+/// ConfigMap whose entries are applied to the settings of the same names.
 pub const SETTINGS_CONFIG_MAP: &str = "addax-settings";
-/// The name of the webhooks' Service, of their Secret, and of both their configurations.
+/// Name of the webhooks' Service, Secret, and validating and mutating configurations.
 pub const WEBHOOK: &str = "addax-webhook";
-/// The PodTemplate of the pods with [`LABEL_AGENT_OF`], and how their names begin.
+/// Name of the PodTemplate of the pods with [`LABEL_AGENT_OF`], and the prefix of their names.
 pub const GUARD: &str = "addax-guard";
 /// The Secret that holds the CA of managers and agents, and the ConfigMap that publishes it.
 pub const CA: &str = "addax-ca";
-/// The field manager of what managers write.
+/// Field manager name that the managers use for their writes.
 pub const FIELD_MANAGER: &str = "addax-manager";
 
-/// The name of the PodDisruptionBudget that holds a node's drain back.
+/// Returns the name of the PodDisruptionBudget that blocks a node's drain.
 pub fn budget_name(node: &str) -> String {
     format!("addax-agent-{node}")
 }
@@ -30,73 +31,73 @@ pub fn csi_object_name(node: &str) -> String {
     format!("addax-csi-{node}")
 }
 
-/// What Kubernetes says of the node of the same name.
+/// State of the Kubernetes Node with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct KubernetesNode {
-    /// Whether it is cordoned: it gets no new copies.
+    /// Whether the node is cordoned. No new replicas are scheduled on a cordoned node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cordoned: bool,
-    /// Its label `topology.kubernetes.io/zone`, which holds unless `spec.zone` is given.
+    /// Value of the label `topology.kubernetes.io/zone`. `spec.zone` overrides it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// Whether it was there and has been deleted.
+    /// Whether the Kubernetes Node has been deleted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deleted: bool,
 }
 
-/// Who uses a volume in Kubernetes.
+/// Kubernetes objects that use a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Workload {
-    /// The PersistentVolume.
+    /// Name of the PersistentVolume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub persistent_volume: String,
     /// The PersistentVolumeClaim, as `namespace/name`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub persistent_volume_claim: String,
-    /// The pods that use the claim on the node where the volume is attached.
+    /// Pods that use the PersistentVolumeClaim on the node to which the volume is attached.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub pods: Vec<String>,
 }
 
-/// What a drain of a node waits for, beside that no volume is attached there.
+/// Condition that a node drain waits for, in addition to the detachment of the node's volumes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DrainPolicy {
-    /// That every volume with a copy there can do without it.
+    /// Wait until no volume depends on its replica on this node.
     #[default]
     BlockIfLastReplica,
-    /// The same, and the copies of volumes that want only one are moved away.
+    /// Like `BlockIfLastReplica`, and also move the replicas of single-replica volumes off the node.
     EvictLastReplica,
-    /// That all its copies were moved away.
+    /// Move all replicas off the node, and wait until none is left.
     EvictAll,
-    /// Nothing at all.
+    /// Never block the drain.
     AlwaysAllow,
 }
 
 impl DrainPolicy {
-    /// The words that the API uses.
+    /// All values, as spelled in the API.
     pub const WORDS: &[&str] = &["block-if-last-replica", "evict-last-replica", "evict-all", "always-allow"];
 }
 
-/// Which pods with volumes are deleted by force when their node is lost.
+/// Selects the pods with volumes that are force-deleted when their node is down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PodDeletionPolicy {
-    /// None.
+    /// No pods.
     #[default]
     DoNothing,
-    /// Those of StatefulSets.
+    /// Pods of StatefulSets.
     Statefulset,
-    /// Those of ReplicaSets.
+    /// Pods of ReplicaSets.
     Deployment,
-    /// Those of both.
+    /// Pods of StatefulSets and ReplicaSets.
     Both,
 }
 
 impl PodDeletionPolicy {
-    /// The words that the API uses.
+    /// All values, as spelled in the API.
     pub const WORDS: &[&str] = &["do-nothing", "statefulset", "deployment", "both"];
 }

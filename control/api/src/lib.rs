@@ -1,18 +1,18 @@
-//! The schema of Addax's API, `addax.io/v1alpha1`: one file per kind, and nothing that acts.
+//! Types of the Addax API, `addax.io/v1alpha1`. There is one module per kind, and no controller logic.
 //!
-//! *What it is.* Each kind is a spec (what is wanted, written by people and by the controllers above) and a status
-//! (what is seen, written by the object's owner). The doc comments of the fields are the descriptions that
-//! `kubectl explain` shows, so they speak to the user.
+//! Each kind has a spec (desired state, written by users and higher-level controllers) and a status (observed state,
+//! written by the object's owner). The doc comments of the fields become the descriptions in `kubectl explain`, so they
+//! are written for users.
 //!
-//! *Invariants.* What the schema can say it says: ranges, patterns and CEL rules stand in the CRDs, so that a real API
-//! server and the embedded one refuse the same things with the same words. The schemas are closed: no field is kept
-//! that is not named here. The Rust types however read objects with unknown fields, because during an upgrade an older
-//! manager must keep seeing objects which a newer one has written; refusing is the API server's part.
+//! *Invariants.* Validation lives in the CRDs wherever possible, as ranges, patterns and CEL rules, so that Kubernetes
+//! and the embedded API server reject the same objects with the same messages. The schemas are closed: unknown fields
+//! are not stored. The Rust types still accept unknown fields, because during an upgrade an older manager must read
+//! objects that a newer one wrote.
 //!
-//! *When things fail.* Names and settings that people give are parsed by [`name`] and [`setting`], whose errors say the
-//! field, the value and what is allowed.
+//! *Failures.* The modules [`name`] and [`setting`] validate user input. Their errors state the field, the value and
+//! the allowed values.
 
-// Every `printcolumn` of kube's derive repeats `type_`, which the lint takes for a duplicate.
+// Every `printcolumn` of kube's derive repeats `type_`, which the lint mistakes for a duplicate.
 #![allow(clippy::duplicated_attributes)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -67,7 +67,7 @@ pub const GROUP: &str = "addax.io";
 pub const VERSION: &str = "v1alpha1";
 /// The namespace that holds every object.
 pub const NAMESPACE: &str = "addax-system";
-/// The finalizer that holds an object until its owner has cleaned up behind it.
+/// Finalizer that keeps an object until its owner has cleaned up.
 pub const FINALIZER: &str = "addax.io";
 /// The label that names the volume an object belongs to.
 pub const LABEL_VOLUME: &str = "addax.io/volume";

@@ -1,44 +1,45 @@
-//! Names: which are allowed, and how the names of derived objects are made.
+//! Validation of names, and generation of the names of derived objects.
 //!
-//! A volume's name is a DNS label (RFC 1123) of at most 52 characters, because the names of its replicas are made by
-//! adding a suffix of 11 and must be labels as well.
+//! A volume name is a DNS label (RFC 1123) of at most 52 characters. Replica names add an 11-character suffix and must
+//! also be labels.
 
 use thiserror::Error;
 
-/// The longest DNS label.
+/// Maximum length of a DNS label.
 pub const MAX_LABEL: usize = 63;
-/// The longest name of a volume.
+/// Maximum length of a volume name.
 pub const MAX_VOLUME_NAME: usize = MAX_LABEL - REPLICA_INFIX.len() - REPLICA_SUFFIX_LEN;
-/// Length of the part of a replica's name that tells it from the volume's other replicas.
+/// Length of the suffix that distinguishes the replicas of a volume.
 pub const REPLICA_SUFFIX_LEN: usize = 8;
 
 const REPLICA_INFIX: &str = "-r-";
 const ENGINE_SUFFIX: &str = "-e";
 
-/// Why a name is refused.
+/// Reason why a name is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum NameError {
-    /// Nothing was given.
+    /// The name is empty.
     #[error("{field}: a name must not be empty")]
     Empty {
         /// The field that holds the name.
         field: String,
     },
-    /// Too many characters.
+    /// The name is too long.
     #[error("{field}: '{value}' has {length} characters; at most {max} are allowed")]
     TooLong {
         /// The field that holds the name.
         field: String,
         /// The name.
         value: String,
-        /// Its length.
+        /// Length of the name.
         length: usize,
-        /// The longest allowed.
+        /// Maximum length.
         max: usize,
     },
-    /// A character that is not allowed, or not allowed there.
+    /// The name contains an invalid character, or begins or ends with '-'.
     #[error(
-        "{field}: '{value}' may hold only lower-case letters, digits and '-', and must begin and end with a letter or digit"
+        "{field}: '{value}' must contain only lower-case letters, digits and '-', and must begin and end \
+         with a letter or digit"
     )]
     BadCharacter {
         /// The field that holds the name.
@@ -48,10 +49,10 @@ pub enum NameError {
     },
 }
 
-/// Checks a DNS label of at most `max` characters.
+/// Validates a DNS label of at most `max` characters.
 ///
 /// # Errors
-/// Says the field, the value and what is allowed.
+/// The error states the field, the value and the violated rule.
 pub fn validate_label(field: &str, value: &str, max: usize) -> Result<(), NameError> {
     if value.is_empty() {
         return Err(NameError::Empty { field: field.to_owned() });
@@ -69,20 +70,20 @@ pub fn validate_label(field: &str, value: &str, max: usize) -> Result<(), NameEr
     Err(NameError::BadCharacter { field: field.to_owned(), value: value.to_owned() })
 }
 
-/// Checks the name of a volume.
+/// Validates the name of a volume.
 ///
 /// # Errors
-/// Says the value and what is allowed.
+/// The error states the value and the violated rule.
 pub fn validate_volume_name(value: &str) -> Result<(), NameError> {
     validate_label("volume name", value, MAX_VOLUME_NAME)
 }
 
-/// Checks the name of a node.
+/// Validates the name of a node.
 ///
 /// # Errors
-/// Says the value and what is allowed.
+/// The error states the value and the violated rule.
 pub fn validate_node_name(value: &str) -> Result<(), NameError> {
-    // Kubernetes' nodes may have names with dots; as the value of a label it is no longer than one.
+    // Kubernetes node names can contain dots. The name is also used as a label value, which limits it to 63 characters.
     let is_dotted =
         value.len() <= MAX_LABEL && value.split('.').all(|part| validate_label("", part, MAX_LABEL).is_ok());
     if is_dotted { Ok(()) } else { validate_label("node name", value, MAX_LABEL) }
@@ -93,8 +94,8 @@ pub fn engine_name(volume: &str) -> String {
     format!("{volume}{ENGINE_SUFFIX}")
 }
 
-/// The name of a replica of the volume. The suffix must never have been used for this volume before: names of replicas
-/// stand in the volume's record and on disks.
+/// Returns the name of a replica. A suffix must never be reused for a volume, because replica names persist in the
+/// membership record and on disks.
 pub fn replica_name(volume: &str, suffix: &str) -> String {
     format!("{volume}{REPLICA_INFIX}{suffix}")
 }

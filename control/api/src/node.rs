@@ -1,4 +1,4 @@
-//! Node: a machine that holds copies of volumes and serves volumes.
+//! Node: a machine that stores replicas and serves volumes.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ use crate::types::is_default;
 
 /// Condition: whether the node's manager and agent are alive.
 pub const CONDITION_READY: &str = "Ready";
-/// Condition of a cordoned node: whether its drain may go on, or what that waits for.
+/// Condition of a cordoned node: whether its drain can proceed, and if not, what it is waiting for.
 pub const CONDITION_DRAINABLE: &str = "Drainable";
-/// Bytes of a block that a disk needs to hold copies.
+/// Block size that a disk must have to store replicas, in bytes.
 pub const BLOCK_SIZE: u32 = 4096;
-/// Condition: whether new copies may be placed (on a node, or on a disk).
+/// Condition of a node or a disk: whether new replicas can be scheduled on it.
 pub const CONDITION_SCHEDULABLE: &str = "Schedulable";
 /// Condition of a disk, present only while it is true: the device is larger than the lvstore, and the lvstore cannot grow.
 pub const CONDITION_EXPANSION_BLOCKED: &str = "ExpansionBlocked";
@@ -43,14 +43,14 @@ pub fn is_transient(ready: &Condition) -> bool {
     ready.status != ConditionStatus::True && TRANSIENT_DISK_REASONS.iter().any(|reason| ready.reason == *reason)
 }
 
-/// Bytes that replicas and snapshots may reserve on a disk of `capacity` bytes, of which `excluded` bytes are set aside for
-/// others, with `percent` as the over-provisioning percentage.
+/// Bytes that replicas and snapshots may reserve on a disk of `capacity` bytes, of which `excluded` bytes are reserved
+/// for other uses, with `percent` as the over-provisioning percentage.
 pub fn reservation_limit(capacity: i64, excluded: i64, percent: i64) -> i64 {
     let usable = capacity.saturating_sub(excluded).max(0);
     i64::try_from(i128::from(usable) * i128::from(percent) / 100).unwrap_or(i64::MAX)
 }
 
-/// What the node should be.
+/// Desired state of the node.
 #[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -62,8 +62,8 @@ pub fn reservation_limit(capacity: i64, excluded: i64, percent: i64) -> i64 {
     namespaced,
     status = "NodeStatus",
     derive = "PartialEq",
-    doc = "A machine that holds copies of volumes and serves volumes.",
-    validation = Rule::new("!has(oldSelf.spec.disks) || oldSelf.spec.disks.all(d, (has(self.spec.disks) && d in self.spec.disks) || (!oldSelf.spec.disks[d].allowScheduling && (!has(oldSelf.status) || !has(oldSelf.status.diskStatus) || !(d in oldSelf.status.diskStatus) || !has(oldSelf.status.diskStatus[d].scheduledReplicas) || size(oldSelf.status.diskStatus[d].scheduledReplicas) == 0)))").message("a disk can be removed only when its scheduling is disabled and no copies are on it: evict it first"),
+    doc = "A machine that stores replicas and serves volumes.",
+    validation = Rule::new("!has(oldSelf.spec.disks) || oldSelf.spec.disks.all(d, (has(self.spec.disks) && d in self.spec.disks) || (!oldSelf.spec.disks[d].allowScheduling && (!has(oldSelf.status) || !has(oldSelf.status.diskStatus) || !(d in oldSelf.status.diskStatus) || !has(oldSelf.status.diskStatus[d].scheduledReplicas) || size(oldSelf.status.diskStatus[d].scheduledReplicas) == 0)))").message("a disk can be removed only when its scheduling is disabled and it holds no replicas: evict it first"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
     printcolumn(
         name = "Schedulable",
@@ -79,42 +79,43 @@ pub fn reservation_limit(capacity: i64, excluded: i64, percent: i64) -> i64 {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct NodeSpec {
-    /// The disks to use, by a name of your choice.
+    /// Disks of the node, by a name of your choice.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub disks: BTreeMap<String, DiskSpec>,
 
-    /// Whether new copies may be placed on this node.
+    /// Whether new replicas can be scheduled on this node. Defaults to true.
     #[serde(default = "default_true")]
     pub allow_scheduling: bool,
 
-    /// Whether the copies on all its disks are to be moved to other nodes.
+    /// Whether to move all replicas on this node to other nodes. Requires `allowScheduling: false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub eviction_requested: bool,
 
-    /// What it may fail together with: a rack, a room, an availability zone. Nodes without one are all in the same.
+    /// Failure domain of the node, such as a rack or an availability zone. Defaults to the node's Kubernetes zone
+    /// label. All nodes without a zone count as one zone.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub zone: String,
 
-    /// Tags that volumes can ask for with `nodeSelector`.
+    /// Tags that a volume's `nodeSelector` can match.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub tags: Vec<String>,
 }
 
 impl Node {
-    /// What Kubernetes says of it.
+    /// State of the corresponding Kubernetes Node, if there is one.
     pub fn kubernetes(&self) -> Option<&KubernetesNode> {
         self.status.as_ref()?.kubernetes.as_ref()
     }
 
-    /// Whether it is cordoned in Kubernetes.
+    /// Whether the node is cordoned in Kubernetes.
     pub fn is_cordoned(&self) -> bool {
         self.kubernetes().is_some_and(|node| node.cordoned)
     }
 
-    /// Its zone: by its spec, else by Kubernetes; empty when it has none.
+    /// Returns the zone from the spec, or else from the Kubernetes label. It is empty if neither is set.
     pub fn zone(&self) -> &str {
         self.kubernetes().filter(|_| self.spec.zone.is_empty()).map_or(&self.spec.zone, |node| &node.zone)
     }
@@ -132,7 +133,7 @@ impl Default for NodeSpec {
     }
 }
 
-/// What a disk is on.
+/// Type of storage that backs a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskType {
@@ -146,7 +147,7 @@ pub enum DiskType {
 }
 
 impl DiskType {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::File => "file",
@@ -156,82 +157,83 @@ impl DiskType {
     }
 }
 
-/// A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the
-/// disk, so `type`, `path` and `nvme` can be changed when the disk appears in another place.
+/// A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the disk, so
+/// `type`, `path` and `nvme` can be changed when its location changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
     validation = Rule::new("self.type == 'nvme' ? has(self.nvme) : has(self.path)").message("path is needed, or nvme for a disk of type nvme"),
-    validation = Rule::new("self.type == 'nvme' ? !has(self.path) : !has(self.nvme)").message("a disk of type nvme has no path, and one of another type no nvme"),
-    validation = Rule::new("self.type == 'file' || !has(self.size) || self.size == 0").message("only a file is made with a size"),
+    validation = Rule::new("self.type == 'nvme' ? !has(self.path) : !has(self.nvme)").message("a disk of type nvme must not set path, and a disk of another type must not set nvme"),
+    validation = Rule::new("self.type == 'file' || !has(self.size) || self.size == 0").message("size can only be set for a disk of type file"),
     validation = Rule::new("!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling").message("evictionRequested needs allowScheduling: false")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct DiskSpec {
-    /// What the disk is on.
+    /// Type of storage that backs the disk. Defaults to `file`.
     #[serde(default, rename = "type")]
     pub type_: DiskType,
 
-    /// Absolute path of the file or the block device; for a block device best one that stays the same, as those under
+    /// Absolute path of the file or block device. For a block device, use a stable path such as one under
     /// /dev/disk/by-id.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(min = 1, max = 4096))]
     pub path: String,
 
-    /// Where the remote namespace is, for type nvme.
+    /// Address of the remote namespace. Required for type `nvme`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nvme: Option<RemoteNamespace>,
 
-    /// Size of a file that is to be made, in bytes.
+    /// Size of the file to create, in bytes. Applies only to type `file`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub size: i64,
 
-    /// Whether an empty device may be formatted. Otherwise the lvstore that is there is imported. Never is a device
-    /// formatted that holds anything, and never one in place of a disk that was known before.
+    /// Whether to format the device if it is empty. If false, the existing lvstore is imported. This never formats a
+    /// device that contains data, or one that replaces a previously known disk.
     #[serde(default, skip_serializing_if = "is_default")]
     pub create: bool,
 
-    /// Permission to destroy what the device holds, if it is just what had the fingerprint that the status shows.
+    /// Authorizes erasing the data on the device. Set it to the `fingerprint` in the disk's status. It has no effect if
+    /// the contents no longer match that fingerprint.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
     pub erase: String,
 
-    /// Identity that the device must have, if it is no longer the one that it had at first.
+    /// Expected identity of the device. Set it if the identity has changed since the disk was added.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 256))]
     pub device: String,
 
-    /// Whether new copies may be placed on this disk.
+    /// Whether new replicas can be scheduled on this disk. Defaults to true.
     #[serde(default = "default_true")]
     pub allow_scheduling: bool,
 
-    /// Whether the copies on this disk are to be moved to others.
+    /// Whether to move all replicas on this disk to other disks. Requires `allowScheduling: false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub eviction_requested: bool,
 
-    /// Whether the node closes the disk and gives up its lvstore, so that it can be imported on another node or under another name.
-    /// The replicas stay on the disk, and their objects follow it when it is imported.
+    /// Whether the node closes the disk and releases its lvstore, so that it can be imported on another node or under
+    /// another name. The replicas stay on the disk, and their objects follow it when it is imported.
     #[serde(default, skip_serializing_if = "is_default")]
     pub released: bool,
 
-    /// Bytes that are left to others.
+    /// Space reserved for other uses, in bytes. It is not available to replicas.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub storage_reserved: i64,
 
-    /// Tags that volumes can ask for with `diskSelector`.
+    /// Tags that a volume's `diskSelector` can match.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub tags: Vec<String>,
 }
 
 impl DiskSpec {
-    /// A disk in a file of so many bytes, which is made if it is not there; open for copies.
+    /// Returns the spec of a schedulable file disk of `size` bytes. The file is created if it does not exist.
     pub fn file(path: &str, size: i64) -> Self {
         Self { path: path.to_owned(), size, create: true, ..Self::of(DiskType::File) }
     }
 
-    /// A disk of a type with nothing else said; open for copies.
+    /// Returns the default spec of a schedulable disk of the given type.
     pub fn of(type_: DiskType) -> Self {
         Self {
             type_,
@@ -249,12 +251,12 @@ impl DiskSpec {
         }
     }
 
-    /// The option of `addax disk` commands that names its place, such as `--block /dev/sdb`.
+    /// Returns the `addax disk` option for the disk's location, such as `--block /dev/sdb`.
     pub fn place_option(&self) -> String {
         format!("--{} {}", self.type_.as_str(), self.place())
     }
 
-    /// What it is on, in one word or path.
+    /// Returns the disk's location: its path, or the address of its remote namespace.
     pub fn place(&self) -> String {
         match &self.nvme {
             Some(at) => format!("{}:{}/{}/{}", at.traddr, at.trsvcid, at.nqn, at.nsid),
@@ -263,22 +265,22 @@ impl DiskSpec {
     }
 }
 
-/// A namespace of another machine.
+/// Address of a remote NVMe/TCP namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RemoteNamespace {
     /// IP address of the target.
     #[schemars(length(min = 1, max = 64))]
     pub traddr: String,
-    /// Its port.
+    /// TCP port of the target.
     #[schemars(range(min = 1, max = 65535))]
     pub trsvcid: u16,
     /// NVMe qualified name of the subsystem.
     #[schemars(length(min = 4, max = 223))]
     pub nqn: String,
-    /// Number of the namespace.
+    /// Namespace ID. Defaults to 1.
     #[serde(default = "default_nsid")]
-    // As int64, since an API server takes no bound that its format does not hold.
+    // Declared as int64, because the API server rejects a bound that does not fit the format.
     #[schemars(with = "i64", range(min = 1, max = 4294967294_i64))]
     pub nsid: u32,
 }
@@ -291,11 +293,11 @@ fn default_true() -> bool {
     true
 }
 
-/// What the node is.
+/// Observed state of the node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct NodeStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
@@ -309,26 +311,26 @@ pub struct NodeStatus {
     /// Version of the manager.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// What Kubernetes says of the node; absent when it never had one of this name.
+    /// State of the Kubernetes Node with the same name. Unset if there has never been one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<KubernetesNode>,
-    /// Facts about the node.
+    /// Conditions of the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
 
-    /// What is known of each disk.
+    /// Status of each disk, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 128))]
     pub disk_status: BTreeMap<String, DiskStatus>,
 }
 
-/// What is known of a disk. All sizes are in bytes.
+/// Observed state of a disk. All sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskStatus {
-    /// UUID of the disk's lvstore; another one means another disk.
+    /// UUID of the disk's lvstore, which identifies the disk.
     #[serde(default, rename = "diskUUID", skip_serializing_if = "String::is_empty")]
     pub disk_uuid: String,
 
@@ -336,35 +338,37 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub location: String,
 
-    /// UUID of the lvstore that was found at that place, while the disk is not ready.
+    /// UUID of the lvstore that was found at the disk's location. Set only while the disk is not ready.
     #[serde(default, rename = "foundUUID", skip_serializing_if = "String::is_empty")]
     pub found_uuid: String,
 
-    /// Name of its lvstore.
+    /// Name of the disk's lvstore.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub lvstore: String,
 
-    /// Identity of the device that is there; empty when it has none of its own.
+    /// Identity of the underlying device. Empty if the device has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub device: String,
 
-    /// Fingerprint of what the device holds, when that keeps it from being formatted.
+    /// Fingerprint of the existing data that prevents the device from being formatted. Copy it to the disk's `erase`
+    /// field to erase the data.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub fingerprint: String,
 
-    /// Bytes of a cluster: copies take whole ones.
+    /// Cluster size of the lvstore, in bytes. Replicas allocate space in whole clusters.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cluster_size: i64,
 
-    /// Bytes of a block of its lvols. Copies need 4096.
+    /// Block size of the disk's lvols, in bytes. Replicas require 4096.
     #[serde(default, skip_serializing_if = "is_default")]
     pub block_size: u32,
 
-    /// Whether no more may be promised than there is, because the node's data plane reports a full disk as a broken one.
+    /// Whether over-provisioning is disabled because the node's data plane cannot distinguish a full disk from a failed
+    /// one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_overcommit: bool,
 
-    /// Capacity.
+    /// Total capacity of the disk.
     #[serde(default)]
     pub storage_maximum: i64,
 
@@ -380,20 +384,20 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_system: Option<FileSystemSpace>,
 
-    /// What lvols that are no copies of ours may take.
+    /// Space that unmanaged lvols can occupy. These are lvols that do not belong to Addax.
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage_unmanaged: i64,
 
-    /// How many such lvols there are.
+    /// Number of unmanaged lvols.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unmanaged_count: u32,
 
-    /// Such lvols by name, the first ones. They are counted and never touched.
+    /// Up to 64 unmanaged lvols, by name. Addax accounts for their space but never modifies them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub unmanaged: BTreeMap<String, UnmanagedLvol>,
 
-    /// Sum of the sizes of the copies placed here.
+    /// Total size of the replicas scheduled on this disk.
     #[serde(default)]
     pub storage_scheduled: i64,
 
@@ -405,11 +409,11 @@ pub struct DiskStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage_orphaned: i64,
 
-    /// The copies placed here, with their sizes.
+    /// Size of each replica scheduled on this disk, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub scheduled_replicas: BTreeMap<String, i64>,
 
-    /// Facts about the disk.
+    /// Conditions of the disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
@@ -434,13 +438,13 @@ pub struct FileSystemSpace {
     pub available: i64,
 }
 
-/// An lvol on a disk that is no copy of ours.
+/// An lvol that does not belong to Addax.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UnmanagedLvol {
-    /// Its UUID.
+    /// UUID of the lvol.
     #[schemars(length(max = 36))]
     pub uuid: String,
-    /// Its size, in bytes.
+    /// Size of the lvol, in bytes.
     pub size: i64,
 }

@@ -1,46 +1,45 @@
-//! NVMe qualified names of subsystems and hosts.
+//! NVMe qualified names (NQNs) of subsystems and hosts.
 //!
-//! A replica lets one host in: the engine instance that promoted it. The host's name holds the epoch and the instance,
-//! so an older engine is another host and is refused by the allow-list alone.
+//! A replica admits only one host: the engine that last activated it. That host NQN contains the epoch and the engine's
+//! incarnation ID, so the allow list alone rejects an older engine.
 
-/// The part that every name begins with.
+/// Prefix of all Addax NQNs.
 pub const NQN_PREFIX: &str = "nqn.2026-11.io.addax";
 
-/// Stands among the hosts of an engine for whoever uses a frontend of the node itself, so that all rules about hosts hold for
-/// that one too.
+/// Host NQN that represents the user of a node-local frontend, so that the rules for hosts also apply to it.
 pub const LOCAL_HOST: &str = "nqn.2026-11.io.addax:host:local";
 
-/// The subsystem of a volume, for hosts.
+/// Returns the subsystem NQN of a volume, to which hosts connect.
 pub fn volume_nqn(volume: &str) -> String {
     format!("{NQN_PREFIX}:volume:{volume}")
 }
 
-/// The subsystem of a replica, for engines.
+/// Returns the subsystem NQN of a replica, to which engines connect.
 pub fn replica_nqn(replica: &str) -> String {
     format!("{NQN_PREFIX}:replica:{replica}")
 }
 
-/// The host name under which one engine instance connects to the replicas of its volume.
+/// Returns the host NQN with which one incarnation of an engine connects to its replicas.
 pub fn engine_host_nqn(volume: &str, epoch: u64, instance: &str) -> String {
     format!("{NQN_PREFIX}:engine:{volume}:{epoch}:{instance}")
 }
 
-/// The subsystem of what a replica gets of a snapshot, for the data plane that has it.
+/// Returns the subsystem NQN through which a replica receives a snapshot from another data plane.
 pub fn copy_nqn(replica: &str) -> String {
     format!("{NQN_PREFIX}:copy:{replica}")
 }
 
-/// The host name under which a data plane connects to give one snapshot.
+/// Returns the host NQN with which a data plane connects to send one snapshot.
 pub fn copy_host_nqn(attempt: &str) -> String {
     format!("{NQN_PREFIX}:copier:{attempt}")
 }
 
-/// The host name under which a node connects to a remote namespace that is one of its disks.
+/// Returns the host NQN with which a node connects to a remote namespace that is one of its disks.
 pub fn disk_host_nqn(node: &str, disk: &str) -> String {
     format!("{NQN_PREFIX}:disk:{node}:{disk}")
 }
 
-/// The host name under which the CSI driver of a node connects to volumes.
+/// Returns the host NQN with which a node's CSI plugin connects to volumes.
 pub fn csi_host_nqn(node: &str) -> String {
     format!("{NQN_PREFIX}:csi:{node}")
 }

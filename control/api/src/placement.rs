@@ -1,56 +1,56 @@
-//! Where a volume wants its copies: the words of its spec and of the settings that stand in for it.
+//! Placement policies, shared by the Volume spec and the settings that provide its defaults.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Whether a copy is kept on the node that serves the volume, so that reads do not cross the network.
+/// Policy for keeping a replica on the node that serves the volume, so that reads do not cross the network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DataLocality {
-    /// Copies stay where they are.
+    /// Replicas are not moved for locality.
     #[default]
     Disabled,
-    /// A copy moves there when there is room; hosts are served meanwhile.
+    /// A replica is moved to the node if it has enough space. Hosts are served during the move.
     BestEffort,
-    /// The only copy moves there before any host is served.
+    /// The volume's only replica is moved to the node before any host is served.
     StrictLocal,
 }
 
-/// Whether copies of a whole, attached volume move to better places.
+/// Policy for rebalancing the replicas of a healthy, attached volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AutoBalance {
-    /// They stay where they are.
+    /// Replicas are not rebalanced.
     #[default]
     Disabled,
-    /// Those that share a node, a zone or a disk move apart.
+    /// Replicas that share a node, a zone or a disk are moved apart.
     LeastEffort,
-    /// Those on disks that are nearly full move, too.
+    /// Like `least-effort`, and replicas are also moved off nearly full disks.
     BestEffort,
 }
 
 impl DataLocality {
-    /// The words that the API uses.
+    /// All values, as spelled in the API.
     pub const WORDS: &[&str] = &["disabled", "best-effort", "strict-local"];
 }
 
 impl AutoBalance {
-    /// The words that the API uses.
+    /// All values, as spelled in the API.
     pub const WORDS: &[&str] = &["disabled", "least-effort", "best-effort"];
 }
 
-/// Which process the engine of a volume runs in.
+/// Process in which a volume's engine runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Isolation {
-    /// The one of its node, with the node's disks and other volumes.
+    /// The node's shared data-plane process, which also serves its disks and other volumes.
     #[default]
     Node,
-    /// One of its own, at a port of its own.
+    /// A dedicated process with its own port.
     Volume,
 }
 
 impl Isolation {
-    /// The words that the API uses.
+    /// All values, as spelled in the API.
     pub const WORDS: &[&str] = &["node", "volume"];
 }

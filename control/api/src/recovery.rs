@@ -1,12 +1,11 @@
-//! What operators do to a volume's record by hand, and what is kept of it: requests in `spec.recovery`, the account in
-//! `status.recoveries`, and the copies that were set aside in `status.discarded`.
+//! Manual operations on a volume's membership record: requests in `spec.recovery`, their history in
+//! `status.recoveries`, and quarantined replicas in `status.quarantined`.
 //!
-//! *Invariants.* A request is carried out at most once, under its `id`, and not after `notAfter`: a confirmation is for
-//! now. It is confirmed by the volume's name (the Volume's own rule). What changes the record writes its account in the
-//! same update, so there is never one without the other.
+//! *Invariants.* Each request `id` is executed at most once, and never after `notAfter`, so an old confirmation cannot
+//! take effect later. A CEL rule of the Volume requires the volume name as confirmation. A change of the membership
+//! record and its history entry are written in one update.
 //!
-//! *When things fail.* A request that cannot be carried out is answered as `Refused`, with the reason, for good: what was
-//! refused once never happens later by itself.
+//! *Failures.* A request that cannot be executed gets the final outcome `Refused` with a reason. It is never retried.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -16,23 +15,24 @@ use crate::Time;
 use crate::types::is_default;
 use crate::volume::VolumeConfig;
 
-/// How many accounts a volume keeps; the oldest go first.
+/// Maximum number of history entries per volume. The oldest are dropped first.
 pub const RECOVERIES_MAX: usize = 32;
 
-/// What an operator asks for.
+/// A recovery operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum RecoveryAction {
-    /// Make one copy the volume although none that has every acknowledged write can be reached: writes are lost.
+    /// Recover the volume from an out-of-sync replica when no in-sync replica is reachable. Writes that this replica
+    /// missed are lost.
     ForceOpen,
-    /// Rebuild the record from what the copies know of it.
+    /// Rebuild the membership record from the metadata on the replicas.
     Recover,
-    /// Remove a copy that was set aside, with its data.
+    /// Delete a quarantined replica and its data.
     Purge,
 }
 
 impl RecoveryAction {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ForceOpen => "forceOpen",
@@ -42,110 +42,110 @@ impl RecoveryAction {
     }
 }
 
-/// What an operator asks for, once.
+/// A one-time request for a recovery operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
-#[x_kube(validation = Rule::new("self.action == 'recover' || (has(self.replica) && self.replica != '')").message("replica must name the copy that forceOpen or purge is about"))]
+#[x_kube(validation = Rule::new("self.action == 'recover' || (has(self.replica) && self.replica != '')").message("replica must name the target of forceOpen or purge"))]
 #[serde(rename_all = "camelCase")]
 pub struct RecoveryRequest {
-    /// Names the request; another one for every request.
+    /// Unique ID of the request. Use a new ID for each request.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
 
-    /// What is asked for.
+    /// Operation to perform.
     pub action: RecoveryAction,
 
-    /// The copy that it is about; with forceOpen and purge.
+    /// Name of the target replica. Required for `forceOpen` and `purge`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub replica: String,
 
-    /// Copies that will not come back and are done without; with recover.
+    /// Permanently lost replicas to exclude. Applies only to `recover`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40), inner(length(min = 1, max = 63)))]
     pub lost: Vec<String>,
 
-    /// The volume's name once more, typed by the one who answers for what is lost.
+    /// Name of the volume, as confirmation that the requester accepts any data loss.
     #[schemars(length(min = 1, max = 63))]
     pub confirm: String,
 
-    /// Who asks.
+    /// Identity of the requester, which is recorded in the history.
     #[schemars(length(min = 1, max = 256))]
     pub requested_by: String,
 
-    /// When the request is no longer meant.
+    /// Time after which the request is no longer executed.
     pub not_after: Time,
 }
 
-/// What became of a request.
+/// Outcome of a recovery request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum RecoveryOutcome {
-    /// It was carried out.
+    /// The operation was performed.
     Done,
-    /// It was not, and will not be.
+    /// The request was rejected and will not be retried.
     Rejected,
 }
 
-/// The account of one request.
+/// History entry of one recovery request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RecoveryHistoryEntry {
-    /// The request's name.
+    /// ID of the request.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
 
-    /// What was asked for.
+    /// Requested operation.
     pub action: RecoveryAction,
 
-    /// What became of it.
+    /// Outcome of the request.
     pub outcome: RecoveryOutcome,
 
-    /// One sentence: what was done, or why not.
+    /// Description of what was done, or the reason for the rejection.
     #[schemars(length(max = 2048))]
     pub message: String,
 
-    /// Who asked.
+    /// Identity of the requester.
     #[schemars(length(min = 1, max = 256))]
     pub requested_by: String,
 
-    /// When it was carried out or refused.
+    /// Time at which the request was executed or rejected.
     pub at: Time,
 
-    /// The record before; absent when there was none, or when nothing was done.
+    /// Membership record before the operation. Unset if there was none or nothing was changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<RecordSummary>,
 
-    /// The record after.
+    /// Membership record after the operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<RecordSummary>,
 
-    /// The copies that were set aside, or that were purged.
+    /// Replicas that were quarantined or purged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40), inner(length(min = 1, max = 63)))]
     pub quarantined: Vec<String>,
 
-    /// Whether an event has told of it.
+    /// Whether an event has been emitted for this entry.
     #[serde(default, skip_serializing_if = "is_default")]
     pub event_emitted: bool,
 }
 
-/// A record in an account.
+/// Summary of a membership record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RecordSummary {
-    /// Its lineage.
+    /// Lineage of the record.
     #[schemars(length(max = 64))]
     pub lineage: String,
-    /// Its epoch.
+    /// Epoch of the record.
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub epoch: u64,
-    /// Its number.
+    /// Configuration number of the record.
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub config_number: u64,
-    /// The copies in sync.
+    /// Names of the in-sync replicas.
     #[schemars(length(max = 20), inner(length(min = 1, max = 63)))]
     pub in_sync: Vec<String>,
-    /// The copies that were being rebuilt.
+    /// Names of the replicas that were being rebuilt.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 20), inner(length(min = 1, max = 63)))]
     pub rebuilding: Vec<String>,
@@ -163,31 +163,31 @@ impl From<&VolumeConfig> for RecordSummary {
     }
 }
 
-/// A copy that was set aside: it is neither used nor removed until an operator purges it.
+/// A quarantined replica. It is neither used nor deleted until an operator purges it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct QuarantinedReplica {
-    /// The copy.
+    /// Name of the replica.
     #[schemars(length(min = 1, max = 63))]
     pub replica: String,
-    /// When it was set aside.
+    /// Time at which the replica was quarantined.
     pub at: Time,
-    /// The request that did it.
+    /// ID of the request that quarantined the replica.
     #[schemars(length(min = 1, max = 64))]
     pub by: String,
-    /// An operator has asked for its removal.
+    /// Whether an operator has requested its deletion.
     #[serde(default, skip_serializing_if = "is_default")]
     pub purging: bool,
 }
 
-/// Appends an account; of more than [`RECOVERIES_MAX`] the oldest go.
+/// Appends a history entry, and drops the oldest ones beyond [`RECOVERIES_MAX`].
 pub fn append(accounts: &mut Vec<RecoveryHistoryEntry>, account: RecoveryHistoryEntry) {
     accounts.push(account);
     let surplus = accounts.len().saturating_sub(RECOVERIES_MAX);
     accounts.drain(..surplus);
 }
 
-/// The account of a request.
+/// Finds the history entry of a request.
 pub fn find<'a>(accounts: &'a [RecoveryHistoryEntry], id: &str) -> Option<&'a RecoveryHistoryEntry> {
     accounts.iter().find(|account| account.id == id)
 }

@@ -1,12 +1,12 @@
-//! RecurringJob: what is done to volumes again and again, by a schedule.
+//! RecurringJob: a task that runs on volumes on a schedule.
 //!
-//! *Who does it.* The object's owner decides when a run begins and numbers it (`status.run`); the owner of each volume
-//! carries the run out there, and keeps in the Volume's status (`recurringJobs`) how far it is. So a run is begun once,
-//! and done once on each volume, whoever dies meanwhile.
+//! *Execution.* The job's owner decides when a run starts and assigns its number (`status.run`). The owner of each
+//! volume executes the run there and records its progress in the Volume's `status.recurringJobs`. A run therefore
+//! starts once and executes once per volume, even if a manager crashes.
 //!
-//! *Which volumes.* Those with the label `recurring-job.addax.io/<job>: enabled`, or
-//! `recurring-job-group.addax.io/<group>: enabled` for a group of the job. A volume without any label of these two
-//! belongs to the group `default`.
+//! *Volume selection.* A job applies to volumes with the label `recurring-job.addax.io/<job>: enabled`, or with
+//! `recurring-job-group.addax.io/<group>: enabled` for one of its groups. A volume with neither kind of label belongs
+//! to the group `default`.
 
 use std::collections::BTreeMap;
 
@@ -18,21 +18,21 @@ use crate::Time;
 use crate::condition::Condition;
 use crate::types::is_default;
 
-/// Labels of a volume that name a job: `recurring-job.addax.io/<job>`.
+/// Prefix of the Volume labels that select a job: `recurring-job.addax.io/<job>`.
 pub const LABEL_JOB_PREFIX: &str = "recurring-job.addax.io/";
-/// Labels of a volume that name a group of jobs: `recurring-job-group.addax.io/<group>`.
+/// Prefix of the Volume labels that select a group: `recurring-job-group.addax.io/<group>`.
 pub const LABEL_GROUP_PREFIX: &str = "recurring-job-group.addax.io/";
-/// The value with which these labels count.
+/// Value that activates a job or group label.
 pub const LABEL_ENABLED: &str = "enabled";
-/// The group of volumes that have no label of these.
+/// Group of the volumes that have no job or group label.
 pub const DEFAULT_GROUP: &str = "default";
-/// The label of a snapshot that names the job which took it. Without it the snapshot is nobody's but its users'.
+/// Label that names the job that took a snapshot. A snapshot without it was created by a user.
 pub const LABEL_TAKEN_BY: &str = "addax.io/recurring-job";
 
-/// Condition: whether the schedule is followed.
+/// Condition: whether the schedule is active.
 pub const CONDITION_SCHEDULED: &str = "Scheduled";
 
-/// What is to be done, and when.
+/// Task and schedule of the job.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -44,7 +44,7 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     namespaced,
     status = "RecurringJobStatus",
     derive = "PartialEq",
-    doc = "What is done to volumes again and again, by a schedule.",
+    doc = "A task that runs on volumes on a schedule, such as taking snapshots.",
     validation = Rule::new("self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
     printcolumn(name = "Task", type_ = "string", json_path = ".spec.task"),
     printcolumn(name = "Schedule", type_ = "string", json_path = ".spec.schedule"),
@@ -56,39 +56,41 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
-    validation = Rule::new("self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task: it says which snapshots stay"),
-    validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds mean nothing to snapshot-cleanup, which deletes only what nobody keeps any more"),
-    validation = Rule::new("self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds mean nothing to filesystem-trim, which deletes no snapshots")
+    validation = Rule::new("self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task, to specify which snapshots are kept"),
+    validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to snapshot-cleanup, which deletes only lost snapshots and those \
+     of deleted jobs"),
+    validation = Rule::new("self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to filesystem-trim, which deletes no snapshots")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RecurringJobSpec {
-    /// What is done.
+    /// Task to run on each volume.
     pub task: Task,
 
-    /// When: five fields (minute, hour, day of the month, month, day of the week), or six with the second first, as
-    /// cron has them; or `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly`. The condition `Scheduled` says whether
-    /// it can be read.
+    /// Schedule in cron format (minute, hour, day of month, month, day of week), optionally with a leading field for
+    /// seconds. Also accepts `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly`. The `Scheduled` condition
+    /// reports whether the schedule is valid.
     #[schemars(length(min = 1, max = 128))]
-    #[x_kube(validation = Rule::new("self.matches('^(@(yearly|annually|monthly|weekly|daily|hourly)|[^ ]+( [^ ]+){4,5})$')").message("schedule must have five fields, or six with the second first, with one space between them, such as '0 3 * * *', or be one of @hourly, @daily, @weekly, @monthly, @yearly"))]
+    #[x_kube(validation = Rule::new("self.matches('^(@(yearly|annually|monthly|weekly|daily|hourly)|[^ ]+( [^ ]+){4,5})$')").message("schedule must have five fields separated by single spaces, such as '0 3 * * *', or six with seconds \
+     first, or be one of @hourly, @daily, @weekly, @monthly, @yearly"))]
     pub schedule: String,
 
-    /// The time zone of the schedule, as `Europe/Vienna`.
+    /// IANA time zone of the schedule, such as `Europe/Vienna`. Defaults to `UTC`.
     #[serde(default = "utc")]
     #[schemars(length(min = 1, max = 64))]
     pub time_zone: String,
 
-    /// Whether runs are left out for now. Those that were due meanwhile are not made up for.
+    /// Whether scheduled runs are skipped. Skipped runs are not made up when the job is resumed.
     #[serde(default)]
     pub suspend: bool,
 
-    /// How late a run may begin on a volume, in seconds. Of the runs that were missed only the latest is made up for,
-    /// and only within this time.
+    /// Maximum delay with which a run may start on a volume, in seconds. Only the latest missed run is made up, and
+    /// only within this deadline. Defaults to 600.
     #[serde(default = "default_deadline")]
     #[schemars(range(min = 1, max = 604800))]
     pub starting_deadline_seconds: i64,
 
-    /// Groups of volumes that the job is for, beside the volumes that name it. `default` is the group of those without
-    /// any label for jobs.
+    /// Groups of volumes to which the job applies, in addition to the volumes that are labeled with the job itself. The
+    /// group `default` contains all volumes without a job or group label.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(
         length(max = 16),
@@ -97,23 +99,24 @@ pub struct RecurringJobSpec {
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub groups: Vec<String>,
 
-    /// On how many volumes at once.
+    /// Maximum number of volumes processed concurrently. Defaults to 5.
     #[serde(default = "default_concurrency")]
     #[schemars(range(min = 1, max = 1000))]
     pub concurrency: u32,
 
-    /// How many snapshots of a volume stay, the newest; 0 for no limit by count. The newest one always stays.
+    /// Number of most recent snapshots to keep per volume. 0 means no limit by count. The newest snapshot is always
+    /// kept.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 500))]
     pub retain: u32,
 
-    /// How old a snapshot may become, in seconds; 0 for no limit by age. The newest one always stays.
+    /// Maximum age of a snapshot, in seconds. 0 means no limit by age. The newest snapshot is always kept.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 3155760000_i64))]
     pub retain_seconds: i64,
 
-    /// Asks for a run beside the schedule: any text that was not here before. `status.ranNow` has it once the run has
-    /// begun.
+    /// Set this to a new value to trigger a run outside the schedule. The value is copied to `status.lastRunNow` when the
+    /// run starts.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
     pub run_now: String,
@@ -132,7 +135,7 @@ fn default_concurrency() -> u32 {
 }
 
 impl RecurringJobSpec {
-    /// A job with the defaults for everything else.
+    /// Returns a spec with default values for all other fields.
     pub fn new(task: Task, schedule: &str) -> Self {
         Self {
             task,
@@ -145,23 +148,23 @@ impl RecurringJobSpec {
     }
 }
 
-/// What a recurring job does to a volume.
+/// Task that a recurring job runs on a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Task {
     /// Take a snapshot of the volume unless it is unchanged since the job's last one, then apply the job's retention.
     #[default]
     Snapshot,
-    /// Delete snapshots that no copy has any more, and those of recurring jobs that are gone.
+    /// Delete snapshots that no replica holds any longer, and snapshots of deleted recurring jobs.
     SnapshotCleanup,
-    /// Delete all snapshots of the volume that are not to stay, whoever took them.
+    /// Delete all snapshots of the volume that exceed the retention limits, including those that the job did not take.
     SnapshotDelete,
-    /// Have the file systems of the volume give back what they do not use, if they are mounted where it is attached.
+    /// Trim the volume's file systems to release unused space, if they are mounted on the attached node.
     FilesystemTrim,
 }
 
 impl Task {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Snapshot => "snapshot",
@@ -172,98 +175,98 @@ impl Task {
     }
 }
 
-/// How far the job is.
+/// Observed state of the job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
-    validation = Rule::new("!has(oldSelf.run) || (has(self.run) && self.run >= oldSelf.run)").message("run never falls")
+    validation = Rule::new("!has(oldSelf.run) || (has(self.run) && self.run >= oldSelf.run)").message("run must not decrease")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RecurringJobStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// The schedule that is followed, with its time zone; absent when none is.
+    /// Active schedule and its time zone. Unset if no schedule is active.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub active_schedule: String,
 
-    /// What was due until then has been begun, or left out.
+    /// Time up to which all due runs have been started or skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processed_until: Option<Time>,
 
-    /// When the next run is due.
+    /// Time at which the next run is due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_schedule_time: Option<Time>,
 
-    /// Number of the latest run; 0 before the first.
+    /// Number of the latest run, or 0 before the first one.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 2000000000))]
     pub run: u32,
 
-    /// When the latest run was due.
+    /// Time at which the latest run was due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_schedule_time: Option<Time>,
 
-    /// When the latest run began.
+    /// Time at which the latest run started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_start_time: Option<Time>,
 
-    /// The latest `spec.runNow` for which a run has begun.
+    /// Latest value of `spec.runNow` for which a run has started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
     pub last_run_now: String,
 
-    /// Facts about the job.
+    /// Conditions of the job.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// How far a recurring job is on one volume.
+/// Progress of a recurring job on one volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct JobRun {
-    /// `metadata.uid` of the job: another one of the same name begins anew.
+    /// `metadata.uid` of the job. A recreated job with the same name starts again from its first run.
     #[schemars(length(max = 64))]
     pub job: String,
-    /// Number of the latest run of the job that the volume has taken up.
+    /// Number of the latest run that started on this volume.
     #[schemars(range(min = 0, max = 2000000000))]
     pub run: u32,
-    /// What became of it.
+    /// Phase of the run.
     pub phase: JobPhase,
-    /// When it came to that.
+    /// Time at which the run entered this phase.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Time>,
-    /// The snapshot that it takes, or took.
+    /// Name of the snapshot that the run creates.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub snapshot: String,
-    /// Why it was left out or has failed.
+    /// Reason why the run was skipped or failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
-/// The runs of a volume, by the names of the jobs.
+/// Latest runs on a volume, by job name.
 pub type JobRuns = BTreeMap<String, JobRun>;
 
-/// What became of a run on a volume.
+/// Phase of a run on a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum JobPhase {
-    /// It is under way.
+    /// The run is in progress.
     #[default]
     Running,
-    /// All was done.
+    /// The run completed.
     Done,
     /// There was nothing to do: the volume is unchanged, or has no mounted file system to trim.
     Skipped,
-    /// It could not be done. The next run tries again.
+    /// The run failed. The next run tries again.
     Failed,
 }
 
 impl JobPhase {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Running => "running",

@@ -1,4 +1,4 @@
-//! Replica: one copy of a volume on one disk of one node.
+//! Replica: one instance of a volume's data on one disk of one node.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use crate::Time;
 use crate::condition::Condition;
 use crate::types::{Address, DesiredState, InstanceState, is_default};
 
-/// Condition: whether the copy could be started.
+/// Condition: whether the replica could be started.
 pub const CONDITION_INSTANCE_READY: &str = "InstanceReady";
 /// Reason of [`CONDITION_INSTANCE_READY`]: the disk has too little unreserved space to create the replica.
 pub const REASON_NO_SPACE: &str = "NoSpace";
-/// Condition: why a deletion waits.
+/// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 
-/// What the replica should be.
+/// Desired state of the replica.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -29,7 +29,7 @@ pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
     namespaced,
     status = "ReplicaStatus",
     derive = "PartialEq",
-    doc = "One copy of a volume, on one disk of one node.",
+    doc = "One instance of a volume's data, on one disk of one node.",
     printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volumeName"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.currentState"),
     printcolumn(name = "Node", type_ = "string", json_path = ".spec.nodeID"),
@@ -39,62 +39,64 @@ pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaSpec {
-    /// The volume it is a copy of.
+    /// Name of the volume to which the replica belongs. Immutable.
     #[schemars(length(min = 1, max = 52))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("volumeName cannot change"))]
     pub volume_name: String,
 
-    /// The node that holds it; empty until it has been scheduled. It changes only when the disk moves to another node.
+    /// Node that holds the replica. Empty until the replica is scheduled. It changes only when the disk moves to
+    /// another node.
     #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
     pub node_id: String,
 
-    /// The disk that holds it, by its name on the node; empty until it has been scheduled. It changes only when the disk is
+    /// Name of the disk that holds the replica. Empty until the replica is scheduled. It changes only when the disk is
     /// imported under another name.
     #[serde(default, rename = "diskID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
     pub disk_id: String,
 
-    /// The largest volume that it is to have room for, in bytes. How large the volume is, its record says.
+    /// Requested capacity of the replica, in bytes. The volume's actual size is in its membership record.
     #[schemars(range(min = 1048576))]
     #[x_kube(validation = Rule::new("self >= oldSelf").message("size cannot shrink"))]
     pub size: i64,
 
-    /// The snapshot that its data begins as, which another replica has on the same disk; then, nearest first, the
-    /// snapshots that the data of that replica itself rests on. Empty for a copy that begins empty.
+    /// Snapshots that back a linked clone, nearest first: the source snapshot, held by another replica on the same
+    /// disk, followed by the snapshots that back that replica. Empty if the replica is not a linked clone. Immutable.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("sources cannot change"))]
     pub sources: Vec<ReplicaSource>,
 
-    /// UUID of the snapshot that its data begins as, copied from replicas that have it; then it rests on none. Empty for any other.
+    /// UUID of the source snapshot of a full clone, whose data is copied from other replicas. Empty if the replica is
+    /// not a full clone. Immutable.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36))]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("copyOf cannot change"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("fullCloneOf cannot change"))]
     pub full_clone_of: String,
 
-    /// The unmanaged lvol of its disk that became its data; see `spec.adoption.lvol` of the Volume.
+    /// Unmanaged lvol on the disk that was adopted as the replica's data. See `spec.adoption.lvol` of the Volume.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub adopt_lvol: String,
 
-    /// Whether it should run.
+    /// Whether the replica should be running or stopped.
     #[serde(default)]
     pub desire_state: DesiredState,
 
-    /// When the engine put it out of use; empty while it is in use.
+    /// Time at which the engine marked the replica as failed. Unset while the replica is in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_at: Option<Time>,
 
-    /// When it last became in sync.
+    /// Time at which the replica last became in sync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_healthy_at: Option<Time>,
 
-    /// When it last failed; kept when it is used again.
+    /// Time of the last failure. Unlike `failedAt`, it is kept when the replica is reused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failed_at: Option<Time>,
 
-    /// How often a rebuild of it has failed since it was last in sync.
+    /// Number of failed rebuilds since the replica was last in sync.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rebuild_retry_count: u32,
 
@@ -102,8 +104,8 @@ pub struct ReplicaSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<ReplicaFailure>,
 
-    /// Confirms that the deletion of this replica may lose snapshots that no other replica holds. `addax node rm` and
-    /// `addax disk remove --force` set it after asking.
+    /// Confirms that deleting this replica may lose snapshots that no other replica holds. `addax node rm` and `addax
+    /// disk remove --force` set it after the user confirms.
     #[serde(default, skip_serializing_if = "is_default")]
     pub confirm_loss: bool,
 }
@@ -137,14 +139,14 @@ pub fn whole_clusters(size: i64, cluster: i64) -> i64 {
     size.saturating_add(cluster - 1) / cluster * cluster
 }
 
-/// How many snapshots of others a replica's data can rest on: clones of clones of clones.
+/// Maximum depth of a chain of linked clones.
 pub const SOURCES_MAX: usize = 32;
 
 /// A snapshot of a replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaSource {
-    /// The replica that has it.
+    /// Name of the replica that holds the snapshot.
     #[schemars(length(min = 1, max = 63))]
     pub replica: String,
     /// UUID of the snapshot.
@@ -152,31 +154,31 @@ pub struct ReplicaSource {
     pub snapshot: String,
 }
 
-/// What the replica is.
+/// Observed state of the replica.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// The instance manager that runs it.
+    /// Name of the InstanceManager that runs the replica.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instance_manager_name: String,
 
-    /// What is known of it.
+    /// Current state of the replica.
     #[serde(default)]
     pub current_state: InstanceState,
 
-    /// UUID of the lvstore in which it last ran. The replica follows this lvstore when the disk moves.
+    /// UUID of the lvstore in which the replica last ran. The replica follows this lvstore when the disk moves.
     #[serde(default, rename = "diskUUID", skip_serializing_if = "String::is_empty")]
     pub disk_uuid: String,
 
-    /// Where an engine connects.
+    /// NVMe/TCP address to which the engine connects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<Address>,
 
-    /// The largest volume that it has room for, in bytes, as its agent told last; 0 until then.
+    /// Capacity of the replica, in bytes, as last reported by its agent. 0 until the first report.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub size: i64,
@@ -186,22 +188,23 @@ pub struct ReplicaStatus {
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
 
-    /// Whether no engine has ever used it, so that it holds no data of any volume; absent until its agent has said so.
+    /// Whether no engine has ever used the replica, so that it holds no volume data. Unset until its agent reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fresh: Option<bool>,
 
-    /// UUID of the snapshot that its data began as, as its agent has told; empty for one that began empty, or is not
-    /// made yet.
+    /// UUID of the snapshot from which the replica was cloned, as reported by its agent. Empty if the replica is not a
+    /// clone or has not been created yet.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36))]
     pub source: String,
 
-    /// What it has under names of snapshots, as its agent told last; whether it counts, the Snapshot objects say.
+    /// Snapshots found on the replica, by UUID, as last reported by its agent. The Snapshot objects determine which of
+    /// them are valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("maxProperties" = 1024))]
     pub snapshots: Option<BTreeMap<String, SnapshotCopy>>,
 
-    /// The snapshot that it is getting from other replicas now.
+    /// Progress of the snapshot that is currently being copied from other replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copying: Option<SnapshotProgress>,
 
@@ -209,7 +212,7 @@ pub struct ReplicaStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<crate::volume::Rollback>,
 
-    /// Facts about the replica.
+    /// Conditions of the replica.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
@@ -224,34 +227,35 @@ impl ReplicaStatus {
     }
 }
 
-/// What a replica has under the name of a snapshot.
+/// State of a snapshot on one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotCopy {
-    /// Bytes that it alone holds.
+    /// Space that only this snapshot occupies, in bytes.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
-    /// Whether it missed the snapshot and got it whole from others: then it has it, whatever the record lists.
+    /// Whether the replica missed the snapshot and later received it in full from other replicas. If so, the snapshot
+    /// is valid on this replica even if the membership record does not list it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copied: bool,
-    /// Why the last attempt to delete the snapshot from this replica failed.
+    /// Error of the last attempt to delete the snapshot from this replica.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub deletion_error: String,
 }
 
-/// How far a replica is with a snapshot that it gets from others.
+/// Progress of copying a snapshot from other replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotProgress {
     /// UUID of the snapshot.
     #[schemars(length(max = 36))]
     pub snapshot: String,
-    /// How much of the volume was gone through, in percent.
+    /// Percentage of the volume that has been processed.
     #[serde(default)]
     #[schemars(range(min = 0, max = 100))]
     pub percent: u32,
-    /// Why it does not go on.
+    /// Reason why copying is stalled.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }

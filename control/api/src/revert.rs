@@ -1,11 +1,12 @@
-//! Reverting a volume to a snapshot: the request in `spec.revert` of the Volume, and what became of it in `status.revert`.
+//! Reverting a volume to a snapshot: the request in the Volume's `spec.revert`, and its result in `status.revert`.
 //!
-//! *Invariants.* A request is carried out at most once, under its `id`, and not begun after `notAfter`. It is refused or begun
-//! when it is first seen: a revert never waits for a volume to come free, as by then it may not be meant any more. One that
-//! was begun has an outcome before another one begins. The volume's record alone says whether it is reverted.
+//! *Invariants.* Each request `id` is executed at most once, and never starts after `notAfter`. A request is started or
+//! rejected as soon as it is seen. It never waits for a volume to become idle, because the user may no longer want the
+//! revert by then. A revert that has started finishes before the next one starts. Only the membership record determines
+//! whether the volume was reverted.
 //!
-//! *When things fail.* `Refused` and `Failed` are for good, with the reason, and the volume is as it was; ask again under another
-//! `id`. Should the record say after a failure that the volume was reverted all the same, so does the status.
+//! *Failures.* `Refused` and `Failed` are final and leave the volume unchanged. To retry, submit a request with a new
+//! `id`. If the membership record later shows that a failed revert took effect, the status is corrected.
 
 use kube::KubeSchema;
 use schemars::JsonSchema;
@@ -14,40 +15,40 @@ use serde::{Deserialize, Serialize};
 use crate::Time;
 use crate::types::is_default;
 
-/// What is asked for, once.
+/// A one-time request to revert a volume to a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RevertRequest {
-    /// Names the request; another one for every request.
+    /// Unique ID of the request. Use a new ID for each request.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
 
-    /// The snapshot, by name.
+    /// Name of the snapshot.
     #[schemars(length(min = 1, max = 63))]
     pub snapshot: String,
 
-    /// When the request is no longer meant.
+    /// Time after which the revert is no longer started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_after: Option<Time>,
 }
 
-/// How far a revert is.
+/// Phase of a revert.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum RevertPhase {
-    /// It is under way: no host is allowed.
+    /// The revert is in progress. Hosts cannot connect.
     #[default]
     Reverting,
-    /// The volume holds what the snapshot held, and was opened so.
+    /// The volume has the contents of the snapshot and has been reopened.
     Reverted,
-    /// It was not begun, and will not be.
+    /// The request was rejected and will not be retried.
     Rejected,
-    /// It was begun and did not succeed; the volume is as it was.
+    /// The revert started but failed. The volume is unchanged.
     Failed,
 }
 
 impl RevertPhase {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Reverting => "reverting",
@@ -58,25 +59,25 @@ impl RevertPhase {
     }
 }
 
-/// The latest revert.
+/// Status of the current or most recent revert.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
-    validation = Rule::new("oldSelf.phase != 'reverting' || self.id == oldSelf.id").message("a revert that is under way is not replaced")
+    validation = Rule::new("oldSelf.phase != 'reverting' || self.id == oldSelf.id").message("a revert that is in progress cannot be replaced")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RevertStatus {
-    /// The request's name.
+    /// ID of the request.
     #[schemars(length(min = 1, max = 64))]
     pub id: String,
 
-    /// How far it is.
+    /// Phase of the revert.
     pub phase: RevertPhase,
 
-    /// The snapshot, by name.
+    /// Name of the snapshot.
     #[schemars(length(min = 1, max = 63))]
     pub snapshot: String,
 
-    /// One sentence: what it waits for, why it was refused or has failed.
+    /// Reason why the revert is waiting, was rejected or failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 2048))]
     pub message: String,
@@ -86,36 +87,37 @@ pub struct RevertStatus {
     #[schemars(length(max = 36))]
     pub snapshot_uuid: String,
 
-    /// Name of the latest attempt, never used again: when the record names it as the head, the volume is reverted.
+    /// UUID of the head that the latest attempt creates, unique per attempt. The volume is reverted once the membership
+    /// record names this head.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36))]
     pub head: String,
 
-    /// How many attempts were begun.
+    /// Number of attempts that have been started.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 1000000))]
     pub attempts: u32,
 
-    /// Epoch of the engine that the latest attempt was asked of: the volume is open as reverted only at a higher one.
+    /// Epoch of the engine that received the latest attempt. The reverted volume is open only once the epoch is higher.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub epoch: u64,
 
-    /// When the next attempt may begin.
+    /// Earliest time of the next attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<Time>,
 
-    /// When it was begun or refused.
+    /// Time at which the revert started or was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Time>,
 
-    /// When it was over.
+    /// Time at which the revert ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<Time>,
 }
 
 impl RevertStatus {
-    /// Whether it is under way.
+    /// Whether the revert is in progress.
     pub fn is_under_way(&self) -> bool {
         self.phase == RevertPhase::Reverting
     }

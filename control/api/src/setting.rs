@@ -1,9 +1,8 @@
-//! Setting: one value that holds for the whole cluster. [`SETTINGS`] lists those that exist.
+//! Setting: a cluster-wide configuration value. [`SETTINGS`] lists all settings.
 //!
-//! Each has an object, whose value is empty as long as nobody has chosen one: then the default holds, also another one
-//! of a later version. The API refuses values that are not allowed (`rules`); one that is there all the same is not
-//! applied (`status.applied` is false and says why), and the default holds. So a typing error can never stop the
-//! controllers.
+//! Each setting has an object. While its value is empty, the default of the running release applies. The API server
+//! rejects invalid values (`rules`). If one is stored anyway, the default applies, `status.applied` is false and the
+//! status gives the reason. A typo can therefore never stop the controllers.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::ValidationRule;
 use kube::{CustomResource, KubeSchema};
@@ -13,7 +12,7 @@ use thiserror::Error;
 use crate::kubernetes::{DrainPolicy, PodDeletionPolicy};
 use crate::placement::{AutoBalance, Isolation};
 
-/// A value that holds for the whole cluster.
+/// Desired value of the setting.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -25,13 +24,13 @@ use crate::placement::{AutoBalance, Isolation};
     namespaced,
     status = "SettingStatus",
     derive = "PartialEq",
-    doc = "A value that holds for the whole cluster. The object's name is the setting's name.",
-    printcolumn(name = "Value", type_ = "string", json_path = ".status.value", description = "the one that holds"),
+    doc = "A cluster-wide configuration value. The name of the object is the name of the setting.",
+    printcolumn(name = "Value", type_ = "string", json_path = ".status.value", description = "effective value"),
     printcolumn(
         name = "Requested",
         type_ = "string",
         json_path = ".spec.value",
-        description = "empty for the default"
+        description = "configured value; empty for the default"
     ),
     printcolumn(name = "Applied", type_ = "boolean", json_path = ".status.applied"),
     printcolumn(name = "Message", type_ = "string", json_path = ".status.message", priority = 1),
@@ -39,288 +38,304 @@ use crate::placement::{AutoBalance, Isolation};
 )]
 #[serde(rename_all = "camelCase")]
 pub struct SettingSpec {
-    /// The value, as text; empty for the default.
+    /// Value of the setting, as a string. If empty, the default applies.
     #[serde(default)]
     #[schemars(length(max = 4096))]
     pub value: String,
 }
 
-/// What became of the value.
+/// Observed state of the setting.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SettingStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// The value that holds: the chosen one if it is allowed, else the default.
+    /// Effective value: `spec.value` if it is set and valid, and otherwise the default.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 4096))]
     pub value: String,
 
-    /// Whether the chosen value is in effect everywhere.
+    /// Whether the configured value has taken effect on all nodes.
     #[serde(default)]
     pub applied: bool,
 
-    /// What the ConfigMap `addax-settings` said last. It is chosen when it changes; a later choice by hand holds until then.
+    /// Last value read from the ConfigMap `addax-settings`. The ConfigMap's value is applied whenever it changes, so a
+    /// manual change lasts until then.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub from_config_map: String,
-    /// Why it is not, or what it waits for.
+    /// Reason why the value has not taken effect yet.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
-/// What a setting's value may be.
+/// Type of a setting's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettingType {
     /// `true` or `false`.
     Bool,
     /// The name of an object.
     Name,
-    /// One of these words.
+    /// One of the listed values.
     Word(&'static [&'static str]),
-    /// A whole number from `min` to `max`.
+    /// An integer from `min` to `max`.
     Integer {
-        /// The least value.
+        /// Minimum value.
         min: i64,
-        /// The greatest value.
+        /// Maximum value.
         max: i64,
     },
 }
 
-/// A setting that exists.
+/// Definition of a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SettingInfo {
-    /// Its name, which is also the object's.
+    /// Name of the setting and of its object.
     pub name: &'static str,
-    /// What its value may be.
+    /// Type and range of the value.
     pub type_: SettingType,
-    /// The value when nobody has set it.
+    /// Default value.
     pub default: &'static str,
-    /// What it does.
+    /// User-facing description.
     pub doc: &'static str,
 }
 
-/// How many copies a volume gets when it does not say.
+/// Default number of replicas of a new volume.
 pub const DEFAULT_REPLICA_COUNT: &str = "default-replica-count";
-/// Whether copies of a volume may share a node by default.
+/// Whether replicas of a volume may share a node by default.
 pub const REPLICA_SOFT_ANTI_AFFINITY: &str = "replica-soft-anti-affinity";
-/// How much may be promised of a disk.
+/// Over-provisioning limit of a disk.
 pub const STORAGE_OVER_PROVISIONING_PERCENTAGE: &str = "storage-over-provisioning-percentage";
-/// How much of a disk must stay free.
+/// Minimum free space of a disk.
 pub const STORAGE_MINIMAL_AVAILABLE_PERCENTAGE: &str = "storage-minimal-available-percentage";
-/// How much of the default disk is left to others.
+/// Share of the default disk that is reserved for other uses.
 pub const STORAGE_RESERVED_PERCENTAGE_FOR_DEFAULT_DISK: &str = "storage-reserved-percentage-for-default-disk";
-/// How long a lost copy is waited for.
+/// Time to wait for a failed replica before replacing it.
 pub const REPLICA_REPLENISHMENT_WAIT_INTERVAL: &str = "replica-replenishment-wait-interval";
-/// Raised after the cluster's objects were restored from a backup.
+/// Incremented after the cluster's objects are restored from a backup.
 pub const RECOVERY_GENERATION: &str = "recovery-generation";
-/// How many rebuilds a node takes at once.
+/// Maximum number of concurrent rebuilds per node.
 pub const CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT: &str = "concurrent-replica-rebuild-per-node-limit";
-/// How many snapshots a volume may have.
+/// Maximum number of snapshots per volume.
 pub const SNAPSHOT_MAX_COUNT: &str = "snapshot-max-count";
-/// How often volumes are verified.
+/// Interval between automatic verifications of a volume.
 pub const VERIFY_INTERVAL_DAYS: &str = "verify-interval-days";
-/// How long a node counts as alive after its last sign of life.
+/// Duration of a node's lease.
 pub const NODE_LEASE_DURATION_SECONDS: &str = "node-lease-duration-seconds";
-/// How often a node gives a sign of life.
+/// Interval between renewals of a node's lease.
 pub const NODE_LEASE_RENEW_SECONDS: &str = "node-lease-renew-seconds";
-/// How many MiB per second all rebuilds may copy.
+/// Cluster-wide rebuild bandwidth limit, in MiB/s.
 pub const REBUILD_BANDWIDTH_CLUSTER_LIMIT: &str = "rebuild-bandwidth-cluster-limit";
-/// How many MiB per second one node's rebuilds may copy.
+/// Per-node rebuild bandwidth limit, in MiB/s.
 pub const REBUILD_BANDWIDTH_PER_NODE_LIMIT: &str = "rebuild-bandwidth-per-node-limit";
 /// Whether detached volumes are rebuilt.
 pub const OFFLINE_REPLICA_REBUILDING: &str = "offline-replica-rebuilding";
-/// Whether copies move to better places.
+/// Default policy for rebalancing replicas.
 pub const REPLICA_AUTO_BALANCE: &str = "replica-auto-balance";
-/// When a disk counts as nearly full.
+/// Disk usage above which a disk counts as nearly full.
 pub const REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE: &str = "replica-auto-balance-disk-pressure-percentage";
-/// Whether copies of a volume may share a disk by default.
+/// Whether replicas of a volume may share a disk by default.
 pub const REPLICA_DISK_SOFT_ANTI_AFFINITY: &str = "replica-disk-soft-anti-affinity";
-/// Whether copies of a volume may share a zone by default.
+/// Whether replicas of a volume may share a zone by default.
 pub const REPLICA_ZONE_SOFT_ANTI_AFFINITY: &str = "replica-zone-soft-anti-affinity";
-/// Whether data crosses the wire between nodes by TLS.
+/// Whether replica traffic between nodes uses TLS.
 pub const REPLICA_TRAFFIC_ENCRYPTION: &str = "replica-traffic-encryption";
-/// Which EngineImage the nodes run.
+/// EngineImage that the nodes run.
 pub const DEFAULT_ENGINE_IMAGE: &str = "default-engine-image";
-/// Which process engines run in.
+/// Default process isolation of engines.
 pub const ENGINE_ISOLATION: &str = "engine-isolation";
-/// Whether lost nodes are tainted.
+/// Whether nodes that are down are tainted.
 pub const NODE_DOWN_OUT_OF_SERVICE_TAINT: &str = "node-down-out-of-service-taint";
-/// Which pods of lost nodes are deleted.
+/// Policy for deleting the pods of nodes that are down.
 pub const NODE_DOWN_POD_DELETION_POLICY: &str = "node-down-pod-deletion-policy";
-/// When a node counts as lost.
+/// Time after which a node that is not ready counts as down.
 pub const NODE_DOWN_WAIT_SECONDS: &str = "node-down-wait-seconds";
-/// What a drain waits for.
+/// Policy for blocking node drains.
 pub const NODE_DRAIN_POLICY: &str = "node-drain-policy";
-/// How long a drain waits.
+/// Maximum time for which a drain is blocked.
 pub const NODE_DRAIN_TIMEOUT_SECONDS: &str = "node-drain-timeout-seconds";
-/// Whether orphans go by themselves.
+/// Whether orphans are deleted automatically.
 pub const ORPHAN_AUTO_DELETION: &str = "orphan-auto-deletion";
-/// How long orphans stay.
+/// Grace period before an orphan is deleted automatically.
 pub const ORPHAN_AUTO_DELETION_GRACE_SECONDS: &str = "orphan-auto-deletion-grace-seconds";
-/// How long a node waits for volumes.
+/// Maximum time for which an engine upgrade waits for volumes.
 pub const ENGINE_UPGRADE_WAIT_SECONDS: &str = "engine-upgrade-wait-seconds";
 
-/// Every setting that exists, by name.
+/// All settings, sorted by name.
 pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT,
         type_: SettingType::Integer { min: 0, max: 100 },
         default: "5",
-        doc: "How many rebuilds one node receives at once; 0 stops all rebuilds.",
+        doc: "Maximum number of replicas that are rebuilt concurrently on one node. 0 disables rebuilds.",
     },
     SettingInfo {
         name: DEFAULT_ENGINE_IMAGE,
         type_: SettingType::Name,
         default: "",
-        doc: "The EngineImage that nodes change over to, one after the other, under I/O; empty for the installed program.",
+        doc: "EngineImage that is rolled out live to all nodes, one at a time. If empty, nodes run the installed \
+         executable.",
     },
     SettingInfo {
         name: DEFAULT_REPLICA_COUNT,
         type_: SettingType::Integer { min: 1, max: 20 },
         default: "3",
-        doc: "How many copies `addax volume create` makes without `--replicas`.",
+        doc: "Number of replicas that `addax volume create` uses when `--replicas` is omitted.",
     },
     SettingInfo {
         name: ENGINE_ISOLATION,
         type_: SettingType::Word(Isolation::WORDS),
         default: "node",
-        doc: "Whether engines share their node's process or have one each, from a volume's next attachment on.",
+        doc: "Whether engines share the node's data-plane process (node) or each run in a dedicated process \
+         (volume). Takes effect at a volume's next attachment.",
     },
     SettingInfo {
         name: ENGINE_UPGRADE_WAIT_SECONDS,
         type_: SettingType::Integer { min: 0, max: 604_800 },
         default: "600",
-        doc: "Seconds that a node whose turn it is to change its engine image waits for volumes that are being opened or mended.",
+        doc: "Maximum time, in seconds, that a node delays its engine upgrade for volumes that are being opened \
+         or rebuilt.",
     },
     SettingInfo {
         name: NODE_DOWN_OUT_OF_SERVICE_TAINT,
         type_: SettingType::Bool,
         default: "false",
-        doc: "Whether a lost node with attached volumes gets Kubernetes' out-of-service taint, which frees all its pods and volumes.",
+        doc: "Whether a node that is down and has attached volumes gets the Kubernetes out-of-service taint, \
+         which releases all its pods and volumes.",
     },
     SettingInfo {
         name: NODE_DOWN_POD_DELETION_POLICY,
         type_: SettingType::Word(PodDeletionPolicy::WORDS),
         default: "do-nothing",
-        doc: "Which pods with volumes are deleted by force when their node is lost, so that they start elsewhere.",
+        doc: "Kinds of pods with volumes that are force-deleted when their node is down, so that they can start \
+         on another node.",
     },
     SettingInfo {
         name: NODE_DOWN_WAIT_SECONDS,
         type_: SettingType::Integer { min: 0, max: 3600 },
         default: "30",
-        doc: "Seconds that a node is not ready before its pods are deleted or it is tainted; Kubernetes must miss it too.",
+        doc: "Time, in seconds, that a node must be not ready before its pods are deleted or it is tainted. \
+         Kubernetes must also report the node as not ready.",
     },
     SettingInfo {
         name: NODE_DRAIN_POLICY,
         type_: SettingType::Word(DrainPolicy::WORDS),
         default: "block-if-last-replica",
-        doc: "What the drain of a cordoned node waits for, and which copies are moved off it.",
+        doc: "Policy that determines when the drain of a cordoned node is blocked, and which replicas are moved \
+         off the node.",
     },
     SettingInfo {
         name: NODE_DRAIN_TIMEOUT_SECONDS,
         type_: SettingType::Integer { min: 1, max: 604_800 },
         default: "3600",
-        doc: "Seconds after which a drain is let go on, whatever it has waited for.",
+        doc: "Time, in seconds, after which a blocked drain is allowed to proceed regardless of the drain policy.",
     },
     SettingInfo {
         name: NODE_LEASE_DURATION_SECONDS,
         type_: SettingType::Integer { min: 2, max: 600 },
         default: "12",
-        doc: "Seconds after its last sign of life when a node counts as dead and its objects get another owner.",
+        doc: "Time, in seconds, after its last lease renewal at which a node is considered down and other nodes \
+         take over its objects.",
     },
     SettingInfo {
         name: NODE_LEASE_RENEW_SECONDS,
         type_: SettingType::Integer { min: 1, max: 300 },
         default: "4",
-        doc: "Seconds between two signs of life of a node; at most a third of `node-lease-duration-seconds` holds.",
+        doc: "Interval between a node's lease renewals, in seconds. It is capped at one third of \
+         `node-lease-duration-seconds`.",
     },
     SettingInfo {
         name: OFFLINE_REPLICA_REBUILDING,
         type_: SettingType::Bool,
         default: "false",
-        doc: "Whether a detached volume that lacks copies is attached, without hosts, until it has them again.",
+        doc: "Whether a degraded, detached volume is temporarily attached, without hosts, to rebuild its missing \
+         replicas.",
     },
     SettingInfo {
         name: ORPHAN_AUTO_DELETION,
         type_: SettingType::Bool,
         default: "false",
-        doc: "Whether the data of an orphan is removed when its volume is complete without it and has a newer record.",
+        doc: "Whether an orphan's data is deleted automatically when its volume has all its replicas and a newer \
+         membership record.",
     },
     SettingInfo {
         name: ORPHAN_AUTO_DELETION_GRACE_SECONDS,
         type_: SettingType::Integer { min: 0, max: 2_592_000 },
         default: "300",
-        doc: "Seconds that an orphan is there before `orphan-auto-deletion` removes it.",
+        doc: "Minimum age of an orphan, in seconds, before `orphan-auto-deletion` deletes it.",
     },
     SettingInfo {
         name: REBUILD_BANDWIDTH_CLUSTER_LIMIT,
         type_: SettingType::Integer { min: 0, max: 1_000_000 },
         default: "0",
-        doc: "MiB per second that the rebuilds of the cluster copy together, shared by the nodes that rebuild; 0 for any.",
+        doc: "Total rebuild bandwidth of the cluster, in MiB/s, divided among the nodes that are rebuilding. 0 \
+         means unlimited.",
     },
     SettingInfo {
         name: REBUILD_BANDWIDTH_PER_NODE_LIMIT,
         type_: SettingType::Integer { min: 0, max: 1_000_000 },
         default: "0",
-        doc: "MiB per second that the engines of one node copy together for rebuilds and scrubs; 0 for any.",
+        doc: "Total rebuild and scrub bandwidth of the engines on one node, in MiB/s. 0 means unlimited.",
     },
     SettingInfo {
         name: RECOVERY_GENERATION,
         type_: SettingType::Integer { min: 0, max: 1_000_000 },
         default: "0",
-        doc: "Raise it by one after the objects of the cluster were restored from a backup: every volume is held until its \
-              record was compared with all its copies.",
+        doc: "Increment this after restoring the cluster's objects from a backup. Each volume is then put on \
+         hold until its membership record has been checked against all its replicas.",
     },
     SettingInfo {
         name: REPLICA_AUTO_BALANCE,
         type_: SettingType::Word(AutoBalance::WORDS),
         default: "disabled",
-        doc: "Whether copies that share a node, zone or disk move apart (least-effort), and off full disks (best-effort).",
+        doc: "Replica balancing policy. least-effort moves apart replicas that share a node, zone or disk. \
+         best-effort also moves replicas off nearly full disks.",
     },
     SettingInfo {
         name: REPLICA_AUTO_BALANCE_DISK_PRESSURE_PERCENTAGE,
         type_: SettingType::Integer { min: 1, max: 100 },
         default: "90",
-        doc: "Percentage of a disk in use above which `replica-auto-balance: best-effort` moves copies off it.",
+        doc: "Disk usage, in percent, above which `replica-auto-balance: best-effort` moves replicas off a disk.",
     },
     SettingInfo {
         name: REPLICA_DISK_SOFT_ANTI_AFFINITY,
         type_: SettingType::Bool,
         default: "true",
-        doc: "Whether copies of a volume that may share a node may also share a disk when there is no other place.",
+        doc: "Whether replicas of a volume that may share a node may also share a disk if no other disk is eligible.",
     },
     SettingInfo {
         name: REPLICA_REPLENISHMENT_WAIT_INTERVAL,
         type_: SettingType::Integer { min: 0, max: 86400 },
         default: "600",
-        doc: "Seconds that a degraded volume waits for a lost copy to come back before it makes a new one.",
+        doc: "Time, in seconds, that a degraded volume waits for a failed replica to return before a replacement \
+         is created.",
     },
     SettingInfo {
         name: REPLICA_SOFT_ANTI_AFFINITY,
         type_: SettingType::Bool,
         default: "false",
-        doc: "Whether copies of any volume may share a node when there is no other place.",
+        doc: "Whether replicas of any volume may share a node if no other node is eligible.",
     },
     SettingInfo {
         name: REPLICA_TRAFFIC_ENCRYPTION,
         type_: SettingType::Bool,
         default: "false",
-        doc: "Whether data goes to the replicas of other nodes by TLS, from a volume's next attachment on. Stock data planes \
-              cannot hold such replicas.",
+        doc: "Whether traffic to replicas on other nodes is encrypted with TLS. Takes effect at a volume's next \
+         attachment. Nodes that run upstream SPDK cannot hold such replicas.",
     },
     SettingInfo {
         name: REPLICA_ZONE_SOFT_ANTI_AFFINITY,
         type_: SettingType::Bool,
         default: "true",
-        doc: "Whether copies of a volume may share a zone when there is no other place.",
+        doc: "Whether replicas of a volume may share a zone if no other zone is eligible.",
     },
     SettingInfo {
         name: SNAPSHOT_MAX_COUNT,
         type_: SettingType::Integer { min: 0, max: 500 },
         default: "250",
-        doc: "How many snapshots a volume may have when it does not say (spec.snapshotMaxCount); 0 allows none.",
+        doc: "Maximum number of snapshots of a volume that does not set `spec.snapshotMaxCount`. 0 disallows \
+         snapshots.",
     },
     SettingInfo {
         name: STORAGE_MINIMAL_AVAILABLE_PERCENTAGE,
@@ -340,41 +355,43 @@ pub const SETTINGS: &[SettingInfo] = &[
         name: STORAGE_RESERVED_PERCENTAGE_FOR_DEFAULT_DISK,
         type_: SettingType::Integer { min: 0, max: 100 },
         default: "10",
-        doc: "Percentage of the disk made with a new node that is left to others; nodes that are there stay as they are.",
+        doc: "Percentage of a new node's default disk that is reserved for other uses. Existing nodes are not \
+         affected.",
     },
     SettingInfo {
         name: VERIFY_INTERVAL_DAYS,
         type_: SettingType::Integer { min: 0, max: 3650 },
         default: "30",
-        doc: "Days after which all copies of an attached volume are compared with their checksums again; 0 for never.",
+        doc: "Interval, in days, at which all replicas of an attached volume are verified against their \
+         checksums. 0 disables periodic verification.",
     },
 ];
 
-/// Why a setting is refused.
+/// Reason why a setting is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SettingError {
-    /// No such setting.
-    #[error("there is no setting '{name}'; known are: {known}")]
+    /// The setting does not exist.
+    #[error("there is no setting '{name}'; valid settings are: {known}")]
     UnknownName {
-        /// The name given.
+        /// The unknown name.
         name: String,
-        /// The names that exist.
+        /// Names of all settings.
         known: String,
     },
-    /// A value that the setting cannot have.
+    /// The value is invalid for the setting.
     #[error("{name}: '{value}' must be {allowed}")]
     NotAllowed {
-        /// The setting.
+        /// Name of the setting.
         name: &'static str,
-        /// The value given.
+        /// The invalid value.
         value: String,
-        /// What is allowed, in words.
+        /// Description of the allowed values.
         allowed: String,
     },
 }
 
 impl SettingType {
-    /// What is allowed, in words.
+    /// Describes the allowed values.
     pub fn allowed(&self) -> String {
         match self {
             Self::Bool => "true or false".to_owned(),
@@ -384,7 +401,7 @@ impl SettingType {
         }
     }
 
-    /// What is allowed, in CEL.
+    /// Returns a CEL expression that accepts the allowed values.
     fn rule(&self) -> String {
         match self {
             Self::Bool => "self.spec.value in ['true', 'false']".to_owned(),
@@ -397,8 +414,8 @@ impl SettingType {
     }
 }
 
-/// The rules by which an API server refuses values that are not allowed. A name that does not exist is let in, since an
-/// API server may be older than its objects; its status says so.
+/// Returns the CEL rules that reject invalid values. Unknown names are accepted, because the CRD may be older than the
+/// objects. The status of such a Setting reports the unknown name.
 pub(crate) fn rules() -> Vec<ValidationRule> {
     let rule = |info: &SettingInfo| ValidationRule {
         rule: format!(
@@ -412,38 +429,35 @@ pub(crate) fn rules() -> Vec<ValidationRule> {
     SETTINGS.iter().map(rule).collect()
 }
 
-/// The page of the documentation that lists all settings.
+/// Generates the settings reference page.
 pub fn reference() -> String {
     let mut page = String::from(
-        "# Settings\n\n\
-         A setting holds for the whole cluster. None needs to be touched.\n\n\
-         ```\n\
-         addax setting list\n\
-         addax setting set snapshot-max-count 100     # `--no-wait` does not wait until it is in effect\n\
-         addax setting unset snapshot-max-count       # the default again\n\
-         ```\n\n\
-         Each is an object of the kind Setting (`kubectl get axset`). `spec.value` is empty as long as nobody has chosen \
-         one;\n`status.value` is what holds, and `status.applied` says whether the choice is in effect everywhere. Until it \
-         is,\n`status.message` says what it waits for. A value that is not allowed is refused.\n\n\
-         | Setting | Default | Allowed | |\n|---|---|---|---|\n",
+        "# Settings\n\nSettings apply to the whole cluster. All of them have defaults, so none has to be \
+         set.\n\n```\naddax setting list\naddax setting set snapshot-max-count 100     # waits until it \
+         takes effect, unless you pass --no-wait\naddax setting unset snapshot-max-count       # restores \
+         the default\n```\n\nEach setting is a Setting object (`kubectl get axset`). `spec.value` is empty \
+         until you set it, and invalid values are rejected.\n`status.value` is the effective value, and \
+         `status.applied` reports whether it has taken effect on all nodes. Until then,\n`status.message` \
+         gives the reason for the delay.\n\n| Setting | Default | Allowed values | Description \
+         |\n|---|---|---|---|\n",
     );
     for info in SETTINGS {
         page += &format!("| `{}` | `{}` | {} | {} |\n", info.name, info.default, info.type_.allowed(), info.doc);
     }
-    page += "\nThis page is made from the program's own table: `cargo run -p addax-api --example crdgen`.\n";
+    page += "\nThis page is generated from the source code by `cargo run -p addax-api --example crdgen`.\n";
     page
 }
 
 impl SettingInfo {
-    /// The value that holds when `chosen` was chosen.
+    /// Returns the effective value: `chosen` if it is set and valid, and otherwise the default.
     pub fn in_force<'a>(&self, chosen: &'a str) -> &'a str {
         if !chosen.is_empty() && self.validate(chosen).is_ok() { chosen } else { self.default }
     }
 
-    /// Checks a value; an empty one stands for the default.
+    /// Validates a value. An empty value selects the default.
     ///
     /// # Errors
-    /// Says the setting, the value and what is allowed.
+    /// The error states the setting, the value and the allowed values.
     pub fn validate(&self, value: &str) -> Result<(), SettingError> {
         let is_allowed = match self.type_ {
             SettingType::Bool => value.parse::<bool>().is_ok(),
@@ -465,10 +479,10 @@ pub fn find(name: &str) -> Option<&'static SettingInfo> {
     SETTINGS.binary_search_by_key(&name, |info| info.name).ok().map(|index| &SETTINGS[index])
 }
 
-/// Checks a setting's name and value.
+/// Validates a setting's name and value.
 ///
 /// # Errors
-/// Says the setting, the value and what is allowed.
+/// The error states the setting, the value and the allowed values.
 pub fn validate(name: &str, value: &str) -> Result<(), SettingError> {
     match find(name) {
         Some(info) => info.validate(value),
@@ -479,7 +493,7 @@ pub fn validate(name: &str, value: &str) -> Result<(), SettingError> {
     }
 }
 
-/// The values in force, typed.
+/// Typed effective values of all settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// See [`CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT`].
@@ -544,7 +558,7 @@ pub struct Settings {
     pub verify_interval_days: i64,
 }
 
-/// What one of a setting's words means.
+/// Parses the value of an enumerated setting.
 fn word<T: serde::de::DeserializeOwned + Default>(text: &str) -> T {
     serde_json::from_value(text.into()).unwrap_or_default()
 }
@@ -556,7 +570,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Takes the valid values among those given; the defaults stand for the rest.
+    /// Builds the settings from name and value pairs. Missing or invalid values fall back to their defaults.
     pub fn from_values<'a>(values: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let given: Vec<(&str, &str)> =
             values.into_iter().filter(|(name, value)| !value.is_empty() && validate(name, value).is_ok()).collect();
@@ -564,7 +578,7 @@ impl Settings {
             let set = given.iter().rev().find(|(known, _)| *known == name).map(|(_, value)| *value);
             set.or_else(|| find(name).map(|info| info.default)).unwrap_or_default()
         };
-        // Both the given values and the table's defaults passed `validate`, so these fall-backs are never taken.
+        // Both the given values and the defaults pass `validate`, so parsing cannot fail.
         let number = |name: &str| -> i64 { text(name).parse().unwrap_or_default() };
         let count = |name: &str| -> u32 { text(name).parse().unwrap_or_default() };
         Self {

@@ -1,9 +1,9 @@
-//! Snapshot: what a volume held at one moment, on every copy that was in sync then.
+//! Snapshot: the contents of a volume at one point in time, stored on every replica that was in sync at that time.
 //!
-//! *How one comes to be.* The object is the wish; its owner asks the agent of the volume's engine, by *attempts* that each
-//! have a name of their own (`status.attempt`). Only the volume's record says whether an attempt has become the snapshot:
-//! it then gets its identity (`status.uuid`), which never changes. An attempt that is over without that is *abandoned*:
-//! whatever replicas have under its name is deleted.
+//! *Lifecycle.* The object is a request. Its owner calls the agent of the volume's engine in *attempts*, each with a
+//! unique UUID (`status.attempt`). Only the volume's membership record determines whether an attempt succeeded. If so,
+//! its UUID becomes the snapshot's permanent identity (`status.uuid`). Otherwise the attempt is *abandoned*, and any
+//! data that replicas hold under its UUID is deleted.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,12 @@ use crate::types::is_default;
 
 /// Condition: whether the snapshot can be used.
 pub const CONDITION_READY: &str = "Ready";
-/// Condition: whether every copy of the volume that is in sync has it.
+/// Condition: whether every in-sync replica has the snapshot.
 pub const CONDITION_COMPLETE: &str = "Complete";
-/// Condition: why a deletion waits.
+/// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
 
-/// What the snapshot should be.
+/// Desired state of the snapshot.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -34,23 +34,23 @@ pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
     namespaced,
     status = "SnapshotStatus",
     derive = "PartialEq",
-    doc = "What a volume held at one moment, on every copy that was in sync then.",
+    doc = "The contents of a volume at one point in time, stored on every replica that was in sync at that time.",
     validation = Rule::new("self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
     printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volume"),
     printcolumn(name = "Ready", type_ = "boolean", json_path = ".status.ready"),
     printcolumn(name = "Parent", type_ = "string", json_path = ".status.parent"),
-    printcolumn(name = "Allocated", type_ = "integer", json_path = ".status.allocatedBytes", description = "what it alone holds, in bytes"),
+    printcolumn(name = "Allocated", type_ = "integer", json_path = ".status.allocatedBytes", description = "bytes that only this snapshot occupies"),
     printcolumn(name = "Created", type_ = "date", json_path = ".status.createdAt"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotSpec {
-    /// The volume.
+    /// Name of the volume. Immutable.
     #[schemars(length(min = 1, max = 52))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("volume cannot change"))]
     pub volume: String,
 
-    /// What it is for, in the words of whoever asked for it.
+    /// Free-form description of the snapshot.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 256))]
     pub description: String,
@@ -61,34 +61,34 @@ pub struct SnapshotSpec {
     pub adopted_uuid: String,
 }
 
-/// What the snapshot is.
+/// Observed state of the snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
-    validation = Rule::new("!has(oldSelf.uuid) || (has(self.uuid) && self.uuid == oldSelf.uuid)").message("uuid, once there, stays as it is"),
-    validation = Rule::new("!has(self.ready) || !self.ready || has(self.uuid)").message("only a snapshot with a uuid is ready"),
-    validation = Rule::new("!has(self.uuid) || !has(self.attempt)").message("there are no attempts once the snapshot was taken"),
-    validation = Rule::new("!has(oldSelf.attempts) || (has(self.attempts) && self.attempts >= oldSelf.attempts)").message("attempts never falls")
+    validation = Rule::new("!has(oldSelf.uuid) || (has(self.uuid) && self.uuid == oldSelf.uuid)").message("uuid cannot change once it is set"),
+    validation = Rule::new("!has(self.ready) || !self.ready || has(self.uuid)").message("ready requires uuid to be set"),
+    validation = Rule::new("!has(self.uuid) || !has(self.attempt)").message("attempt must be unset once the snapshot was taken"),
+    validation = Rule::new("!has(oldSelf.attempts) || (has(self.attempts) && self.attempts >= oldSelf.attempts)").message("attempts must not decrease")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// Whether it was taken, and a replica has it.
+    /// Whether the snapshot was taken and at least one replica holds it.
     #[serde(default)]
     pub ready: bool,
 
-    /// Its identity, the same on every replica; absent until the volume's record has named it.
+    /// UUID of the snapshot, which is the same on every replica. Unset until the volume's membership record lists it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 36))]
     pub uuid: String,
 
-    /// When it was seen in the record.
+    /// Time at which the snapshot was first observed in the membership record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at: Option<Time>,
 
-    /// Version of the volume's snapshot tree that names it first.
+    /// First version of the volume's snapshot tree that contains the snapshot.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub tree_version: u64,
@@ -98,59 +98,59 @@ pub struct SnapshotStatus {
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub epoch: u64,
 
-    /// The snapshot before it, by name; empty for the oldest one that there is.
+    /// Name of the parent snapshot. Empty for the oldest snapshot.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub parent: String,
 
-    /// UUID of the head that the volume had then; empty when it was never reverted before.
+    /// UUID of the volume's head when the snapshot was taken. Empty if the volume had never been reverted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub head: String,
 
-    /// UUID of the snapshot that this head began as.
+    /// UUID of the snapshot from which that head was created.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub head_parent: String,
 
-    /// Size of the volume when it was taken, in bytes.
+    /// Size of the volume when the snapshot was taken, in bytes.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub size: i64,
 
-    /// Bytes that it alone holds, on the replica where these are most.
+    /// Space that only this snapshot occupies, in bytes: the maximum over all replicas.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
 
-    /// The replicas that have it.
+    /// Replicas that hold the snapshot, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 40))]
     pub replicas: BTreeMap<String, Holder>,
 
-    /// The attempt that is under way, or whose outcome is not known yet.
+    /// Attempt that is in progress, or whose outcome is not known yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<Attempt>,
 
-    /// How many attempts were begun.
+    /// Number of attempts that have been started.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 1000000000))]
     pub attempts: u32,
 
-    /// When the next attempt may begin.
+    /// Earliest time of the next attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_at: Option<Time>,
 
-    /// UUIDs of the last attempts that came to nothing. Whatever replicas have under these names is deleted.
+    /// UUIDs of the most recent failed attempts. Any data that replicas hold under these UUIDs is deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), inner(length(min = 1, max = 36)))]
     pub abandoned: Vec<String>,
 
-    /// Why the last attempt came to nothing.
+    /// Error of the last failed attempt.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
 
-    /// Facts about the snapshot.
+    /// Conditions of the snapshot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
@@ -158,7 +158,7 @@ pub struct SnapshotStatus {
 }
 
 impl SnapshotStatus {
-    /// Whether the volume's record has named it: whatever becomes of it, this stays so.
+    /// Whether the membership record has listed the snapshot. Once true, this stays true even if the snapshot is lost.
     pub fn is_taken(&self) -> bool {
         !self.uuid.is_empty()
     }
@@ -168,24 +168,25 @@ impl SnapshotStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Attempt {
-    /// Its name, never used again: that of the snapshot, if it becomes one.
+    /// Unique UUID of the attempt. It becomes the snapshot's UUID if the attempt succeeds.
     #[schemars(length(min = 36, max = 36))]
     pub uuid: String,
-    /// Version of the volume's snapshot tree when it began.
+    /// Version of the volume's snapshot tree when the attempt started.
     #[serde(default)]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub after_version: u64,
 }
 
-/// A replica that has a snapshot.
+/// A replica that holds a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Holder {
-    /// Bytes that the snapshot alone holds there.
+    /// Space that only this snapshot occupies on the replica, in bytes.
     #[serde(default)]
     #[schemars(range(min = 0))]
     pub allocated_bytes: i64,
-    /// Whether the replica's agent has told of it. The record names replicas before their agents do.
+    /// Whether the replica's agent has reported the snapshot. The membership record lists a replica before its agent
+    /// does.
     #[serde(default)]
     pub reported: bool,
 }

@@ -1,7 +1,7 @@
-//! SupportBundle: asks every node for the state and the logs of its data planes.
+//! SupportBundle: a request to every node for the state and logs of its data planes.
 //!
-//! Each node's part is a ConfigMap ([`part_name`]) that belongs to the object and goes with it. So it is read through the API,
-//! with the rights that somebody has there, and no node needs to be reached.
+//! Each node stores its part in a ConfigMap ([`part_name`]) that is owned by the bundle and deleted with it. A user
+//! therefore reads the parts through the API server, subject to RBAC, and needs no network access to the nodes.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
 
-/// Condition: whether nobody is waited for any more.
+/// Condition: whether collection has finished.
 pub const CONDITION_READY: &str = "Ready";
-/// The key of `binaryData` under which a part holds its files, as a tar archive with gzip.
+/// Key in the ConfigMap's `binaryData` that holds a node's files as a gzip-compressed tar archive.
 pub const PART_KEY: &str = "part.tar.gz";
 
 /// The name of the ConfigMap with a node's part.
@@ -20,7 +20,7 @@ pub fn part_name(bundle: &str, node: &str) -> String {
     format!("support.{bundle}.{node}")
 }
 
-/// What is asked for.
+/// Parameters of the support bundle.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -32,7 +32,7 @@ pub fn part_name(bundle: &str, node: &str) -> String {
     namespaced,
     status = "SupportBundleStatus",
     derive = "PartialEq",
-    doc = "The state and the logs of all data planes at one time.",
+    doc = "A request to collect the state and logs of all data planes.",
     validation = Rule::new("self.metadata.name.size() <= 63").message("metadata.name must be at most 63 characters"),
     printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
     printcolumn(name = "Description", type_ = "string", json_path = ".spec.description"),
@@ -40,11 +40,11 @@ pub fn part_name(bundle: &str, node: &str) -> String {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct SupportBundleSpec {
-    /// What has happened.
+    /// Description of the problem.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 1024))]
     pub description: String,
-    /// Seconds after which a bundle that is ready is deleted.
+    /// Time, in seconds, after which a completed bundle is deleted. Defaults to 86400 (one day).
     #[serde(default = "a_day")]
     #[schemars(range(min = 1, max = 2592000))]
     pub ttl_seconds: i64,
@@ -54,17 +54,17 @@ fn a_day() -> i64 {
     86400
 }
 
-/// How far it is.
+/// Observed state of the support bundle.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SupportBundleStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
-    /// The ConfigMaps with the nodes' parts, by the nodes' names.
+    /// Name of the ConfigMap with each node's data, by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parts: BTreeMap<String, String>,
-    /// Facts about it.
+    /// Conditions of the support bundle.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Where an NVMe/TCP subsystem is reached.
+/// Address of an NVMe/TCP subsystem.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Address {
@@ -16,7 +16,7 @@ pub struct Address {
     pub nqn: String,
 }
 
-/// Where an engine reaches a replica: its data by NVMe/TCP, and the agent that promotes it.
+/// Addresses through which an engine reaches a replica: its NVMe/TCP subsystem, and the agent that activates it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaAddress {
@@ -32,12 +32,12 @@ pub struct ReplicaAddress {
 }
 
 impl ReplicaAddress {
-    /// Joins a replica's data address and its agent's.
+    /// Combines the address of a replica's agent with its data address.
     pub fn new(agent: &str, data: &Address) -> Self {
         Self { agent: agent.to_owned(), traddr: data.traddr.clone(), trsvcid: data.trsvcid, nqn: data.nqn.clone() }
     }
 
-    /// The data address alone.
+    /// Returns the NVMe/TCP address.
     pub fn data(&self) -> Address {
         Address { traddr: self.traddr.clone(), trsvcid: self.trsvcid, nqn: self.nqn.clone() }
     }
@@ -49,32 +49,32 @@ impl ReplicaAddress {
 pub enum DesiredState {
     /// The instance runs on its node.
     Running,
-    /// The instance is stopped in order; its data stays.
+    /// The instance is shut down cleanly. Its data is kept.
     #[default]
     Stopped,
 }
 
-/// What is known of an instance (an engine, a replica, an agent).
+/// State of an engine, a replica or an agent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum InstanceState {
-    /// Not there.
+    /// The instance is not running.
     #[default]
     Stopped,
-    /// On its way up.
+    /// The instance is starting.
     Starting,
-    /// Serving.
+    /// The instance is running.
     Running,
-    /// On its way down.
+    /// The instance is shutting down.
     Stopping,
-    /// It cannot go on by itself; the message says why.
+    /// The instance has failed. The message gives the reason.
     Error,
-    /// Its node does not answer.
+    /// The instance's node is not responding.
     Unknown,
 }
 
 impl InstanceState {
-    /// The word that the API uses for the state.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Stopped => "stopped",
@@ -87,7 +87,7 @@ impl InstanceState {
     }
 }
 
-/// Whether a value is its type's default: such a value is left out of JSON.
+/// Whether a value equals its type's default. Such values are omitted from JSON.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -1,10 +1,14 @@
-//! Volume: a block device that is kept as several copies. Its status holds the arbiter record of the mirror.
+//! Volume: a replicated block device. Its status holds the mirror's membership record.
 //!
-//! *Invariants of the record* (`status.config`), as CEL transition rules, so that no writer, however old its view, can
-//! break them: the epoch and the configuration number never fall; a change of either set raises the number; the
-//! in-sync set is never empty; only a replica that was in sync or was being rebuilt can be in sync next, unless the
-//! lineage is new; the engine instance changes only with a rising epoch; the size never falls; a record, once there,
-//! stays.
+//! *Invariants.* CEL transition rules protect the membership record (`status.config`), so that a writer with a stale
+//! view cannot break these rules:
+//!
+//! - The epoch, the configuration number and the size never decrease.
+//! - A change of the in-sync or rebuilding set increments the configuration number.
+//! - The in-sync set is never empty.
+//! - A replica can join the in-sync set only from the rebuilding set, unless the lineage changes.
+//! - The engine instance changes only with a higher epoch.
+//! - The record is never removed.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +28,10 @@ use crate::replica::ReplicaFailure;
 use crate::revert::{RevertRequest, RevertStatus};
 use crate::types::{Address, is_default};
 
-/// The largest volume, in bytes (64 TiB).
+/// Maximum volume size, in bytes (64 TiB).
 pub const MAX_SIZE_BYTES: i64 = 64 * 1024 * 1024 * 1024 * 1024;
 
-/// Condition: whether every wanted replica has a place.
+/// Condition: whether all requested replicas are scheduled.
 pub const CONDITION_SCHEDULED: &str = "Scheduled";
 /// Condition: whether the replicas that an engine needs are running.
 pub const CONDITION_REPLICAS_READY: &str = "ReplicasReady";
@@ -42,25 +46,27 @@ pub const CONDITION_REDUNDANT: &str = "Redundant";
 pub const CONDITION_REBUILDING: &str = "Rebuilding";
 /// Condition: why a replica that is evicted, deleted or surplus is still part of the volume; absent if there is none.
 pub const CONDITION_REMOVAL_PENDING: &str = "ReplicaRemovalPending";
-/// Condition: whether the arbiter record is there.
+/// Condition: whether the membership record has been created.
 pub const CONDITION_INITIALIZED: &str = "Initialized";
-/// Condition: why the volume does not have the size that is wanted; absent when it has.
+/// Condition: why the volume does not have the requested size yet. Absent once it does.
 pub const CONDITION_EXPANDED: &str = "Expanded";
-/// Condition: whether every copy holds what was written, as far as was looked. Absent until something was found or
-/// verified.
+/// Condition: whether the replicas are free of known data corruption. Absent until corruption is detected or a
+/// verification has run.
 pub const CONDITION_INTACT: &str = "Intact";
-/// Condition: whether a copy in sync is on the node that serves the volume; absent unless that is wanted.
+/// Condition: whether an in-sync replica is on the node that serves the volume. Absent unless data locality is enabled.
 pub const CONDITION_LOCAL: &str = "Local";
-/// Condition: what a change of `isolation` or `engineImage` waits for; absent when the engine is as wanted.
+/// Condition: why a change of `isolation` or `engineImage` has not taken effect. Absent once the engine matches the
+/// spec.
 pub const CONDITION_ENGINE_CURRENT: &str = "EngineCurrent";
-/// Condition: why a host is not let in, or not on the terms that are wanted; absent when all are.
+/// Condition: why a host is not admitted, or why the access policy is not in effect. Absent if there is no problem.
 pub const CONDITION_ACCESSIBLE: &str = "Accessible";
-/// Condition: why a deletion waits.
+/// Condition: why the deletion is blocked.
 pub const CONDITION_DELETION_BLOCKED: &str = "DeletionBlocked";
-/// Condition: the record is in doubt, so nothing is opened; it says what to do. Absent otherwise.
+/// Condition: the membership record may be stale, so the volume is not opened. The message explains what to do. Absent
+/// otherwise.
 pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
 
-/// What the volume should be.
+/// Desired state of the volume.
 #[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -72,169 +78,180 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     namespaced,
     status = "VolumeStatus",
     derive = "PartialEq",
-    doc = "A block device that is kept as several copies on several nodes.",
+    doc = "A block device that is replicated across nodes.",
     validation = Rule::new("self.metadata.name.size() <= 52 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 52 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
-    validation = Rule::new("!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))").message("status.config, once there, cannot be taken away"),
-    validation = Rule::new("self.spec.size >= oldSelf.spec.size || (has(self.status) && has(self.status.config) && self.spec.size >= self.status.config.size)").message("size cannot shrink; one that the volume does not have yet (status.config.size) can be taken back"),
-    validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync").message("minInSync cannot change once the volume has its record (status.config.minInSync)"),
+    validation = Rule::new("!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))").message("status.config cannot be removed once it is set"),
+    validation = Rule::new("self.spec.size >= oldSelf.spec.size || (has(self.status) && has(self.status.config) && self.spec.size >= self.status.config.size)").message("size cannot shrink below the current size (status.config.size)"),
+    validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync").message("minInSync cannot change once the volume has a membership record (status.config.minInSync)"),
     validation = Rule::new("!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name").message("spec.recovery.confirm must be the volume's name"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.state"),
     printcolumn(name = "Robustness", type_ = "string", json_path = ".status.robustness"),
     printcolumn(name = "Size", type_ = "integer", json_path = ".status.config.size", description = "in bytes, as hosts see it"),
     printcolumn(name = "Used", type_ = "integer", json_path = ".status.usedBytes", description = "bytes that one replica occupies, including snapshots"),
     printcolumn(name = "Replicas", type_ = "integer", json_path = ".spec.numberOfReplicas"),
-    printcolumn(name = "Node", type_ = "string", json_path = ".status.currentNodeID", description = "where the engine runs"),
+    printcolumn(name = "Node", type_ = "string", json_path = ".status.currentNodeID", description = "node on which the engine runs"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
     validation = Rule::new("self.minInSync <= self.numberOfReplicas").message("minInSync must not be above numberOfReplicas"),
-    validation = Rule::new("!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'").message("engineImage needs a process for the volume alone: isolation cannot be node"),
-    validation = Rule::new("self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf; who may use another one is up to the permissions of its file"),
+    validation = Rule::new("!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'").message("engineImage requires a dedicated process: isolation cannot be node"),
+    validation = Rule::new("self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf; access to a node-local frontend is controlled by file permissions"),
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
-    validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change: it is what the volume began as"),
+    validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change after the volume is created"),
     validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeSpec {
-    /// Size in bytes: a multiple of 1 MiB (1048576), from 1 MiB to 64 TiB. It can grow, never shrink; the condition `Expanded`
-    /// says what a larger one waits for, and `status.config.size` is the present one.
+    /// Size in bytes: a multiple of 1 MiB (1048576), from 1 MiB to 64 TiB. Increase it to expand the volume; it cannot
+    /// be set below the current size, `status.config.size`. The `Expanded` condition explains a pending expansion.
     #[schemars(range(min = 1048576, max = 70368744177664_i64))]
     #[x_kube(validation = Rule::new("self % 1048576 == 0").message("size must be a multiple of 1048576 bytes (1 MiB)"))]
     pub size: i64,
 
-    /// What the volume begins as; absent when it begins empty. It cannot change.
+    /// Snapshot from which the volume is cloned. If unset, the volume starts empty. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<VolumeSource>,
 
-    /// If set, the volume is made from data that is already on disks, and never begins empty. It cannot change.
+    /// If set, the volume is created from data that already exists on disks, and never starts empty. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
 
-    /// How many copies to keep, 1 to 20.
+    /// Number of replicas, 1 to 20. Defaults to 3.
     #[serde(default = "default_number_of_replicas")]
     #[schemars(range(min = 1, max = 20))]
     pub number_of_replicas: u32,
 
-    /// How hosts reach the volume, from its next attachment on.
+    /// Interface through which hosts access the volume. Defaults to `nvmf`. A change takes effect at the next
+    /// attachment.
     #[serde(default)]
     pub frontend: Frontend,
 
-    /// The node that the volume is to be attached to. The attachment controller writes it from the tickets of the
-    /// VolumeAttachment of the same name; empty means detached.
+    /// Node to which the volume should be attached, or empty if it should be detached. The attachment controller sets
+    /// this field from the tickets of the VolumeAttachment with the same name.
     #[serde(default, rename = "nodeID", skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253))]
     pub node_id: String,
 
-    /// NQNs of the hosts that may connect, beside those that the winning attachment ticket names. Nobody else may.
+    /// NQNs of the hosts that are allowed to connect, in addition to those in the active attachment ticket. All other
+    /// hosts are denied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 223)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub allowed_hosts: Vec<String>,
 
-    /// By the NQN of a host that may connect, the name of a Secret with the keys that it has to show: `dhchapKey`, and by choice
-    /// `dhchapCtrlrKey`, for DH-HMAC-CHAP; `psk` for TLS. Keys that change hold for new connections; those that are there stay.
+    /// Maps the NQN of an allowed host to the name of the Secret with which it must authenticate. The Secret holds
+    /// `dhchapKey` and optionally `dhchapCtrlrKey` for DH-HMAC-CHAP, and `psk` for TLS. Changed keys apply to new
+    /// connections; existing connections are not affected.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64, "additionalProperties" = {"type": "string", "maxLength": 253, "pattern": SECRET_NAME}))]
     pub host_secrets: BTreeMap<String, String>,
 
-    /// Limits on what hosts ask of it. A change holds at once.
+    /// QoS limits on host I/O. A change takes effect immediately.
     #[serde(default, skip_serializing_if = "is_default")]
     pub qos: Qos,
 
-    /// Whether hosts can fence each other by NVMe reservations, from its next attachment on. These go with the volume from engine to
-    /// engine, so a change of them needs the API server.
+    /// Whether NVMe reservations are enabled, with which hosts can fence each other. A change takes effect at the next
+    /// attachment. Reservations are stored in the volume's status so that they survive an engine restart; hosts can
+    /// change them only while the API server is reachable.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reservations: bool,
 
-    /// The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits. It cannot
-    /// change once the volume is made.
+    /// Minimum number of replicas that must have a write before it is acknowledged. If fewer are in sync, writes wait.
+    /// Defaults to 1. Immutable once the volume has been created.
     #[serde(default = "default_min_in_sync")]
     #[schemars(range(min = 1, max = 20))]
     pub min_in_sync: u32,
 
-    /// Whether a checksum of every 4 KiB is kept beside the data, so that what a disk has changed is never read and is repaired.
-    /// A change holds from the next attachment on; `status.integrity.checksums` says what holds now.
+    /// Whether to store a checksum for every 4 KiB block, so that corrupted data is detected and repaired instead of
+    /// being returned. A change takes effect at the next attachment; `status.integrity.checksums` shows the current
+    /// state.
     #[serde(default)]
     pub checksums: bool,
 
-    /// Whether every write is durable on all copies before it is acknowledged, also on disks with volatile caches. Hosts then go
-    /// on after all copies have lost power. It cannot change.
+    /// Whether every write is durable on all replicas before it is acknowledged, even on disks with volatile caches.
+    /// Hosts can then resume I/O after all replicas have lost power. Immutable.
     #[serde(default)]
-    #[x_kube(validation = Rule::new("self == oldSelf").message("writeThrough cannot change: hosts rely on it for what they have written"))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("writeThrough cannot change: hosts rely on it for the durability of earlier writes"))]
     pub write_through: bool,
 
-    /// Whether two copies may share a node when there is no other place.
+    /// Whether replicas may share a node if no other node is eligible.
     #[serde(default)]
     pub replica_soft_anti_affinity: bool,
 
-    /// Whether two copies may share a zone when there is no other place; absent for what the setting of that name says.
+    /// Whether replicas may share a zone if no other zone is eligible. Defaults to the setting
+    /// `replica-zone-soft-anti-affinity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica_zone_soft_anti_affinity: Option<bool>,
 
-    /// Whether two copies may share a disk when there is no other place; absent for what the setting of that name says.
+    /// Whether replicas may share a disk if no other disk is eligible. Defaults to the setting
+    /// `replica-disk-soft-anti-affinity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica_disk_soft_anti_affinity: Option<bool>,
 
-    /// Whether a copy is kept on the node that serves the volume.
+    /// Policy for keeping a replica on the node that serves the volume. Defaults to `disabled`.
     #[serde(default)]
     pub data_locality: DataLocality,
 
-    /// Whether copies move to better places; absent for what the setting of that name says.
+    /// Policy for rebalancing replicas. Defaults to the setting `replica-auto-balance`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica_auto_balance: Option<AutoBalance>,
 
-    /// Whether copies that it lacks are rebuilt while nobody has it attached; absent for what the setting of that name says.
+    /// Whether missing replicas are rebuilt while the volume is detached. Defaults to the setting
+    /// `offline-replica-rebuilding`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offline_replica_rebuilding: Option<bool>,
 
-    /// Which process its engine runs in, from the next attachment on; absent for what the setting `engine-isolation` says.
+    /// Whether the engine runs in the node's shared process (`node`) or in a dedicated one (`volume`). Defaults to the
+    /// setting `engine-isolation`. A change takes effect at the next attachment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<Isolation>,
-    /// The EngineImage of its engine, which then has a process of its own; empty for the node's. An engine that has such
-    /// a process changes over while it serves.
+    /// EngineImage for the volume's engine, which then runs in a dedicated process. If empty, the node's image is used.
+    /// An engine that already has a dedicated process is upgraded live.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub engine_image: String,
-    /// Tags that a node must all have to hold a copy.
+    /// Tags that a node must have to hold a replica. All of them must match.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub node_selector: Vec<String>,
 
-    /// Tags that a disk must all have to hold a copy.
+    /// Tags that a disk must have to hold a replica. All of them must match.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 63)))]
     pub disk_selector: Vec<String>,
 
-    /// How many snapshots it may have; 0 for what the setting `snapshot-max-count` says.
+    /// Maximum number of snapshots. If 0, the setting `snapshot-max-count` applies.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 500))]
     pub snapshot_max_count: u32,
 
-    /// When its snapshots hold so many bytes, no more are taken; 0 for no limit.
+    /// Total snapshot space, in bytes, at which no further snapshots are taken. 0 means unlimited.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0))]
     pub snapshot_max_size: i64,
 
-    /// What an operator asks to be done to the record, once. The answer is in `status.recoveries` under its id.
+    /// One-time request for a recovery operation on the membership record. The result appears in `status.recoveries`
+    /// with the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoveryRequest>,
 
-    /// A snapshot whose contents the volume is to have again, once. The answer is in `status.revert` under its id.
+    /// One-time request to revert the volume to a snapshot. The result appears in `status.revert` with the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revert: Option<RevertRequest>,
 
-    /// Compare all copies with their checksums, once. `status.integrity.verify` answers under the same id.
+    /// One-time request to verify all replicas against their checksums. The result appears in `status.integrity.verify`
+    /// with the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<VerifyRequest>,
-    /// Have its mounted file systems give back what they do not use, once: any text that was not here before. `status.trim`
-    /// answers under it.
+    /// Set this to a new value to trim the volume's mounted file systems once. The result appears in `status.trim` with
+    /// this value as its ID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 64))]
     pub trim: String,
 }
 
 impl VolumeSpec {
-    /// A volume of so many bytes with the defaults for everything else.
+    /// Returns a spec for a volume of `size` bytes, with default values for all other fields.
     pub fn with_size(size: i64) -> Self {
         Self {
             size,
@@ -278,7 +295,7 @@ fn default_min_in_sync() -> u32 {
     1
 }
 
-/// The existing data from which a volume is made: by default, the orphaned replicas of a volume with the same name.
+/// Existing data from which a volume is created. Defaults to the orphaned replicas of a volume with the same name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Adoption {
@@ -320,34 +337,35 @@ impl Volume {
     }
 }
 
-/// What a new volume begins as.
+/// Source of a cloned volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeSource {
-    /// A snapshot of another volume, by name. The size must be at least that of the snapshot; what is beyond reads as
-    /// zeroes.
+    /// Name of a snapshot of another volume. The volume must be at least as large as the snapshot; the additional space
+    /// reads as zeroes.
     #[schemars(length(min = 1, max = 63))]
     pub snapshot: String,
 
-    /// Whether all of it is copied, to any disks, so that the volume does not rest on the snapshot. Absent: its first copies are
-    /// clones on the disks that have the snapshot, which is deleted only after them.
+    /// Whether to create a full clone, which can be placed on any disks and does not depend on the snapshot. If false,
+    /// the first replicas are linked clones on the disks that hold the snapshot, and the snapshot cannot be deleted
+    /// while they exist.
     #[serde(default, skip_serializing_if = "is_default")]
     pub full: bool,
 }
 
-/// What the volume is.
+/// Observed state of the volume.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
-    validation = Rule::new("!has(oldSelf.config) || has(self.config)").message("config, once there, cannot be taken away"),
-    validation = Rule::new("oldSelf.state != 'deleting' || self.state == 'deleting'").message("a volume that is being deleted stays so")
+    validation = Rule::new("!has(oldSelf.config) || has(self.config)").message("config cannot be removed once it is set"),
+    validation = Rule::new("oldSelf.state != 'deleting' || self.state == 'deleting'").message("state cannot change once the volume is being deleted")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// Where the volume is in its life.
+    /// Lifecycle state of the volume.
     #[serde(default)]
     pub state: VolumeState,
 
@@ -375,81 +393,83 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "is_default")]
     pub restore_redundancy: bool,
 
-    /// The latest failed rebuild on each disk, the newest last.
+    /// Latest failed rebuild on each disk, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8))]
     pub rebuild_failures: Vec<RebuildFailure>,
 
-    /// The node where the engine runs, or ran last while the volume is not yet detached.
+    /// Node on which the engine runs, or last ran if the volume is not yet detached.
     #[serde(default, rename = "currentNodeID", skip_serializing_if = "String::is_empty")]
     pub current_node_id: String,
 
-    /// What holds for acknowledged writes; absent while no engine runs.
+    /// Consistency guarantee for acknowledged writes. Unset while no engine is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
 
-    /// Why the consistency is `bestEffort`.
+    /// Reason why the consistency is `bestEffort`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency_reason: Option<ConsistencyReason>,
 
-    /// Where hosts connect, while attached.
+    /// Endpoint to which hosts connect. Set only while the volume is attached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Endpoint>,
 
-    /// The arbiter record: which copies have every acknowledged write. Only the agent of the engine's node changes it, and
-    /// while there is no engine the agent that carries out `spec.recovery`.
+    /// Membership record, which lists the replicas that have every acknowledged write. Only the agent on the engine's
+    /// node changes it or, while there is no engine, the agent that executes `spec.recovery`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<VolumeConfig>,
 
-    /// Who is registered with it, and who holds it. Only the agent of the engine that the record names changes it.
+    /// NVMe reservation state: registrants and holder. Only the agent of the engine in the membership record changes
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservations: Option<Box<Reservations>>,
 
-    /// What operators did to the record, the newest last.
+    /// History of recovery operations, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     pub recoveries: Vec<RecoveryHistoryEntry>,
 
-    /// The latest revert to a snapshot.
+    /// Status of the current or most recent revert.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revert: Option<RevertStatus>,
 
-    /// The IDs of up to 100 earlier revert requests. A request that reuses one is refused, so that applying an old manifest does
-    /// not repeat a revert.
+    /// IDs of up to 100 earlier revert requests. A request that reuses one is rejected, so that applying an old
+    /// manifest does not repeat a revert.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100))]
     pub previous_reverts: Vec<String>,
 
-    /// Whether copies hold what was written.
+    /// Data integrity status of the replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub integrity: Option<IntegrityStatus>,
 
-    /// The latest trim that is over.
+    /// Result of the most recent completed trim.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trim: Option<TrimStatus>,
-    /// Who uses it in Kubernetes.
+    /// Kubernetes objects that use the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<Workload>,
-    /// Copies that were set aside: they are neither used nor removed until an operator purges them.
+    /// Quarantined replicas. They are neither used nor deleted until an operator purges them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 40))]
     pub quarantined: Vec<QuarantinedReplica>,
 
-    /// The value of the setting `recovery-generation` for which the record was last compared with all copies.
+    /// Value of the setting `recovery-generation` when the membership record was last checked against all replicas.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 1000000))]
     pub recovery_generation: u32,
 
-    /// An engine has found that a copy knows more than the record: that is an old one. A recovery ends the doubt.
+    /// Whether an engine found that the membership record is older than the metadata on a replica. A recovery clears
+    /// this flag.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stale_record: bool,
 
-    /// The latest run of each recurring job, by the jobs' names.
+    /// Latest run of each recurring job, by job name.
     #[serde(default, skip_serializing_if = "JobRuns::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub recurring_jobs: JobRuns,
 
-    /// Facts about the volume.
+    /// Conditions of the volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
@@ -463,12 +483,12 @@ impl VolumeStatus {
         self.consistency_reason == Some(ConsistencyReason::Raid1Engine)
     }
 
-    /// Whether the copy was set aside.
+    /// Whether the replica is quarantined.
     pub fn is_discarded(&self, replica: &str) -> bool {
         self.quarantined.iter().any(|quarantined| quarantined.replica == replica)
     }
 
-    /// The revert that is under way.
+    /// Returns the revert that is in progress, if any.
     pub fn reverting(&self) -> Option<&RevertStatus> {
         self.revert.as_ref().filter(|revert| revert.is_under_way())
     }
@@ -500,32 +520,32 @@ pub struct RebuildFailure {
     pub count: u32,
 }
 
-/// What came of a trim of a volume's file systems.
+/// Result of trimming a volume's file systems.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TrimStatus {
-    /// The `spec.trim` that it answers.
+    /// Value of `spec.trim` that requested the trim.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub id: String,
-    /// Bytes that the file systems have given back; what snapshots hold of them stays on the disks.
+    /// Number of bytes that the file systems released. Blocks that snapshots still reference stay allocated.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bytes: i64,
-    /// Why there was nothing to trim.
+    /// Reason why the trim was skipped.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub skipped: String,
-    /// Why it has failed.
+    /// Reason why the trim failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
 }
 
-/// What an engine promises about acknowledged writes.
+/// Consistency guarantee that an engine gives for acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Consistency {
-    /// An acknowledged write is never lost and never read back stale: the record is changed before an acknowledgement
-    /// that rests on the change.
+    /// An acknowledged write is never lost, and reads never return stale data. The membership record is updated before
+    /// any acknowledgement that depends on the update.
     Guaranteed,
-    /// Some failures can lose acknowledged writes; `consistencyReason` says which.
+    /// Some failures can lose acknowledged writes. See `consistencyReason`.
     BestEffort,
 }
 
@@ -551,27 +571,27 @@ impl ConsistencyReason {
     }
 }
 
-/// Where a volume is in its life.
+/// Lifecycle state of a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumeState {
-    /// Its copies are being made.
+    /// The replicas are being created.
     #[default]
     Creating,
-    /// No engine runs.
+    /// No engine is running.
     Detached,
-    /// The engine is on its way up.
+    /// The engine is starting.
     Attaching,
     /// Hosts can connect.
     Attached,
-    /// The engine is on its way down.
+    /// The engine is shutting down.
     Detaching,
-    /// The volume and its data are being removed. There is no way back.
+    /// The volume and its data are being deleted. This state is final.
     Deleting,
 }
 
 impl VolumeState {
-    /// The word that the API uses for the state.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Creating => "creating",
@@ -590,17 +610,17 @@ impl VolumeState {
 pub enum Robustness {
     /// The requested number of replicas are in sync, reachable and on working disks.
     Healthy,
-    /// Fewer than wanted, but enough to go on.
+    /// Fewer replicas than requested are healthy, but the volume is usable.
     Degraded,
-    /// No copy can be reached that has every acknowledged write.
+    /// No in-sync replica is reachable.
     Faulted,
-    /// It cannot be told now.
+    /// The health cannot currently be determined.
     #[default]
     Unknown,
 }
 
 impl Robustness {
-    /// The word that the API uses.
+    /// Returns the value as spelled in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
@@ -611,7 +631,7 @@ impl Robustness {
     }
 }
 
-/// Where hosts connect to a volume.
+/// Endpoint to which the hosts of a volume connect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Endpoint {
@@ -625,57 +645,58 @@ pub struct Endpoint {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 65535))]
     pub trsvcid: u16,
-    /// In place of these three, where it is on its node: the URI for `nbd`, the device for `ublk`, the socket for `vhost`.
+    /// Location of a node-local frontend: the URI for `nbd`, the device for `ublk`, or the socket for `vhost`. If it is
+    /// set, `nqn`, `traddr` and `trsvcid` are unset.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
-    /// UUID of the volume's namespace; it is the same after every attachment.
+    /// UUID of the volume's namespace. It is stable across attachments.
     pub uuid: String,
 }
 
 impl Endpoint {
-    /// The address part with the volume's UUID.
+    /// Returns the endpoint of an NVMe/TCP frontend.
     pub fn new(address: &Address, uuid: &str) -> Self {
         let Address { nqn, traddr, trsvcid } = address.clone();
         Self { nqn, traddr, trsvcid, path: String::new(), uuid: uuid.to_owned() }
     }
 
-    /// Of a frontend that is for the node itself.
+    /// Returns the endpoint of a node-local frontend.
     pub fn local(path: &str, uuid: &str) -> Self {
         Self { path: path.to_owned(), uuid: uuid.to_owned(), ..Self::default() }
     }
 }
 
-/// The arbiter record of a volume.
+/// Membership record of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[x_kube(
-    validation = Rule::new("self.epoch >= oldSelf.epoch").message("epoch never falls"),
-    validation = Rule::new("self.configNumber >= oldSelf.configNumber").message("configNumber never falls"),
-    validation = Rule::new("self.size >= oldSelf.size").message("the recorded size never falls"),
-    validation = Rule::new("self.engineIncarnation == oldSelf.engineIncarnation || self.epoch > oldSelf.epoch").message("engineInstance changes only with a higher epoch"),
+    validation = Rule::new("self.epoch >= oldSelf.epoch").message("epoch must not decrease"),
+    validation = Rule::new("self.configNumber >= oldSelf.configNumber").message("configNumber must not decrease"),
+    validation = Rule::new("self.size >= oldSelf.size").message("the recorded size must not decrease"),
+    validation = Rule::new("self.engineIncarnation == oldSelf.engineIncarnation || self.epoch > oldSelf.epoch").message("engineIncarnation changes only with a higher epoch"),
     validation = Rule::new("(self.inSync == oldSelf.inSync && self.rebuilding == oldSelf.rebuilding) || self.configNumber > oldSelf.configNumber").message("a change of inSync or rebuilding must raise configNumber"),
     validation = Rule::new("self.lineage != oldSelf.lineage || self.inSync.all(r, r in oldSelf.inSync || r in oldSelf.rebuilding)").message("only a replica that was in sync or was being rebuilt can be in sync next, unless lineage changes"),
     validation = Rule::new("self.inSync.all(r, !(r in self.rebuilding))").message("a replica is either in sync or being rebuilt")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeConfig {
-    /// The lineage: new when an operator forces the volume open or the record is rebuilt.
+    /// Identifier of the volume's history. A forced open or a recovery starts a new lineage.
     #[schemars(length(min = 1, max = 64))]
     pub lineage: String,
 
-    /// The epoch, raised by every engine that opens the volume; 0 before the first.
+    /// Epoch, which increases each time an engine opens the volume. 0 until the volume is first opened.
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub epoch: u64,
 
-    /// The engine instance that raised the epoch; empty before the first.
+    /// Incarnation ID of the engine that started this epoch. Empty until the volume is first opened.
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub engine_incarnation: String,
 
-    /// Number of this configuration; every change of the sets raises it.
+    /// Configuration number, which increases with every change of `inSync` or `rebuilding`.
     #[schemars(range(min = 1, max = 9007199254740991_i64))]
     pub config_number: u64,
 
-    /// The replicas that have every acknowledged write; never empty.
+    /// Replicas that have every acknowledged write. Never empty.
     #[schemars(length(min = 1, max = 20), inner(length(min = 1, max = 63)))]
     pub in_sync: Vec<String>,
 
@@ -684,19 +705,19 @@ pub struct VolumeConfig {
     #[schemars(length(max = 20), inner(length(min = 1, max = 63)))]
     pub rebuilding: Vec<String>,
 
-    /// The fewest replicas in sync with which writes are acknowledged.
+    /// Minimum number of in-sync replicas required to acknowledge a write.
     #[schemars(range(min = 1, max = 20))]
     pub min_in_sync: u32,
 
-    /// The size that every replica in sync has, in bytes.
+    /// Size of the volume on every in-sync replica, in bytes.
     #[schemars(range(min = 1048576))]
     pub size: i64,
 
-    /// Whether the last engine closed the volume in order, so that all replicas in sync are equal.
+    /// Whether the last engine closed the volume cleanly, so that all in-sync replicas are identical.
     #[serde(default, skip_serializing_if = "is_default")]
     pub clean: bool,
 
-    /// What was recorded of the volume's snapshots.
+    /// Recorded state of the volume's snapshot tree.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: SnapshotTree,
 
@@ -733,39 +754,39 @@ pub struct Rollback {
     pub confirmed: Checkpoint,
 }
 
-/// What the record says of a volume's snapshots. The snapshots themselves are objects of kind Snapshot.
+/// Snapshot state in the membership record. The individual snapshots are Snapshot objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotTree {
-    /// How many snapshots were taken so far, and how often the volume was reverted.
+    /// Version of the snapshot tree, which increases with every snapshot and every revert.
     #[serde(default)]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
     pub version: u64,
 
-    /// UUID of the latest one.
+    /// UUID of the latest snapshot.
     #[serde(default)]
     #[schemars(length(max = 63))]
     pub last: String,
 
-    /// The replicas that have the latest one.
+    /// Replicas that hold the latest snapshot.
     #[serde(default)]
     #[schemars(length(max = 20), inner(length(min = 1, max = 63)))]
     pub replicas: Vec<String>,
 
-    /// UUID of what the replicas hold since the volume was reverted last; empty when it never was. A replica whose data is
-    /// of another head is not this volume.
+    /// UUID of the head that the last revert created. Empty if the volume was never reverted. A replica with a
+    /// different head does not hold the volume's current data.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub head: String,
 
-    /// UUID of the snapshot that the volume was reverted to last.
+    /// UUID of the snapshot to which the volume was last reverted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub head_parent: String,
 }
 
 impl VolumeConfig {
-    /// Whether the record names the replica, in sync or being rebuilt.
+    /// Whether the record lists the replica as in sync or being rebuilt.
     pub fn names(&self, replica: &str) -> bool {
         self.is_in_sync(replica) || self.rebuilding.iter().any(|name| name == replica)
     }

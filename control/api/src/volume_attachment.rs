@@ -1,7 +1,8 @@
-//! VolumeAttachment: who wants a volume attached, and where. One per volume, with the volume's name.
+//! VolumeAttachment: the attachment requests for a volume. There is one object per volume, with the same name.
 //!
-//! Several requesters put tickets here; the controller chooses one place: the highest priority wins, of equals the
-//! smallest ticket name. A volume that is attached stays where it is while a ticket wants it there.
+//! Each requester adds a ticket, and the controller selects one node. The ticket with the highest priority wins, and
+//! ties go to the first ticket name in sort order. An attached volume stays on its node as long as any ticket requests
+//! that node.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::condition::Condition;
 /// The ticket that `addax volume attach` writes.
 pub const TICKET_CLI: &str = "cli";
 
-/// Who wants the volume, and where.
+/// Attachment requests for the volume.
 #[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[kube(
     group = "addax.io",
@@ -27,52 +28,53 @@ pub const TICKET_CLI: &str = "cli";
     namespaced,
     status = "VolumeAttachmentStatus",
     derive = "PartialEq",
-    doc = "Who wants a volume attached, and where. It has the volume's name.",
+    doc = "The attachment requests for a volume. The object has the same name as the volume.",
     validation = Rule::new("self.metadata.name == self.spec.volume").message("metadata.name must be the volume's name"),
     printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volume"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeAttachmentSpec {
-    /// The volume.
+    /// Name of the volume. Immutable.
     #[schemars(length(min = 1, max = 52))]
     #[x_kube(validation = Rule::new("self == oldSelf").message("volume cannot change"))]
     pub volume: String,
 
-    /// The wishes, by a name that their requester chose.
+    /// Attachment tickets, by a name that the requester chooses.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub tickets: BTreeMap<String, Ticket>,
 }
 
-/// A wish to have the volume attached to a node.
+/// A request to attach the volume to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Ticket {
-    /// Who asks; it decides the priority.
+    /// Type of the requester, which determines the ticket's priority.
     #[serde(rename = "type")]
     pub type_: TicketType,
 
-    /// The node wanted.
+    /// Node to which the volume should be attached.
     #[serde(rename = "nodeID")]
     #[schemars(length(min = 1, max = 253))]
     pub node_id: String,
 
-    /// More about the wish.
+    /// Host access parameters of the ticket.
     #[serde(default, skip_serializing_if = "TicketParameters::is_empty")]
     pub parameters: TicketParameters,
 }
 
-/// More about a wish.
+/// Host access parameters of a ticket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TicketParameters {
-    /// NQNs of the hosts that may connect while this ticket holds the volume.
+    /// NQNs of the hosts that are allowed to connect while the volume is attached for this ticket.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 223)))]
     pub allowed_hosts: Vec<String>,
 
-    /// The Secret with the keys that these hosts have to show, unless the volume's `hostSecrets` names another one.
+    /// Name of the Secret with which these hosts must authenticate. An entry in the volume's `hostSecrets` takes
+    /// precedence.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
     pub host_secret: String,
@@ -84,27 +86,27 @@ impl TicketParameters {
     }
 }
 
-/// Who asks for an attachment.
+/// Type of the requester of an attachment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TicketType {
-    /// A person, by the command line or the API.
+    /// A user, through the command line or the API.
     Api,
     /// The CSI driver, for a workload.
     CsiAttacher,
-    /// A snapshot, an expansion, a rebuild or an eviction of a detached volume; no host may connect for it.
+    /// A snapshot, an expansion, a rebuild or an eviction of a detached volume. Hosts cannot connect.
     Maintenance,
-    /// A revert of a detached volume to a snapshot; no host may connect for it.
+    /// A revert of a detached volume to a snapshot. Hosts cannot connect.
     SnapshotRevert,
 }
 
 impl TicketType {
-    /// Whether somebody wants to use the volume, and not the system to work on it.
+    /// Whether the ticket is for host I/O rather than for an internal operation.
     pub fn is_for_hosts(self) -> bool {
         matches!(self, Self::Api | Self::CsiAttacher)
     }
 
-    /// The priority of such tickets; higher wins.
+    /// Priority of this ticket type. The highest priority wins.
     pub fn priority(self) -> u32 {
         match self {
             Self::Api => 1000,
@@ -115,34 +117,34 @@ impl TicketType {
     }
 }
 
-/// What became of the wishes.
+/// Observed state of the attachment requests.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeAttachmentStatus {
-    /// The node whose manager acts on this object.
+    /// Node whose manager reconciles this object.
     #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
     pub owner_id: String,
 
-    /// What became of each ticket.
+    /// Status of each ticket, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(extend("maxProperties" = 64))]
     pub tickets: BTreeMap<String, TicketStatus>,
 
-    /// Facts about the attachment.
+    /// Conditions of the attachment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
 }
 
-/// What became of a ticket.
+/// Status of an attachment ticket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TicketStatus {
-    /// Whether the volume is attached as the ticket asks.
+    /// Whether the volume is attached as the ticket requests.
     #[serde(default)]
     pub satisfied: bool,
-    /// Why not, or since when it waits for what.
+    /// Reason why the ticket is not satisfied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }

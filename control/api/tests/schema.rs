@@ -1,4 +1,4 @@
-//! The definitions as an API server sees them: committed, structural, closed, and refusing what they should.
+//! Tests that the committed CRDs are up to date, structural and closed, and that they reject invalid objects.
 
 #![allow(clippy::unwrap_used)]
 
@@ -48,7 +48,7 @@ fn the_table_of_kinds_agrees_with_the_definitions() {
     }
 }
 
-/// Walks a schema and collects what would let unknown fields in or is not structural.
+/// Collects the parts of a schema that accept unknown fields or are not structural.
 fn walk(path: &str, schema: &Value, problems: &mut Vec<String>) {
     let Some(object) = schema.as_object() else {
         problems.push(format!("{path}: a schema that is no object"));
@@ -188,8 +188,8 @@ fn a_request_about_the_record_names_its_copy_and_is_confirmed_by_the_volumes_nam
         validate_cel_schema::<Volume>(&volume(request(good.clone())), None).unwrap_or_else(|e| panic!("{good}: {e}"));
     }
     for (bad, said) in [
-        (json!({"action": "forceOpen"}), "must name the copy"),
-        (json!({"action": "purge", "replica": ""}), "must name the copy"),
+        (json!({"action": "forceOpen"}), "must name the target"),
+        (json!({"action": "purge", "replica": ""}), "must name the target"),
         (json!({"confirm": "yes"}), "must be the volume's name"),
     ] {
         let error = validate_cel_schema::<Volume>(&volume(request(bad.clone())), None).unwrap_err();
@@ -214,11 +214,11 @@ fn a_disk_has_what_belongs_to_its_type() {
         validate_cel_schema::<DiskSpec>(&good, None).unwrap_or_else(|e| panic!("{good}: {e}"));
     }
     for (bad, said) in [
-        (disk(json!({"size": 4096})), "only a file is made with a size"),
-        (far(json!({"size": 4096})), "only a file is made with a size"),
-        (far(json!({"path": "/x"})), "has no path"),
-        (disk(json!({"type": "file", "nvme": at})), "no nvme"),
-        (disk(json!({"nvme": at})), "no nvme"),
+        (disk(json!({"size": 4096})), "size can only be set for a disk of type file"),
+        (far(json!({"size": 4096})), "size can only be set for a disk of type file"),
+        (far(json!({"path": "/x"})), "must not set path"),
+        (disk(json!({"type": "file", "nvme": at})), "must not set nvme"),
+        (disk(json!({"nvme": at})), "must not set nvme"),
     ] {
         let error = validate_cel_schema::<DiskSpec>(&bad, None).unwrap_err();
         assert!(error.to_string().contains(said), "{bad}: {error}");
@@ -240,9 +240,9 @@ fn rules_of_the_arbiter_record() {
             .unwrap_or_else(|e| panic!("{change}: {e}"));
     }
     let bad = [
-        (json!({"epoch": 1}), "epoch never falls"),
-        (json!({"configNumber": 4}), "configNumber never falls"),
-        (json!({"size": 1}), "size never falls"),
+        (json!({"epoch": 1}), "epoch must not decrease"),
+        (json!({"configNumber": 4}), "configNumber must not decrease"),
+        (json!({"size": 1}), "size must not decrease"),
         (json!({"engineIncarnation": "e3"}), "only with a higher epoch"),
         (json!({"inSync": ["a"]}), "must raise configNumber"),
         (json!({"rebuilding": []}), "must raise configNumber"),
@@ -260,16 +260,16 @@ fn the_record_and_the_deletion_of_a_volume_cannot_be_taken_back() {
     let old = json!({"state": "attached", "robustness": "healthy", "config": config(json!({}))});
     let error = validate_cel_schema::<VolumeStatus>(&json!({"state": "attached", "robustness": "healthy"}), Some(&old))
         .unwrap_err();
-    assert!(error.to_string().contains("cannot be taken away"), "{error}");
+    assert!(error.to_string().contains("cannot be removed"), "{error}");
     let volume = |status: Value| json!({"metadata": {"name": "v"}, "spec": spec(json!({})), "status": status});
     let without = json!({"metadata": {"name": "v"}, "spec": spec(json!({}))});
     let error = validate_cel_schema::<Volume>(&without, Some(&volume(old))).unwrap_err();
-    assert!(error.to_string().contains("cannot be taken away"), "{error}");
+    assert!(error.to_string().contains("cannot be removed"), "{error}");
     let deleting = json!({"state": "deleting", "robustness": "unknown"});
     let error =
         validate_cel_schema::<VolumeStatus>(&json!({"state": "detached", "robustness": "unknown"}), Some(&deleting))
             .unwrap_err();
-    assert!(error.to_string().contains("stays so"), "{error}");
+    assert!(error.to_string().contains("state cannot change"), "{error}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The server's only source of dates, so that tests can choose them. Deadlines use the runtime's clock instead.
+//! The server's only source of timestamps, so that tests can control them. Deadlines use the runtime's clock instead.
 
 use std::{
     fmt,
@@ -10,7 +10,7 @@ use std::{
 
 use jiff::Timestamp;
 
-/// Tells the date that goes into objects.
+/// Provides the timestamps that are written into objects.
 #[derive(Clone)]
 pub struct Clock(Arc<dyn Fn() -> Timestamp + Send + Sync>);
 
@@ -25,7 +25,7 @@ impl Clock {
         Self(Arc::new(now))
     }
 
-    /// The date now.
+    /// The current time.
     pub fn now(&self) -> Timestamp {
         (self.0)()
     }
@@ -42,12 +42,12 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// A clock that moves only when told to.
+/// A clock that advances only manually.
 #[derive(Debug, Clone, Default)]
 pub struct ManualClock(Arc<AtomicI64>);
 
 impl ManualClock {
-    /// A clock that stands at a date given in seconds since 1970.
+    /// A clock stopped at the given Unix time in seconds.
     pub fn at_second(second: i64) -> Self {
         Self(Arc::new(AtomicI64::new(second)))
     }

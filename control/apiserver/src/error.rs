@@ -1,18 +1,18 @@
-//! Refusals, as the `Status` objects that Kubernetes clients understand.
+//! API errors, returned as Kubernetes `Status` objects.
 //!
-//! Every refusal has an HTTP code, a machine-readable reason, a sentence, and for invalid objects one cause per field.
-//! [`ApiError::from_store`] is the one place where a [`StoreError`] becomes an answer.
+//! Every error has an HTTP code, a machine-readable reason and a message. An error about an invalid object also has one
+//! cause per field. [`ApiError::from_store`] is the only conversion from a [`StoreError`].
 
 use serde_json::{Value, json};
 
 use crate::store::StoreError;
 
-/// One thing wrong with one field.
+/// A validation error for one field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cause {
     /// Path of the field, such as `spec.size`.
     pub field: String,
-    /// `FieldValueInvalid` and its kin.
+    /// The cause type, such as `FieldValueInvalid`.
     pub reason: CauseReason,
     /// Names the value and what is allowed.
     pub message: String,
@@ -37,7 +37,7 @@ pub enum CauseReason {
     Duplicate,
     /// The field cannot be set here.
     Forbidden,
-    /// Somebody else owns the field.
+    /// Another field manager owns the field.
     FieldManagerConflict,
 }
 
@@ -86,12 +86,12 @@ impl Cause {
     }
 }
 
-/// Which object a refusal is about.
+/// The object that an error refers to.
 #[derive(Debug, Clone, Default)]
 pub struct About {
     /// API group, empty for core.
     pub group: String,
-    /// The plural for most refusals, the kind for invalid objects.
+    /// The plural resource name, or the kind if the object is invalid.
     pub kind: String,
     /// The object's name, may be empty.
     pub name: String,
@@ -105,7 +105,7 @@ impl About {
     }
 }
 
-/// A refusal.
+/// An API error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{}", .0.message)]
 pub struct ApiError(Box<Inner>);
@@ -121,7 +121,7 @@ struct Inner {
 }
 
 impl ApiError {
-    /// A refusal with code, reason and sentence.
+    /// Creates an error with a code, reason and message.
     pub fn new(code: u16, reason: &'static str, message: impl Into<String>) -> Self {
         Self(Box::new(Inner { code, reason, message: message.into(), ..Inner::default() }))
     }
@@ -136,12 +136,12 @@ impl ApiError {
         self
     }
 
-    /// 400: the request makes no sense.
+    /// 400: the request is malformed.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 
-    /// 403: the request makes sense and is never allowed.
+    /// 403: the request is valid but not allowed.
     pub fn forbidden(about: About, why: &str) -> Self {
         let message = format!("{} \"{}\" is forbidden: {why}", about.resource(), about.name);
         Self::new(403, "Forbidden", message).about(about)
@@ -163,7 +163,7 @@ impl ApiError {
         Self::new(405, "MethodNotAllowed", format!("{what} is not allowed on this resource"))
     }
 
-    /// 406: none of the asked forms can be served.
+    /// 406: none of the accepted media types can be served.
     pub fn not_acceptable(accept: &str) -> Self {
         let message = format!("Accept is {accept:?}; allowed are application/json and its Table and metadata forms");
         Self::new(406, "NotAcceptable", message)
@@ -175,7 +175,7 @@ impl ApiError {
         Self::new(409, "AlreadyExists", message).about(about)
     }
 
-    /// 409: the object is not what the writer thought it was.
+    /// 409: a precondition failed.
     pub fn conflict(about: About, why: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {} \"{}\": {why}", about.resource(), about.name);
         Self::new(409, "Conflict", message).about(about)
@@ -189,7 +189,7 @@ impl ApiError {
         )
     }
 
-    /// 410: the asked resource version is no longer there.
+    /// 410: the requested resource version has expired.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(410, "Expired", message)
     }
@@ -217,7 +217,7 @@ impl ApiError {
         error
     }
 
-    /// 409: an applied manifest would change fields of others.
+    /// 409: an applied manifest would change fields that other managers own.
     pub fn apply_conflicts(causes: Vec<Cause>) -> Self {
         let list: Vec<String> = causes.iter().map(|cause| format!("{}: {}", cause.message, cause.field)).collect();
         let plural = if causes.len() == 1 { "" } else { "s" };
@@ -230,7 +230,7 @@ impl ApiError {
         error
     }
 
-    /// 429: come back later.
+    /// 429: the client should retry later.
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Self {
         Self::new(429, "TooManyRequests", message).retry_after(retry_after_seconds)
     }
@@ -245,7 +245,7 @@ impl ApiError {
         Self::new(504, "Timeout", message)
     }
 
-    /// What the store refused.
+    /// Converts a store error.
     pub fn from_store(error: StoreError, about: About) -> Self {
         match error {
             StoreError::Conflict { .. } => Self::stale(about),

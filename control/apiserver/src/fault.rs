@@ -1,8 +1,8 @@
-//! The door for faults: tests and drills decide, request by request, what goes wrong.
+//! Per-request fault injection for tests.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-/// What a fault hook is told about a request.
+/// The request attributes passed to a fault hook.
 #[derive(Debug, Clone)]
 pub struct RequestInfo {
     /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete` or `deletecollection`.
@@ -33,16 +33,16 @@ pub enum Outcome {
     TooManyRequests,
     /// 500 without doing anything.
     InternalError,
-    /// It is served, but the answer is lost: the client sees 504.
+    /// The request is executed, but the response is lost: the client sees 504.
     LoseAnswer,
-    /// A watch is cut after so many events.
+    /// A watch is closed after this many events.
     CutWatch(usize),
 }
 
 /// A decision of the hook.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fault {
-    /// Wait before anything else.
+    /// Delay before the request is handled.
     pub delay: Duration,
     /// What happens then.
     pub outcome: Outcome,

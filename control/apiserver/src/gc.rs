@@ -1,15 +1,14 @@
-//! The garbage collector: deletes objects whose owners are gone, finishes foreground and orphaning deletions, empties
-//! namespaces that are being deleted, and forgets old events.
+//! The garbage collector. It deletes objects whose owners are gone, completes foreground and orphan deletions, empties
+//! terminating namespaces, and expires old events.
 //!
-//! *Flow.* One task keeps the owner graph from a watch of everything. Each change puts the objects that it may concern
-//! into a queue; [`Collector::examine`] looks at one of them in the store as it is now and takes one step. The step is a
-//! change like any other, comes back through the watch, and leads to the next step.
+//! *Flow.* One task maintains the owner graph from a watch of all objects. Each change enqueues the objects that it may
+//! affect. [`Collector::examine`] reads one of them from the store and takes one step. That step is an ordinary change,
+//! which comes back through the watch and triggers the next one.
 //!
-//! *Invariants.* Level triggered: a step depends only on the store, never on which event led there. Every deletion names
-//! the uid and version that were looked at, so nothing newer is deleted by mistake.
+//! *Invariants.* The collector is level-triggered: a step depends only on the store, not on the triggering event. Every
+//! deletion has the observed UID and version as preconditions, so a newer object is never deleted by mistake.
 //!
-//! *When things fail.* A step that fails goes back into the queue. A collector that the history has left behind starts
-//! over from a full list.
+//! *Failures.* A failed step is requeued. If its watch expires, the collector restarts from a full list.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -31,7 +30,7 @@ use crate::{
 const RETRY: Duration = Duration::from_secs(1);
 /// Time between searches for old events.
 const EVENT_SWEEP: Duration = Duration::from_secs(60);
-/// Age at which events are forgotten, as in kube-apiserver.
+/// Age at which events are deleted, as in kube-apiserver.
 const EVENT_AGE_SECONDS_MAX: i64 = 3600;
 
 /// Runs the collector until shutdown.
@@ -52,18 +51,18 @@ pub async fn run(api: Api, shutdown: CancellationToken) {
     }
 }
 
-/// What an owner reference leads to.
+/// The state of a referenced owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Owner {
-    /// A living object.
+    /// The owner exists.
     Solid,
-    /// An object that waits for its dependents to go first.
+    /// The owner is waiting for its dependents to be deleted.
     Waiting,
-    /// Nothing.
+    /// The owner does not exist.
     Absent,
 }
 
-/// Who refers to whom, by uid.
+/// The owner graph, by UID.
 #[derive(Debug, Default)]
 struct Graph {
     owners: HashMap<Key, Vec<String>>,
@@ -136,7 +135,7 @@ impl Collector {
         }
     }
 
-    /// Takes a change into the graph and queues what it may concern.
+    /// Applies a change to the graph and enqueues the affected objects.
     fn note(&mut self, event: &Event) {
         if let Some(previous) = &event.previous {
             self.graph.remove(&event.key, &previous.value);
@@ -161,7 +160,7 @@ impl Collector {
     async fn work(&mut self) {
         for key in std::mem::take(&mut self.queue) {
             if let Err(error) = self.examine(&key).await {
-                // Conflicts are the normal course: the object changed meanwhile and is looked at again.
+                // Conflicts are expected: the object changed concurrently and is examined again.
                 tracing::debug!(%error, ?key, "garbage collection step");
                 self.queue.insert(key);
             }
@@ -216,7 +215,7 @@ impl Collector {
     }
 
     fn owner(&self, key: &Key, reference: &Value) -> Owner {
-        // An owner of a kind not served here cannot be looked up: nothing is deleted on a guess.
+        // An owner of a kind that is not served cannot be looked up, so assume that it exists.
         let Some(kind) = self.api.registry.by_kind(text(reference, "apiVersion"), text(reference, "kind")) else {
             return Owner::Solid;
         };
@@ -248,7 +247,7 @@ impl Collector {
         }
     }
 
-    /// Deletes the dependents of an object that waits for them, or lets it go when there are none left.
+    /// Deletes the dependents of an object in foreground deletion, or removes its finalizer if none are left.
     async fn delete_dependents(&self, key: &Key, entry: &Entry) -> Result<(), ApiError> {
         let uid = meta::text(&entry.value, "uid");
         let mut blocked = false;
@@ -266,7 +265,7 @@ impl Collector {
         self.api.edit(key, entry, |object| meta::set_finalizer(object, FOREGROUND, false)).await
     }
 
-    /// Takes the object out of its dependents' owners, and then lets it go.
+    /// Removes the object from its dependents' owner references, then removes its finalizer.
     async fn orphan_dependents(&self, key: &Key, entry: &Entry) -> Result<(), ApiError> {
         let uid = meta::text(&entry.value, "uid").to_owned();
         for dependent in self.graph.dependents(&entry.value) {
@@ -284,7 +283,7 @@ impl Collector {
         self.api.edit(key, entry, |object| meta::set_or_remove(object, "ownerReferences", kept)).await
     }
 
-    /// Deletes what is in a namespace, or the namespace when nothing is.
+    /// Deletes the content of a namespace, or the namespace itself once it is empty.
     async fn empty_namespace(&self, key: &Key, entry: &Entry) -> Result<(), ApiError> {
         let scope = Scope { resource: None, namespace: Some(key.name.clone()) };
         let content =

@@ -1,4 +1,4 @@
-//! What a real API server asks webhooks for, this one asks of whoever runs it: admission and conversion in its own process.
+//! In-process admission and conversion hooks, which take the place of webhooks.
 
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ pub struct Review<'a> {
     pub old: &'a Value,
     /// The object after; null for a deletion.
     pub new: &'a Value,
-    /// Who writes.
+    /// The field manager of the write.
     pub field_manager: &'a str,
 }
 
@@ -25,7 +25,7 @@ pub type Convert = fn(&Value, &str) -> Option<Value>;
 pub struct Hooks {
     /// A JSON merge patch for an object that is created, before its schema is checked.
     pub mutate: fn(Review<'_>) -> Option<Value>,
-    /// Why a write that the schema allows is refused.
+    /// Validates a write that the schema allows. Returns the reason for rejecting it, if any.
     pub refuse: fn(Review<'_>) -> Option<String>,
     /// See [`Convert`].
     pub convert: Convert,

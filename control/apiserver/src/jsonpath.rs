@@ -1,7 +1,7 @@
-//! The part of JSONPath that printer columns and selectable fields use.
+//! The subset of JSONPath that printer columns and selectable fields use.
 //!
-//! Understood: `.name`, `\.` for a dot inside a name, `['name']`, `[0]`, `[-1]`, `[*]`, and
-//! `[?(@.path=="value")]` with `==` and `!=`. Anything else is refused when the path is parsed.
+//! Supported: `.name`, `\.` for a dot inside a name, `['name']`, `[0]`, `[-1]`, `[*]`, and `[?(@.path=="value")]` with
+//! `==` and `!=`. Anything else is rejected when the path is parsed.
 
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ enum Step {
     Filter { path: JsonPath, equal: bool, value: Value },
 }
 
-/// The path is outside the part of JSONPath that is understood.
+/// The path uses unsupported JSONPath syntax.
 #[derive(Debug, Clone, thiserror::Error, PartialEq, Eq)]
 #[error(
     "JSONPath {path:?} is not understood at {rest:?}; allowed are .name, ['name'], [index], [*] and [?(@.name==\"value\")]"

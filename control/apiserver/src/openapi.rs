@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use crate::registry::{Kind, Registry, group_version};
 
-/// `/openapi/v3`: the documents there are.
+/// `/openapi/v3`: the index of documents.
 pub fn index(registry: &Registry) -> Value {
     let mut paths = Map::new();
     for (group, versions) in registry.groups() {

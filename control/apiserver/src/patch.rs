@@ -13,7 +13,7 @@ pub enum Patch {
     Json(json_patch::Patch),
 }
 
-/// Most operations of one JSON patch.
+/// Maximum number of operations in one JSON patch.
 const OPERATIONS_MAX: usize = 10_000;
 
 impl Patch {
@@ -51,7 +51,7 @@ impl Patch {
     }
 }
 
-/// Applies operation by operation, so that copies, which can double the object each time, are bounded together.
+/// Applies one operation at a time to bound the total size of `copy` operations, each of which can double the object.
 fn apply_json(object: &mut Value, patch: &json_patch::Patch) -> Result<(), ApiError> {
     let mut copied_bytes = 0;
     for operation in &patch.0 {

@@ -1,7 +1,7 @@
-//! The server: opens the store, seeds it, collects garbage and serves a socket.
+//! The server: opens and seeds the store, runs the garbage collector and serves a socket.
 //!
-//! *When things fail.* A start that fails leaves nothing running. [`Server::shutdown`] ends watches, lets requests in
-//! flight finish for a few seconds, and closes the store last, so that every answered write is on disk.
+//! *Failures.* A failed start leaves nothing running. [`Server::shutdown`] ends watches, gives in-flight requests a few
+//! seconds to finish, and closes the store last, so that every acknowledged write is on disk.
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -39,11 +39,11 @@ pub struct ServerConfig {
     pub data_file: Option<PathBuf>,
     /// TLS; `None` serves plain HTTP.
     pub tls: Option<TlsConfig>,
-    /// The kinds to serve beside the built-in ones.
+    /// The kinds to serve in addition to the built-in ones.
     pub crds: Vec<CustomResourceDefinition>,
     /// Admission and conversion of these kinds.
     pub hooks: Hooks,
-    /// The date.
+    /// Source of timestamps.
     pub clock: Clock,
     /// Faults to inject.
     pub faults: FaultHook,
@@ -69,7 +69,7 @@ impl Default for ServerConfig {
     }
 }
 
-/// A start that failed.
+/// Why the server failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
@@ -219,7 +219,7 @@ async fn connection(
     serve_connection(stream, service, &shutdown, prepare(client)).await
 }
 
-/// A client's certificate in short.
+/// Returns a short fingerprint of a client certificate.
 fn fingerprint(certificate: &[u8]) -> String {
     let sum = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, certificate);
     format!("certificate-{sum:016x}")

@@ -33,7 +33,7 @@ fn column_definitions(kind: &Kind) -> Vec<Value> {
         "name": "Name", "type": "string", "format": "name", "description": "Name of the object.", "priority": 0,
     });
     let others = kind.columns.iter().map(|column| {
-        // Dates are written as ages, which are texts to the client.
+        // Dates are rendered as ages, which clients treat as strings.
         let value_type = if column.value_type == "date" { "string" } else { &column.value_type };
         json!({
             "name": column.name, "type": value_type, "format": column.format,

@@ -1,13 +1,13 @@
-//! Watches: the changes of a list, as events.
+//! Watches: streams of change events for a list.
 //!
-//! *Flow.* [`Watch::start`] checks the options and takes a position in the store's history; [`Watch::run`] then sends
-//! events into a short queue until the deadline, the server's end, or a reader that does not read.
+//! *Flow.* [`Watch::start`] validates the options and takes a position in the store's history. [`Watch::run`] then
+//! sends events into a short queue until the deadline passes, the server shuts down, or the client stalls.
 //!
-//! *Invariants.* Events come in the order of their revisions. An object that starts or stops being selected comes as
-//! added or deleted. A bookmark says that everything up to its version was sent.
+//! *Invariants.* Events are delivered in revision order. An object that starts or stops matching the selector is
+//! reported as added or deleted. A bookmark means that all events up to its version were sent.
 //!
-//! *When things fail.* A watcher that the history has left behind gets one `ERROR` event with code 410 and must list
-//! again. A reader that takes nothing for [`STALL_MAX`] is cut without one, since it would not read it.
+//! *Failures.* A watcher that falls behind the history receives one `ERROR` event with code 410 and must list again. A
+//! client that reads nothing for [`STALL_MAX`] is disconnected without an event.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::{
 
 /// Longest wait for a reader to take an event.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
-/// Events that may wait for the reader beside the history itself.
+/// Capacity of a watch's event queue.
 pub const QUEUE_EVENTS_MAX: usize = 16;
 /// Annotation of the bookmark that ends the initial events.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
@@ -75,11 +75,11 @@ pub struct WatchEvent {
 pub struct WatchOptions {
     /// Which objects.
     pub selector: Selector,
-    /// From which version on; empty or 0 for the objects as they are now and then their changes.
+    /// The version to start from. If empty or 0, the watch starts with the current objects.
     pub resource_version: String,
     /// Whether the reader wants bookmarks.
     pub bookmarks: bool,
-    /// Whether the watch starts with the objects as they are now, and a bookmark that says so.
+    /// Whether the watch starts with the current objects, followed by a bookmark.
     pub initial_events: bool,
     /// Time between bookmarks.
     pub bookmark_interval: Duration,
@@ -107,10 +107,10 @@ enum End {
 }
 
 impl Watch {
-    /// Checks the options and takes a position.
+    /// Validates the options and takes a position in the history.
     ///
     /// # Errors
-    /// 400 for options that make no sense.
+    /// 400 for invalid options.
     pub fn start(api: &Api, kind: Arc<Kind>, namespace: Option<&str>, options: WatchOptions) -> Result<Self, ApiError> {
         let version = crate::rest::parse_version(&options.resource_version)?;
         let mut initial = Vec::new();
@@ -211,7 +211,7 @@ impl Watch {
         }
     }
 
-    /// What a change means to this watch, if anything.
+    /// Converts a change into an event of this watch, if it is relevant.
     fn event(&self, event: &Event) -> Option<WatchEvent> {
         let selected = |object: &Arc<Value>| {
             let object = self.kind.served(object);

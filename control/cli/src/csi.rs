@@ -1,6 +1,7 @@
 //! `addax csi controller|node`: the plugins of the CSI driver.
 //!
-//! *When things fail.* Each ends with an error that says what it could not start. SIGTERM and SIGINT end them; volumes stay mounted.
+//! *Failures.* A plugin that cannot start exits with an error that names the cause. SIGTERM and SIGINT stop the
+//! plugins; volumes stay mounted.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,10 +20,11 @@ use crate::{cluster, output, serve};
 
 #[derive(Debug, Subcommand)]
 pub enum CsiVerb {
-    /// Run the controller plugin: it makes, attaches and deletes volumes and snapshots. Several may run.
+    /// Run the controller plugin, which creates, attaches and deletes volumes and snapshots. Multiple instances can run
+    /// concurrently.
     #[command(after_help = "Example: addax csi controller --endpoint unix:///csi/csi.sock")]
     Controller {
-        /// The socket to serve at.
+        /// Unix socket on which the plugin listens.
         #[arg(long, value_name = "unix:///PATH", value_parser = parse_endpoint)]
         endpoint: PathBuf,
         /// Directory for the certificate, as for `addax manager`. It enables the snapshot metadata service (changed block
@@ -32,29 +34,29 @@ pub enum CsiVerb {
         #[command(flatten)]
         token: serve::TokenArgs,
     },
-    /// Run a node's plugin: it connects to volumes, formats and mounts them. It needs root.
+    /// Run the node plugin, which connects to, formats and mounts volumes. Requires root.
     #[command(after_help = "Example: addax csi node --endpoint unix:///csi/csi.sock --node-id node-1")]
     Node {
-        /// The socket to serve at.
+        /// Unix socket on which the plugin listens.
         #[arg(long, value_name = "unix:///PATH", value_parser = parse_endpoint)]
         endpoint: PathBuf,
-        /// Name of the node, which has an agent and a manager too.
+        /// Name of the node. An agent and a manager must also run on it.
         #[arg(long, value_name = "NAME")]
         node_id: String,
-        /// A folder that outlives the plugin.
+        /// Directory for state that must survive a restart of the plugin.
         #[arg(long, value_name = "DIR", default_value = "/var/lib/addax/csi")]
         state_dir: PathBuf,
-        /// How volumes are reached.
+        /// Frontend through which the node accesses volumes.
         #[arg(long, value_enum, default_value_t, value_name = "MODE")]
         frontend: Way,
-        /// Connect by NVMe/TCP without proving the node by keys, for kernels that cannot. Anybody who reaches the port can then
-        /// pass for the node.
+        /// Connect over NVMe/TCP without DH-HMAC-CHAP authentication, for kernels that do not support it. Any client
+        /// that can reach the port can then impersonate the node.
         #[arg(long)]
         no_host_keys: bool,
-        /// The most volumes that the node has at once; 0 for any number.
+        /// Maximum number of volumes attached to the node. 0 means unlimited.
         #[arg(long, value_name = "COUNT", default_value_t = 0)]
         max_volumes: u32,
-        /// Allow inline ephemeral volumes of up to this size.
+        /// Allow inline ephemeral volumes up to this size, such as 10GiB. They are disabled by default.
         #[arg(long, value_name = "SIZE", value_parser = output::parse_size)]
         ephemeral_max_size: Option<i64>,
         #[command(flatten)]
@@ -62,26 +64,27 @@ pub enum CsiVerb {
     },
 }
 
-/// How a node reaches volumes.
+/// Frontend through which a node accesses volumes.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum Way {
-    /// By the first of the others that the kernel has.
+    /// Use the first of nvmf, ublk and nbd that the kernel supports.
     #[default]
     Auto,
-    /// By NVMe/TCP.
+    /// Use NVMe/TCP.
     Nvmf,
-    /// By ublk.
+    /// Use ublk.
     Ublk,
-    /// By NBD.
+    /// Use NBD.
     Nbd,
 }
 
-/// The API of the kubeconfig, else of the local cluster if there is one, else of the pod.
+/// Returns a client for the given kubeconfig. Falls back to the local cluster, and then to the in-cluster
+/// configuration.
 async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<kube::Client> {
     let local = layout.map(Layout::kubeconfig).filter(|path| path.exists());
     match kubeconfig.or(local.as_deref()) {
         Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
-        None => kube::Client::try_default().await.context("no --kubeconfig is given, and this is no pod"),
+        None => kube::Client::try_default().await.context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
     }
 }
 
@@ -126,5 +129,5 @@ pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path
             (node::run(&endpoint, client, keys, host, options, shutdown).await, endpoint)
         }
     };
-    ended.with_context(|| format!("the plugin at {}", endpoint.display()))
+    ended.with_context(|| format!("CSI plugin at {}", endpoint.display()))
 }

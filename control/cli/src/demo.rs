@@ -1,11 +1,12 @@
-//! `addax demo`: the main job end to end on one machine, with engines killed in the middle; cleans up after itself.
+//! `addax demo`: an end-to-end demonstration on one machine that kills engines under load and cleans up afterwards.
 //!
-//! *Flow.* Three nodes up ─▶ a volume with three replicas, attached ─▶ writes with verification over NVMe/TCP ─▶ a replica's
-//! engine killed ─▶ the attached node's engine killed ─▶ degraded, rebuilt, healthy ─▶ everything read back ─▶ detached ─▶
-//! all replicas byte for byte equal, and each one right when its disk is served by itself ─▶ down, and nothing left.
+//! *Flow.* Start three nodes ─▶ create and attach a volume with three replicas ─▶ write and verify over NVMe/TCP ─▶
+//! kill the engine of a replica's node ─▶ kill the engine of the attached node ─▶ wait for the rebuild ─▶ read
+//! everything back ─▶ detach ─▶ compare the replicas byte by byte and verify each one separately ─▶ stop the cluster
+//! and check that nothing is left.
 //!
-//! *When things fail.* Any mismatch, any I/O error and any wait that takes too long ends it with an error and a non-zero
-//! exit code; processes and files are removed all the same (`--keep` keeps the files).
+//! *Failures.* A mismatch, an I/O error or a timeout ends the demo with a non-zero exit code. Processes and files are
+//! still removed (`--keep` keeps the files).
 
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};
@@ -39,13 +40,13 @@ use crate::output::bytes;
 
 const VOLUME: &str = "demo";
 const HOST: &str = "nqn.2026-11.io.addax:host:demo";
-/// A check of everything, what was never written included, in large reads.
+/// Arguments that verify the whole volume with large reads, including blocks that were never written.
 const CHECK: [&str; 4] = ["--phase", "check", "--bs", "64k"];
-/// How long each phase of a load may take, on a slow machine as well.
+/// Timeout of each workload phase, with a margin for slow machines.
 const LOAD_DEADLINE: Duration = Duration::from_secs(600);
-/// Pauses that are told of a phase.
+/// Maximum number of I/O pauses reported per phase.
 const PAUSES_SHOWN: usize = 4;
-/// How long each wait may take.
+/// Timeout of each wait for a state change.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
@@ -53,21 +54,21 @@ pub struct DemoArgs {
     /// Size of the volume.
     #[arg(long, default_value = "1GiB", value_parser = crate::output::parse_size)]
     size: i64,
-    /// Data to write.
+    /// Amount of data to write.
     #[arg(long, default_value = "512MiB", value_parser = crate::output::parse_size)]
     write: i64,
-    /// A stock spdk_tgt as the data plane of a node, or of all; may be repeated.
+    /// Use an upstream spdk_tgt as the data plane of one node, or of all nodes. May be repeated.
     #[arg(long, value_name = "[NODE=]BINARY")]
     data_plane: Vec<DataPlaneChoice>,
-    /// Keep the cluster's folder.
+    /// Keep the cluster directory after the demo.
     #[arg(long)]
     keep: bool,
 }
 
-/// The files of the host's keys, by entry of its Secret.
+/// Paths of the host's key files, indexed by Secret entry.
 type KeyFiles = BTreeMap<&'static str, PathBuf>;
 
-/// What happened when, for the reader.
+/// Prints progress messages with the elapsed time.
 struct Timeline {
     start: Instant,
 }
@@ -88,7 +89,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let result = tokio::select! {
         result = play(&layout, &args, &timeline) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-        _ = ended.recv() => Err(anyhow::anyhow!("ended by a signal")),
+        _ = ended.recv() => Err(anyhow::anyhow!("terminated by a signal")),
     };
     if result.is_err() {
         show_logs(&layout);
@@ -103,8 +104,8 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let left = cluster::processes_of_folder(&dir.to_string_lossy());
     result?;
     cleaned?;
-    ensure!(left.is_empty(), "processes are left: {left:?}");
-    timeline.tell("no process and no file is left; the demo has passed");
+    ensure!(left.is_empty(), "processes are still running: {left:?}");
+    timeline.tell("all processes stopped and temporary files cleaned up; the demo has passed");
     Ok(())
 }
 
@@ -115,11 +116,11 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     let client = cluster::client(layout).await?;
     timeline.tell("3 nodes are ready, each with its own address, manager, agent, engine and disk");
     for node in cluster.nodes.iter().filter(|node| node.data_plane.is_some()) {
-        timeline.tell(format!("{} runs a stock data plane", node.name));
+        timeline.tell(format!("{} runs upstream SPDK as its data plane", node.name));
     }
     volume::create(&client, VOLUME, VolumeSpec::with_size(args.size)).await?;
     volume::wait_created(&client, VOLUME, PATIENCE).await?;
-    timeline.tell(format!("volume {VOLUME:?} of {} is declared, with 3 replicas", bytes(args.size)));
+    timeline.tell(format!("created volume {VOLUME:?} of {} with 3 replicas", bytes(args.size)));
     let node = cluster.nodes[0].name.clone();
     let hosts = HostArgs { host_nqn: vec![HOST.to_owned()], ..HostArgs::default() };
     volume::request_attachment(&client, VOLUME, &node, &hosts).await?;
@@ -138,7 +139,7 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     under_load(&client, &cluster, layout, &mut load, timeline).await?;
     let report = finish(load, "writes under load").await?;
     tell_report(timeline, "written, with reads verified in between", &report);
-    ensure!(report["write"]["write"]["bytes"].as_i64() >= Some(args.write), "less was written than was asked for");
+    ensure!(report["write"]["write"]["bytes"].as_i64() >= Some(args.write), "the workload wrote less data than requested");
 
     wait_healthy(&client).await?;
     timeline.tell("rebuilt and healthy: all 3 replicas are in sync");
@@ -152,7 +153,7 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     check_replicas(layout, &copies, keys, &log, timeline).await
 }
 
-/// What the volume promises, where that is less than it could be.
+/// Prints the reason if the volume has only best-effort consistency.
 async fn tell_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
     let volume = api::<Volume>(client).get(VOLUME).await.map_err(api_error)?;
     if let Some(reason) = volume.status.and_then(|status| status.consistency_reason) {
@@ -171,26 +172,26 @@ async fn under_load(
 ) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     ensure_running(load)?;
-    // An agent starts a killed engine again within the second that a mirror waits for a lost member: held for a moment, it
-    // lets the absence last.
-    let agent = Daemon::agent(layout, &cluster.nodes[1].name).find().context("the agent of node-2 is not there")?;
+    // The agent would restart the engine within the one second that the mirror waits for a lost replica. Pause the
+    // agent so that the volume becomes degraded.
+    let agent = Daemon::agent(layout, &cluster.nodes[1].name).find().context("the agent of node-2 is not running")?;
     agent.signal(Signal::SIGSTOP);
     kill_engine(layout, &cluster.nodes[1].name)?;
-    timeline.tell("kill -9: the engine of node-2, which holds a replica (its agent is held until that shows)");
+    timeline.tell("kill -9: the engine of node-2, which holds a replica (its agent is paused until the volume is degraded)");
     let degraded = wait_robustness(client, Robustness::Degraded).await;
     agent.signal(Signal::SIGCONT);
     degraded?;
-    timeline.tell("degraded: writes go on with the replicas that are left");
+    timeline.tell("degraded: writes continue on the remaining replicas");
     ensure_running(load)?;
     let before = epoch(client).await?;
     kill_engine(layout, &cluster.nodes[0].name)?;
     timeline.tell("kill -9: the engine of node-1, which serves the volume");
-    wait_until(&api::<Volume>(client), VOLUME, PATIENCE, "open again", |found| {
+    wait_until(&api::<Volume>(client), VOLUME, PATIENCE, "reopened", |found| {
         let config = found?.status.as_ref()?.config.as_ref()?;
         (config.epoch > before).then_some(())
     })
     .await?;
-    timeline.tell("open again with a new epoch; the other replicas are being rebuilt");
+    timeline.tell("reopened with a new epoch; the other replicas are being rebuilt");
     Ok(())
 }
 
@@ -202,15 +203,15 @@ async fn epoch(client: &Client) -> Result<u64> {
 fn ensure_running(load: &mut Child) -> Result<()> {
     match load.try_wait()? {
         None => Ok(()),
-        Some(status) => bail!("the load has ended already, with {status}: nothing would be killed under writes"),
+        Some(status) => bail!("the workload exited with {status} before the engine could be killed under load"),
     }
 }
 
 fn kill_engine(layout: &Layout, node: &str) -> Result<()> {
     let socket = layout.engine_socket(node);
     let pids = cluster::processes_with_argument(&socket.to_string_lossy());
-    ensure!(pids.len() == 1, "{} engines run on {node}, not one", pids.len());
-    kill(pids[0], Signal::SIGKILL).with_context(|| format!("kill the engine of {node}"))
+    ensure!(pids.len() == 1, "expected one engine process, found {} on {node}", pids.len());
+    kill(pids[0], Signal::SIGKILL).with_context(|| format!("cannot kill the engine of {node}"))
 }
 
 async fn wait_robustness(client: &Client, wanted: Robustness) -> Result<()> {
@@ -232,7 +233,7 @@ async fn wait_healthy(client: &Client) -> Result<()> {
 
 fn sibling(name: &str) -> Result<PathBuf> {
     let path = std::env::current_exe()?.with_file_name(name);
-    ensure!(path.exists(), "{} is missing: build all programs", path.display());
+    ensure!(path.exists(), "{} is missing: build all binaries of the workspace", path.display());
     Ok(path)
 }
 
@@ -251,13 +252,13 @@ fn perf(target: &str, nqn: &str, keys: &KeyFiles, log: &Path, more: &[&str]) -> 
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .context("start addax-perf")?;
+        .context("cannot start addax-perf")?;
     Ok(child)
 }
 
 async fn finish(child: Child, what: &str) -> Result<Value> {
     let output = tokio::time::timeout(LOAD_DEADLINE, child.wait_with_output()).await;
-    let output = output.with_context(|| format!("{what}: no end within {} s", LOAD_DEADLINE.as_secs()))??;
+    let output = output.with_context(|| format!("{what}: timed out after {} s", LOAD_DEADLINE.as_secs()))??;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !output.status.success() {
         bail!("{what} failed ({}):\n{text}", output.status);
@@ -272,7 +273,7 @@ fn tell_report(timeline: &Timeline, what: &str, report: &Value) {
     }
 }
 
-/// A copy of the volume: an lvol on a disk file.
+/// A replica of the volume: an lvol in a disk file.
 struct Copy {
     name: String,
     disk: PathBuf,
@@ -283,11 +284,11 @@ async fn copies(client: &Client, layout: &Layout) -> Result<Vec<Copy>> {
     let replicas = api::<Replica>(client).list(&of_volume).await.map_err(api_error)?;
     let copies: Vec<Copy> =
         replicas.iter().map(|r| Copy { name: r.name_any(), disk: layout.disk_file(&r.spec.node_id) }).collect();
-    ensure!(copies.len() == 3, "{} replicas instead of 3", copies.len());
+    ensure!(copies.len() == 3, "expected 3 replicas, found {}", copies.len());
     Ok(copies)
 }
 
-/// Serves each replica by itself and verifies it, then compares all of them byte by byte.
+/// Compares the replicas byte by byte, then serves and verifies each one separately.
 async fn check_replicas(
     layout: &Layout,
     copies: &[Copy],
@@ -299,7 +300,7 @@ async fn check_replicas(
     for (copy, image) in copies.iter().zip(&images).skip(1) {
         ensure!(equal(&copies[0].name, &images[0], &copy.name, image)?, "{} and {} differ", copies[0].name, copy.name);
     }
-    timeline.tell("all 3 replicas are equal, byte for byte");
+    timeline.tell("all 3 replicas are identical, byte for byte");
     let port = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         listener.local_addr()?.port()
@@ -315,7 +316,7 @@ async fn check_replicas(
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .context("start addax-engine")?;
+        .context("cannot start addax-engine")?;
     let checked = check_each(copies, keys, log, port, timeline).await;
     let _ = engine.kill().await;
     checked
@@ -324,18 +325,18 @@ async fn check_replicas(
 async fn check_each(copies: &[Copy], keys: &KeyFiles, log: &Path, port: u16, timeline: &Timeline) -> Result<()> {
     let until = Instant::now() + Duration::from_secs(10);
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
-        ensure!(Instant::now() < until, "the replicas are not served in time");
+        ensure!(Instant::now() < until, "timed out waiting for addax-engine to serve the replicas");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     for Copy { name, .. } in copies {
         let nqn = addax_api::nqn::replica_nqn(name);
         let report = finish(perf(&format!("127.0.0.1:{port}"), &nqn, keys, log, &CHECK)?, name).await?;
-        tell_report(timeline, &format!("{name}, read by itself"), &report);
+        tell_report(timeline, &format!("{name}, read separately"), &report);
     }
     Ok(())
 }
 
-/// The disks, and each replica's lvol behind a subsystem of its own.
+/// Returns an engine configuration that exports each replica's lvol through its own subsystem.
 fn serve_config(copies: &[Copy], stores: &[String], keys: &KeyFiles, port: u16) -> Value {
     let add_key = |(name, path)| json!({ "method": "keyring_file_add_key", "params": { "name": name, "path": path } });
     let keyring: Vec<Value> = keys.iter().map(add_key).collect();
@@ -361,17 +362,17 @@ fn serve_config(copies: &[Copy], stores: &[String], keys: &KeyFiles, port: u16) 
     json!({ "subsystems": subsystems.map(|(name, config)| json!({ "subsystem": name, "config": config })) })
 }
 
-/// A disk's lvstore, read without any engine.
+/// Opens the lvstore of a disk directly, without an engine.
 fn open_image(copy: &Copy) -> Result<Image<impl ReadAt>> {
-    let file = File::open(&copy.disk).with_context(|| format!("open {}", copy.disk.display()))?;
+    let file = File::open(&copy.disk).with_context(|| format!("cannot open {}", copy.disk.display()))?;
     let size = file.metadata()?.len();
     let source = ReadFn { size, read: move |offset, buf: &mut [u8]| file.read_exact_at(buf, offset) };
-    Image::open(source, Mode::AsMarked).with_context(|| format!("{} is no lvstore", copy.disk.display()))
+    Image::open(source, Mode::AsMarked).with_context(|| format!("{} does not contain an lvstore", copy.disk.display()))
 }
 
-/// An lvol and its size in bytes.
+/// Returns the ID of an lvol and its size in bytes.
 fn find_lvol(image: &Image<impl ReadAt>, name: &str) -> Result<(BlobId, u64)> {
-    let lvol = image.find(name).with_context(|| format!("there is no lvol {name}"))?;
+    let lvol = image.find(name).with_context(|| format!("lvol {name} not found"))?;
     Ok((lvol.id, image.size(lvol)))
 }
 
@@ -407,7 +408,7 @@ fn show_logs(layout: &Layout) {
     }
 }
 
-/// A report of `addax-perf verify` in a few readable lines.
+/// Summarizes a report of `addax-perf verify` in a few lines.
 fn report_lines(report: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     for (phase, sides) in [("write", &["write", "read"][..]), ("check", &["read"][..])] {
@@ -419,7 +420,7 @@ fn report_lines(report: &Value) -> Vec<String> {
             lines.push(format!("{phase} phase, {side}s: {}", rate(&load[side])));
         }
         lines.push(format!(
-            "{phase} phase: {} I/O errors, {} reconnects, {} I/Os sent again",
+            "{phase} phase: {} I/O errors, {} reconnects, {} I/Os retried",
             load["errors"], load["reconnects"], load["retries"]
         ));
         lines.extend(pause_line(load).map(|line| format!("{phase} phase: {line}")));
@@ -428,7 +429,7 @@ fn report_lines(report: &Value) -> Vec<String> {
     lines
 }
 
-/// The longest times without an answer, longest first.
+/// Formats the longest I/O pauses, in descending order.
 fn pause_line(load: &Value) -> Option<String> {
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
     let all = load["pauses"].as_array()?;

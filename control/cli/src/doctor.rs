@@ -1,9 +1,9 @@
-//! `addax doctor`: whether this machine can hold copies, serve volumes and attach them. It changes nothing.
+//! `addax doctor`: read-only checks of whether this machine can store replicas, serve volumes and attach them.
 //!
-//! *Flow.* Each check looks at files below a root, so that tests can lay out any machine, and gives one [`Finding`].
+//! *Flow.* Each check reads files under a root directory, so that tests can simulate any machine, and returns one
+//! [`Finding`].
 //!
-//! *When things fail.* `problem` is what keeps a node from running, or a disk that was asked about from being used: exit code 1.
-//! `warning` is what only some uses need. A file that cannot be read counts as absent.
+//! *Failures.* A `problem` prevents a node from running or a requested disk from being used, and results in exit code 1. A `warning` affects only some use cases. An unreadable file is treated as missing.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
@@ -16,17 +16,17 @@ use serde::Serialize;
 
 use crate::output::{self, Format};
 
-/// The oldest kernel whose io_uring has all that the data plane uses.
+/// Minimum kernel version, required for the io_uring features that the data plane uses.
 const KERNEL_MIN: [u32; 2] = [5, 19];
-/// Open files that a node of some hundred volumes needs.
+/// Open file limit that a node needs for a few hundred volumes.
 const FILES_MIN: u64 = 16_384;
 
 #[derive(Debug, Default, clap::Args)]
 pub struct DoctorArgs {
-    /// A port that a node is going to listen on; may be repeated.
+    /// Port to check for availability. May be repeated.
     #[arg(long = "port", value_name = "PORT", default_values_t = [4420])]
     ports: Vec<u16>,
-    /// A block device or a file that is to become a disk; may be repeated.
+    /// Block device or file to check for use as a disk. May be repeated.
     #[arg(long = "disk", value_name = "PATH")]
     disks: Vec<PathBuf>,
 }
@@ -39,12 +39,12 @@ enum Verdict {
     Problem,
 }
 
-/// What one check says.
+/// Result of one check.
 #[derive(Debug, Serialize)]
 pub struct Finding {
     check: String,
     verdict: Verdict,
-    /// What is so, and what to do about it.
+    /// Observed state and the suggested fix.
     message: String,
 }
 
@@ -60,7 +60,7 @@ pub fn run(args: &DoctorArgs, format: Format) -> Result<()> {
     Ok(())
 }
 
-/// All checks of the machine whose files are below `root`.
+/// Runs all checks against the file system under `root`.
 pub fn examine(root: &Path, args: &DoctorArgs) -> Vec<Finding> {
     let host = Host(root);
     let own = [
@@ -83,7 +83,7 @@ impl Host<'_> {
         fs::read_to_string(self.0.join(path)).unwrap_or_default().trim().to_owned()
     }
 
-    /// The number in that column behind a line's title.
+    /// Parses the number in `column` of the line that starts with `title`.
     fn number(&self, path: &str, title: &str, column: usize) -> Option<u64> {
         self.read(path).lines().find_map(|line| line.strip_prefix(title)?.split_whitespace().nth(column)?.parse().ok())
     }
@@ -103,9 +103,9 @@ impl Host<'_> {
         }
         match (self.read("proc/sys/kernel/io_uring_disabled").as_str(), self.number("proc/self/status", "Seccomp:", 0))
         {
-            ("2", _) => (Verdict::Problem, "switched off: sysctl kernel.io_uring_disabled=0".into()),
-            ("1", _) => (Verdict::Warning, "only for root and kernel.io_uring_group".into()),
-            (_, Some(2)) => (Verdict::Warning, "a seccomp filter is in force: it must allow io_uring".into()),
+            ("2", _) => (Verdict::Problem, "disabled; enable it with sysctl kernel.io_uring_disabled=0".into()),
+            ("1", _) => (Verdict::Warning, "restricted to root and kernel.io_uring_group".into()),
+            (_, Some(2)) => (Verdict::Warning, "a seccomp filter is active; make sure that it allows io_uring".into()),
             _ => (Verdict::Ok, format!("Linux {release}")),
         }
     }
@@ -113,17 +113,17 @@ impl Host<'_> {
     fn open_files(&self) -> Said {
         match self.number("proc/self/limits", "Max open files", 1) {
             Some(most) if most < FILES_MIN => {
-                (Verdict::Warning, format!("at most {most}: many volumes need a hard limit of {FILES_MIN} or more"))
+                (Verdict::Warning, format!("limit is {most}; a node with many volumes needs a hard limit of at least {FILES_MIN}"))
             }
-            Some(most) => (Verdict::Ok, format!("at most {most}")),
-            None => (Verdict::Ok, "no limit is known".into()),
+            Some(most) => (Verdict::Ok, format!("limit is {most}")),
+            None => (Verdict::Ok, "no limit found".into()),
         }
     }
 
     fn hugepages(&self) -> Said {
         let count = |title| self.number("proc/meminfo", title, 0).unwrap_or(0);
         match (count("HugePages_Free:"), count("HugePages_Total:")) {
-            (_, 0) => (Verdict::Ok, "none; none are needed (addax hugepages reserve)".into()),
+            (_, 0) => (Verdict::Ok, "none reserved; they are optional (see addax hugepages reserve)".into()),
             (free, all) => (Verdict::Ok, format!("{free} of {all} are free")),
         }
     }
@@ -133,17 +133,18 @@ impl Host<'_> {
         if self.0.join("sys/module/nvme_tcp").exists() || names("modules.builtin") {
             (Verdict::Ok, "loaded".into())
         } else if names("modules.dep") {
-            (Verdict::Warning, "not loaded: modprobe nvme-tcp, to attach volumes here".into())
+            (Verdict::Warning, "not loaded; run modprobe nvme-tcp to attach volumes on this machine".into())
         } else {
-            (Verdict::Warning, "not in this kernel: the machine can hold and serve volumes, but not attach them".into())
+            (Verdict::Warning, "not available in this kernel; the machine can store and serve volumes, but cannot attach them \
+             over NVMe/TCP".into())
         }
     }
 
     fn multipath(&self) -> Said {
         match self.read("sys/module/nvme_core/parameters/multipath").as_str() {
             "Y" => (Verdict::Ok, "native".into()),
-            "N" => (Verdict::Warning, "off, so a mounted volume cannot move: boot with nvme_core.multipath=Y".into()),
-            _ => (Verdict::Warning, "not known: nvme_core is not loaded, or does not tell".into()),
+            "N" => (Verdict::Warning, "disabled, so mounted volumes cannot migrate; boot with nvme_core.multipath=Y".into()),
+            _ => (Verdict::Warning, "unknown; nvme_core is not loaded or has no multipath parameter".into()),
         }
     }
 }
@@ -151,20 +152,20 @@ impl Host<'_> {
 fn port(number: u16) -> Said {
     match TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)) {
         Ok(_) => (Verdict::Ok, "free".into()),
-        Err(error) => (Verdict::Warning, format!("{error}: choose another one, unless a node runs here already")),
+        Err(error) => (Verdict::Warning, format!("{error}; choose another port, unless an Addax node is already running here")),
     }
 }
 
 fn disk(path: &Path) -> Said {
     let flags = match fs::metadata(path).map(|found| found.file_type()) {
-        // The kernel refuses this while the device is mounted, or held by multipathd, LVM or md.
+        // The kernel rejects `O_EXCL` while the device is mounted or held by multipathd, LVM or md.
         Ok(kind) if kind.is_block_device() => OFlag::O_DIRECT | OFlag::O_EXCL,
         Ok(kind) if kind.is_file() => OFlag::empty(),
         Ok(_) => return (Verdict::Problem, "a block device or a file is required".into()),
         Err(error) => return (Verdict::Problem, error.to_string()),
     };
     match fs::OpenOptions::new().read(true).write(true).custom_flags(flags.bits()).open(path) {
-        Ok(_) => (Verdict::Ok, "can be opened; addax disk create looks at what it holds".into()),
+        Ok(_) => (Verdict::Ok, "can be opened; addax disk create will check it for existing data".into()),
         Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
             (Verdict::Problem, "in use: mounted, or held by multipathd, LVM, md or a data plane".into())
         }
@@ -183,7 +184,7 @@ mod tests {
         ("sys/module/nvme_core/parameters/multipath", "Y\n"),
     ];
 
-    /// What is not well on a good machine with these files changed.
+    /// Returns the warnings and problems found on a healthy machine after these files are changed.
     fn complaints(changed: &[(&str, &str)], args: &DoctorArgs) -> Vec<String> {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in GOOD.iter().chain(changed) {
@@ -202,12 +203,12 @@ mod tests {
         let as_module = [(GOOD[2].0, ""), ("lib/modules/6.1.0-9-amd64/modules.dep", "host/nvme-tcp.ko.xz:")];
         for (changed, words) in [
             (&[(GOOD[0].0, "5.4.0")][..], "Problem: Linux 5.4.0: 5.19 or newer"),
-            (&[("proc/sys/kernel/io_uring_disabled", "2")], "Problem: switched off"),
+            (&[("proc/sys/kernel/io_uring_disabled", "2")], "Problem: disabled"),
             (&[("proc/self/status", "Seccomp:\t2")], "Warning: a seccomp filter"),
-            (&[(GOOD[1].0, "Max open files 1024 4096 files")], "Warning: at most 4096"),
-            (&[(GOOD[2].0, "")], "Warning: not in this kernel"),
-            (&as_module, "Warning: not loaded: modprobe"),
-            (&[(GOOD[3].0, "N")], "Warning: off"),
+            (&[(GOOD[1].0, "Max open files 1024 4096 files")], "Warning: limit is 4096"),
+            (&[(GOOD[2].0, "")], "Warning: not available in this kernel"),
+            (&as_module, "Warning: not loaded; run modprobe"),
+            (&[(GOOD[3].0, "N")], "Warning: disabled"),
         ] {
             let said = complaints(changed, &args);
             assert!(said[0].starts_with(words), "{said:?}");
@@ -222,7 +223,7 @@ mod tests {
             disks: vec![file.path().into(), "/dev/null".into()],
         };
         let said = complaints(&[], &args);
-        assert!(said[0].contains("choose another one"), "{said:?}");
+        assert!(said[0].contains("choose another port"), "{said:?}");
         assert_eq!(said[1..], ["Problem: a block device or a file is required"]);
     }
 }

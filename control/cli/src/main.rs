@@ -1,4 +1,4 @@
-//! `addax`: the control plane's programs and the command line, in one binary.
+//! `addax`: the control-plane daemons and the command-line client in one binary.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -30,16 +30,16 @@ use crate::serve::{DataPlaneArgs, NodeArgs};
 #[derive(Debug, Parser)]
 #[command(name = "addax", version, after_help = "Example: addax up && addax volume create data --size 1GiB")]
 struct Cli {
-    /// Folder of the local cluster.
+    /// Directory of the local cluster.
     #[arg(long, global = true, env = "ADDAX_DIR")]
     dir: Option<PathBuf>,
-    /// A kubeconfig to use instead of the local cluster's.
+    /// Path of a kubeconfig file to use instead of the local cluster.
     #[arg(long, global = true, env = "ADDAX_KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
-    /// Form of the output.
+    /// Output format.
     #[arg(short = 'o', long = "output", global = true, value_enum, default_value_t)]
     output: Format,
-    /// Show no progress.
+    /// Suppress progress output.
     #[arg(short = 'q', long, global = true)]
     quiet: bool,
     #[command(subcommand)]
@@ -48,25 +48,25 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a cluster of several nodes on this machine, or what is missing of it.
+    /// Start a local multi-node cluster on this machine, or restart its stopped processes.
     #[command(after_help = "Example: addax up --nodes 3")]
     Up {
-        /// Number of nodes: 3 for a new cluster unless given, what it has for one that is there. Node n has the address
-        /// 127.0.0.n.
+        /// Number of nodes. Defaults to 3 for a new cluster and to the current number for an existing one. Node n has
+        /// the address 127.0.0.n.
         #[arg(long)]
         nodes: Option<u32>,
         /// First NVMe/TCP port to try.
         #[arg(long, default_value_t = 4420)]
         port: u16,
-        /// Size of each node's disk, a sparse file; what the file system has, unless given.
+        /// Size of each node's disk, which is a sparse file. Defaults to the capacity of the file system.
         #[arg(long, value_parser = output::parse_size)]
         disk_size: Option<i64>,
-        /// A stock spdk_tgt as the data plane of a node, or of all; may be repeated. What is lost where it serves volumes
-        /// stands in their status.
+        /// Use an upstream spdk_tgt as the data plane of one node, or of all nodes. May be repeated. Volumes served by
+        /// it report their reduced guarantees in their status.
         #[arg(long, value_name = "[NODE=]BINARY")]
         data_plane: Vec<DataPlaneChoice>,
     },
-    /// Stop the local cluster's processes, and keep its data.
+    /// Stop the local cluster. Its data is kept by default.
     #[command(after_help = "Example: addax down --delete")]
     Down {
         /// Also delete the files that `addax up` created, including its disk files and the volumes on them. Other files,
@@ -74,95 +74,97 @@ enum Command {
         #[arg(long)]
         delete: bool,
     },
-    /// Volumes.
+    /// Manage volumes.
     Volume {
         #[command(subcommand)]
         verb: commands::volume::VolumeVerb,
     },
-    /// Snapshots of volumes.
+    /// Manage volume snapshots.
     Snapshot {
         #[command(subcommand)]
         verb: commands::snapshot::SnapshotVerb,
     },
-    /// What is done to volumes again and again.
+    /// Manage recurring jobs.
     RecurringJob {
         #[command(subcommand)]
         verb: commands::recurring_job::RecurringJobVerb,
     },
-    /// Keys that hosts have to show.
+    /// Manage the keys that hosts use to authenticate.
     HostSecret {
         #[command(subcommand)]
         verb: commands::host_secret::HostSecretVerb,
     },
-    /// Values that hold for the whole cluster.
+    /// View and change cluster-wide settings.
     Setting {
         #[command(subcommand)]
         verb: commands::setting::SettingVerb,
     },
-    /// What has happened lately, the latest last.
+    /// List recent events, oldest first.
     #[command(after_help = "Example: addax events --warnings")]
     Events(commands::events::EventsArgs),
-    /// Disks of nodes.
+    /// Manage the disks of nodes.
     Disk {
         #[command(subcommand)]
         verb: commands::disk::DiskVerb,
     },
-    /// Nodes.
+    /// Manage nodes.
     Node {
         #[command(subcommand)]
         verb: commands::node::NodeVerb,
     },
-    /// Versions of the data plane, and upgrades to them under I/O.
+    /// Manage data-plane versions and live upgrades.
     EngineImage {
         #[command(subcommand)]
         verb: commands::engine_image::EngineImageVerb,
     },
-    /// Data on disks that no replica speaks of.
+    /// Manage orphans: data on disks that belongs to no replica.
     Orphan {
         #[command(subcommand)]
         verb: commands::orphan::OrphanVerb,
     },
-    /// Show the I/O of attached volumes as it happens, the busiest first.
+    /// Show live I/O statistics of attached volumes, busiest first.
     #[command(after_help = "Example: addax top --replicas")]
     Top(commands::top::TopArgs),
-    /// Check whether this release can be installed over the one that runs. Changes nothing.
-    #[command(after_help = "Example: addax pre-upgrade\n\nExit code 0: it can. 1: a check has failed.")]
+    /// Check whether the cluster can be upgraded to this release. Makes no changes.
+    #[command(after_help = "Example: addax pre-upgrade\n\nExits with 0 if the upgrade can proceed, and with 1 if a check failed.")]
     PreUpgrade,
-    /// Wait until all nodes run this release, then have the objects stored as it stores them.
+    /// Wait until all nodes run this release, then migrate stored objects to its storage version.
     #[command(after_help = "Example: addax post-upgrade --timeout 1200")]
     PostUpgrade {
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 600)]
         timeout: u32,
     },
-    /// Delete all volumes with their data, and everything else that Addax keeps in the API.
+    /// Delete all volumes, including their data, and all other Addax API objects.
     #[command(after_help = "Example: addax uninstall --delete-all-data")]
     Uninstall(commands::uninstall::UninstallArgs),
-    /// Hugepages for the data plane: status, reserve, release. Nothing needs them to run.
+    /// Manage hugepages for the data plane. Hugepages are optional.
     Hugepages {
         #[command(subcommand)]
         verb: commands::hugepages::HugepagesVerb,
     },
-    /// Check whether this machine can be a node and attach volumes: kernel, modules, hugepages, multipath, ports, disks.
-    #[command(after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\n\
-                            Exit code 0: nothing worse than warnings. 1: a problem was found.")]
+    /// Check whether this machine can run a node and attach volumes: kernel, modules, hugepages, multipath, ports and
+    /// disks.
+    #[command(after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\nExits with 1 if a problem was found, and \
+     with 0 otherwise, even if there are warnings.")]
     Doctor(doctor::DoctorArgs),
-    /// Write one archive with objects, events, logs and the data planes' state, without secrets.
+    /// Collect objects, events, logs and data-plane state into an archive. Secrets are not included.
     ///
-    /// What does not answer is named and left out. With --kubeconfig the nodes are asked through a SupportBundle.
+    /// Components that do not respond are skipped and listed in the output. With --kubeconfig, node data is collected
+    /// through a SupportBundle object.
     #[command(after_help = "Example: addax support-bundle --file trouble.tar.gz")]
     SupportBundle {
-        /// A file that does not exist yet; addax-support-<time>.tar.gz unless given.
+        /// Path of the archive, which must not exist yet. Defaults to addax-support-<time>.tar.gz.
         #[arg(long)]
         file: Option<PathBuf>,
     },
-    /// Show on this machine that a volume survives the loss of its engines, then clean up.
+    /// Demonstrate on a temporary local cluster that a volume survives engine crashes.
     #[command(after_help = "Example: addax demo")]
     Demo(demo::DemoArgs),
-    /// Print a completion script for a shell.
+    /// Print a shell completion script.
     #[command(after_help = "Example: addax completions bash > /etc/bash_completion.d/addax")]
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
     /// Run the embedded API server of a local cluster.
@@ -171,7 +173,7 @@ enum Command {
     /// Run a node's agent.
     #[command(after_help = "Example: addax agent --node node-1")]
     Agent(AgentArgs),
-    /// The CSI driver.
+    /// Run a plugin of the CSI driver.
     Csi {
         #[command(subcommand)]
         verb: csi::CsiVerb,
@@ -183,7 +185,7 @@ enum Command {
         node: NodeArgs,
         #[command(flatten)]
         metrics: serve::MetricsArgs,
-        /// Size of a sparse file under --dir that a new node gets as its first disk; it gets none unless given.
+        /// Size of a sparse file under --dir to use as the first disk of a new node. By default, no disk is created.
         #[arg(long, value_parser = output::parse_size, requires = "address")]
         disk_size: Option<i64>,
     },
@@ -196,25 +198,27 @@ enum Command {
 struct AgentArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Data plane to run instead of the addax-engine beside this program: a stock spdk_tgt.
+    /// Path of an upstream spdk_tgt to run as the data plane. Defaults to the addax-engine in the directory of this
+    /// executable.
     #[arg(long, value_name = "BINARY")]
     data_plane: Option<PathBuf>,
-    /// JSON-RPC socket of a data plane that somebody else runs: it is used, never started or ended.
+    /// JSON-RPC socket of an externally managed data plane. The agent uses it, but never starts or stops it.
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["data_plane", "data_plane_arg"])]
     data_plane_socket: Option<PathBuf>,
-    /// One more argument for the data plane; may be repeated.
+    /// Additional argument for the data plane. May be repeated.
     #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
     data_plane_arg: Vec<String>,
-    /// Processors of the data plane: a mask (0x3) or a list in brackets ([0,2-3]); one unless given.
+    /// CPUs of the data plane, as a mask (0x3) or a list in brackets ([0,2-3]). Defaults to one CPU.
     #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket")]
     cores: Option<String>,
-    /// Its memory for I/O buffers; 64 unless given, 1024 for a stock one.
+    /// Data-plane memory for I/O buffers, in MiB. Defaults to 64, or to 1024 for upstream SPDK.
     #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket")]
     memory_mib: Option<u32>,
-    /// Take that from hugepages.
+    /// Allocate the data plane's I/O buffers from hugepages.
     #[arg(long, conflicts_with = "data_plane_socket")]
     hugepages: bool,
-    /// Run the agent as a child, and again whenever it ends: the end of a container would be that of the data plane too.
+    /// Run the agent as a child process and restart it whenever it exits. In a container, this prevents an agent crash
+    /// from also stopping the data plane.
     #[arg(long)]
     supervise: bool,
 }
@@ -235,13 +239,13 @@ fn main() -> ExitCode {
     if let (Some(_), Ok((_, hard))) = (service, getrlimit(Resource::RLIMIT_NOFILE)) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
-    // One provider for all of TLS; the error only says that it is set already.
+    // All TLS code shares one crypto provider. An error only means that one is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let made = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let result = made.map_err(anyhow::Error::from).and_then(|runtime| {
         let traces = runtime.block_on(async { telemetry::start(service) })?;
         let result = runtime.block_on(run(cli));
-        // The last spans are lost when the collector is away.
+        // The last spans are lost if the collector is unavailable.
         let _ = traces.map(|traces| traces.shutdown());
         result
     });

@@ -1,11 +1,11 @@
-//! What commands print: a table for people, JSON or YAML for programs.
+//! Command output: tables for people, JSON or YAML for scripts.
 
 use anyhow::Result;
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
 
-/// Form of the output.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Format {
     /// Aligned columns.
@@ -15,7 +15,7 @@ pub enum Format {
     Yaml,
 }
 
-/// Prints `objects` as asked: the table's rows come from `row`.
+/// Prints `objects` in the given format. `row` converts an object to a table row.
 pub fn print<T: Serialize>(
     format: Format,
     header: &[&str],
@@ -30,7 +30,7 @@ pub fn print<T: Serialize>(
     Ok(())
 }
 
-/// Aligned columns without lines.
+/// Builds a table with aligned columns and no borders.
 pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -50,7 +50,7 @@ pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
-/// Bytes in the largest unit that divides them, else rounded.
+/// Formats a byte count in the largest binary unit that fits, with at most one decimal.
 pub fn bytes(count: i64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = count as f64;
@@ -66,13 +66,13 @@ pub fn bytes(count: i64) -> String {
     }
 }
 
-/// Parses sizes such as `10GiB`, `512Mi`, `1G` (1024-based, as storage people mean it) or plain bytes.
+/// Parses a size such as `10GiB`, `512Mi`, `1G` or a plain number of bytes. All units are powers of 1024.
 ///
 /// # Errors
-/// A sentence that names the value and what is allowed.
+/// Returns a message with the invalid value and the expected format.
 pub fn parse_size(text: &str) -> Result<i64, String> {
     let refuse =
-        || format!("{text:?} is not a size: a whole number with B, KiB, MiB, GiB or TiB is allowed, such as 10GiB");
+        || format!("{text:?} is not a size: expected an integer followed by B, KiB, MiB, GiB or TiB, such as 10GiB");
     let trimmed = text.trim();
     let digits = trimmed.chars().take_while(char::is_ascii_digit).count();
     let number: i64 = trimmed[..digits].parse().map_err(|_| refuse())?;
@@ -84,15 +84,15 @@ pub fn parse_size(text: &str) -> Result<i64, String> {
         "t" | "ti" | "tib" => 40,
         _ => return Err(refuse()),
     };
-    number.checked_mul(1 << shift).ok_or_else(|| format!("{text:?} is larger than any volume can be"))
+    number.checked_mul(1 << shift).ok_or_else(|| format!("{text:?} exceeds the maximum size"))
 }
 
 /// Parses durations such as `30d`, `12h`, `90m` or `45s` into seconds.
 ///
 /// # Errors
-/// A sentence that names the value and what is allowed.
+/// Returns a message with the invalid value and the expected format.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
-    let refuse = || format!("{text:?} is not a duration: a whole number with d, h, m or s is allowed, such as 30d");
+    let refuse = || format!("{text:?} is not a duration: expected an integer followed by d, h, m or s, such as 30d");
     let (number, unit) = text.split_at(text.len() - text.chars().next_back().map_or(0, char::len_utf8));
     let factor = match unit {
         "s" => 1,

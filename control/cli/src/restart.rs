@@ -1,10 +1,11 @@
-//! Programs of a node that begin anew: when their certificates were replaced, and when an agent in a container has ended.
+//! Restarts of a node's daemons: after their certificates are replaced, and after an agent in a container exits.
 //!
-//! *Invariants.* Neither touches the data plane. A renewal is an orderly end and an `exec`, so whoever watches the process sees
-//! none. Files count as replaced only when they have been whole and the same at two looks: a key may be written before its
-//! certificate.
+//! *Invariants.* Neither kind of restart affects the data plane. A certificate reload is a graceful shutdown followed
+//! by `exec`, so a process supervisor sees no exit. Files count as replaced only when they are complete and identical
+//! in two consecutive polls, because a key may be written before its certificate.
 //!
-//! *When things fail.* Files that cannot be read are no news. An agent that cannot run is tried again for ever, and says why each time.
+//! *Failures.* Unreadable files are treated as unchanged. An agent that fails is restarted indefinitely and logs the
+//! cause each time.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -19,21 +20,21 @@ use tokio_util::sync::CancellationToken;
 
 use crate::serve::on_signals;
 
-/// Between two looks at the files.
+/// Interval between polls of the certificate files.
 const LOOK: Duration = Duration::from_secs(3);
-/// Between two starts of an agent, at least.
+/// Minimum interval between two starts of an agent.
 const START_GAP: Duration = Duration::from_secs(2);
-/// For an agent that was asked to end.
+/// Time that an agent has to exit after SIGTERM.
 const STOP_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Authority, certificate and key.
+/// CA certificate, certificate and key, in PEM format.
 type Texts = (String, String, String);
 
 fn read(files: &TlsFiles) -> Result<Texts> {
     Ok(files.read().map(|tls| (tls.ca_pem, tls.cert_pem, tls.key_pem))?)
 }
 
-/// What was seen of the files.
+/// Contents of the certificate files at startup and at the last poll.
 struct Seen {
     in_use: Texts,
     last: Option<Texts>,
@@ -48,22 +49,23 @@ impl Seen {
     }
 }
 
-/// Begins a program anew when the certificates of a folder have been replaced.
+/// Restarts the process when the certificates in a directory are replaced.
 pub struct Renewal {
-    /// Asked for at the start: once a package has replaced the file, the kernel tells another name.
+    /// Path of the executable, resolved at startup. The kernel reports a different path after a package upgrade
+    /// replaces the file.
     program: PathBuf,
     files: Option<(TlsFiles, Seen)>,
 }
 
 impl Renewal {
-    /// To be made before the program reads the files, so that no change is missed.
+    /// Records the current files. Call this before the daemon reads them, so that no change is missed.
     pub fn of(files: Option<&TlsFiles>) -> Result<Self> {
         let files =
             files.map(|files| read(files).map(|in_use| (files.clone(), Seen { in_use, last: None }))).transpose()?;
         Ok(Self { program: std::env::current_exe()?, files })
     }
 
-    /// Runs `serve`, which is to end in order when its token is cancelled. Returns after a signal or an error.
+    /// Runs `serve`, which must shut down gracefully when its token is cancelled. Returns after a signal or an error.
     pub async fn run(self, serve: impl AsyncFnOnce(CancellationToken) -> Result<()>) -> Result<()> {
         let signalled = on_signals()?;
         let Some((files, mut seen)) = self.files else { return serve(signalled).await };
@@ -72,7 +74,7 @@ impl Renewal {
             while !seen.is_replaced(read(&files).ok()) {
                 sleep(LOOK).await;
             }
-            tracing::info!("the certificates were replaced; beginning anew");
+            tracing::info!("the certificates were replaced; restarting");
             is_replaced = true;
             shutdown.cancel();
             std::future::pending().await
@@ -85,26 +87,26 @@ impl Renewal {
             return Ok(());
         }
         let error = std::process::Command::new(&self.program).args(std::env::args_os().skip(1)).exec();
-        Err(error).with_context(|| format!("start {} anew", self.program.display()))
+        Err(error).with_context(|| format!("cannot restart {}", self.program.display()))
     }
 }
 
-/// Runs this command line without `--supervise` as a child, again and again, until a signal comes.
+/// Runs this command line without `--keep` as a child process, and restarts it until a signal arrives.
 pub async fn keep() -> Result<()> {
     let (signalled, program) = (on_signals()?, std::env::current_exe()?);
     loop {
         let next = Instant::now() + START_GAP;
         let mut command = tokio::process::Command::new(&program);
         command.args(std::env::args_os().skip(1).filter(|arg| arg != "--supervise")).kill_on_drop(true);
-        let mut child = command.spawn().context("start the agent")?;
+        let mut child = command.spawn().context("cannot start the agent")?;
         let Some(status) = signalled.run_until_cancelled(child.wait()).await else {
             if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
                 kill(Pid::from_raw(pid), Signal::SIGTERM)?;
             }
-            timeout(STOP_PATIENCE, child.wait()).await.context("the agent does not end")??;
+            timeout(STOP_PATIENCE, child.wait()).await.context("timed out waiting for the agent to exit")??;
             return Ok(());
         };
-        tracing::warn!(status = %status?, "the agent has ended; it is started again");
+        tracing::warn!(status = %status?, "the agent exited; restarting it");
         if signalled.run_until_cancelled(tokio::time::sleep_until(next)).await.is_none() {
             return Ok(());
         }

@@ -1,7 +1,8 @@
-//! The programs of a node and of a local cluster: API server, agent, manager, by the cluster's layout or by their arguments.
+//! Entry points of the API server, agent and manager, configured from the local cluster's layout or from arguments.
 //!
-//! *When things fail.* Each ends with an error that says what it could not start. SIGTERM and SIGINT end them in order. When
-//! the files of `--tls-dir` have changed, manager and agent end in the same way and begin anew in the same process.
+//! *Failures.* A daemon that cannot start exits with an error that names the cause. SIGTERM and SIGINT shut it down
+//! gracefully. When the files in `--tls-dir` change, the manager and the agent shut down gracefully and restart in the
+//! same process.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -22,29 +23,29 @@ use crate::restart::Renewal;
 
 /// Memory for I/O buffers of a local cluster's data planes, in MiB.
 const ENGINE_MEMORY_MIB: u32 = 64;
-/// Memory of another data plane, in MiB: the pools of a stock `spdk_tgt` do not fit into less.
+/// Memory for any other data plane, in MiB. The pools of an upstream `spdk_tgt` need at least this much.
 const STOCK_MEMORY_MIB: u32 = 1024;
 /// The bundled data plane.
 const ENGINE: &str = "addax-engine";
 
-/// Which data plane an agent is given.
+/// Data-plane options of an agent.
 #[derive(Debug, Clone, Default)]
 pub struct DataPlaneArgs {
-    /// The program to run.
+    /// Executable to run.
     pub program: Option<PathBuf>,
-    /// More arguments for it.
+    /// Additional arguments for the executable.
     pub args: Vec<String>,
-    /// The socket of one that somebody else runs.
+    /// RPC socket of an externally managed data plane.
     pub socket: Option<PathBuf>,
-    /// Its processors, as its `-m` takes them.
+    /// CPUs, in the format of the `-m` option.
     pub cores: Option<String>,
-    /// Its memory for I/O buffers.
+    /// Memory for I/O buffers, in MiB.
     pub memory_mib: Option<u32>,
-    /// Whether that is taken from hugepages.
+    /// Whether I/O buffers are allocated from hugepages.
     pub hugepages: bool,
 }
 
-/// Where a manager serves its metrics, if at all.
+/// Address on which a manager serves metrics, or `None` if they are disabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MetricsAddress(Option<std::net::SocketAddr>);
 
@@ -55,7 +56,7 @@ impl std::str::FromStr for MetricsAddress {
         if text == "off" {
             return Ok(Self(None));
         }
-        let address = text.parse().map_err(|_| format!("{text:?}: IP:PORT or off is allowed"))?;
+        let address = text.parse().map_err(|_| format!("invalid address {text:?}: expected IP:PORT or off"))?;
         Ok(Self(Some(address)))
     }
 }
@@ -112,14 +113,15 @@ pub struct ClusterControllerArgs {
     webhook_name: Vec<String>,
 }
 
-/// Which node a program is of. With `--address` it is no node of a local cluster.
+/// Options that identify a daemon's node. With `--address`, the node is not part of a local cluster.
 #[derive(Debug, clap::Args)]
 pub struct NodeArgs {
-    /// Name of the node; in Kubernetes, its name there.
+    /// Name of the node. In Kubernetes, this must be the name of the Kubernetes Node.
     #[arg(long)]
     node: String,
-    /// Where the node's agent listens, for a node of any other cluster than a local one. The API is then that of --kubeconfig,
-    /// or of the pod; --dir holds the node's state.
+    /// Address on which the node's agent listens. Required unless the node is part of a local cluster. With this flag,
+    /// the API server is reached through --kubeconfig or the in-cluster configuration, and --dir holds the node's
+    /// state.
     #[arg(long, value_name = "IP:PORT", requires = "tls_dir")]
     address: Option<SocketAddr>,
     /// Directory for the certificate. With --token-file, the certificate is obtained and stored there. Otherwise it must contain
@@ -128,12 +130,12 @@ pub struct NodeArgs {
     tls_dir: Option<PathBuf>,
     #[command(flatten)]
     token: TokenArgs,
-    /// Port of NVMe/TCP at that IP address. Volumes with processes of their own take those behind it.
+    /// NVMe/TCP port at the IP address of --address. Volumes with dedicated processes use the ports that follow it.
     #[arg(long, default_value_t = 4420, requires = "address")]
     data_port: u16,
 }
 
-/// What the programs of a node are run with.
+/// Resolved configuration of a node's daemons.
 struct Site {
     agent: SocketAddr,
     data_port: u16,
@@ -141,10 +143,10 @@ struct Site {
     tls: TlsFiles,
     controller: Option<ControllerClient>,
     client: kube::Client,
-    /// Which of this machine's nodes it is.
+    /// Index of the node among the nodes on this machine.
     index: usize,
     data_plane: Option<PathBuf>,
-    /// Bytes of the disk that it begins with.
+    /// Size of the initial disk, in bytes.
     disk_size: Option<i64>,
 }
 
@@ -154,7 +156,7 @@ impl Site {
             let client = client_of_pod(kubeconfig).await?;
             let controller = args.token.controller(&client);
             let tls = certificate_files(tls_dir, controller.clone());
-            // A stored certificate is used at once, so that a restart does not depend on the cluster controller.
+            // A stored certificate is used immediately, so that a restart does not depend on the cluster controller.
             while controller.is_some() && tls.read().is_err() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -187,11 +189,11 @@ impl Site {
     }
 }
 
-/// A client by the kubeconfig, or as the pod that this runs in.
+/// Returns a client for the kubeconfig, or for the in-cluster configuration if there is none.
 async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     match kubeconfig {
         Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
-        None => kube::Client::try_default().await.context("no --kubeconfig is given, and this is no pod"),
+        None => kube::Client::try_default().await.context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
     }
 }
 
@@ -203,7 +205,7 @@ pub async fn cluster_controller(args: ClusterControllerArgs, kubeconfig: Option<
     on_signals()?.run_until_cancelled(run(&client, &addresses)).await.unwrap_or(Ok(())).map_err(|error| anyhow!(error))
 }
 
-/// Cancelled by SIGTERM or SIGINT.
+/// Returns a token that is cancelled by SIGTERM or SIGINT.
 pub fn on_signals() -> Result<CancellationToken> {
     let token = CancellationToken::new();
     let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -243,7 +245,7 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
     let name = args.node.as_str();
     let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
     for folder in [layout.run(), layout.disk_file(name).with_file_name("")] {
-        std::fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
+        std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     }
     let bundled = std::env::current_exe()?.with_file_name(ENGINE);
     let chosen = given.program.or(data_plane).unwrap_or(bundled);

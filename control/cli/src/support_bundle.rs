@@ -1,17 +1,18 @@
-//! `addax support-bundle`: one archive with what somebody needs who is to find out what is wrong.
+//! `addax support-bundle`: collects diagnostic data into one archive.
 //!
 //! ```text
-//! bundle.json                        version, time, and what could not be had
-//! host.json                          what `addax doctor` finds
-//! objects/<plural>.json              Addax's kinds, events, leases
-//! logs/<program>.log                 the end of each; in Kubernetes, of the pods of the namespace
+//! bundle.json                        version, time, and items that could not be collected
+//! host.json                          findings of `addax doctor`
+//! objects/<plural>.json              Addax objects, events, leases
+//! logs/<program>.log                 tail of each log; in Kubernetes, of each pod in the namespace
 //! data-planes/<node>/<method>.json   devices, mirrors, subsystems, counters
 //! ```
-//! *Invariant.* No secrets: only what is listed here is read, so neither Secrets nor certificates, keyrings or saved
-//! configurations; and annotations, in which anybody may have put anything, are left out.
 //!
-//! *When things fail.* It is wanted most when things are broken: what does not answer within [`DEADLINE`] is named in
-//! `bundle.json`, and the rest is there. A file that exists is not overwritten.
+//! *Invariants.* The archive contains no secrets. Only the items above are read, which excludes Secrets, certificates,
+//! keyrings and saved configurations. Annotations are removed because they can contain arbitrary data.
+//!
+//! *Failures.* The command must work on a broken cluster. A source that does not respond within [`DEADLINE`] is listed
+//! in `bundle.json`, and collection continues. An existing file is never overwritten.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -37,19 +38,19 @@ use crate::commands::{all_kinds, api, api_error, if_there, progress, untyped, wa
 use crate::doctor::{self, DoctorArgs};
 use crate::output::{self, Format};
 
-/// Of each question.
+/// Timeout of each request.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// How long nodes are waited for, through a SupportBundle.
+/// Maximum time to wait for the nodes to respond to a SupportBundle.
 const NODES_DEADLINE: Duration = Duration::from_secs(60);
-/// Lines of the end of a pod's log.
+/// Number of lines collected from the end of a pod's log.
 const LOG_LINES: i64 = 20_000;
 
-/// What is said of an archive.
+/// Summary of an archive, printed by the command.
 #[derive(Serialize)]
 struct Summary {
     file: PathBuf,
     entries: usize,
-    /// Why, by what could not be had.
+    /// Error message for each item that could not be collected.
     missing: BTreeMap<String, String>,
 }
 
@@ -59,7 +60,7 @@ struct Bundle {
     bar: indicatif::ProgressBar,
 }
 
-/// Writes the archive: of the API as far as there is a client, and of the cluster in `local`.
+/// Writes the archive, with data from the API server if `client` is available, and from the local cluster in `local`.
 pub async fn run(
     client: Result<Client>,
     local: Option<&Layout>,
@@ -70,7 +71,7 @@ pub async fn run(
     let now = Timestamp::now();
     let file = file.unwrap_or_else(|| format!("addax-support-{}.tar.gz", now.strftime("%Y%m%d-%H%M%S")).into());
     let opened = File::options().write(true).create_new(true).mode(0o600).open(&file);
-    let opened = opened.with_context(|| format!("make {}", file.display()))?;
+    let opened = opened.with_context(|| format!("cannot create {}", file.display()))?;
     let archive = tar::Builder::new(GzEncoder::new(opened, Compression::fast()));
     let summary = Summary { file, entries: 0, missing: BTreeMap::new() };
     let mut bundle = Bundle { archive, summary, bar: progress(quiet, String::new()) };
@@ -82,7 +83,7 @@ pub async fn run(
             let logs = bundle.pod_logs(&client).await;
             bundle.had("logs", logs);
             let parts = tokio::time::timeout(NODES_DEADLINE + DEADLINE, bundle.parts(&client)).await;
-            bundle.had("data-planes", parts.context("the API does not answer").flatten());
+            bundle.had("data-planes", parts.context("the API server did not respond").flatten());
         }
     }
     if let Some(layout) = local {
@@ -101,18 +102,18 @@ pub async fn run(
 }
 
 impl Bundle {
-    /// Notes what could not be had.
+    /// Returns the value, or records the item as missing.
     fn had<T>(&mut self, name: &str, got: Result<T>) -> Option<T> {
         self.bar.set_message(name.to_owned());
         got.map_err(|error| self.summary.missing.insert(name.to_owned(), format!("{error:#}"))).ok()
     }
 
-    /// Fails only when the archive cannot be written.
+    /// Adds an entry. Fails only if the archive cannot be written.
     fn add(&mut self, name: &str, bytes: Result<Vec<u8>>) -> Result<()> {
         let Some(bytes) = self.had(name, bytes) else { return Ok(()) };
         self.summary.entries += 1;
         let written = append(&mut self.archive, &format!("addax-support/{name}"), &bytes);
-        written.with_context(|| format!("write {}", self.summary.file.display()))
+        written.with_context(|| format!("cannot write {}", self.summary.file.display()))
     }
 
     fn json(&mut self, name: &str, value: Result<impl Serialize>) -> Result<()> {
@@ -174,12 +175,12 @@ impl Bundle {
         Ok(())
     }
 
-    /// What the nodes tell through a SupportBundle, which goes by itself afterwards.
+    /// Collects the nodes' data through a SupportBundle object, which is deleted when its TTL expires.
     async fn parts(&mut self, client: &Client) -> Result<()> {
         let (bundles, name) = (api::<SupportBundle>(client), uuid::Uuid::new_v4().to_string());
         let spec = SupportBundleSpec { description: "addax support-bundle".to_owned(), ttl_seconds: 120 };
         bundles.create(&PostParams::default(), &SupportBundle::new(&name, spec)).await.map_err(api_error)?;
-        let status = wait_until(&bundles, &name, NODES_DEADLINE, "answered by managers", |bundle| {
+        let status = wait_until(&bundles, &name, NODES_DEADLINE, "completed by the managers", |bundle| {
             bundle?.status.clone().filter(|status| condition::is_true(&status.conditions, CONDITION_READY))
         })
         .await?;
@@ -206,7 +207,7 @@ impl Bundle {
 
 async fn list(api: &Api<DynamicObject>) -> Result<Vec<DynamicObject>> {
     let listed = tokio::time::timeout(DEADLINE, api.list(&ListParams::default())).await;
-    let mut objects = listed.context("the API does not answer")?.map_err(api_error)?.items;
+    let mut objects = listed.context("the API server did not respond")?.map_err(api_error)?.items;
     for object in &mut objects {
         (object.metadata.annotations, object.metadata.managed_fields) = (None, None);
     }

@@ -1,10 +1,11 @@
-//! Logs and traces of this program.
+//! Logging and tracing setup.
 //!
-//! Logs go to standard error: quiet for verbs, `info` for programs that run on; `ADDAX_LOG` overrides, and `ADDAX_LOG_FORMAT=json`
-//! makes them JSON. Programs that run on send their spans to an OpenTelemetry collector when the standard variables name one.
+//! Logs go to standard error, at level `warn` for client commands and `info` for daemons. `ADDAX_LOG` overrides the
+//! level, and `ADDAX_LOG_FORMAT=json` selects JSON. Daemons export spans to an OpenTelemetry collector if the standard
+//! environment variables configure one.
 //!
-//! *When things fail.* Spans wait in a bounded queue and are sent from a thread of their own: a collector that is away costs
-//! spans, and no time.
+//! *Failures.* Spans are buffered in a bounded queue and exported by a dedicated thread. If the collector is
+//! unavailable, spans are dropped and the daemon is not delayed.
 
 use anyhow::{Context, Result};
 use opentelemetry::trace::TracerProvider;
@@ -15,9 +16,10 @@ use tracing_subscriber::fmt::format::{Writer, debug_fn};
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, fmt};
 
-/// Starts both, inside a runtime. `service` names a program that runs on. What is returned has to be shut down in the end.
+/// Initializes logging and tracing. Must be called inside a runtime. `service` is the name of the daemon, if this is
+/// one. The caller must shut down the returned provider before exiting.
 pub fn start(service: Option<&'static str>) -> Result<Option<SdkTracerProvider>> {
-    // A verb's own error tells what the client met, in one sentence.
+    // Client commands report API errors themselves, so the log of `kube_client` would be redundant.
     let default = if service.is_some() { "info" } else { "warn,kube_client=off" };
     let filter = EnvFilter::try_from_env("ADDAX_LOG").unwrap_or_else(|_| EnvFilter::new(default));
     let logs = fmt::layer().with_writer(std::io::stderr).with_ansi(false);

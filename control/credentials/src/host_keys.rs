@@ -1,7 +1,7 @@
 //! Host keys in Secrets, read directly or through the cluster controller.
 //!
-//! *Invariant.* Only the three entries that hold host keys are ever taken from a Secret, so a node that names another Secret, such as
-//! that of the CA, learns nothing but its version.
+//! *Invariant.* Only the three entries that hold host keys are ever read from a Secret, so a node that names another
+//! Secret, such as that of the CA, learns only its version.
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ pub struct TlsConfig {
     pub cert_pem: String,
     /// The server's private key.
     pub key_pem: String,
-    /// Whether clients must show a certificate.
+    /// Whether clients must present a certificate.
     pub require_client_certificate: bool,
 }
 
@@ -32,11 +32,11 @@ impl std::fmt::Debug for TlsConfig {
     }
 }
 
-/// TLS that cannot be set up.
+/// An invalid TLS configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// A PEM text holds no such thing.
+    /// A PEM text does not contain the expected item.
     #[error("{field} is not PEM of the expected kind: {source}")]
     Pem {
         /// `ca_pem`, `cert_pem` or `key_pem`.
@@ -44,10 +44,10 @@ pub enum TlsError {
         /// The parser's error.
         source: rustls::pki_types::pem::Error,
     },
-    /// The certificates are refused.
+    /// The certificate or the key is invalid.
     #[error("certificates: {0}")]
     Rustls(#[from] rustls::Error),
-    /// The authority is refused.
+    /// The CA is invalid.
     #[error("ca_pem: {0}")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }

@@ -1,9 +1,9 @@
-//! The start and the end of a manager.
+//! Startup and shutdown of a manager.
 //!
-//! *Order.* Watches first, and all of them listed: no plan is made on half a snapshot. Then the lease: nothing is done
-//! before it is held. Then agents and controllers; the first passes make the own Node and InstanceManager and the
-//! settings that are missing. At the end the other way round: controllers stop and their passes end, streams are
-//! closed, and the lease goes last.
+//! *Order.* The watches start first and complete their initial lists, so that no plan sees a partial cache. The lease
+//! is acquired next, and nothing is done before it is held. The agent streams and the controllers start last; the first
+//! reconciles create this node's Node and InstanceManager and any missing Settings. Shutdown runs in reverse: the
+//! controllers stop and finish their reconciles, the streams are closed, and the lease is released.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,22 +25,22 @@ use crate::lease::LeaseKeeper;
 use crate::metrics::{self, MetricsConfig};
 use crate::tls::TlsFiles;
 
-/// What a manager is run with.
+/// The configuration of a manager.
 #[derive(Clone)]
 pub struct ManagerConfig {
     /// Name of the node.
     pub node: String,
     /// `ip:port` of the node's agent.
     pub agent_address: String,
-    /// The disk that the Node object gets when it is made: its name and spec.
+    /// Name and spec of the disk that a newly created Node object gets.
     pub default_disk: Option<(String, DiskSpec)>,
     /// The API server.
     pub client: Client,
-    /// Certificates for the agents; `None` speaks plain gRPC, for tests.
+    /// Certificates for connections to agents. `None` uses plaintext gRPC, for tests.
     pub tls: Option<TlsFiles>,
     /// The namespace of all objects.
     pub namespace: String,
-    /// Where metrics are served.
+    /// Configuration of the metrics server.
     pub metrics: Option<MetricsConfig>,
     /// The cluster controller, which delivers host keys. With `None` the manager reads Secrets directly.
     pub controller: Option<ControllerClient>,
@@ -61,22 +61,22 @@ impl std::fmt::Debug for ManagerConfig {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ManagerError {
-    /// The node's name.
+    /// The node name is invalid.
     #[error(transparent)]
     Name(#[from] addax_api::name::NameError),
-    /// The agent's address.
+    /// The agent address is invalid.
     #[error("agent_address: '{value}' must be ip:port")]
     AgentAddress {
         /// The value given.
         value: String,
     },
-    /// The namespace: objects are made in one only.
+    /// The namespace is not the only supported one.
     #[error("namespace: '{value}' must be '{}'", addax_api::NAMESPACE)]
     Namespace {
         /// The value given.
         value: String,
     },
-    /// The certificates.
+    /// The certificates are invalid.
     #[error("the certificates for agents cannot be used: {0}")]
     Tls(#[source] tonic::transport::Error),
 }
@@ -87,20 +87,20 @@ pub struct Manager {
     store: Arc<Datastore>,
     agents: Arc<Agents>,
     config: ManagerConfig,
-    /// Ends what controllers stand on; also when the run is dropped half-way.
+    /// Cancels the background tasks that the controllers depend on, even if the future is dropped early.
     end: DropGuard,
     tasks: TaskTracker,
 }
 
 impl Manager {
-    /// Runs until `shutdown`. An API server that cannot be reached is waited for.
+    /// Runs until `shutdown`. Waits for the API server if it is unreachable.
     ///
     /// # Errors
-    /// See [`ManagerError`]: only the configuration can be wrong.
+    /// See [`ManagerError`]. Only an invalid configuration causes an error.
     pub async fn run(config: ManagerConfig, shutdown: CancellationToken) -> Result<(), ManagerError> {
         let manager = Self::new(config)?;
         manager.serve(&shutdown).await;
-        // Passes have ended, or are left; what remains ends now.
+        // Reconciles have finished or were abandoned, so the background tasks can stop.
         manager.end.disarm().cancel();
         manager.tasks.close();
         manager.tasks.wait().await;
@@ -148,7 +148,7 @@ impl Manager {
         if shutdown.run_until_cancelled(all_listed(synced)).await.is_none() {
             return;
         }
-        tracing::info!(node, "the snapshot is complete");
+        tracing::info!(node, "the cache is synced");
         let held = CancellationToken::new();
         let lease = LeaseKeeper::new(Api::namespaced(client.clone(), namespace), self.store.clone(), node);
         self.tasks.spawn(lease.run(held.clone(), end.clone()));
@@ -167,7 +167,7 @@ impl Manager {
 async fn all_listed(mut synced: mpsc::Receiver<()>) {
     for _ in 0..watch::WATCHES {
         if synced.recv().await.is_none() {
-            // Cannot be: every watch keeps its end until it has told.
+            // Unreachable: every watch keeps its sender until it has reported its first list.
             std::future::pending::<()>().await;
         }
     }

@@ -1,9 +1,9 @@
-//! One controller per kind, all alike and thin: take a key, look at the snapshot, plan, carry out.
+//! One generic controller per kind: it takes a key from the queue, plans from the cache, and executes the actions.
 //!
-//! *Invariants.* At most one pass per key at a time, at most [`PASSES_AT_ONCE`] per kind. Every pass ends in the queue
-//! with an outcome, even one that panics.
+//! *Invariants.* There is at most one concurrent reconcile per key, and at most [`PASSES_AT_ONCE`] per kind. Every
+//! reconcile reports an outcome to the queue, even if it panics.
 //!
-//! *When things fail.* A conflict is repeated at once, everything else after a growing delay, for ever.
+//! *Failures.* A conflict is retried immediately. Other errors are retried indefinitely with exponential backoff.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -23,12 +23,13 @@ use crate::clock;
 use crate::datastore::Datastore;
 use crate::queue::Outcome;
 
-/// How many objects of a kind are worked on at once. A pass mostly waits, for an agent at the longest.
+/// Maximum number of concurrent reconciles per kind. A reconcile spends most of its time waiting, longest for an agent.
 const PASSES_AT_ONCE: usize = 32;
-/// How long passes in flight may take at the shutdown.
+/// Time that in-flight reconciles have to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
-/// The rest after a pass over a node's own objects, for each replica on it, and at most. They list everything on the node:
-/// written anew for each of a thousand replicas, they would cost more than all other objects together.
+/// Pause after reconciling a Node or InstanceManager, per replica on the node, capped by `REST_MAX`. These objects list
+/// everything on the node, so rewriting them for each of a thousand replicas would cost more than all other objects
+/// together.
 const REST_PER_REPLICA: Duration = Duration::from_millis(2);
 const REST_MAX: Duration = Duration::from_secs(1);
 
@@ -45,7 +46,7 @@ impl Controllers {
         Self { store, actor, passes: AtomicU64::new(0) }
     }
 
-    /// Runs the controllers of all kinds until `shutdown`, and lets passes in flight end.
+    /// Runs the controllers of all kinds until `shutdown`, then lets in-flight reconciles finish.
     pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         let mut controllers = JoinSet::new();
         for kind in Kind::ALL {
@@ -62,7 +63,7 @@ impl Controllers {
                 () = shutdown.cancelled() => break,
                 Some(_) = passes.join_next() => {}
                 key = self.store.queue(kind).next(), if passes.len() < PASSES_AT_ONCE => {
-                    // Most objects are other managers': they cost no task, no trace and no count.
+                    // Most objects belong to other managers. Skip them without a task, a trace or a metric.
                     if self.store.read(|observed| verdict(observed, &key, Timestamp::now())) == Verdict::NotMine {
                         self.store.queue(kind).done(&key, Outcome::Done(None));
                         tokio::task::coop::consume_budget().await;
@@ -74,17 +75,19 @@ impl Controllers {
         }
         let drained = async { while passes.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN, drained).await.is_err() {
-            tracing::warn!(kind = kind.as_str(), "leaving passes that do not end");
+            tracing::warn!(kind = kind.as_str(), "abandoning reconciles that did not finish in time");
         }
     }
 
-    /// One pass over one object.
+    /// Reconciles one object and reports the outcome to the queue.
     async fn pass(self: Arc<Self>, key: Key) {
         let id = self.passes.fetch_add(1, Ordering::Relaxed);
         let span = tracing::info_span!("reconcile", id, kind = key.kind.as_str(), name = key.name);
         let begun = Instant::now();
         let result = AssertUnwindSafe(self.reconcile(&key)).catch_unwind().instrument(span.clone()).await;
         let took = begun.elapsed();
+        // The key still counts as running during this pause, so changes that arrive meanwhile are merged into one
+        // reconcile.
         if matches!(key.kind, Kind::Node | Kind::InstanceManager) {
             let replicas = self.store.read(|observed| observed.replicas.on_node(&key.name).count());
             tokio::time::sleep(REST_PER_REPLICA.saturating_mul(replicas.try_into().unwrap_or(u32::MAX)).min(REST_MAX))
@@ -94,15 +97,15 @@ impl Controllers {
         let outcome = match result {
             Ok(Ok(requeue_at)) => Outcome::Done(requeue_at.map(clock::instant)),
             Ok(Err(error @ ActError::Conflict { .. })) => {
-                tracing::debug!(%error, "repeated at once");
+                tracing::debug!(%error, "conflict; retrying immediately");
                 Outcome::Conflict
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "repeated later");
+                tracing::warn!(%error, "reconcile failed; retrying with backoff");
                 Outcome::Failed
             }
             Err(_) => {
-                tracing::error!("the pass has panicked; repeated later");
+                tracing::error!("reconcile panicked; retrying with backoff");
                 Outcome::Failed
             }
         };

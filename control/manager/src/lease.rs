@@ -1,15 +1,15 @@
-//! The own node's sign of life: a Lease that this manager renews, and the right to act that comes with it.
+//! This node's heartbeat: a Lease that the manager renews, and that entitles it to act.
 //!
-//! *States.* Waiting (somebody else holds the lease, or the API server cannot be reached) → held → lost → waiting.
+//! *States.* Waiting (another manager holds the lease, or the API server is unreachable) → held → lost → waiting.
 //!
-//! *Invariants.* Two managers of the same node name never act at once: a lease that another one holds is waited for
-//! until it runs out. A renewal's time is taken before it is sent, and it counts once the watch shows it (see
+//! *Invariants.* Two managers with the same node name never act concurrently: a manager waits until another holder's
+//! lease has expired. A renewal is timestamped before it is sent, and counts only once the watch shows it (see
 //! `datastore::leases`), so this manager stops acting before others take over.
 //!
-//! *When things fail.* Renewals are tried again until they succeed. Meanwhile the lease runs out in the snapshot by
-//! itself and every plan says that others own everything. When renewals succeed and the watch does not show them, the
-//! watches are begun anew. At an orderly end the holder is taken out and the time left as
-//! it is: the next manager of the node starts at once, and nobody takes the node for dead before it should be up.
+//! *Failures.* Renewals are retried until they succeed. Meanwhile the lease expires in the cache, so this manager owns
+//! no objects. If renewals succeed but the watch does not show them, all watches are restarted. A graceful shutdown
+//! clears the holder and keeps the renewal time, so the node's next manager starts immediately and the node is not
+//! considered dead in between.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +26,12 @@ use tokio_util::sync::CancellationToken;
 use crate::clock;
 use crate::datastore::{Datastore, renew_interval};
 
-/// Deadline of a call, so that a renewal that hangs is tried again in time.
+/// Deadline of an API call, so that a hung renewal is retried in time.
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Delay after the first failure.
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 
-/// Keeps the lease.
+/// Acquires and renews the lease.
 #[derive(Debug)]
 pub(crate) struct LeaseKeeper {
     api: Api<Lease>,
@@ -40,7 +40,7 @@ pub(crate) struct LeaseKeeper {
     identity: String,
 }
 
-/// What the lease of another holder was seen to say, and when.
+/// The renewal time of another holder's lease, and when it was observed.
 #[derive(Debug, Default)]
 struct Seen(Option<(Timestamp, Timestamp)>);
 
@@ -60,7 +60,7 @@ enum End {
 enum LeaseError {
     #[error(transparent)]
     Api(#[from] kube::Error),
-    #[error("no answer within {} s", DEADLINE.as_secs())]
+    #[error("no response within {} s", DEADLINE.as_secs())]
     Deadline,
 }
 
@@ -75,13 +75,14 @@ impl LeaseError {
 
 impl LeaseKeeper {
     pub(crate) fn new(api: Api<Lease>, store: Arc<Datastore>, node: &str) -> Self {
-        // New with every start: what an earlier process of this node holds is not ours.
+        // The identity changes at every start, so a lease held by an earlier process on this node is not mistaken for
+        // ours.
         let identity = format!("{node}_{}", uuid::Uuid::new_v4());
         store.set_identity(&identity);
         Self { api, store, node: node.to_owned(), identity }
     }
 
-    /// Takes and renews the lease until `shutdown`; cancels `held` when it is held for the first time.
+    /// Acquires and renews the lease until `shutdown`. Cancels `held` when the lease is first acquired.
     pub(crate) async fn run(self, held: CancellationToken, shutdown: CancellationToken) {
         loop {
             let Some(version) = shutdown.run_until_cancelled(self.acquire()).await else {
@@ -90,7 +91,7 @@ impl LeaseKeeper {
             held.cancel();
             match self.keep(version, &shutdown).await {
                 End::Lost => {
-                    tracing::error!("another manager holds the lease of this node; this one stops acting");
+                    tracing::error!("another manager holds the lease of this node; this manager stops reconciling");
                     self.store.own_lease_lost();
                 }
                 End::Shutdown { version } => return self.release(&version).await,
@@ -104,7 +105,7 @@ impl LeaseKeeper {
         loop {
             match self.attempt(&mut seen).await {
                 Ok(Attempt::Held { version }) => {
-                    tracing::info!(identity = self.identity, "the lease of this node is held");
+                    tracing::info!(identity = self.identity, "acquired the lease of this node");
                     return version;
                 }
                 Ok(Attempt::Wait { until, holder }) => {
@@ -113,7 +114,7 @@ impl LeaseKeeper {
                     clock::sleep_until(Some(until)).await;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the lease of this node cannot be taken yet");
+                    tracing::warn!(%error, "cannot acquire the lease of this node; retrying");
                     tokio::time::sleep(retry_delay(failures, self.interval())).await;
                     failures += 1;
                 }
@@ -175,7 +176,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Renews until it is lost or over.
+    /// Renews the lease until it is lost or the manager shuts down.
     async fn keep(&self, mut version: String, shutdown: &CancellationToken) -> End {
         let mut failures: u32 = 0;
         let mut wait = self.interval();
@@ -183,9 +184,9 @@ impl LeaseKeeper {
             if shutdown.run_until_cancelled(tokio::time::sleep(wait)).await.is_none() {
                 return End::Shutdown { version };
             }
-            // Not shown since the last renewals, although they succeeded.
+            // The renewals succeeded, but the watch has not shown them.
             if failures == 0 && !self.store.is_alive(Timestamp::now()) {
-                tracing::warn!("the watch does not show the lease's renewals; all watches begin anew");
+                tracing::warn!("the watch does not show the lease renewals; restarting all watches");
                 self.store.watches_stale.notify_waiters();
             }
             match self.renew(&version).await {
@@ -194,7 +195,7 @@ impl LeaseKeeper {
                 }
                 Ok(None) => return End::Lost,
                 Err(error) => {
-                    tracing::warn!(%error, "the lease of this node cannot be renewed yet");
+                    tracing::warn!(%error, "cannot renew the lease of this node; retrying");
                     wait = retry_delay(failures, self.interval());
                     failures = failures.saturating_add(1);
                 }
@@ -202,7 +203,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// One renewal; `None` if the lease is not ours any more.
+    /// Renews the lease once. Returns `None` if this manager no longer holds it.
     async fn renew(&self, version: &str) -> Result<Option<String>, LeaseError> {
         let sent = Timestamp::now();
         let patch = json!({
@@ -211,7 +212,7 @@ impl LeaseKeeper {
         });
         match ask(self.api.patch(&self.node, &PatchParams::default(), &Patch::Merge(&patch))).await {
             Ok(lease) => Ok(Some(lease.resource_version().unwrap_or_default())),
-            // A renewal whose answer was lost may have made the version, or somebody's label.
+            // The conflict may come from our own renewal whose response was lost, or from a label change.
             Err(error) if error.code() == Some(409) => {
                 let lease = self.read().await?;
                 let ours = lease.filter(|lease| holder(lease) == Some(self.identity.as_str()));
@@ -237,8 +238,8 @@ impl LeaseKeeper {
     async fn release(&self, version: &str) {
         let patch = json!({"metadata": { "resourceVersion": version }, "spec": { "holderIdentity": "" }});
         match ask(self.api.patch(&self.node, &PatchParams::default(), &Patch::Merge(&patch))).await {
-            Ok(_) => tracing::info!("the lease of this node is left to the next manager"),
-            Err(error) => tracing::warn!(%error, "the lease of this node stays until it runs out"),
+            Ok(_) => tracing::info!("released the lease of this node"),
+            Err(error) => tracing::warn!(%error, "cannot release the lease of this node; it remains until it expires"),
         }
     }
 
@@ -246,13 +247,13 @@ impl LeaseKeeper {
         ask(self.api.get_opt(&self.node)).await
     }
 
-    /// How long a renewal holds, in seconds.
+    /// Duration of the lease, in seconds.
     fn seconds(&self) -> i32 {
         let settings = self.store.read(addax_plan::model::observed::Observed::settings_in_force);
         i32::try_from(settings.node_lease_duration_seconds).unwrap_or(i32::MAX)
     }
 
-    /// Time between renewals: as set, but never so long that one failure costs the lease.
+    /// Interval between renewals: as configured, but short enough that one failure does not lose the lease.
     fn interval(&self) -> Duration {
         let settings = self.store.read(addax_plan::model::observed::Observed::settings_in_force);
         renew_interval(&settings).unsigned_abs()
@@ -260,7 +261,8 @@ impl LeaseKeeper {
 }
 
 impl Seen {
-    /// When the lease runs out: a renewal counts from when it is seen, the first one from its own time.
+    /// Returns when the lease expires. A renewal counts from when it is observed, except the first one, which counts
+    /// from its own timestamp.
     fn until(&mut self, spec: &LeaseSpec, now: Timestamp) -> Timestamp {
         let Some(renewed) = spec.renew_time.as_ref().map(|time| time.0) else {
             return now;

@@ -1,4 +1,4 @@
-//! The manager of one node: it brings what is seen to what is wanted, for every object that its node owns.
+//! The manager of one node. It reconciles the observed state with the desired state of every object that its node owns.
 //!
 //! ```text
 //!            ┌──────────── API server ◀───────────────┐
@@ -10,14 +10,14 @@
 //!            └───────────── agents (gRPC) ◀───────────┘
 //! ```
 //!
-//! *Invariants.* Decisions are made by `addax_plan` alone. One place reads into the snapshot (`datastore`), one place
-//! writes to the API server (`act`; except for the node's `lease`). A manager acts only while its
-//! node's lease holds, and only on what its node owns.
+//! *Invariants.* Only `addax_plan` makes decisions. Only `datastore` updates the cache, and only `act` writes to the
+//! API server (except for the node's `lease`). A manager acts only while its node's lease is valid, and only on objects
+//! that its node owns.
 //!
-//! *When things fail.* Nothing is given up: watches, streams, renewals and passes are repeated with growing delays.
+//! *Failures.* Watches, streams, renewals and reconciles are retried indefinitely with backoff.
 //!
-//! *At rest* there is no write but the renewals of the lease, and no timer but those of renewals, the next lease's end
-//! and the probes of connections.
+//! *In steady state* the only writes are lease renewals, and the only timers are those for renewals, the next lease
+//! expiry and connection keep-alives.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

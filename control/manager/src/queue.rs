@@ -1,15 +1,15 @@
-//! A level-triggered work queue: says which key to look at next, and forgets why.
+//! A level-triggered work queue. It yields the next key to reconcile and does not record why the key was added.
 //!
-//! *What it is.* A key is in one of these states: idle (not here), waiting for a time, ready, or running. Adding a key
-//! that is ready changes nothing; adding one that runs makes it ready again when its pass is over. So there is at most
-//! one pass per key at a time, and no change is lost.
+//! *States.* A key is idle (absent), waiting for a timer, ready, or running. Adding a ready key has no effect. Adding a
+//! running key makes it ready again when its reconcile finishes. There is therefore at most one concurrent reconcile
+//! per key, and no change is lost.
 //!
-//! *Invariants.* The size is bounded by the number of keys. One consumer waits in [`Queue::next`]; any number add. A
-//! key leaves only when a pass has succeeded: failures wait longer and longer ([`FIRST_DELAY`] to [`LONGEST_DELAY`]),
-//! but are tried for ever. A new reason to look at a key does not wait for the delay, and a pass that got a step
-//! further before it failed begins the delays anew.
+//! *Invariants.* The size is bounded by the number of keys. One consumer waits in [`Queue::next`], and any number of
+//! producers add keys. A key is removed only after a successful reconcile. Failures are retried indefinitely with
+//! exponential backoff ([`FIRST_DELAY`] to [`LONGEST_DELAY`]). Adding a key bypasses its backoff, and a reconcile that
+//! made progress before it failed resets the backoff.
 //!
-//! *At rest* nothing wakes: there is a timer only while some key waits for one.
+//! *In steady state* there are no wakeups: a timer exists only while a key waits for one.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::Hash;
@@ -21,19 +21,19 @@ use tokio::time::Instant;
 
 /// Delay after the first failure.
 pub const FIRST_DELAY: Duration = Duration::from_millis(5);
-/// Longest delay between failures.
+/// Maximum backoff.
 pub const LONGEST_DELAY: Duration = Duration::from_secs(60);
-/// After so many conflicts in a row a key waits like one that failed: its snapshot does not get newer by itself.
+/// Number of consecutive conflicts that are retried immediately. Further conflicts back off like failures.
 const CONFLICTS_AT_ONCE: u32 = 5;
 
-/// How a pass ended.
+/// The outcome of a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All is done; look again at that time, if any.
+    /// Success. Reconcile again at the given time, if any.
     Done(Option<Instant>),
-    /// The snapshot was old: repeat at once.
+    /// The cache was stale. Retry immediately.
     Conflict,
-    /// It failed: repeat after a growing delay.
+    /// Failure. Retry with backoff.
     Failed,
 }
 
@@ -65,7 +65,7 @@ enum Phase {
     Idle,
     Ready,
     Running,
-    /// Running, and to be looked at again.
+    /// Running, and added again since the reconcile started.
     Dirty,
 }
 
@@ -77,14 +77,14 @@ impl<K> Default for Queue<K> {
 }
 
 impl<K: Clone + Ord + Hash> Queue<K> {
-    /// Asks for a pass over the key.
+    /// Queues the key for a reconcile.
     pub fn add(&self, key: K) {
         if self.lock().make_ready(key) {
             self.wake.notify_one();
         }
     }
 
-    /// The next key to look at; it runs until [`Self::done`] is called for it. Dropping the future loses nothing.
+    /// Returns the next key, which counts as running until [`Self::done`] is called for it. This method is cancel safe.
     pub async fn next(&self) -> K {
         loop {
             let timer = {
@@ -93,7 +93,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
                 if let Some(key) = state.take() {
                     return key;
                 }
-                // The first list wakes every object there is; that much room is not needed again.
+                // The initial list queues every object. Release that capacity, which is not needed again.
                 let room = 2 * state.entries.len() + 64;
                 state.entries.shrink_to(room);
                 state.ready.shrink_to(room);
@@ -109,21 +109,21 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         }
     }
 
-    /// The pass over a key has changed something: whatever fails next has not failed before. Else work of many steps,
-    /// of which each needs a second try, would end up waiting [`LONGEST_DELAY`] for each.
+    /// Resets the key's backoff because its reconcile has changed something. Otherwise an operation with many steps,
+    /// each needing a retry, would end up waiting [`LONGEST_DELAY`] per step.
     pub fn progressed(&self, key: &K) {
         if let Some(entry) = self.lock().entries.get_mut(key) {
             (entry.failures, entry.conflicts) = (0, 0);
         }
     }
 
-    /// Ends the pass over a key.
+    /// Finishes the reconcile of a key.
     pub fn done(&self, key: &K, outcome: Outcome) {
         self.lock().finish(key, outcome, Instant::now());
         self.wake.notify_one();
     }
 
-    /// How many keys wait for a pass, and how many for a time.
+    /// The number of ready keys, and the number of keys that wait for a timer.
     pub fn depth(&self) -> (usize, usize) {
         let state = self.lock();
         (state.ready.len(), state.timers.len())
@@ -141,7 +141,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
 }
 
 impl<K: Clone + Ord + Hash> State<K> {
-    /// Returns whether the consumer has something new.
+    /// Returns whether the consumer must be woken.
     fn make_ready(&mut self, key: K) -> bool {
         let entry = self.entries.entry(key.clone()).or_default();
         match entry.phase {
@@ -214,7 +214,7 @@ impl<K: Clone + Ord + Hash> State<K> {
     }
 }
 
-/// The delay after so many earlier failures.
+/// The backoff after the given number of earlier failures.
 pub fn delay(failures: u32) -> Duration {
     let factor = 1_u32.checked_shl(failures).unwrap_or(u32::MAX);
     FIRST_DELAY.saturating_mul(factor).min(LONGEST_DELAY)
@@ -317,7 +317,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Whatever happens in whatever order, no two passes of a key overlap and no change is lost.
+        /// In any order of operations, no two reconciles of a key overlap and no change is lost.
         #[test]
         fn every_change_is_followed_by_a_pass(steps in proptest::collection::vec((0..4_u8, 0..3_u32), 1..60)) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();

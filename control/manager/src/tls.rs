@@ -1,13 +1,13 @@
-//! Certificates for the calls of agents: both sides show one of the cluster's authority.
+//! Mutual TLS for calls to agents. Both sides present a certificate from the cluster's CA.
 //!
-//! *When things fail.* PEM that cannot be used is found at the start, not at the first call.
+//! *Failures.* Invalid PEM is detected at startup, not at the first call.
 
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-/// The PEM texts that a manager shows and trusts.
+/// A manager's certificate, key and trusted CA, in PEM.
 #[derive(Clone)]
 pub struct TlsFiles {
-    /// The authority that agents' certificates must come from.
+    /// The CA that must have signed the agents' certificates.
     pub ca_pem: String,
     /// The manager's own certificate.
     pub cert_pem: String,

@@ -1,11 +1,11 @@
 //! Admission (`/mutate`, `/validate`) and conversion (`/convert`) webhooks, which the cluster controller serves.
 //!
-//! *Invariants.* No component depends on them. The installation creates their configurations (`deploy/webhooks.yaml`), and the cluster
-//! controller only sets `caBundle`, so a deleted configuration stays deleted. The embedded API server calls the same functions through
-//! [`hooks`].
+//! *Invariants.* No component depends on them. The installation creates their configurations (`deploy/webhooks.yaml`),
+//! and the cluster controller only sets `caBundle`, so a deleted configuration stays deleted. The embedded API server
+//! calls the same functions through [`hooks`].
 //!
-//! *When things fail.* An object that a decision needs and that cannot be read counts as absent, which refuses nothing. An API
-//! server that reaches no webhook admits all that the schemas allow.
+//! *Failures.* A referenced object that cannot be read is treated as absent, which never causes a rejection. If the API
+//! server cannot reach the webhooks, it admits everything that the schemas allow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +28,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-/// Deadline of reading an object.
+/// Deadline for reading an object.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Bytes of a review: two objects, or a list to convert.
+/// Maximum size of a review in bytes: two objects, or a list to convert.
 const BODY_MAX: usize = 3 << 20;
-/// Reviews in memory at once. Callers are not authenticated, so this bounds what anybody can make a manager hold.
+/// Maximum number of concurrent reviews. Callers are not authenticated, so this bounds the memory that they can
+/// consume.
 const REVIEWS_MAX: usize = 4;
 
 /// Admission and conversion for the embedded API server.
@@ -84,7 +85,7 @@ async fn unpack<'a>(client: &Client, review: &'a Value) -> (Request<'a>, Value) 
     let field_manager = asked["options"]["fieldManager"].as_str().unwrap_or_default();
     let request = Request { old: &asked["oldObject"], new: &asked["object"], field_manager };
     let read = async {
-        // Anybody may have sent the name, and it becomes part of a path.
+        // The name is untrusted input and becomes part of a URL path.
         let (plural, name) = request.needs().filter(|(_, name)| addax_api::name::validate_node_name(name).is_ok())?;
         let get = axum::http::Request::get(format!("/apis/{GROUP}/{VERSION}/namespaces/{NAMESPACE}/{plural}/{name}"));
         timeout(DEADLINE, client.request::<Value>(get.body(Vec::new()).ok()?)).await.ok()?.ok()

@@ -1,11 +1,12 @@
-//! Admission: what is completed and what is refused beyond the schemas and their CEL rules.
+//! Admission: defaulting and validation beyond the schemas and their CEL rules.
 //!
-//! The managers' webhooks and the embedded API server both decide here. A request may need one other object
-//! ([`Request::needs`]), which the caller reads from the API itself: no old cache refuses anything.
+//! The managers' webhooks and the embedded API server share this logic. A request may depend on one other object
+//! ([`Request::needs`]). The caller reads that object directly from the API server, so a stale cache never causes a
+//! rejection.
 //!
-//! *Invariants.* Nothing here keeps data safe or the controllers running; it only says at once what a status would say later.
-//! What managers create and change, a write of a status, and a change that leaves a fault as it was, always pass. So does the
-//! removal of a finalizer: admission never stands in the way of a repair.
+//! *Invariants.* Neither data safety nor the controllers depend on admission. It only reports immediately what a status
+//! would report later. Creates and updates by managers, status writes, updates that leave an existing violation
+//! unchanged, and finalizer removals are always admitted, so admission never blocks a repair.
 
 use addax_api::engine_image::CONDITION_IN_USE;
 use addax_api::kubernetes::FIELD_MANAGER;
@@ -21,11 +22,11 @@ use crate::recurring::schedule::Schedule;
 /// A creation, change or deletion of an object of `addax.io/v1alpha1`.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// The object before; null for a creation.
+    /// The existing object; null for a creation.
     pub old: &'a Value,
-    /// The object after; null for a deletion. Before the schema has seen it, it may be anything.
+    /// The new object; null for a deletion. It may not have been validated against the schema yet.
     pub new: &'a Value,
-    /// Who writes.
+    /// Field manager of the request.
     pub field_manager: &'a str,
 }
 
@@ -34,7 +35,7 @@ fn text(value: &Value) -> &str {
 }
 
 impl Request<'_> {
-    /// The other object that the decision rests on: its plural and its name.
+    /// Returns the plural resource name and the name of the other object that the decision depends on.
     pub fn needs(&self) -> Option<(&'static str, &str)> {
         match (text(&self.old["kind"]), text(&self.new["kind"])) {
             ("", "Volume") => Some(("snapshots", self.new["spec"]["source"]["snapshot"].as_str()?)),
@@ -43,7 +44,8 @@ impl Request<'_> {
         }
     }
 
-    /// What a new object is completed with, as a JSON merge patch. `other` is what it [needs](Self::needs), or null.
+    /// Returns the defaults for a new object as a JSON merge patch. `other` is the object that it [needs](Self::needs),
+    /// or null.
     pub fn mutate(&self, other: &Value) -> Option<Value> {
         let label = |label: &str, value: &Value| {
             addax_api::name::validate_node_name(text(value))
@@ -61,7 +63,7 @@ impl Request<'_> {
         }
     }
 
-    /// Why it is refused, if it is.
+    /// Returns the reason for rejecting the request, if any.
     pub fn refusal(&self, other: &Value) -> Option<String> {
         if self.new.is_null() {
             return loss(self.old, other);
@@ -85,14 +87,14 @@ fn faults(object: &Value, other: &Value) -> Vec<String> {
     let (spec, namespace) = (&object["spec"], text(&object["metadata"]["namespace"]));
     let mut faults = Vec::new();
     if namespace != NAMESPACE {
-        faults.push(format!("metadata.namespace: '{namespace}' must be '{NAMESPACE}': nobody looks at any other"));
+        faults.push(format!("metadata.namespace: '{namespace}' must be '{NAMESPACE}': other namespaces are not watched"));
     }
     match text(&object["kind"]) {
         "Volume" => {
             faults.extend(bad_hosts("spec", spec));
             let sizes = spec["size"].as_i64().zip(other["status"]["size"].as_i64()).filter(|(own, least)| own < least);
             faults.extend(
-                sizes.map(|(own, least)| format!("spec.size: {own} must be at least {least}, the size of its source")),
+                sizes.map(|(own, least)| format!("spec.size: {own} must be at least {least}, the size of the source snapshot")),
             );
         }
         "VolumeAttachment" => {
@@ -105,7 +107,7 @@ fn faults(object: &Value, other: &Value) -> Vec<String> {
         "Setting" => {
             let unknown = Some(text(&object["metadata"]["name"])).filter(|name| setting::find(name).is_none());
             faults.extend(unknown.map(|name| {
-                format!("metadata.name: there is no setting '{name}'; `addax setting list` has those that exist")
+                format!("metadata.name: there is no setting '{name}'; run `addax setting list` to see all settings")
             }));
         }
         _ => {}
@@ -129,7 +131,7 @@ fn bad_disks(node: &Node) -> Vec<String> {
         }
         let mut in_use = node.spec.disks.iter().filter(|(_, twin)| !twin.released && !disk.released);
         if let Some((twin, _)) = in_use.find(|(other, twin)| *other < name && twin.place() == place) {
-            faults.push(format!("spec.disks[{name}]: '{place}' is also disk {twin}; a device can be one disk only"));
+            faults.push(format!("spec.disks[{name}]: '{place}' is also disk {twin}; a device can back only one disk"));
         }
         let found = node.status.as_ref().and_then(|status| status.disk_status.get(name));
         let size = found.map_or(0, |found| found.storage_maximum).max(disk.size);
@@ -142,7 +144,7 @@ fn bad_disks(node: &Node) -> Vec<String> {
     faults
 }
 
-/// What a deletion would take away that is needed.
+/// Returns the reason for rejecting the deletion of an object that is still needed.
 fn loss(object: &Value, other: &Value) -> Option<String> {
     let name = text(&object["metadata"]["name"]);
     match text(&object["kind"]) {
@@ -152,7 +154,7 @@ fn loss(object: &Value, other: &Value) -> Option<String> {
             let of = text(&other["metadata"]["name"]);
             (volume.status?.config?.in_sync == [name]).then(|| {
                 format!(
-                    "{name} is the last copy of volume {of} that has every write: delete the volume, or evict the disk"
+                    "{name} is the last in-sync replica of volume {of}; delete the volume, or evict the disk"
                 )
             })
         }
@@ -162,7 +164,7 @@ fn loss(object: &Value, other: &Value) -> Option<String> {
                 .status
                 .filter(|status| condition::is_true(&status.conditions, CONDITION_READY))?;
             let copies = some(status.disk_status.into_values().flat_map(|disk| disk.scheduled_replicas.into_keys()))?;
-            Some(format!("node {name} is ready and holds {copies}: `addax node evict {name}` moves them first"))
+            Some(format!("node {name} is ready and holds {copies}; run `addax node evict {name}` to move the replicas first"))
         }
         "EngineImage" => {
             let conditions = EngineImage::deserialize(object).ok()?.status?.conditions;

@@ -1,12 +1,13 @@
-//! VolumeAttachment: of several tickets for one volume, which decides where it is attached.
+//! VolumeAttachment: selects the ticket that determines where a volume is attached.
 //!
-//! *Rules.* A volume that is to be attached stays where it is as long as any ticket wants it there. Only when it is
-//! detached is a place chosen: the ticket with the highest priority, of equals the smallest name. So a volume never
-//! moves under a workload: the old ticket goes first, the volume is detached in full, then the next ticket wins.
+//! *Rules.* A volume stays on its node as long as any ticket requests that node. A new node is chosen only when the
+//! volume is detached: the ticket with the highest priority wins, and the smallest name breaks ties. A volume therefore
+//! never moves under a workload: the old ticket is removed, the volume is fully detached, and then the next ticket
+//! wins.
 //!
-//! *Invariant.* The choice is written to `Volume.spec.nodeID` under the volume's resourceVersion.
+//! *Invariant.* The choice is written to `Volume.spec.nodeID` with the volume's resourceVersion as a precondition.
 //!
-//! *When things fail.* Every ticket that is not satisfied says why in its status.
+//! *Failures.* The status of every unsatisfied ticket gives the reason.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::{attachment_obstacle, held};
 
-/// What is to be done for an attachment now.
+/// Plans the actions for a VolumeAttachment.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (Some(old), Some(volume)) = (observed.attachments.get(name), observed.volumes.get(name)) else {
         return Vec::new();
@@ -41,7 +42,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     actions
 }
 
-/// Where the volume is to be attached; empty for nowhere.
+/// Returns the node to attach the volume to, or an empty string if it should be detached.
 fn desired_node<'a>(
     observed: &Observed,
     volume: &'a Volume,
@@ -58,7 +59,7 @@ fn desired_node<'a>(
     }
     let able = |node: &str| observed.nodes.get(node).is_some() && observed.is_alive(node, now);
     let known = attachment.spec.tickets.iter().filter(|(_, ticket)| able(&ticket.node_id));
-    // Of equal priorities the smallest name: the maximum keeps the last of equals, so names are compared in reverse.
+    // The smallest name wins among equal priorities. Because this takes the maximum, names are compared in reverse.
     let winner = known.max_by(|(a_id, a), (b_id, b)| {
         let by_priority = a.type_.priority().cmp(&b.type_.priority());
         by_priority.then_with(|| b_id.cmp(a_id))
@@ -66,7 +67,7 @@ fn desired_node<'a>(
     winner.map_or("", |(_, ticket)| ticket.node_id.as_str())
 }
 
-/// Only what is detached in full can be attached.
+/// Only a fully detached volume can be attached.
 fn can_attach(observed: &Observed, volume: &Volume) -> bool {
     let detached = state(volume) == VolumeState::Detached && held(volume).is_none();
     detached && !volume.is_deleting() && observed.engine_of(&volume.reference().name).is_none()
@@ -76,7 +77,7 @@ fn state(volume: &Volume) -> VolumeState {
     volume.status.as_ref().map_or(VolumeState::Creating, |status| status.state)
 }
 
-/// How the holder of a ticket withdraws it.
+/// Returns instructions for withdrawing a ticket.
 pub fn release(volume: &str, id: &str, ticket: &Ticket) -> String {
     match ticket.type_ {
         TicketType::Api if id == TICKET_CLI => format!("run `addax volume detach {volume}`"),
@@ -121,7 +122,7 @@ fn judge(
         return refused(format!("the volume is attached to node {node} for ticket {id}; to detach it first, {remedy}"));
     }
     if let Some(why) = held(volume) {
-        return refused(format!("the volume is held: {why}"));
+        return refused(format!("the volume is on hold: {why}"));
     }
     let current = volume.status.as_ref().map_or("", |status| status.current_node_id.as_str());
     let shuts_out = ticket.type_.is_for_hosts() && volume.status.as_ref().is_some_and(|status| status.maintenance);
@@ -232,7 +233,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// Whatever the tickets, the winner is theirs, and none outranks it.
+        /// The winner is always one of the tickets, and no ticket outranks it.
         #[test]
         fn no_ticket_outranks_the_winner(tickets in proptest::collection::btree_map("[a-d]{1,2}", (0..3_usize, 1..3_usize), 1..6)) {
             let types = [TicketType::Api, TicketType::CsiAttacher, TicketType::Maintenance];

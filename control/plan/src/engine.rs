@@ -1,18 +1,20 @@
-//! Engine: keeps the single writer of a volume running on its node, and closes it in order.
+//! Engine: keeps the single writer of a volume running on its node, and closes it cleanly.
 //!
-//! *States.* unknown while the node is dead or its agent silent; otherwise what the agent says; stopped when the agent
-//! does not know it.
+//! *States.* Unknown while the node is down or its agent does not respond. Otherwise the state that the agent reports,
+//! or stopped if the agent has no such engine.
 //!
-//! *Flow.* Running is wanted: start it, then keep its replicas and hosts as the spec has them. A replica that left the
-//! spec is taken out of the volume's record by the engine; one that is new there is rebuilt. Stopped is wanted, or the
-//! object is being deleted: close it, and let the object go only when the agent knows of no engine.
+//! *Flow.* If the desired state is running, the plan starts the engine and keeps its replicas and hosts as in the spec.
+//! The engine removes a replica that left the spec from the membership record, and rebuilds one that was added. If the
+//! desired state is stopped, or the object is being deleted, the plan closes the engine. The finalizer is removed only
+//! when the agent no longer has the engine.
 //!
-//! *Invariants.* On a living node an engine's object outlives the engine. On a dead node the object goes at once: the
-//! next engine's epoch fences the old one, which can acknowledge nothing more. A replica that the record may name is
-//! taken out only if its own object says so: it has failed, or is being deleted, or is gone. One that is being deleted
-//! is never taken in, although a spec made by an older record may list it again: its data goes once it is out (rule 22).
+//! *Invariants.* On a live node the Engine object outlives the engine. On a dead node the object is deleted
+//! immediately: the next engine's epoch fences the old engine, which can no longer acknowledge writes. A replica that
+//! the membership record may name is removed only if its Replica object has failed, is being deleted, or no longer
+//! exists. A replica that is being deleted is never added, even if a spec derived from an older record lists it,
+//! because its data is deleted once it has left the record (deletion, rule 22).
 //!
-//! *When things fail.* A failed call is asked again when its delay is over; what the agent said stands in the status.
+//! *Failures.* A failed call is retried after its backoff, and the agent's error is shown in the status.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +29,13 @@ use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::observed::{AgentEngine, AgentMember, AgentView, CallFailure, MemberMode, Observed, Tabled};
 use crate::model::patch;
 
-/// How long an engine that its agent calls broken is left before it is started again, in seconds.
+/// Delay in seconds before a failed engine is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
 
-/// How long an engine may take from being given a replica to its name in the record, in seconds.
+/// Time in seconds that an engine has to add a new replica to the membership record.
 const JOIN_WITHIN_SECONDS: i64 = 5;
 
-/// What is to be done for an engine now.
+/// Plans the actions for an Engine.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.engines.get(name) else {
         return Vec::new();
@@ -59,12 +61,12 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    /// The agent of the engine's node, while both live.
+    /// The agent of the engine's node, if the node is alive and the agent is connected.
     fn agent(&self) -> Option<&'a AgentView> {
         self.observed.agent(self.node).filter(|_| self.observed.is_alive(self.node, self.now))
     }
 
-    /// The engine as the agent has it, unless it is stopped.
+    /// The engine as the agent reports it, unless it is stopped.
     fn seen(&self) -> Option<&'a AgentEngine> {
         let engine = self.agent()?.engines.get(self.volume)?;
         Some(engine).filter(|engine| engine.state != InstanceState::Stopped)
@@ -87,13 +89,13 @@ impl<'a> Pass<'a> {
         self.engine.spec.desire_state == DesiredState::Running && !self.engine.is_deleting()
     }
 
-    /// Writes what the agent says into the status.
+    /// Copies the state that the agent reports into the status.
     fn mirror(&self, new: &mut Engine) {
         let now = self.now;
         let status = new.status.get_or_insert_default();
         if self.agent().is_none() {
             status.current_state = InstanceState::Unknown;
-            status.message = "the node is down, or its agent does not answer".to_owned();
+            status.message = "the node is down, or its agent does not respond".to_owned();
             let message = status.message.as_str();
             condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, false, "Unknown", message, now);
             return;
@@ -119,7 +121,7 @@ impl<'a> Pass<'a> {
                     Some(if seen.best_effort.is_some() { Consistency::BestEffort } else { Consistency::Guaranteed });
             }
             None => {
-                // A start that failed is no news any more once nobody wants the engine.
+                // A failed start is irrelevant once the engine is no longer wanted.
                 let broken = failure.is_some() && self.is_wanted();
                 status.current_state = if broken { InstanceState::Error } else { InstanceState::Stopped };
                 status.endpoint = None;
@@ -141,7 +143,8 @@ impl<'a> Pass<'a> {
         condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, running, reason, &status.message, now);
     }
 
-    /// The engine's view of each replica; one whose addition failed is out. Failed additions and removals show their error.
+    /// The engine's view of each replica. A replica that could not be added is `ERR`. Failed additions and removals
+    /// show their error.
     fn replica_modes(&self) -> BTreeMap<String, ReplicaMode> {
         let Some(seen) = self.seen() else {
             return BTreeMap::new();
@@ -169,8 +172,8 @@ impl<'a> Pass<'a> {
         modes
     }
 
-    /// An engine that has just been given a replica calls it out until the record names it. Until when to wait for that;
-    /// `None` for a replica that is in a set, or that the engine had and lost.
+    /// Returns the deadline for a newly added replica to appear in the membership record. Until it appears, the engine
+    /// reports it as out. `None` if the replica is in the record, or the engine had it and lost it.
     fn joins_until(&self, name: &str, member: &AgentMember) -> Option<Timestamp> {
         let before = self.engine.status.as_ref().and_then(|status| status.replica_modes.get(name));
         let is_new = before.is_none_or(|before| before.mode == Mode::WO && before.progress_percent.is_none());
@@ -182,7 +185,7 @@ impl<'a> Pass<'a> {
         CallTarget::Member(self.volume.to_owned(), replica.to_owned())
     }
 
-    /// The calls that bring the agent's engine to what is wanted.
+    /// Returns the calls that bring the agent's engine to the desired state.
     fn ask(&self) -> Vec<Action> {
         let Some(agent) = self.agent() else {
             return Vec::new();
@@ -206,9 +209,9 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// A volume that nobody wants any more, anywhere, is detached from its hosts before its engine is closed: only a running
-    /// engine can tell that hosts of before have let go (rule 1), and the next one has to know. A move keeps its hosts.
-    /// An engine that cannot do it is closed all the same.
+    /// Whether hosts must be removed before the engine is closed. This applies when the volume is not wanted on any
+    /// node: only a running engine can record that the previous hosts have detached, which the next engine must know
+    /// (acknowledgement, rule 1). A volume that moves keeps its hosts. If the call fails, the engine is closed anyway.
     fn hosts_detach_first(&self, seen: &AgentEngine) -> bool {
         let volume = self.observed.volumes.get(self.volume);
         let wanted = volume.is_some_and(|volume| !volume.spec.node_id.is_empty() && !volume.is_deleting());
@@ -243,7 +246,8 @@ impl<'a> Pass<'a> {
         self.observed.volumes.get(self.volume).map_or(0, |volume| volume.spec.number_of_replicas)
     }
 
-    /// The image for a process of its own: the volume's, else the one that has stayed up as the node's, once that is known.
+    /// The image for a dedicated process: the volume's own image or else, once known, the last image that ran stably as
+    /// the node's process.
     fn image(&self) -> Option<&str> {
         match Some(&self.engine.spec).filter(|spec| spec.isolated)?.image.as_str() {
             "" => Some(&self.agent()?.software.program.as_ref()?.proven),
@@ -277,7 +281,7 @@ impl<'a> Pass<'a> {
         wanted.sort();
         present.sort();
         let access_policy = &self.engine.spec.access_policy;
-        // Of a Secret that was not listed yet the agent may know more than this manager.
+        // If the Secret is not in the cache yet, the agent may have a newer version than this manager knows.
         let is_current = |(host, secret)| {
             self.observed
                 .kubernetes
@@ -328,19 +332,19 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the replica's own object says that the volume does without it.
+    /// Whether the Replica object has failed, is being deleted, or no longer exists.
     fn is_given_up(&self, replica: &str) -> bool {
         let object = self.observed.replicas.get(replica);
         self.is_leaving(replica) || object.is_some_and(|object| object.spec.failed_at.is_some())
     }
 
-    /// Whether the replica's data may go at any moment at which the record does not name it.
+    /// Whether the replica's data may be deleted as soon as the membership record does not name it.
     fn is_leaving(&self, replica: &str) -> bool {
         self.observed.replicas.get(replica).is_none_or(Tabled::is_deleting)
     }
 }
 
-/// A replica that the engine was given a moment ago.
+/// The mode of a replica that was just added to the engine.
 fn joining(member: &AgentMember) -> ReplicaMode {
     ReplicaMode {
         mode: Mode::WO,
@@ -427,10 +431,10 @@ mod tests {
         assert_eq!(calls(&plan(&seen, "v-e", at(0))), [detach]);
         seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().allowed_hosts.clear();
         assert_eq!(calls(&plan(&seen, "v-e", at(0))), std::slice::from_ref(&stop));
-        // It moves: its hosts go with it.
+        // A volume that moves keeps its hosts.
         let moving = closing(running(&BOTH)).with(volume("v").wanted_on("n2"));
         assert_eq!(calls(&plan(&moving, "v-e", at(0))), std::slice::from_ref(&stop));
-        // It was tried.
+        // The call has failed once.
         let target = CallTarget::Engine("v".to_owned());
         let failed = closing(running(&BOTH)).with(volume("v")).with(failure("n1", target, "no answer", 10));
         assert_eq!(calls(&plan(&failed, "v-e", at(10))), [stop]);
@@ -462,7 +466,7 @@ mod tests {
     fn a_member_leaves_the_record_only_if_its_object_says_so() {
         let remove = AgentCall::RemoveReplica { volume: "v".to_owned(), replica: "b".to_owned() };
         let without_b = |seen: Observed| seen.with(engine("v").on("n1").replicas(&["a"]));
-        // In sync, and its object is in order: an address that is missing is no reason.
+        // The replica is in sync and its object is healthy, so a missing address does not remove it.
         assert!(calls(&plan(&without_b(running(&BOTH)), "v-e", at(0))).is_empty());
         let leaving = without_b(running(&BOTH)).with(replica("b", "v").on("n3", "d").deleting());
         assert_eq!(calls(&plan(&leaving, "v-e", at(0))), std::slice::from_ref(&remove));
@@ -498,7 +502,7 @@ mod tests {
         assert_eq!(shown(&after), Mode::WO);
         assert_eq!(shown(&after.apply(&plan(&after, "v-e", at(4)))), Mode::WO);
         assert_eq!(shown(&after.apply(&plan(&after, "v-e", at(5)))), Mode::ERR);
-        // One that was in a set before is out at once.
+        // A replica that was in the record before is reported as out immediately.
         let lost = seen.with(engine("v").on("n1").replicas(&["a", "b"]).modes(&[("b", Mode::RW)]));
         assert_eq!(shown(&lost.apply(&plan(&lost, "v-e", at(1)))), Mode::ERR);
     }

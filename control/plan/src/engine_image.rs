@@ -1,4 +1,5 @@
-//! EngineImage: every agent gets a copy of every image; the object says who lacks it, and stays while somebody uses it.
+//! EngineImage: deploys every image to every agent. The status lists the nodes that lack the image, and the object is
+//! not deleted while the image is in use.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +13,12 @@ use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::observed::{AgentView, Observed, Tabled};
 use crate::model::patch::{self, some};
 
-/// The version of the agent's copy, if that is of just this image.
+/// The version of the agent's copy of the image, if its digest matches.
 fn version<'a>(agent: &'a AgentView, name: &str, image: &EngineImage) -> Option<&'a String> {
     agent.software.images.get(name).filter(|(digest, _)| *digest == image.spec.sha256).map(|(_, version)| version)
 }
 
-/// What an agent has of each image.
+/// The status of each image on an agent.
 pub(crate) fn on_node(observed: &Observed, agent: &AgentView) -> BTreeMap<String, ImageStatus> {
     let told = |(name, image): (&str, &EngineImage)| {
         let failure = agent.failures.get(&CallTarget::Image(name.to_owned()));
@@ -28,7 +29,7 @@ pub(crate) fn on_node(observed: &Observed, agent: &AgentView) -> BTreeMap<String
     observed.engine_images.entries().map(told).collect()
 }
 
-/// The calls after which an agent has the images that there are, and no others.
+/// Returns the calls that deploy missing images to an agent and remove deleted ones.
 pub(crate) fn deploy(observed: &Observed, node: &str, agent: &AgentView, now: Timestamp) -> Vec<Action> {
     let lacking = observed.engine_images.entries().filter(|(name, image)| version(agent, name, image).is_none());
     let put = lacking.map(|(name, image)| AgentCall::PutImage {
@@ -52,7 +53,7 @@ pub(crate) fn lacks(observed: &Observed, node: &str, image: &str) -> Option<Stri
     }
 }
 
-/// What is to be done for an image now.
+/// Plans the actions for an EngineImage.
 pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.engine_images.get(name) else { return Vec::new() };
     let agents = || {

@@ -1,12 +1,15 @@
-//! How often people are told of something: what happens again is counted, not told again, and no object can flood the
-//! rest.
+//! Event deduplication and rate limiting: repeated events are counted, and no object can crowd out the events of
+//! others.
 //!
-//! *Rules.* 1. The same words about the same object, within [`SERIES_SECONDS`] of the last time, are one series: its
-//! count is written, at most every [`COUNT_SECONDS`]. 2. An object may tell of [`BURST`] different things at once, and
-//! of one more every [`REFILL_SECONDS`]; what is beyond is dropped, and the next thing that is told says how much that
-//! was. 3. No more than [`SERIES_MAX`] series are remembered: the one that was silent for the longest goes first.
+//! *Rules.*
+//! 1. Identical events about the same object, each within [`SERIES_SECONDS`] of the previous one, form a series. Its
+//!    count is written at most every [`COUNT_SECONDS`].
+//! 2. An object may emit a burst of [`BURST`] distinct events, and one more every [`REFILL_SECONDS`]. Further events
+//!    are dropped, and the next emitted event reports how many.
+//! 3. At most [`SERIES_MAX`] series are tracked. The least recently seen one is evicted first.
 //!
-//! *When things fail.* What is remembered is lost with the manager: then a series begins anew. Nothing rests on it.
+//! *Failures.* The state is lost when the manager restarts, and series then start over. Correctness does not depend on
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -14,58 +17,58 @@ use jiff::Timestamp;
 
 use crate::model::action::Severity;
 
-/// Silence after which the same words begin a new series, in seconds.
+/// Idle time in seconds after which an identical event starts a new series.
 pub const SERIES_SECONDS: i64 = 360;
-/// Least time between two counts that are written, in seconds.
+/// Minimum interval in seconds between two writes of a series' count.
 pub const COUNT_SECONDS: i64 = 10;
-/// Different things that an object may tell of at once.
+/// Maximum burst of distinct events per object.
 pub const BURST: u32 = 20;
-/// Time after which it may tell of one more, in seconds.
+/// Interval in seconds at which an object may emit one more event.
 pub const REFILL_SECONDS: i64 = 30;
-/// Series that are remembered.
+/// Maximum number of tracked series.
 pub const SERIES_MAX: usize = 2048;
 
-/// Something to be told.
+/// The contents of an event, by which duplicates are recognized.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Words {
     /// `metadata.uid` of the object.
     pub uid: String,
-    /// Whether somebody should worry.
+    /// Whether the event is a warning.
     pub warning: bool,
     /// The cause, in one word.
     pub reason: String,
-    /// The sentence.
+    /// The message.
     pub message: String,
 }
 
 impl Words {
-    /// What an event about an object says.
+    /// Creates the key of an event about an object.
     pub fn new(uid: &str, severity: Severity, reason: &str, message: &str) -> Self {
         let warning = severity == Severity::Warning;
         Self { uid: uid.to_owned(), warning, reason: reason.to_owned(), message: message.to_owned() }
     }
 }
 
-/// What to do about it.
+/// What to do with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Telling {
-    /// Tell of it under the name that was offered. So many other things about the object were dropped before.
+    /// Create an Event with the proposed name.
     New {
-        /// How many.
+        /// Number of earlier events about the object that were dropped.
         dropped: u32,
     },
-    /// It was told under that name: write how often it has happened.
+    /// Update the count of an existing Event.
     Again {
-        /// The name.
+        /// Name of the Event.
         name: String,
-        /// How often, the first time included.
+        /// Number of occurrences, including the first.
         count: u32,
     },
-    /// Nothing.
+    /// Write nothing.
     Silent,
 }
 
-/// What was told of lately.
+/// Tracks recent events to deduplicate and rate-limit them.
 #[derive(Debug, Default)]
 pub struct Teller {
     series: BTreeMap<Words, Series>,
@@ -88,7 +91,7 @@ struct Budget {
 }
 
 impl Teller {
-    /// Decides about something that has happened now; `name` is what it would be told under.
+    /// Decides how to record an event that occurs now. `name` is the name that a new Event would get.
     pub fn tell(&mut self, words: &Words, name: &str, now: Timestamp) -> Telling {
         self.forget(now);
         if let Some(series) = self.series.get_mut(words) {
@@ -112,7 +115,7 @@ impl Teller {
         Telling::New { dropped }
     }
 
-    /// What was told is gone, or could not be: the same words are told anew.
+    /// Forgets a series whose Event was deleted or could not be written, so the next occurrence creates a new Event.
     pub fn lost(&mut self, words: &Words) {
         self.series.remove(words);
     }
@@ -142,7 +145,7 @@ impl Budget {
     }
 }
 
-/// From one time to another, in seconds; a clock that has gone back makes it long, so that nobody is silenced by it.
+/// Elapsed seconds. If the clock has gone backwards, returns the maximum so that no event is suppressed.
 fn seconds(from: Timestamp, to: Timestamp) -> i64 {
     if to < from { i64::MAX } else { to.duration_since(from).as_secs() }
 }
@@ -170,8 +173,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens, an object writes no more than it may, others are not silenced by it, and what is
-        /// remembered is bounded.
+        /// An object never exceeds its rate limit or suppresses the events of others, and memory use is bounded.
         #[test]
         fn nobody_floods_the_rest(steps in prop::collection::vec((0..3_i64, 0..400_u32), 1..600)) {
             let mut teller = Teller::default();

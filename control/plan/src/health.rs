@@ -1,10 +1,10 @@
-//! Whether a replica can be relied on, judged from its node, its disk and its own status (truthful health, rule 26).
+//! Evaluates a replica's health from its node, its disk and its own status (truthful health, rule 26).
 //!
-//! The membership record only changes while an engine runs, so it says nothing about failures of a detached volume. Every
+//! The membership record only changes while an engine runs, so it does not reflect failures of a detached volume. Every
 //! decision that counts replicas therefore combines the record with [`fault`].
 //!
-//! *Invariant.* A replica without a fault is running, on a live node, on a disk that has no lasting failure, and not known to be
-//! rolled back.
+//! *Invariant.* A replica without a fault is running, on a live node, on a disk that has no lasting failure, and not
+//! known to be rolled back.
 
 use std::fmt;
 
@@ -34,7 +34,7 @@ pub enum Cause<'a> {
     Starting,
 }
 
-/// A replica that is not healthy. Displays as the replica, its place and the root cause.
+/// An unhealthy replica. Displays as the replica, its placement and the root cause.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault<'a> {
     /// The replica.
@@ -81,7 +81,7 @@ fn instance_ready(replica: &Replica) -> Option<&Condition> {
     condition::get(&replica.status.as_ref()?.conditions, CONDITION_INSTANCE_READY)
 }
 
-/// Names a replica with its place, for messages.
+/// Formats a replica's name and placement for messages.
 pub(crate) fn named(replica: &Replica) -> String {
     format!("replica {} on {}/{}", replica.name_any(), replica.spec.node_id, replica.spec.disk_id)
 }

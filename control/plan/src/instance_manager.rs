@@ -1,8 +1,8 @@
-//! InstanceManager: made by its own node's manager; its status mirrors what the agent runs.
+//! InstanceManager: created by the manager of its node. Its status mirrors what the agent runs.
 //!
-//! An engine that runs without an Engine object on this node is an old one: the volume was detached or moved while the
-//! node was away. Its epoch is over, so it can acknowledge nothing; it is stopped here. Replicas without an object are
-//! shown as orphans: they hold data (consistency rule 22).
+//! An engine that runs without an Engine object on this node is stale: the volume was detached or moved while the node
+//! was unavailable. Its epoch has ended, so it cannot acknowledge writes, and this plan stops it. Replicas without an
+//! object hold data, so they are reported as orphans instead (deletion, rule 22).
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::model::observed::{AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::{engine_image, orphan, rebuilds, support_bundle, upgrade};
 
-/// What is to be done for an instance manager now.
+/// Plans the actions for an InstanceManager.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.instance_managers.get(name) else {
         return create(observed, name);
@@ -48,7 +48,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         None => status.current_state = InstanceState::Unknown,
     }
     if node == observed.this_node.name {
-        // Known without asking, and it must stand here before anybody can open the stream.
+        // The address is known locally, and it must be in the status before the event stream can be opened.
         status.address = observed.this_node.agent_address.clone();
     }
     let mut actions = patch::patches(old, &new);

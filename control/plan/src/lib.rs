@@ -1,16 +1,17 @@
-//! The decisions of the control plane, as pure functions: a snapshot and the time in, actions out.
+//! The decision logic of the control plane as pure functions from the observed state and the time to actions.
 //!
-//! *What it is.* [`plan`] looks at one object in the snapshot ([`model::observed::Observed`]) and says what its owner has to
-//! do now ([`model::action::Action`]). Nothing here talks to an API server or an agent, knows a clock or draws a random
-//! number, so every decision can be tried in a test in microseconds, and made twice it is the same.
+//! *Overview.* [`plan`] evaluates one object in the observed state ([`observed::Observed`]) and returns the actions for
+//! its owner ([`action::Action`]). This crate does not call an API server or an agent, read a clock or use randomness,
+//! so every decision is deterministic and can be tested in microseconds.
 //!
-//! *Flow.* `ownership` first: a manager acts only on what it owns. Then the kind's own file decides.
+//! *Flow.* `ownership` runs first, because a manager acts only on objects that it owns. The module of the object's kind
+//! then plans the actions.
 //!
-//! *Invariants.* Plans look at levels: whatever was missed, the next plan asks for it again. At rest they ask for
-//! nothing. No plan ever asks for the removal of data that a volume's record names (consistency rule 22), and none
-//! initialises a record while any replica holds data (rule 21).
+//! *Invariants.* Plans are level-triggered: the next plan requests whatever is still missing, and in steady state a
+//! plan requests nothing. No plan deletes data that a volume's membership record names (deletion, rule 22), or
+//! initializes a record while any replica holds data (missing or stale record, rule 21).
 //!
-//! *When things fail.* See the contract of [`model::action`]: the doer stops at the first failure and plans again.
+//! *Failures.* The executor stops at the first failure and plans again. See the contract in [`action`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -50,8 +51,8 @@ use crate::model::action::{Action, Key, Kind};
 use crate::model::observed::Observed;
 use crate::ownership::Verdict;
 
-/// What this manager is to do for one object now: nothing if another owns it, a claim if it should own it, else what
-/// the kind's plan says. The object need not exist: see [`related::bootstrap`].
+/// Returns this manager's actions for one object: none if another manager owns it, a claim if this manager should own
+/// it, and otherwise the plan of its kind. The object does not have to exist: see [`related::bootstrap`].
 pub fn plan(observed: &Observed, key: &Key, now: Timestamp) -> Vec<Action> {
     match ownership::verdict(observed, key, now) {
         Verdict::NotMine => Vec::new(),

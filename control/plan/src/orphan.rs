@@ -1,9 +1,10 @@
-//! Orphan: data of a replica without a Replica object is shown, and adopted or removed on request.
+//! Orphan: reports replica data that has no Replica object, and adopts or deletes it on request.
 //!
-//! *Invariants* (consistency rule 22). Data is never removed while a record names it, an operator has set it aside, it backs a
-//! clone, or it holds the last copy of a snapshot (rule 26).
-//! Without an operator's word data goes only by the record of a complete volume, which is read once more just before, and
-//! against which the agent holds what the replica itself knows. An earlier volume of the same name never counts as that volume.
+//! *Invariants* (deletion, rule 22). Data is never deleted while a membership record names it, it is quarantined, it
+//! backs a clone, or it holds the last copy of a snapshot (rule 26). Without an operator's request, data is deleted
+//! only on the basis of the record of a fully replicated volume. That record is read again just before the deletion,
+//! and the agent compares it with the replica's superblock. An earlier volume of the same name never counts as that
+//! volume.
 
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
@@ -24,7 +25,7 @@ fn is_claimed(observed: &Observed, name: &str) -> bool {
     observed.replicas.get(name).is_some_and(|replica| !volume(replica).is_some_and(addax_api::Volume::is_adopting))
 }
 
-/// Makes the objects for what the node's agent holds beside the Replicas.
+/// Creates an Orphan for each replica on the node's agent that has no Replica object.
 pub(crate) fn find(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Action> {
     let is_unknown = |name: &str| !is_claimed(observed, name) && observed.orphans.get(name).is_none();
     let create = |(name, seen): (&String, &AgentReplica)| {
@@ -41,7 +42,7 @@ pub(crate) fn find(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Ac
     agent.replicas.iter().filter(|(name, _)| is_unknown(name)).map(create).collect()
 }
 
-/// What is to be done for an orphan now.
+/// Plans the actions for an Orphan.
 pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.orphans.get(name).filter(|orphan| !orphan.is_deleting()) else { return Vec::new() };
     let node = old.spec.node_id.as_str();
@@ -79,7 +80,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
         Some((_, _, Fate::Stays(reason, message))) => (reason, message),
         Some((_, _, Fate::GoesAt(due))) => {
             more.push(Action::RequeueAt(due));
-            ("GracePeriod", format!("it is removed at {due:.0}"))
+            ("GracePeriod", format!("the orphan will be deleted at {due:.0}"))
         }
         Some((agent, seen, Fate::Goes(record))) => {
             let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
@@ -96,7 +97,7 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
             ("AgentRejected", format!("{error}; {}", health::fix_on_node(node)))
         }
     };
-    // A wish that stood would be carried out when nobody thinks of it any more.
+    // Clear a request that cannot be executed now, or it could delete data unexpectedly much later.
     new.spec.delete_data &= reason == "AgentRejected";
     let status = new.status.get_or_insert_default();
     condition::set(&mut status.conditions, CONDITION_RETAINED, true, reason, &message, now);
@@ -114,7 +115,7 @@ fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
 enum Fate {
     Stays(&'static str, String),
     GoesAt(Timestamp),
-    /// By this record, or by an operator's word.
+    /// Deletion is authorized by this membership record, or by an operator if `None`.
     Goes(Option<Box<DeleteBy>>),
 }
 
@@ -127,7 +128,7 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
     let of = seen.volume.as_str();
     let (name, volume) = (orphan.name_any(), observed.volumes.get(of));
     if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {
-        return Fate::Stays("InUse", format!("the status of volume {of} names it"));
+        return Fate::Stays("InUse", format!("the status of volume {of} refers to this replica"));
     }
     let uuid = orphan.status.as_ref().and_then(|status| status.label.as_ref()).map(|label| label.volume_uuid.as_str());
     let is_of_other = uuid.is_some_and(|uuid| !uuid.is_empty() && volume.is_some_and(|volume| volume.uuid() != uuid));
@@ -143,31 +144,32 @@ fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timesta
     if orphan.spec.delete_data {
         return Fate::Goes(None);
     }
-    let by_hand = format!("`addax orphan delete {name}` removes it");
+    let by_hand = format!("run `addax orphan delete {name}` to delete the orphan");
     if volume.is_none() {
         let adopt =
-            format!("it may be all that is left of volume {of}; `addax volume adopt {of}` recreates the volume");
-        return Fate::Stays("NoMembershipRecord", format!("{adopt}, and {by_hand}"));
+            format!("the orphan may be all that is left of volume {of}; run `addax volume adopt {of}` to recreate \
+             the volume");
+        return Fate::Stays("NoMembershipRecord", format!("{adopt}, or {by_hand}"));
     }
     if is_of_other || uuid == Some("") {
         let is = if is_of_other { "belongs" } else { "may belong" };
-        let adopt = format!("`addax volume adopt {of}` recreates that volume when the name is free");
-        return Fate::Stays("OtherVolume", format!("it {is} to an earlier volume named {of}; {adopt}, and {by_hand}"));
+        let adopt = format!("run `addax volume adopt {of}` to recreate that volume once the name is free");
+        return Fate::Stays("OtherVolume", format!("the orphan {is} to an earlier volume named {of}; {adopt}, or {by_hand}"));
     }
     let trusted = volume.filter(|volume| crate::model::predicates::held(volume).is_none());
     let Some((volume, by)) = trusted.and_then(|volume| Some((volume, judged_by(volume, &name)?))) else {
-        return Fate::Stays("NoMembershipRecord", format!("it may be all that is left of volume {of}; {by_hand}"));
+        return Fate::Stays("NoMembershipRecord", format!("the orphan may be all that is left of volume {of}; {by_hand}"));
     };
     let settings = observed.settings_in_force();
     if !settings.orphan_auto_deletion {
         return Fate::Stays("NotRequested", by_hand);
     }
-    // The record of a detached volume names lost copies too.
+    // The membership record of a detached volume also names lost replicas.
     let lives = |copy: &&Replica| health::fault(observed, copy, now).is_none();
     if by.record.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(lives).count()
         < volume.spec.number_of_replicas as usize
     {
-        return Fate::Stays("VolumeDegraded", format!("volume {of} lacks copies; {by_hand}"));
+        return Fate::Stays("VolumeDegraded", format!("volume {of} has too few healthy replicas; {by_hand}"));
     }
     let found_at = orphan.creation_timestamp().map_or(now, |time| time.0);
     let due = patch::after(found_at, settings.orphan_auto_deletion_grace_seconds);

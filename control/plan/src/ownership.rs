@@ -1,15 +1,18 @@
-//! Who acts on an object: every object has one owner, the node in `status.ownerID`, and only that node's manager acts.
+//! Object ownership: every object has one owner, the node in `status.ownerID`, and only that node's manager acts on it.
 //!
-//! *Rules.* 1. The node that the object stands on (the attach node, the node of a replica or engine) owns it while that
-//! node is alive, so that control is next to the data. 2. Otherwise the present owner keeps it while alive. 3. Otherwise
-//! one successor takes it, which all managers choose alike among the living (rendezvous hash).
+//! *Rules.*
+//! 1. The node that the object is assigned to (the attached node, or the node of a replica or engine) owns it while
+//!    that node is alive, which keeps control close to the data.
+//! 2. Otherwise the current owner keeps it while alive.
+//! 3. Otherwise all managers choose the same successor among the live nodes by rendezvous hashing.
 //!
-//! *Invariant.* A claim is a write of the owner under the object's resourceVersion: of two managers that disagree about
-//! who is alive one fails. An old owner's writes in flight fail on the same version. Caches of different kinds are of
-//! different ages, so the version of another object says nothing of who owns this one: see `fenced`.
+//! *Invariant.* A claim writes the owner with the object's resourceVersion as a precondition, so if two managers
+//! disagree about which nodes are alive, one of them fails. In-flight writes of the previous owner fail on the same
+//! precondition. The caches of different kinds lag independently, so another object's version implies nothing about the
+//! owner of this one: see `fenced`.
 //!
-//! *When things fail.* A manager that could not renew its own lease in time must stop acting; the one who takes over
-//! starts from the objects alone.
+//! *Failures.* A manager that could not renew its own lease in time must stop acting. Its successor needs only the
+//! objects to continue.
 
 use jiff::Timestamp;
 
@@ -18,18 +21,18 @@ use crate::model::hash::rendezvous;
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 
-/// What a manager is to do with an object.
+/// A manager's ownership decision for an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It owns the object: act.
+    /// This manager owns the object and acts on it.
     Mine,
-    /// It should own the object: write its name first.
+    /// This manager should own the object and must claim it first.
     Claim,
-    /// Somebody else does.
+    /// Another manager owns the object, or should own it.
     NotMine,
 }
 
-/// What this manager is to do with the object, or with the place of one that does not exist yet.
+/// Determines whether this manager is responsible for the object, which may not exist yet.
 pub fn verdict(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
     let me = observed.this_node.name.as_str();
     let Some((owner, preferred)) = owner_and_preferred(observed, key) else {
@@ -44,7 +47,8 @@ pub fn verdict(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
     }
 }
 
-/// Objects that somebody has to make: each node its own, settings the one who would own them.
+/// Decides which manager creates a missing object. Each node creates its own objects, and a Setting is created by its
+/// future owner.
 fn verdict_missing(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
     let me = observed.this_node.name.as_str();
     let mine = match key.kind {
@@ -71,7 +75,7 @@ fn adopter<'a>(observed: &'a Observed, key: &Key, now: Timestamp) -> Option<&'a 
     rendezvous(observed.live_nodes(now).filter(reads_superblocks), &[&key.name])
 }
 
-/// The rules, in their order.
+/// Applies the ownership rules in order.
 fn desired_owner<'a>(
     observed: &'a Observed,
     key: &Key,
@@ -115,8 +119,8 @@ pub(crate) fn claim(observed: &Observed, key: &Key) -> Vec<Action> {
     actions.unwrap_or_default()
 }
 
-/// Makes a plan hold only while its object is as it was seen, and so still this manager's: whatever reaches beyond the object comes
-/// after a write or a confirmation of the object itself.
+/// Makes a plan conditional on its object being unchanged, and therefore still owned by this manager. Any action with
+/// an effect outside the object is preceded by a write or a confirmation of the object itself.
 pub(crate) fn fenced(observed: &Observed, key: &Key, mut actions: Vec<Action>) -> Vec<Action> {
     let is_own = |object: &ObjectRef| object.kind == key.kind && object.name == key.name;
     for (at, action) in actions.iter().enumerate() {
@@ -140,7 +144,7 @@ pub(crate) fn fenced(observed: &Observed, key: &Key, mut actions: Vec<Action>) -
     actions
 }
 
-/// When the next lease runs out, if none is renewed: the time at which every plan may change.
+/// Returns when the next lease expires unless it is renewed. Any plan may change at that time.
 pub fn next_expiry(observed: &Observed, now: Timestamp) -> Option<Timestamp> {
     observed.leases.values().map(|lease| lease.expires_at()).filter(|at| *at > now).min()
 }

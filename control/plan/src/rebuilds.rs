@@ -1,10 +1,11 @@
-//! What the rebuilds of all volumes may take together: how many a node receives at once, and how fast they copy.
+//! Limits on the rebuilds of all volumes: the number of concurrent rebuilds that a node receives, and their bandwidth.
 //!
-//! *Rules.* A rebuild counts from the moment at which a running engine is given a replica that is not in sync. The cluster's
-//! bandwidth goes in equal parts to the nodes whose engines rebuild, and no node gets more than a node may have.
+//! *Rules.* A rebuild counts from the moment at which a running engine is given a replica that is not in sync. The
+//! cluster bandwidth limit is divided equally among the nodes whose engines are rebuilding, and each share is capped by
+//! the per-node limit.
 //!
-//! *Invariant.* None that is exact: managers decide apart, so rebuilds that begin at the same moment may exceed the count, and
-//! the bandwidth may be exceeded for [`LOOK_SECONDS`] after another node has begun.
+//! *Invariant.* The limits are approximate. Managers decide independently, so rebuilds that start simultaneously may
+//! exceed the count, and the bandwidth may be exceeded for [`LOOK_SECONDS`] after another node starts a rebuild.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +17,10 @@ use crate::model::action::{Action, AgentCall, Key, Kind};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 
-/// How often a node that rebuilds looks with how many it shares, in seconds.
+/// Interval in seconds at which a rebuilding node recomputes its bandwidth share.
 const LOOK_SECONDS: i64 = 2;
-/// Volumes that are looked at for a node when a rebuild may have ended there; the others look by their own timers.
+/// Number of waiting volumes per node to reconcile when a rebuild may have ended there. The others rely on their own
+/// timers.
 const NEXT_IN_LINE: usize = 2;
 
 /// Every replica that is being rebuilt, with its engine.
@@ -39,7 +41,7 @@ pub(crate) fn received_by(observed: &Observed, node: &str) -> usize {
     under_way(observed).filter(|(_, replica)| replica.spec.node_id == node).count()
 }
 
-/// Volumes of this manager that may have their turn when a rebuild of that engine ends.
+/// Returns this manager's volumes that may start a rebuild when a rebuild of the given engine ends.
 pub(crate) fn next_in_line(observed: &Observed, engine: &Engine) -> Vec<Key> {
     if !engine.is_notable() {
         return Vec::new();
@@ -56,7 +58,7 @@ pub(crate) fn next_in_line(observed: &Observed, engine: &Engine) -> Vec<Key> {
     next.map(|replica| Key::new(Kind::Volume, &replica.spec.volume_name)).collect()
 }
 
-/// Gives the node's agent its part of the bandwidth.
+/// Sets the node's share of the rebuild bandwidth on its agent.
 pub(crate) fn limit(observed: &Observed, node: &str, now: Timestamp) -> Vec<Action> {
     let Some(agent) = observed.agent(node) else { return Vec::new() };
     let settings = observed.settings_in_force();

@@ -1,6 +1,6 @@
-//! Which plans a change concerns: from what has changed to the objects to look at again.
+//! Maps a change to the objects that must be reconciled.
 //!
-//! The manager asks here after every watch event and every word of an agent, so that nothing has to be polled.
+//! The manager calls this module after every watch event and every agent event, so nothing has to be polled.
 
 use std::collections::BTreeSet;
 
@@ -14,15 +14,15 @@ use crate::model::action::{Key, Kind};
 use crate::model::observed::{Observed, Tabled};
 use crate::{rebuilds, recurring};
 
-/// The objects that this manager has to make if they are missing; plan these once at the start.
+/// The objects that this manager creates if they are missing. Reconcile them once at startup.
 pub fn bootstrap(observed: &Observed) -> Vec<Key> {
     let me = observed.this_node.name.as_str();
     let own = [Key::new(Kind::Node, me), Key::new(Kind::InstanceManager, me)];
     own.into_iter().chain(SETTINGS.iter().map(|info| Key::new(Kind::Setting, info.name))).collect()
 }
 
-/// Every object there is, and those to be made: what to plan at the start, when a lease has run out or come back, and
-/// when a setting has changed.
+/// All existing objects and those to be created. Reconcile them at startup, when a lease expires or becomes valid
+/// again, and when a setting changes.
 pub fn everything(observed: &Observed) -> BTreeSet<Key> {
     let mut keys: BTreeSet<Key> = bootstrap(observed).into_iter().collect();
     keys.extend(Kind::ALL.into_iter().flat_map(|kind| all_of(observed, kind)));
@@ -40,21 +40,21 @@ fn owned<K: Tabled + 'static>(observed: &Observed) -> impl Iterator<Item = Key> 
     own.map(|(name, _)| Key::new(K::KIND, name))
 }
 
-/// The plans that what Kubernetes says of a node, its pods or its budget concerns.
+/// The objects affected by a change to a Kubernetes Node, its pods or its PodDisruptionBudget.
 pub fn of_kubernetes_node(observed: &Observed, node: &str) -> Vec<Key> {
     let volumes = observed.volumes.on_node(node).map(|volume| Key::new(Kind::Volume, &volume.reference().name));
     volumes.chain([Key::new(Kind::Node, node)]).collect()
 }
 
-/// The plans of this node's engines that have a host with that Secret.
+/// This node's engines that have a host that uses the Secret.
 pub fn of_secret(observed: &Observed, secret: &str) -> Vec<Key> {
     let engines = observed.engines.on_node(&observed.this_node.name);
     let concerned = engines.filter(|engine| engine.spec.access_policy.host_secrets.values().any(|name| name == secret));
     concerned.map(|engine| Key::new(Kind::Engine, &engine.reference().name)).collect()
 }
 
-/// The plans that a change of this object concerns. Ask with the snapshot before and the one after the change: an
-/// object that is gone no longer says what it belonged to.
+/// The objects affected by a change to this object. Call it with the observed state both before and after the change,
+/// because a deleted object no longer shows what it belonged to.
 pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
     let name = key.name.as_str();
     let mut keys = BTreeSet::from([key.clone()]);
@@ -99,11 +99,11 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.extend(replica.spec.sources.iter().flat_map(|source| resting_under(observed, &source.replica)));
             }
         }
-        // A node's readiness, tags and disks decide placements, its agent's address goes into engines.
+        // A node's readiness, tags and disks affect scheduling, and its agent's address is written to Engine specs.
         Kind::Node => {
             keys.extend(owned::<Volume>(observed).chain(owned::<VolumeAttachment>(observed)));
             keys.extend(owned::<addax_api::Orphan>(observed).chain([Key::new(Kind::InstanceManager, name)]));
-            // Those that wait for the node to remove their data do not wait for one that is gone.
+            // Replicas that wait for the node to delete their data stop waiting when the node is removed.
             let leaving = observed.replicas.on_node(name).filter(|replica| replica.is_deleting());
             keys.extend(leaving.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
             keys.extend(waiting_for_disks(observed));
@@ -121,7 +121,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         }
         Kind::SupportBundle => keys.extend([own_agent()]),
         Kind::Setting => keys.extend(everything(observed)),
-        // The next one in line, the one after it, replicas that are to delete it, and a volume that waits for its end.
+        // Affects the next pending snapshot, its children, replicas that must delete it, and a volume that waits for
+        // its deletion.
         Kind::Snapshot => {
             if let Some(snapshot) = observed.snapshots.get(name) {
                 let volume = snapshot.spec.volume.as_str();
@@ -141,21 +142,21 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
     keys
 }
 
-/// What may wait for a copy that rests on a replica's snapshots to go: the replica and its volume's snapshots.
+/// The objects that may be waiting for the deletion of a clone of this replica: the replica and its volume's snapshots.
 fn resting_under(observed: &Observed, replica: &str) -> impl Iterator<Item = Key> {
     let found = observed.replicas.get(replica);
     let snapshots = found.into_iter().flat_map(|found| snapshots_of(observed, &found.spec.volume_name));
     snapshots.chain([Key::new(Kind::Replica, replica)])
 }
 
-/// The copies that may get a snapshot from a replica, as soon as it runs.
+/// The replicas that may copy a snapshot from this replica once it is running.
 fn getting_from<'a>(observed: &'a Observed, replica: &Replica) -> impl Iterator<Item = Key> + use<'a> {
     let whole = observed.replicas.notable().filter(|other| !other.spec.full_clone_of.is_empty());
     let all = observed.replicas.of_volume(&replica.spec.volume_name).chain(whole);
     all.map(|other| Key::new(Kind::Replica, &other.reference().name))
 }
 
-/// The copies whose data is to begin as the snapshot.
+/// The replicas that are initialized by copying the snapshot.
 fn beginning_as<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Item = Key> + use<'a> {
     let uuid =
         observed.snapshots.get(snapshot).and_then(|found| found.status.as_ref()).map(|status| status.uuid.clone());
@@ -164,7 +165,7 @@ fn beginning_as<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Ite
     observed.replicas.notable().filter(begins).map(|copy| Key::new(Kind::Replica, &copy.reference().name))
 }
 
-/// The volumes that are to begin as the snapshot.
+/// The uninitialized volumes whose source is the snapshot.
 fn waiting_for_snapshot<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Item = Key> + use<'a> {
     let snapshot = snapshot.to_owned();
     let waits = move |volume: &&Volume| {
@@ -209,8 +210,8 @@ fn of_volume(observed: &Observed, volume: &str) -> BTreeSet<Key> {
     own.into_iter().chain(replicas).collect()
 }
 
-/// The plans that anything an agent has told concerns, beside those of [`of_agent_instance`]: its stream opened or
-/// closed, its data plane was started again, a disk changed.
+/// The objects affected when an agent's stream opens or closes, its data plane restarts, or a disk changes. See also
+/// [`of_agent_instance`].
 pub fn of_agent(observed: &Observed, node: &str) -> BTreeSet<Key> {
     let replicas = observed.replicas.on_node(node).map(|replica| Key::new(Kind::Replica, &replica.reference().name));
     let engines = observed.engines.on_node(node).map(|engine| Key::new(Kind::Engine, &engine.reference().name));
@@ -224,11 +225,11 @@ pub fn of_agent(observed: &Observed, node: &str) -> BTreeSet<Key> {
         .collect()
 }
 
-/// The plans that a change of one replica or of one volume's engine on an agent concerns.
+/// The objects affected by a change to one replica or engine on an agent.
 pub fn of_agent_instance(node: &str, replica: Option<&str>, volume: Option<&str>) -> BTreeSet<Key> {
     let replica = replica.into_iter().flat_map(|name| [Key::new(Kind::Replica, name), Key::new(Kind::Orphan, name)]);
     let engine = volume.map(|name| Key::new(Kind::Engine, &engine_name(name)));
-    // What an engine finds of damage stands in its volume's status.
+    // Corruption that an engine finds is reported in the Volume status.
     let volume = volume.map(|name| Key::new(Kind::Volume, name));
     let own = Key::new(Kind::InstanceManager, node);
     replica.chain(engine).chain(volume).chain([own]).collect()

@@ -1,17 +1,21 @@
-//! Replica: keeps one copy running on its node, and removes its data when nothing needs it any more.
+//! Replica: keeps a replica running on its node, and deletes its data when it is no longer needed.
 //!
-//! *States.* unknown while the node is dead or its agent silent; otherwise what the agent says; stopped when the agent
-//! does not know it.
+//! *States.* Unknown while the node is down or its agent does not respond. Otherwise the state that the agent reports,
+//! or stopped if the agent has no such replica.
 //!
-//! *Invariants.* Data is made only for a replica that has never reported any and that no record names: a copy that has
-//! vanished is an error, not an empty copy. One that an operator has set aside stays until it is purged. Data is
-//! removed only after the volume's record names the replica no more, or when the volume itself is being deleted for
-//! good (consistency rule 22); without the Volume object, or after a deletion with `--cascade=orphan`, it stays as an orphan; and while copies of other
-//! volumes need more of it than can go to them ([`source::keeps`]). Of snapshots is deleted what nobody can want any
-//! more ([`snapshot::unwanted`]), while the agent lists it. Those that it missed it gets from others ([`chain`]). A replica that
-//! holds the last copy of a snapshot keeps running until another replica has copied it, unless the loss is confirmed ([`loss`]).
+//! *Invariants.*
+//! - Data is created only for a replica that has never reported any and that no membership record names. Missing data
+//!   is an error, never an empty replica.
+//! - A quarantined replica is kept until it is purged.
+//! - Data is deleted only after the membership record no longer names the replica, or when the volume is permanently
+//!   deleted (deletion, rule 22). Without the Volume object, or after a deletion with `--cascade=orphan`, the data
+//!   remains as an orphan. It is also kept while it backs clones into which it cannot be merged ([`source::keeps`]).
+//! - Snapshots that can no longer be needed ([`snapshot::unwanted`]) are deleted as long as the agent lists them.
+//!   Missed snapshots are copied from other replicas ([`chain`]).
+//! - A replica that holds the last copy of a snapshot keeps running until another replica has copied it, unless the
+//!   loss is confirmed ([`loss`]).
 //!
-//! *When things fail.* A failed call is asked again when its delay is over; the condition tells what the agent said.
+//! *Failures.* A failed call is retried after its backoff, and the condition shows the agent's error.
 
 use std::collections::BTreeSet;
 
@@ -31,12 +35,12 @@ use crate::model::predicates::record_names;
 use crate::model::predicates::{is_purging, removal_obstacle};
 use crate::{chain, description, health, loss, snapshot, source};
 
-/// How long a replica that its agent calls broken is left before it is started again, in seconds.
+/// Delay in seconds before a failed replica is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
 /// How long a deletion waits for the objects of snapshots that the replica has and that are not in the cache, in seconds.
 const CACHE_DELAY_SECONDS: i64 = 60;
 
-/// What is to be done for a replica now.
+/// Plans the actions for a Replica.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.replicas.get(name) else {
         return Vec::new();
@@ -47,7 +51,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     if old.is_deleting() {
         match pass.delete(&mut new) {
             Some(last) => actions = last,
-            // A copy that the record names is kept running: it may hold what no other has.
+            // A replica that the membership record names keeps running, because it may hold data that no other replica
+            // has.
             None if patch::is_held(&old.metadata) => {}
             None => actions.clear(),
         }
@@ -70,7 +75,7 @@ impl Pass<'_> {
         self.observed.volumes.get(&self.replica.spec.volume_name)
     }
 
-    /// The agent of the replica's node, while both live.
+    /// The agent of the replica's node, if the node is alive and the agent is connected.
     fn agent(&self) -> Option<&AgentView> {
         let node = self.replica.spec.node_id.as_str();
         self.observed.agent(node).filter(|_| self.observed.is_alive(node, self.now))
@@ -80,12 +85,12 @@ impl Pass<'_> {
         Action::Agent { node: self.replica.spec.node_id.clone(), call }
     }
 
-    /// Writes what the agent says into the status, and asks for what is missing.
+    /// Copies the state that the agent reports into the status, and returns the actions that are still needed.
     fn mirror(&self, new: &mut Replica) -> Vec<Action> {
         let status = new.status.get_or_insert_default();
         let Some(agent) = self.agent() else {
             status.current_state = InstanceState::Unknown;
-            let message = "the node is down, or its agent does not answer";
+            let message = "the node is down, or its agent does not respond";
             condition::set(&mut status.conditions, CONDITION_INSTANCE_READY, false, "Unknown", message, self.now);
             return Vec::new();
         };
@@ -193,7 +198,7 @@ impl Pass<'_> {
         })
     }
 
-    /// Deletes what nobody will want any more of snapshots. One that cannot be deleted now does not keep others from it.
+    /// Deletes unwanted snapshots. A snapshot whose deletion is in backoff does not block the others.
     fn delete_snapshots(&self, agent: &AgentView) -> Vec<Action> {
         let told = agent.replicas.get(self.name).and_then(|seen| seen.snapshots.as_ref());
         let Some(told) = told.filter(|told| !told.is_empty() && !self.is_spared()) else {
@@ -224,7 +229,7 @@ impl Pass<'_> {
                 let due = patch::after(changed_at, RESTART_AFTER_SECONDS);
                 vec![if self.now < due { Action::RequeueAt(due) } else { self.start() }]
             }
-            // It runs on while it is made larger.
+            // Starting a running replica expands it online.
             (DesiredState::Running, InstanceState::Running)
                 if seen.is_some_and(|seen| seen.size_bytes < self.replica.spec.size) =>
             {
@@ -241,7 +246,7 @@ impl Pass<'_> {
     fn start(&self) -> Action {
         let spec = &self.replica.spec;
         let reported = self.replica.status.as_ref().and_then(|status| status.fresh).is_some();
-        // Without the Volume object nobody can say that no record names this replica.
+        // Without the Volume object it is unknown whether a membership record names this replica.
         let unnamed =
             self.volume().is_some_and(|volume| !record_names(volume, self.name) && !is_discarded(volume, self.name));
         // An adopted replica has data, even if its agent has not reported it yet.
@@ -254,14 +259,14 @@ impl Pass<'_> {
             size_bytes: spec.size,
             create: !reported && unnamed && is_new,
             source: source::first(self.replica).map(|snapshot| ReplicaSource {
-                // Without a replica it is copied from wherever it is.
+                // If no source replica is named, the snapshot is copied from any holder.
                 replica: spec.sources.first().map(|source| source.replica.clone()).unwrap_or_default(),
                 snapshot: snapshot.to_owned(),
             }),
         })
     }
 
-    /// Removes the data if nothing needs it, then lets the object go; `None` while the data has to stay.
+    /// Deletes the data if it is not needed, then removes the finalizer. Returns `None` while the data must be kept.
     fn delete(&self, new: &mut Replica) -> Option<Vec<Action>> {
         if !patch::is_held(&self.replica.metadata) {
             return None;
@@ -292,6 +297,8 @@ impl Pass<'_> {
                 let record = judged_by(volume, self.name).map(Box::new);
                 let (name, disk) = (self.name.to_owned(), self.replica.spec.disk_id.clone());
                 let call = AgentCall::DeleteReplica { name, disk, record };
+                // Deleting data is irreversible, so confirm the cached objects first. The finalizer is removed only
+                // after the call succeeds.
                 let mut actions = confirmations;
                 actions.extend([Action::Confirm { object: volume.reference() }, self.call(call)]);
                 actions.extend(let_go(new));
@@ -310,12 +317,13 @@ impl Pass<'_> {
         }
         if record_names(volume, self.name) && !is_being_deleted_for_good(volume) {
             let why = removal_obstacle(volume).map(|why| format!(": {why}")).unwrap_or_default();
-            return Removal::Blocked("InUse", format!("volume {} still uses it{why}", self.replica.spec.volume_name));
+            return Removal::Blocked("InUse", format!("volume {} still uses the replica{why}", self.replica.spec.volume_name));
         }
         if is_discarded(volume, self.name) && !is_purged(volume, self.name) && !is_being_deleted_for_good(volume) {
             let name = &self.replica.spec.volume_name;
             let message =
-                format!("it was set aside: `addax volume purge-discarded {name} --replica {}` removes it", self.name);
+                format!("the replica is quarantined; run `addax volume purge-quarantined {name} --replica {}` to \
+                 delete it", self.name);
             return Removal::Blocked("Quarantined", message);
         }
         let is_confirmed = self.replica.spec.confirm_loss || is_being_deleted_for_good(volume);
@@ -331,7 +339,7 @@ impl Pass<'_> {
             return Removal::Keep;
         }
         if self.agent().is_none() {
-            let message = format!("its data is on node {node}, which does not respond; {}", health::revive_node(node));
+            let message = format!("the replica's data is on node {node}, which does not respond; {}", health::revive_node(node));
             return Removal::Blocked("NodeDown", message);
         }
         if let Some(message) = source::keeps(self.observed, self.name) {
@@ -340,9 +348,11 @@ impl Pass<'_> {
         let seen = self.agent().and_then(|agent| agent.replicas.get(self.name));
         let unrecorded = volume.status.as_ref().is_none_or(|status| status.config.is_none());
         if unrecorded && !is_being_deleted_for_good(volume) && seen.is_some_and(|replica| !replica.fresh) {
-            // Only an operator knows what it is worth (rule 22). Without its object a recovery would not know of it.
+            // Only an operator can decide whether the data is needed (deletion, rule 22), and a recovery finds the
+            // replica only through its object.
             let name = &self.replica.spec.volume_name;
-            let message = format!("volume {name} has lost its record: `addax volume recover {name}` finds what it was");
+            let message = format!("volume {name} has lost its membership record; run `addax volume recover {name}` to rebuild the \
+             record");
             return Removal::Blocked("NoMembershipRecord", message);
         }
         match seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
@@ -362,19 +372,19 @@ impl Pass<'_> {
     }
 }
 
-/// What becomes of the data of a replica whose object is being deleted.
+/// The decision about the data of a replica whose object is being deleted.
 enum Removal<'a> {
-    /// It stays: there is no volume to judge by, or no node to ask.
+    /// Keep the data and release the object, as when the Volume or the Node no longer exists.
     Keep,
-    /// Not yet.
+    /// The deletion is blocked, with a reason and a message.
     Blocked(&'static str, String),
-    /// Not before this time, unless the cache changes.
+    /// Wait until this time, unless the cache changes.
     NotBefore(Timestamp),
-    /// It goes, if the volume is still as it was seen and these confirmations succeed.
+    /// Delete the data, provided that the Volume is unchanged and these confirmations succeed.
     Remove(&'a Volume, Vec<Action>),
 }
 
-/// The record by which the replica's own agent judges once more whether the data may go; none when it goes whatever it is.
+/// The membership record against which the agent checks the deletion again; `None` if the deletion is unconditional.
 pub(crate) fn judged_by(volume: &Volume, replica: &str) -> Option<DeleteBy> {
     if is_being_deleted_for_good(volume) || is_purged(volume, replica) {
         return None;
@@ -387,12 +397,12 @@ pub(crate) fn judged_by(volume: &Volume, replica: &str) -> Option<DeleteBy> {
     Some(DeleteBy { record, over: over.into_iter().collect() })
 }
 
-/// Whether an operator has set the copy aside.
+/// Whether the replica is quarantined.
 pub(crate) fn is_discarded(volume: &Volume, replica: &str) -> bool {
     volume.status.as_ref().is_some_and(|status| status.is_discarded(replica))
 }
 
-/// Whether an operator wants one that was set aside gone.
+/// Whether an operator has requested the purge of the quarantined replica.
 fn is_purged(volume: &Volume, replica: &str) -> bool {
     volume.status.as_ref().is_some_and(|status| is_purging(status, replica))
 }
@@ -426,7 +436,7 @@ mod tests {
         AgentCall::DeleteReplica { name: "a".to_owned(), disk: "d".to_owned(), record: None }
     }
 
-    /// By the record of the volume `v`.
+    /// The deletion call that carries the membership record of volume `v`.
     fn delete_by(seen: &Observed, over: &[&str]) -> AgentCall {
         let record = seen.volumes.get("v").unwrap().status.as_ref().unwrap().config.clone().unwrap();
         let over = over.iter().map(|lineage| (*lineage).to_owned()).collect();
@@ -503,7 +513,7 @@ mod tests {
         let leaving = || replica("a", "v").on("n1", "d").deleting();
         let named = seen().with(volume("v").in_sync(&["a"])).with(leaving());
         let actions = plan(&named, "a", at(0));
-        // It may hold what no other copy has: it is even started.
+        // It may hold data that no other replica has, so it is even started.
         assert_eq!(calls(&actions), [start(false)]);
         assert_eq!(condition_reason(&actions), "InUse");
         assert!(!actions.iter().any(|action| matches!(action, Action::PatchSpec { .. })));
@@ -544,7 +554,7 @@ mod tests {
             let seen = seen().with(volume("v").in_sync(&["b"])).with(replica("a", "v").on("n1", "d").deleting());
             let mut object = seen.volumes.get("v").unwrap().clone();
             let status = object.status.get_or_insert_default();
-            // `l` is the lineage that the record has: a comparison that left it as it was.
+            // `l` is the record's current lineage, as after a recovery that left the record unchanged.
             status.recoveries = vec![account("old"), account("older"), account("old"), account("l")];
             let aside =
                 |purging| QuarantinedReplica { replica: "a".to_owned(), at: Time(at(0)), by: "r".to_owned(), purging };

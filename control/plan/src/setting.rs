@@ -1,5 +1,5 @@
-//! Setting: the objects of all settings that exist are made, with nothing chosen; the status says what holds, and
-//! whether a choice is in effect everywhere.
+//! Setting: creates an object without a value for every known setting. The status reports the effective value and
+//! whether it has been applied everywhere.
 
 use addax_api::setting::{
     self, DEFAULT_ENGINE_IMAGE, ENGINE_ISOLATION, NODE_LEASE_DURATION_SECONDS, NODE_LEASE_RENEW_SECONDS,
@@ -13,10 +13,10 @@ use crate::model::observed::Observed;
 use crate::model::patch::{self, some};
 use crate::upgrade;
 
-/// How often is looked whether a choice is in effect, in seconds.
+/// Interval in seconds at which a value is checked until it has been applied.
 const LOOK_SECONDS: i64 = 2;
 
-/// What is to be done for a setting now.
+/// Plans the actions for a Setting.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.settings.get(name) else {
         return create(name);
@@ -26,7 +26,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         let before = std::mem::replace(&mut new.status.get_or_insert_default().from_config_map, told.to_owned());
         if before != told {
             let refused = setting::validate(name, told).err();
-            // An entry that goes takes its own choice with it, and no other.
+            // Removing a ConfigMap entry clears the value only if that entry had set it.
             if refused.is_none() && (!told.is_empty() || before == old.spec.value) {
                 told.clone_into(&mut new.spec.value);
             }
@@ -57,7 +57,8 @@ fn create(name: &str) -> Vec<Action> {
     vec![Action::Create(Box::new(Object::Setting(object)))]
 }
 
-/// What a setting waits for until it is in effect everywhere. Most are as soon as managers see them.
+/// Returns what a setting is waiting for before it applies everywhere. Most settings apply as soon as the managers see
+/// them.
 fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> {
     let settings = observed.settings_in_force();
     match name {
@@ -65,7 +66,8 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
         NODE_LEASE_RENEW_SECONDS => {
             let most = settings.node_lease_duration_seconds;
             (settings.node_lease_renew_seconds * 3 > most).then(|| {
-                format!("a third of {NODE_LEASE_DURATION_SECONDS}, which is {most}, holds instead: raise that first")
+                format!("the value is limited to a third of {NODE_LEASE_DURATION_SECONDS}, which is {most}; raise \
+                 that setting first")
             })
         }
         DEFAULT_ENGINE_IMAGE => upgrade::waits_for(observed, &settings.default_engine_image, now),
@@ -92,13 +94,13 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
 }
 
 fn waits_for_leases(observed: &Observed, settings: &Settings, now: Timestamp) -> Option<String> {
-    // The own lease counts as shorter than it is.
+    // Skip this node's own lease, whose cached duration is deliberately shortened.
     let others = observed.live_nodes(now).filter(|node| *node != observed.this_node.name);
     let old = others.filter(|node| {
         observed.leases.get(*node).is_some_and(|lease| lease.duration.as_secs() != settings.node_lease_duration_seconds)
     });
     let nodes = some(old.map(str::to_owned))?;
-    Some(format!("waiting for the next sign of life of {nodes}"))
+    Some(format!("waiting for the next lease renewal of {nodes}"))
 }
 
 fn waits_for_volumes(observed: &Observed, settings: &Settings) -> Option<String> {
@@ -107,7 +109,7 @@ fn waits_for_volumes(observed: &Observed, settings: &Settings) -> Option<String>
         status.is_some_and(|status| status.recovery_generation < settings.recovery_generation)
     };
     let volumes = some(observed.volumes.iter().filter(behind).map(ResourceExt::name_any))?;
-    Some(format!("held until their records were compared with all copies: {volumes}"))
+    Some(format!("volumes on hold until their membership records have been checked against all replicas: {volumes}"))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! SupportBundle: each node adds its own part; the owner says when nobody is waited for any more, and deletes it in time.
+//! SupportBundle: each node adds its own part. The owner marks the bundle ready and deletes it when its TTL expires.
 //!
-//! *When things fail.* A bundle is wanted when things are broken: nodes that are down are named, and the others waited for no
-//! longer than [`WAIT_SECONDS`].
+//! *Failures.* Bundles are requested when the cluster has problems, so nodes that are down are only listed, and the
+//! others are awaited for at most [`WAIT_SECONDS`].
 
 use addax_api::support_bundle::{CONDITION_READY, part_name};
 use addax_api::{ConditionStatus, condition};
@@ -11,7 +11,7 @@ use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch::{self, some};
 
-/// How long a node that lives may take for its part, in seconds.
+/// Time in seconds that a live node has to add its part.
 const WAIT_SECONDS: i64 = 45;
 
 /// Adds the node's part to the bundles that wait for it.
@@ -30,7 +30,7 @@ pub(crate) fn contribute(observed: &Observed, node: &str) -> Vec<Action> {
     actions
 }
 
-/// What is to be done for a bundle now.
+/// Plans the actions for a SupportBundle.
 pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.support_bundles.get(name).filter(|bundle| !bundle.is_deleting()) else {
         return Vec::new();
@@ -48,8 +48,8 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     let waits = now < due && missing().any(|node| observed.is_alive(node, now));
     let (reason, message) = match some(missing().map(str::to_owned)) {
         None => ("Complete", String::new()),
-        Some(_) if waits => ("Collecting", "the nodes are asked".to_owned()),
-        Some(nodes) => ("Partial", format!("nothing came from {nodes}")),
+        Some(_) if waits => ("Collecting", "collecting data from the nodes".to_owned()),
+        Some(nodes) => ("Partial", format!("no data was received from {nodes}")),
     };
     condition::set(&mut status.conditions, CONDITION_READY, !waits, reason, &message, now);
     patch::patches(old, &new).into_iter().chain(waits.then_some(Action::RequeueAt(due))).collect()

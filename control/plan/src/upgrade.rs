@@ -1,10 +1,12 @@
-//! Other versions: when a node's data plane is replaced, and whether a cluster is fit for another release.
+//! Upgrades: rolls out engine images to nodes, and checks whether a cluster is ready for another release.
 //!
-//! *Rules.* Nodes change over to the image of the setting one after the other, by name, each by its own manager. One begins when
-//! the image has stayed up on those before it, and no volume that it has a part in is being opened or mended, or the setting's time is
-//! over: the image that runs may be why they never are. A node on which the image does not come up goes back, and holds up those behind it.
+//! *Rules.* Nodes switch to the image in the setting one at a time, in name order, each driven by its own manager. A
+//! node starts when the image has run stably on all earlier nodes and none of its volumes is being opened or rebuilt.
+//! The wait for volumes ends after the configured timeout, because the running image may be why they never finish. A
+//! node on which the image does not start rolls back and blocks the nodes after it.
 //!
-//! *Invariant.* None of this is what keeps data safe: to a volume it is the crash of a process. It keeps pauses short.
+//! *Invariant.* Data safety does not depend on this module, because a volume treats the switch as a process crash. The
+//! ordering only keeps I/O pauses short.
 
 use addax_api::engine::Mode;
 use addax_api::instance_manager::CONDITION_CURRENT;
@@ -21,7 +23,7 @@ use crate::model::patch::{self, some};
 use crate::model::predicates::{held, state_of};
 use crate::volume::replenish;
 
-/// The nodes that live and can change over, by name.
+/// The live nodes that can switch images, in name order.
 fn nodes(
     observed: &Observed,
     now: Timestamp,
@@ -34,16 +36,16 @@ fn nodes(
     )
 }
 
-/// What it waits for that all nodes run the image.
+/// Returns what the rollout of the image is waiting for, if any node does not run it yet.
 pub(crate) fn waits_for(observed: &Observed, image: &str, now: Timestamp) -> Option<String> {
     let (node, _, current) = nodes(observed, now).find(|(_, status, _)| status.image != image)?;
     Some(format!(
         "waiting for node {node}: {}",
-        if current.message.is_empty() { "it has not begun" } else { &current.message }
+        if current.message.is_empty() { "the rollout has not started there" } else { &current.message }
     ))
 }
 
-/// Has the node change over when it is its turn, and says how far that is.
+/// Switches the node's image when it is the node's turn, and reports the progress.
 pub(crate) fn step(
     observed: &Observed,
     node: &str,
@@ -69,7 +71,7 @@ pub(crate) fn step(
     {
         (RolloutReason::Waiting.as_str(), why, Some(Action::RequeueAt(patch::after(now, 1))))
     } else {
-        (RolloutReason::Replacing.as_str(), "its data plane is being replaced, or has yet to stay up".to_owned(), call)
+        (RolloutReason::Replacing.as_str(), "the node's data plane is being replaced, or is not stable yet".to_owned(), call)
     };
     condition::set(&mut status.conditions, CONDITION_CURRENT, is_current, reason, &message, now);
     action
@@ -81,7 +83,7 @@ fn obstacle(observed: &Observed, node: &str, image: &str, now: Timestamp) -> Opt
     }
     let line = || nodes(observed, now).take_while(|(other, ..)| *other <= node);
     if let Some((other, ..)) = line().filter(|(other, status, _)| *other != node && status.image != image).last() {
-        return Some(format!("node {other} comes first"));
+        return Some(format!("node {other} must be upgraded first"));
     }
     let has_just_begun = line().any(|(other, _, current)| other == node && current.status == ConditionStatus::True);
     let turn =
@@ -91,10 +93,10 @@ fn obstacle(observed: &Observed, node: &str, image: &str, now: Timestamp) -> Opt
     }
     let served = observed.replicas.on_node(node).filter_map(|copy| observed.engine_of(&copy.spec.volume_name));
     let busy = served.chain(observed.engines.on_node(node)).find(|engine| is_busy(observed, engine, now))?;
-    Some(format!("volume {} is being opened or mended", busy.spec.volume_name))
+    Some(format!("volume {} is being opened or rebuilt", busy.spec.volume_name))
 }
 
-/// Whether the engine is about to have more copies in use than it has. Those that cannot come are not waited for.
+/// Whether the engine is about to gain in-sync replicas. Replicas that cannot join are not awaited.
 fn is_busy(observed: &Observed, engine: &Engine, now: Timestamp) -> bool {
     let (volume, status) = (observed.volumes.get(&engine.spec.volume_name), engine.status.clone().unwrap_or_default());
     let is_used = |copy: &Replica| status.replica_modes.get(&copy.name_any()).is_some_and(|mode| mode.mode == Mode::RW);
@@ -111,16 +113,16 @@ fn is_busy(observed: &Observed, engine: &Engine, now: Timestamp) -> bool {
     goes_on && lacks && copies().any(|copy| !is_used(copy) && may_come(copy))
 }
 
-/// Something that is looked at before or after another release is installed.
+/// A check that runs before or after a release is installed.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Check {
-    /// What has to hold.
+    /// The requirement.
     pub check: &'static str,
-    /// For whom it does not.
+    /// The objects that violate it.
     pub failed: Option<String>,
 }
 
-/// Who runs which version: managers and agents.
+/// The versions of all managers and agents.
 fn versions(observed: &Observed) -> impl Iterator<Item = (String, &str)> {
     let managers =
         observed.nodes.entries().filter_map(|(node, o)| Some(("manager", node, &o.status.as_ref()?.version)));
@@ -145,7 +147,7 @@ fn all_ready(observed: &Observed) -> Check {
     Check { check: "nodes are ready", failed: some(down.map(ResourceExt::name_any)) }
 }
 
-/// What has to hold before the release `version` is installed.
+/// Runs the checks that must pass before release `version` is installed.
 pub fn before(observed: &Observed, version: &str) -> Vec<Check> {
     let volumes = |check, fails: &dyn Fn(&addax_api::Volume, &addax_api::VolumeStatus) -> bool| {
         let failing =
@@ -166,24 +168,24 @@ pub fn before(observed: &Observed, version: &str) -> Vec<Check> {
         },
         all_ready(observed),
         Check {
-            check: "no change of the engine image is under way",
+            check: "no engine image rollout is in progress",
             failed: some(changing.map(ResourceExt::name_any)),
         },
-        volumes("no volume is faulted or held", &|volume, status| {
+        volumes("no volume is faulted or on hold", &|volume, status| {
             status.robustness == Robustness::Faulted || held(volume).is_some()
         }),
-        volumes("attached volumes have all their copies", &|volume, status| {
+        volumes("attached volumes have all their replicas", &|volume, status| {
             status.robustness == Robustness::Degraded && volume.node().is_some()
         }),
         volumes("no volume is being reverted", &|_, status| status.reverting().is_some()),
     ]
 }
 
-/// What holds when the release `version` is installed.
+/// Runs the checks that must pass after release `version` is installed.
 pub fn after(observed: &Observed, version: &str) -> Vec<Check> {
     let others = versions(observed).filter(|(_, running)| *running != version);
     vec![
-        Check { check: "managers and agents are of this release", failed: some(others.map(|(who, _)| who)) },
+        Check { check: "managers and agents run this release", failed: some(others.map(|(who, _)| who)) },
         all_ready(observed),
     ]
 }

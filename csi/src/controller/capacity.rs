@@ -1,4 +1,4 @@
-//! Sizes, and whether there is room for them. The scheduler itself answers, so driver and managers never disagree about the rules.
+//! Volume sizes and capacity checks. They use the real scheduler, so the driver and the managers apply the same rules.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,33 +17,34 @@ use crate::objects::Objects;
 use crate::parameters::Class;
 use crate::{Map, Result, pb};
 
-/// What a volume has when nothing is asked for.
+/// Size of a volume whose request has no capacity range.
 const DEFAULT_SIZE: i64 = 1024 * MIB;
-/// For how long one look answers questions for capacity: they come for each node and class.
+/// Time for which the cached objects are reused. GetCapacity is called for every node and StorageClass.
 const FRESH: Duration = Duration::from_secs(5);
 
-/// The size for a range: whole MiB, and at least `least`, which is such. The volume has `overhead` bytes more.
+/// Returns the size for a capacity range: a multiple of 1 MiB, and at least `least`, which must also be such a
+/// multiple. The size excludes the volume's `overhead` bytes.
 pub fn size(range: Option<pb::CapacityRange>, least: i64, overhead: i64) -> Result<i64> {
     let pb::CapacityRange { required_bytes: required, limit_bytes: limit } = range.unwrap_or_default();
     if required < 0 || limit < 0 || (limit > 0 && limit < required) {
-        return Err(Status::invalid_argument(format!("capacity_range: from {required} to {limit} is no range")));
+        return Err(Status::invalid_argument(format!("capacity_range is invalid: required_bytes is {required} and limit_bytes is {limit}")));
     }
     let largest = MAX_SIZE_BYTES - overhead;
     let most = if limit == 0 { largest } else { limit.min(largest) / MIB * MIB };
     let wanted = if required == 0 { DEFAULT_SIZE.min(most) } else { required.saturating_add(MIB - 1) / MIB * MIB };
     Some(wanted.max(least)).filter(|size| *size <= most).ok_or_else(|| {
-        let allowed = format!("multiples of {MIB} from {least} to {largest} are allowed");
-        Status::out_of_range(format!("capacity_range: {required} bytes are required, at most {limit}; {allowed}"))
+        let allowed = format!("the size must be a multiple of {MIB} from {least} to {largest} bytes");
+        Status::out_of_range(format!("capacity_range cannot be satisfied: required_bytes is {required} and limit_bytes is {limit}; {allowed}"))
     })
 }
 
-/// The objects that decide about room, at one moment.
+/// Point-in-time view of the objects that the scheduler needs.
 pub struct Room {
     observed: Observed,
     now: Timestamp,
 }
 
-/// The last look.
+/// Cache of the most recent view.
 #[derive(Clone, Default)]
 pub struct Recent(Arc<Mutex<Option<(Instant, Arc<Room>)>>>);
 
@@ -64,7 +65,7 @@ impl Room {
         serde_json::from_value(fields.into()).map_err(|error| Status::invalid_argument(format!("parameters: {error}")))
     }
 
-    /// Refuses a volume whose copies would find no place.
+    /// Rejects a volume whose replicas cannot be scheduled.
     pub fn require(&self, volume: &str, spec: &VolumeSpec) -> Result<()> {
         let settings = self.observed.settings_in_force();
         let is_linked = |source: &&addax_api::volume::VolumeSource| {
@@ -80,17 +81,17 @@ impl Room {
                 .map(|why| why.to_string()),
         };
         let copies = spec.number_of_replicas;
-        why.map_or(Ok(()), |why| Err(Status::resource_exhausted(format!("no room for {copies} copies: {why}"))))
+        why.map_or(Ok(()), |why| Err(Status::resource_exhausted(format!("cannot schedule {copies} replicas: {why}"))))
     }
 
-    /// Refuses a size for which a copy has no room where it is.
+    /// Rejects a size for which the disk of a replica lacks space.
     pub fn require_growth(&self, volume: &str, size: i64) -> Result<()> {
         let settings = self.observed.settings_in_force();
         let grown = Scheduler::new(&self.observed, &settings, self.now).grow_volume(volume, size);
         grown.map_err(|why| Status::resource_exhausted(why.to_string()))
     }
 
-    /// The largest size at which so many copies find places.
+    /// Finds the largest size at which `copies` replicas can be scheduled, by binary search.
     fn largest(&self, spec: &VolumeSpec, copies: u32, only: Option<&[Place]>) -> i64 {
         let settings = self.observed.settings_in_force();
         let (mut fits, mut too_large) = (0, MAX_SIZE_BYTES / MIB + 1);
@@ -105,7 +106,7 @@ impl Room {
         fits * MIB
     }
 
-    /// What all new volumes of a kind can have together, and what one can.
+    /// Returns the total capacity for new volumes with this spec, and the maximum size of a single volume.
     fn capacity(&self, spec: &VolumeSpec) -> (i64, i64) {
         let disks = self.observed.nodes.entries().flat_map(|(node, object)| {
             object.spec.disks.keys().map(move |disk| Place { node: node.to_owned(), disk: disk.clone() })
@@ -119,10 +120,10 @@ impl Room {
 }
 
 impl Controller {
-    /// The same for every node, since each reaches all volumes.
+    /// Reports the same capacity for every node, because each node can reach all volumes.
     pub(super) async fn capacity(&self, request: pb::GetCapacityRequest) -> Result<pb::GetCapacityResponse> {
         let class = Class::parse(&request.parameters, &Map::new())?;
-        // The provisioner asks with a capability that has no mode.
+        // The external provisioner sends a capability without an access mode.
         let with_mode =
             request.volume_capabilities.iter().filter(|one| one.access_mode.is_some_and(|mode| mode.mode != 0));
         if with_mode.into_iter().any(|one| Use::of(Some(one)).is_err()) {

@@ -1,4 +1,4 @@
-//! What is wrong with a volume, as its status tells.
+//! Derives the CSI volume health from a Volume's status.
 
 use addax_api::volume::{
     CONDITION_ACCESSIBLE, CONDITION_INTACT, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT, Robustness,
@@ -19,9 +19,9 @@ pub fn of(volume: &Volume) -> pb::VolumeHealth {
             .then(|| said(CONDITION_REDUNDANT, ConditionStatus::False).unwrap_or_else(|| otherwise.to_owned()))
     };
     let all = [
-        (Inaccessible, "Faulted", lack(Robustness::Faulted, "no copy with every acknowledged write can be reached")),
+        (Inaccessible, "Faulted", lack(Robustness::Faulted, "no in-sync replica is reachable")),
         (Inaccessible, "RecoveryHold", said(CONDITION_RECOVERY_HOLD, ConditionStatus::True)),
-        (Degraded, "InsufficientReplicas", lack(Robustness::Degraded, "fewer copies than wanted are in sync")),
+        (Degraded, "InsufficientReplicas", lack(Robustness::Degraded, "fewer replicas than requested are in sync")),
         (Degraded, "Corrupted", said(CONDITION_INTACT, ConditionStatus::False)),
         (Degraded, "AccessPolicyNotApplied", said(CONDITION_ACCESSIBLE, ConditionStatus::False)),
     ];

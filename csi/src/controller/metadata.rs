@@ -1,10 +1,12 @@
-//! Which blocks a snapshot holds, and which have changed from one snapshot to another: what incremental backups read.
+//! The snapshot metadata service (changed block tracking), which reports allocated and changed blocks for incremental
+//! backups.
 //!
-//! *Invariants.* Every byte that differs is told, in ascending ranges that do not overlap. More may be told: whole clusters of a
-//! disk, and all that two snapshots hold where a replica keeps them apart. Offsets are those that a pod sees, so without the header
-//! of an encrypted volume.
+//! *Invariants.* Every byte that differs is reported, in ascending, non-overlapping ranges. The ranges can be a
+//! superset: they cover whole clusters, and all allocated data of two snapshots that share no clusters on the replica.
+//! Offsets are those that a pod sees, which excludes the header of an encrypted volume.
 //!
-//! *When things fail.* Each replica's answer is complete by itself, so the next one goes on where one has failed.
+//! *Failures.* Each response of a replica is self-contained, so if one replica fails, the next one continues at the
+//! same offset.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,7 +25,7 @@ use super::{Controller, snapshots, volumes};
 use crate::objects::Objects;
 use crate::{Answer, Result, pb, required};
 
-/// Bounds connecting to an agent, and each call of it.
+/// Timeout for connecting to an agent, and for each call.
 const DEADLINE: Duration = Duration::from_secs(15);
 const KIND: i32 = pb::BlockMetadataType::VariableLength as i32;
 
@@ -32,16 +34,16 @@ pub struct Metadata {
     pub tls: TlsFiles,
 }
 
-/// A pass over a snapshot, part by part.
+/// Iterates over the block ranges of a snapshot in batches.
 struct Walk {
     objects: Objects,
     tls: TlsFiles,
-    /// The replicas that have not failed, and the agent of the first.
+    /// Replicas that have not failed yet. `agent` is connected to the agent of the first one.
     holders: VecDeque<String>,
     agent: Option<ReplicasClient<Channel>>,
-    /// The next part.
+    /// Request for the next batch.
     request: CompareSnapshotsRequest,
-    /// The bytes of the volume that a pod sees.
+    /// Byte range of the volume that a pod sees.
     seen: Range<u64>,
 }
 
@@ -58,15 +60,15 @@ impl Walk {
         };
         let request = CompareSnapshotsRequest { name: replica.to_owned(), ..self.request.clone() };
         let told = tokio::time::timeout(DEADLINE, agent.clone().compare_snapshots(request)).await;
-        let told = told.map_err(|_| Status::unavailable("no answer in time"))??.into_inner();
+        let told = told.map_err(|_| Status::unavailable("the agent did not respond in time"))??.into_inner();
         if told.size_bytes < self.seen.end || told.next_byte <= self.request.first_byte {
-            return Err(Status::internal(format!("it ends at byte {}", told.next_byte)));
+            return Err(Status::internal(format!("the response ends unexpectedly at byte {}", told.next_byte)));
         }
         self.agent = Some(agent);
         Ok(told)
     }
 
-    /// The ranges of the next part, which may have none; `None` at the end.
+    /// Returns the ranges of the next batch, which may be empty, or `None` at the end.
     async fn next(&mut self) -> Result<Option<Vec<pb::BlockMetadata>>> {
         let first = self.request.first_byte;
         if first >= self.seen.end {
@@ -84,14 +86,15 @@ impl Walk {
             }
         }
         Err(Status::unavailable(format!(
-            "no replica tells the blocks from byte {} on: {}",
+            "no replica could report the blocks starting at byte {}: {}",
             first - self.seen.start,
             failures.join("; ")
         )))
     }
 }
 
-/// The clusters as ranges, neighbours joined: what lies `within`, counted from `origin`, which is not after that.
+/// Merges adjacent clusters into byte ranges, clips them to `within`, and makes them relative to `origin`, which must
+/// not exceed `within.start`.
 fn ranges(told: &CompareSnapshotsResponse, within: Range<u64>, origin: u64) -> Vec<pb::BlockMetadata> {
     let range = |run: &[u64]| {
         let start = run.first()?.saturating_mul(told.cluster_bytes).max(within.start);
@@ -105,7 +108,8 @@ fn ranges(told: &CompareSnapshotsResponse, within: Range<u64>, origin: u64) -> V
 }
 
 impl Metadata {
-    /// The capacity, and the ranges of each message. There is at least one message, so that the capacity is told.
+    /// Returns the capacity and the ranges of each message. There is always at least one message, so that the client
+    /// receives the capacity.
     async fn compare(
         &self,
         (target, base): (Snapshot, Option<Snapshot>),
@@ -115,20 +119,20 @@ impl Metadata {
         let most = match usize::try_from(most) {
             Ok(0) => usize::MAX,
             Ok(most) => most,
-            Err(_) => return Err(Status::invalid_argument(format!("max_results is {most}: 0 or more is allowed"))),
+            Err(_) => return Err(Status::invalid_argument(format!("max_results is {most}: must not be negative"))),
         };
         let objects = self.controller.objects.clone();
         let header = volumes::overhead_of(&objects.get::<Volume>(&target.spec.volume).await?);
         let capacity = snapshots::size(&target) - header;
         if !(0..=capacity).contains(&offset) {
-            return Err(Status::out_of_range(format!("starting_offset is {offset}: 0 to {capacity} is allowed")));
+            return Err(Status::out_of_range(format!("starting_offset is {offset}: must be between 0 and {capacity}")));
         }
         let (target, base) = (target.status.unwrap_or_default(), base.and_then(|base| base.status));
         let has_base = |replica: &String| base.as_ref().is_none_or(|base| base.replicas.contains_key(replica));
         let holders: VecDeque<String> = target.replicas.into_keys().filter(has_base).collect();
         if holders.is_empty() {
             return Err(Status::failed_precondition(
-                "no replica has every snapshot that is named: see `addax snapshot list`",
+                "no replica holds all of the requested snapshots; see `addax snapshot list`",
             ));
         }
         let request = CompareSnapshotsRequest {

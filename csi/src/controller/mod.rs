@@ -1,7 +1,7 @@
-//! The controller plugin: volumes, snapshots and attachments as objects of the API. It keeps nothing itself.
+//! The controller plugin, which manages volumes, snapshots and attachments as API objects. It is stateless.
 //!
-//! *When things fail.* What a call has begun the same call finishes when it is repeated. What nobody comes back for is removed
-//! by [`sweep`].
+//! *Failures.* Retrying an interrupted call completes it. [`sweep`] removes the leftovers of calls that are never
+//! retried.
 
 mod capacity;
 mod health;
@@ -28,10 +28,10 @@ use crate::pb::group_controller_server::GroupControllerServer;
 use crate::pb::snapshot_metadata_server::SnapshotMetadataServer;
 use crate::{Result, server};
 
-/// Serves at a socket until it is dropped. With a certificate for the agents it serves the metadata of snapshots too.
+/// Serves on `socket` until the future is dropped. With a certificate for the agents, it also serves snapshot metadata.
 ///
 /// # Errors
-/// When the socket cannot be used.
+/// Fails if the socket cannot be bound.
 pub async fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) -> io::Result<()> {
     let controller = Controller::new(Objects(client));
     let mut services = Routes::new(ControllerServer::new(controller.clone()))
@@ -60,13 +60,14 @@ impl Controller {
     }
 }
 
-/// A page of a list, and the token of the next one. A token is the last name that was given, so it holds whatever comes and goes.
+/// Returns a page of a list and the token of the next page. The token is the last name returned, so it stays valid when
+/// objects are added or deleted.
 fn page<T>(mut all: Vec<T>, name: impl Fn(&T) -> &str, token: &str, most: i32) -> Result<(Vec<T>, String)> {
     const AFTER: &str = "after:";
     let most = usize::try_from(most)
-        .map_err(|_| Status::invalid_argument(format!("max_entries is {most}: 0 or more is allowed")))?;
+        .map_err(|_| Status::invalid_argument(format!("max_entries is {most}: must not be negative")))?;
     let after = token.strip_prefix(AFTER).or(token.is_empty().then_some(""));
-    let after = after.ok_or_else(|| Status::aborted(format!("starting_token {token:?} is none of this driver's")))?;
+    let after = after.ok_or_else(|| Status::aborted(format!("starting_token {token:?} was not issued by this driver")))?;
     all.retain(|one| name(one) > after);
     all.sort_by(|a, b| name(a).cmp(name(b)));
     if most == 0 || all.len() <= most {

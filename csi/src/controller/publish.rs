@@ -1,7 +1,8 @@
-//! Volumes are given to nodes and taken from them, by [`tickets`].
+//! ControllerPublishVolume and ControllerUnpublishVolume, implemented with [`tickets`].
 //!
-//! *Invariants.* A publication is answered when the engine lets the node in, and its end when the engine no longer does: from then
-//! on a node that still runs cannot write. An engine whose own node is silent is not waited for: the next one fences it.
+//! *Invariants.* Publishing completes when the engine admits the node. Unpublishing completes when the engine denies
+//! it, so a node that is still running can no longer write. An engine on an unresponsive node is not waited for,
+//! because the next engine fences it.
 
 use addax_api::access::Frontend;
 use addax_api::name::engine_name;
@@ -19,10 +20,10 @@ use crate::objects::Patience;
 use crate::registration::{self, Abilities};
 use crate::{Map, Result, pb, required};
 
-/// Entry of the publish context: the node may only read.
+/// Key of the publish context that restricts the node to read-only access.
 pub(crate) const READ_ONLY: &str = "readOnly";
 
-/// The name under which an engine knows a node.
+/// Returns the host NQN by which an engine identifies a node.
 fn host(engine: &Engine, node: &str) -> Option<String> {
     match engine.spec.frontend.is_local() {
         true => (engine.spec.node_id == node).then(|| LOCAL_HOST.to_owned()),
@@ -63,10 +64,11 @@ impl Controller {
     async fn give(&self, volume: &Volume, node: &str, terms: Terms, can: Abilities) -> Result<()> {
         let id = volume.name_any();
         if can.frontend == Frontend::None {
-            let why = "has no way to reach volumes: it needs the module nvme-tcp; its plugin's log says more";
+            let why = "has no frontend for accessing volumes; load the kernel module nvme-tcp, and see the log of its \
+             CSI plugin";
             return Err(Status::failed_precondition(format!("node {node} {why}")));
         }
-        // The places of a node are counted and taken in one turn.
+        // Hold the node's lock from counting its volumes until the ticket is written.
         let _turn = match can.max_volumes {
             0 => None,
             most => {
@@ -75,7 +77,7 @@ impl Controller {
                 let others = all.iter().filter(|one| one.spec.volume != id && tickets::nodes(one).contains_key(node));
                 if others.count() >= most as usize {
                     return Err(Status::resource_exhausted(format!(
-                        "node {node} has its {most} volumes (--max-volumes)"
+                        "node {node} has reached its limit of {most} volumes (--max-volumes)"
                     )));
                 }
                 Some(turn)
@@ -96,16 +98,17 @@ impl Controller {
         Ok(())
     }
 
-    /// Why the node cannot use the volume yet.
+    /// Returns why the node cannot use the volume yet, or `None` if it can.
     async fn keeps_out(&self, id: &str, node: &str, frontend: Frontend) -> Result<Option<String>> {
         let attachment: VolumeAttachment = self.objects.get(id).await?;
         let told = attachment.status.as_ref().and_then(|status| status.tickets.get(&tickets::ticket_name(node)));
         let engine = self.objects.find::<Engine>(&engine_name(id)).await?;
         match (told, engine) {
             (Some(told), Some(engine)) if told.satisfied && engine.spec.frontend != frontend => {
-                // It was opened before, for something else, and closes when no ticket holds it.
+                // The engine was started earlier with another frontend. Remove the ticket, so that it stops and a retry
+                // starts a new one.
                 self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
-                Err(Status::unavailable(format!("volume {id} is served by another frontend until it was detached")))
+                Err(Status::unavailable(format!("volume {id} is served by another frontend and must be detached first")))
             }
             (Some(told), Some(engine)) if told.satisfied && lets_in(&engine, node) => Ok(None),
             _ => {
@@ -116,7 +119,7 @@ impl Controller {
         }
     }
 
-    /// Without a node, from all.
+    /// Unpublishes a volume from `node`, or from all nodes if `node` is empty.
     pub(crate) async fn unpublish(&self, id: &str, node: &str) -> Result<pb::ControllerUnpublishVolumeResponse> {
         let _turn = self.locks.take(&[required("volume_id", id)?]).await?;
         let Some(attachment) = self.objects.find::<VolumeAttachment>(id).await? else {
@@ -129,11 +132,11 @@ impl Controller {
         }
         let patience = Patience::new();
         while let Some(engine) = self.objects.find::<Engine>(&engine_name(id)).await? {
-            // Who is let in on the node itself then is not the driver.
+            // In this case the local host that the engine admits is another client, not the driver.
             let is_foreign = engine.spec.frontend.is_local() && tickets::foreign(&attachment).is_some();
             match nodes.iter().find(|node| lets_in(&engine, node) || is_to_let_in(&engine, node)) {
                 Some(node) if !is_foreign => {
-                    patience.pause(format!("the engine of {id} still lets node {node} in")).await?
+                    patience.pause(format!("the engine of volume {id} still admits node {node}")).await?
                 }
                 _ => break,
             }
@@ -141,18 +144,18 @@ impl Controller {
         Ok(pb::ControllerUnpublishVolumeResponse {})
     }
 
-    /// The attachment of a volume, which a manager makes soon after it.
+    /// Waits for the VolumeAttachment, which a manager creates shortly after the Volume.
     pub(super) async fn attachment(&self, id: &str) -> Result<VolumeAttachment> {
         let patience = Patience::new();
         loop {
             match self.objects.find(id).await? {
                 Some(found) => return Ok(found),
-                None => patience.pause(format!("no manager has looked at volume {id}")).await?,
+                None => patience.pause(format!("no manager has reconciled volume {id} yet")).await?,
             }
         }
     }
 
-    /// Patches an attachment as is decided, and decides again when it has changed meanwhile.
+    /// Applies the patch that `decide` returns to an attachment, and retries after a conflict.
     async fn change(&self, id: &str, decide: impl Fn(&VolumeAttachment) -> Result<Option<Value>>) -> Result<()> {
         let patience = Patience::new();
         loop {

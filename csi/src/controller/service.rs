@@ -1,4 +1,5 @@
-//! The controller's services: what changes something runs to its end, what only reads is answered here.
+//! The gRPC services of the controller plugin. Mutating calls run to completion in their own tasks; read-only calls are
+//! handled inline.
 
 use std::collections::BTreeMap;
 
@@ -176,7 +177,7 @@ impl pb::controller_server::Controller for Controller {
         &self,
         _: Request<pb::ControllerGetNodeInfoRequest>,
     ) -> Answer<pb::ControllerGetNodeInfoResponse> {
-        Err(Status::unimplemented("each node tells of itself, by NodeGetInfo"))
+        Err(Status::unimplemented("ControllerGetNodeInfo is not supported; use NodeGetInfo"))
     }
 }
 

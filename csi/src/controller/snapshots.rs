@@ -1,11 +1,11 @@
-//! Snapshots, of one volume or of a group.
+//! Snapshots of a single volume or of a group of volumes.
 //!
-//! *Flow.* The snapshots of volumes that need no freeze are taken first, because the managers may have to attach a detached one.
-//! The other volumes are frozen, their snapshots are taken, and they are thawed. Then the snapshots are *confirmed*.
-//! So a group is of one moment: none of its volumes changed from the first to the last.
+//! *Flow.* Volumes that need no freeze are snapshotted first, because the managers may have to attach a detached one.
+//! The other volumes are then frozen, snapshotted and thawed. Finally, the snapshots are *confirmed*. A group snapshot
+//! is therefore consistent: none of its volumes changes between the first snapshot and the last.
 //!
-//! *Invariant.* Only confirmed snapshots are given out. One that is found unconfirmed may have been taken after the thaw, so it is
-//! deleted and taken again.
+//! *Invariants.* Only confirmed snapshots are returned. An unconfirmed snapshot may have been taken after the thaw, so
+//! it is deleted and taken again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,22 +22,22 @@ use crate::freeze::{self, Step};
 use crate::objects::{Patience, absent, is_deleting};
 use crate::{Map, Result, names, parameters, pb, required};
 
-/// The most volumes of a group: all are frozen until the last snapshot is taken.
+/// Maximum number of volumes in a group. All of them stay frozen until the last snapshot is taken.
 const GROUP_MAX: usize = 32;
 
-/// A snapshot that is wanted.
+/// A snapshot to take.
 pub struct Wish {
     pub name: String,
     pub volume: String,
 }
 
-/// What snapshots are taken for.
+/// Purpose of a snapshot.
 #[derive(Clone, Copy)]
 pub enum Purpose<'a> {
     Single,
-    /// The group of this id.
+    /// A member of the group snapshot with this ID.
     Group(&'a str),
-    /// The volume of this name.
+    /// The source of the clone with this name.
     Clone(&'a str),
 }
 
@@ -61,7 +61,7 @@ fn part_of<'a>(snapshot: &'a Snapshot, word: &str) -> Option<&'a str> {
     labels.get(names::PART_OF).filter(|_| labels.get(names::PURPOSE).is_some_and(|is| is == word)).map(String::as_str)
 }
 
-/// The volume that the snapshot was taken for.
+/// Returns the name of the clone for which the snapshot was taken.
 pub fn clone_of(snapshot: &Snapshot) -> Option<&str> {
     part_of(snapshot, CLONE)
 }
@@ -70,7 +70,8 @@ pub fn is_confirmed(snapshot: &Snapshot) -> bool {
     snapshot.annotations().contains_key(names::CONFIRMED)
 }
 
-/// Whether it is there for the orchestrator. So are those that were taken in another way: volumes can be made of them.
+/// Whether the snapshot is visible through CSI. This includes snapshots taken outside the driver, so that volumes can
+/// be created from them.
 fn is_live(snapshot: &Snapshot) -> bool {
     let is_taken = match snapshot.labels().contains_key(names::PURPOSE) {
         true => is_confirmed(snapshot) && clone_of(snapshot).is_none(),
@@ -79,12 +80,12 @@ fn is_live(snapshot: &Snapshot) -> bool {
     is_taken && !is_deleting(snapshot)
 }
 
-/// Bytes of the volume when it was taken.
+/// Size of the volume when the snapshot was taken, in bytes.
 pub fn size(snapshot: &Snapshot) -> i64 {
     snapshot.status.as_ref().map_or(0, |status| status.size)
 }
 
-/// The nodes that have each of some volumes.
+/// For each volume, the nodes to which it is published.
 type Users = Vec<BTreeMap<String, Terms>>;
 
 impl Controller {
@@ -123,7 +124,7 @@ impl Controller {
         Ok(pb::CreateSnapshotResponse { snapshot: self.describe(&taken).await?.pop() })
     }
 
-    /// Gives confirmed snapshots. The caller has the turn of their volumes.
+    /// Takes and confirms snapshots. The caller must hold the locks of their volumes.
     pub(super) async fn take(&self, wishes: &[Wish], purpose: Purpose<'_>, freezes: bool) -> Result<Vec<Snapshot>> {
         let mut found = Vec::new();
         for wish in wishes {
@@ -131,11 +132,12 @@ impl Controller {
             let is_for_this = purpose.labels().iter().all(|(name, value)| snapshot.labels().get(name) == Some(value));
             if snapshot.spec.volume != wish.volume || !is_for_this {
                 let (name, volume) = (&wish.name, &snapshot.spec.volume);
-                return Err(Status::already_exists(format!("there is another snapshot {name}, of volume {volume}")));
+                return Err(Status::already_exists(format!("a different snapshot {name} already exists, of volume {volume}")));
             }
             found.push(snapshot);
         }
-        // None is confirmed before all are good.
+        // Confirmation starts only after all snapshots have succeeded, so one confirmed snapshot vouches for the
+        // others.
         if found.len() < wishes.len() || found.iter().any(is_deleting) || !found.iter().any(is_confirmed) {
             try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await?;
             try_join_all(found.iter().map(|left| self.remove(left.name_any()))).await?;
@@ -158,7 +160,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Who has the volumes. `strict` refuses what can be written and cannot be frozen.
+    /// Returns the nodes that use each volume. With `strict`, fails if a volume is writable and cannot be frozen.
     async fn users(&self, wishes: &[Wish], strict: bool) -> Result<Users> {
         let mut all = Vec::new();
         for Wish { volume, .. } in wishes {
@@ -166,7 +168,8 @@ impl Controller {
             let nodes = tickets::nodes(&attachment);
             let is_raw = nodes.values().any(|terms| terms.block && !terms.read_only);
             if strict && (is_raw || tickets::foreign(&attachment).is_some()) {
-                let why = "is in use as a block device, which cannot be frozen: stop its user for a group snapshot";
+                let why = "is in use as a block device, which cannot be frozen; stop its workload before taking a \
+                 group snapshot";
                 return Err(Status::failed_precondition(format!("volume {volume} {why}")));
             }
             all.push(nodes);
@@ -194,12 +197,12 @@ impl Controller {
         try_join_all(written.iter().map(|(volume, _)| freeze::withdraw(&self.objects, volume))).await?;
         taken?;
         if strict && self.users(wishes, strict).await? != users {
-            return Err(Status::aborted("a volume of the group was published or unpublished meanwhile"));
+            return Err(Status::aborted("a volume of the group was published or unpublished while the snapshots were being taken"));
         }
         try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await.map(drop)
     }
 
-    /// Waits for all, also when one fails: a request that was still on its way would come after its withdrawal.
+    /// Waits for all requests even if one fails. Otherwise a request in flight could arrive after its withdrawal.
     async fn ask_all(&self, written: &[(String, String)], step: Step, id: &str) -> Result<()> {
         let asked = written.iter().map(|(volume, node)| freeze::ask(&self.objects, volume, node, step, id));
         join_all(asked).await.into_iter().collect()
@@ -217,20 +220,20 @@ impl Controller {
         loop {
             let status = snapshot.status.unwrap_or_default();
             let said = condition::get(&status.conditions, CONDITION_READY);
-            let (reason, why) = said.map_or(("", "no manager has looked at it"), |said| (&said.reason, &said.message));
+            let (reason, why) = said.map_or(("", "no manager has reconciled it yet"), |said| (&said.reason, &said.message));
             match SnapshotReason::parse(reason) {
                 _ if status.ready => return Ok(()),
                 Some(SnapshotReason::LimitReached | SnapshotReason::NoSpace) => {
                     return Err(Status::resource_exhausted(why));
                 }
                 Some(SnapshotReason::NotSupported) => return Err(Status::failed_precondition(why)),
-                _ => patience.pause(format!("snapshot {name} is not taken yet: {why}")).await?,
+                _ => patience.pause(format!("snapshot {name} has not been taken yet: {why}")).await?,
             }
             snapshot = self.objects.get(name).await?;
         }
     }
 
-    /// Deletes a snapshot, and the volume that has stayed for it alone.
+    /// Deletes a snapshot, and its volume if that was kept only for this snapshot.
     pub(super) async fn forget(&self, name: &str) -> Result<()> {
         let Some(snapshot) = self.objects.find::<Snapshot>(name).await? else { return Ok(()) };
         self.objects.delete::<Snapshot>(name).await?;
@@ -240,7 +243,7 @@ impl Controller {
     pub(super) async fn delete_single(&self, id: &str) -> Result<pb::DeleteSnapshotResponse> {
         if let Some(snapshot) = self.objects.find::<Snapshot>(required("snapshot_id", id)?).await? {
             if let Some(group) = part_of(&snapshot, GROUP) {
-                return Err(Status::invalid_argument(format!("snapshot {id} is of the group {group}: delete that")));
+                return Err(Status::invalid_argument(format!("snapshot {id} belongs to group snapshot {group}; delete the group snapshot instead")));
             }
             let _turn = self.locks.take(&[&snapshot.spec.volume]).await?;
             self.forget(id).await?;
@@ -275,18 +278,18 @@ impl Controller {
         if !(1..=GROUP_MAX).contains(&volumes.len()) {
             let count = volumes.len();
             return Err(Status::invalid_argument(format!(
-                "source_volume_ids has {count}: 1 to {GROUP_MAX} are allowed"
+                "source_volume_ids has {count} entries: must have 1 to {GROUP_MAX}"
             )));
         }
         if let Some(name) = parameters::own(&request.parameters).keys().next() {
-            return Err(Status::invalid_argument(format!("there is no parameter {name:?}: groups have none")));
+            return Err(Status::invalid_argument(format!("there is no parameter {name:?}: group snapshots take no parameters")));
         }
         let _turn = self.locks.take(&volumes.iter().copied().collect::<Vec<_>>()).await?;
         let known = self.members(&id).await?;
         if known.iter().any(is_confirmed)
             && known.iter().map(|one| one.spec.volume.as_str()).collect::<BTreeSet<_>>() != volumes
         {
-            return Err(Status::already_exists(format!("there is a group snapshot {id} of other volumes")));
+            return Err(Status::already_exists(format!("group snapshot {id} already exists with different volumes")));
         }
         let wish = |volume: &&str| Wish {
             name: names::derived("member", &format!("{id} {volume}")),
@@ -313,11 +316,11 @@ impl Controller {
         })
     }
 
-    /// The members of a group, if the caller names all of them or none.
+    /// Returns the members of a group. `named` must be empty or list all of them.
     async fn named_members(&self, id: &str, named: &[String]) -> Result<Vec<Snapshot>> {
         let members = self.members(id).await?;
         match members.iter().map(ResourceExt::name_any).find(|name| !named.is_empty() && !named.contains(name)) {
-            Some(name) => Err(Status::invalid_argument(format!("snapshot_ids lacks {name}, which is of group {id}"))),
+            Some(name) => Err(Status::invalid_argument(format!("snapshot_ids is missing {name}, which belongs to group {id}"))),
             None => Ok(members),
         }
     }
@@ -325,7 +328,7 @@ impl Controller {
     pub(super) async fn get_group(&self, id: &str, named: &[String]) -> Result<pb::VolumeGroupSnapshot> {
         let members = self.named_members(id, named).await?;
         if members.is_empty() || members.len() < named.len() || !members.iter().all(is_live) {
-            return Err(Status::not_found(format!("there is no group snapshot {id:?}, or not all of it")));
+            return Err(Status::not_found(format!("group snapshot {id:?} does not exist or is incomplete")));
         }
         self.group(id, &members).await
     }
@@ -342,7 +345,7 @@ impl Controller {
         Ok(pb::DeleteVolumeGroupSnapshotResponse {})
     }
 
-    /// Whether the snapshot was for a clone that needs it no more.
+    /// Whether the snapshot was taken for a clone that no longer needs it.
     pub(super) async fn is_spent(&self, snapshot: &Snapshot) -> Result<bool> {
         let Some(clone) = clone_of(snapshot) else { return Ok(false) };
         Ok(self.objects.find::<Volume>(clone).await?.is_none_or(|clone| volumes::present_size(&clone).is_some()))

@@ -1,8 +1,9 @@
-//! Removes what calls have left that were cut short and never repeated: snapshots that were not confirmed or whose clone is made,
-//! volumes that were not made before their snapshot went, requests to freeze, retired volumes without snapshots.
+//! Garbage collection for calls that were interrupted and never retried. It removes unconfirmed snapshots, snapshots of
+//! completed clones, incomplete volumes whose source snapshot was deleted, freeze requests, and retired volumes without
+//! snapshots.
 //!
-//! *Invariant.* Another controller may be at work, so only what two rounds have seen is taken for left: they are further apart than
-//! any call takes.
+//! *Invariants.* Another controller plugin may still be working on an object, so it counts as abandoned only if two
+//! consecutive rounds see it. Rounds are further apart than any call can take.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -20,14 +21,14 @@ pub async fn run(controller: &Controller) -> Infallible {
     let mut seen = BTreeSet::new();
     loop {
         seen = round(controller, &seen).await.unwrap_or_else(|status| {
-            tracing::warn!("what calls may have left was not looked for: {}", status.message());
+            tracing::warn!("garbage collection failed: {}", status.message());
             BTreeSet::new()
         });
         tokio::time::sleep(PERIOD).await;
     }
 }
 
-/// Gives what it has seen.
+/// Runs one round, and returns the candidates for the next one.
 async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTreeSet<String>> {
     let (objects, mut seen) = (&controller.objects, BTreeSet::new());
     let mut is_left = |what: String| {
@@ -43,7 +44,7 @@ async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTr
     }
     for volume in objects.list::<Volume>("").await? {
         let Some(snapshot) = volumes::waits_for(&volume) else { continue };
-        // Nobody was given it, so nobody will delete it.
+        // The volume was never returned to the orchestrator, which therefore will not delete it.
         if objects.find::<Snapshot>(snapshot).await?.is_none() && is_left(volume.uid().unwrap_or_default()) {
             objects.delete_as_seen(&volume).await?;
         }

@@ -1,10 +1,11 @@
-//! The driver's tickets of a volume, and how they change: decisions alone.
+//! Pure functions that compute the driver's attachment tickets for a volume.
 //!
-//! Each node that has the volume has a ticket that lets it in. The engine runs on the first of them; further ones reach it there,
-//! so all tickets name that node.
+//! Each node to which the volume is published has a ticket that admits it. The engine runs on the first of these nodes,
+//! and the others connect to it there, so all tickets name that node.
 //!
-//! *Invariants.* A second node gets a ticket only if all have asked to share, on the same terms. Nobody gets one while somebody
-//! else has attached the volume for hosts. An engine moves only if every node that is left can follow it.
+//! *Invariants.* A second node gets a ticket only if all nodes requested shared access in the same mode. No node gets a
+//! ticket while another client has attached the volume for hosts. The engine moves only if every remaining node can
+//! follow it.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +20,17 @@ use tonic::Status;
 use crate::registration::Abilities;
 use crate::{Result, names};
 
-/// Begins the name of a node's ticket.
+/// Prefix of the name of a node's ticket.
 const PREFIX: &str = "csi-node-";
 
-/// On what terms a node has a volume.
+/// Access mode with which a volume is published to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Terms {
     pub block: bool,
     pub read_only: bool,
     pub shared: bool,
-    /// Whether the node can follow the engine to another one.
+    /// Whether the node keeps its device when the engine moves, which requires multipath.
     pub follows: bool,
 }
 
@@ -37,7 +38,7 @@ pub fn ticket_name(node: &str) -> String {
     format!("{PREFIX}{node}")
 }
 
-/// The nodes that have the volume.
+/// Returns the nodes to which the volume is published.
 pub fn nodes(attachment: &VolumeAttachment) -> BTreeMap<String, Terms> {
     let told = attachment.annotations().get(names::TERMS).and_then(|text| serde_json::from_str(text).ok());
     let told: BTreeMap<String, Terms> = told.unwrap_or_default();
@@ -45,12 +46,12 @@ pub fn nodes(attachment: &VolumeAttachment) -> BTreeMap<String, Terms> {
     nodes.map(|node| (node.to_owned(), told.get(node).copied().unwrap_or_default())).collect()
 }
 
-/// A node where the volume is attached for hosts, by whomever.
+/// Returns a node to which any client has attached the volume for hosts.
 pub fn user(attachment: &VolumeAttachment) -> Option<&str> {
     attachment.spec.tickets.values().find(|ticket| ticket.type_.is_for_hosts()).map(|ticket| ticket.node_id.as_str())
 }
 
-/// The name of a ticket for hosts that is not the driver's.
+/// Returns the name of a host ticket that the driver did not create.
 pub fn foreign(attachment: &VolumeAttachment) -> Option<&str> {
     let mut tickets = attachment.spec.tickets.iter();
     tickets
@@ -58,27 +59,27 @@ pub fn foreign(attachment: &VolumeAttachment) -> Option<&str> {
         .map(|(name, _)| name.as_str())
 }
 
-/// The patch that gives the volume to a node; `None` when that has it.
+/// Returns the patch that publishes the volume to a node, or `None` if it is already published there.
 pub fn publish(attachment: &VolumeAttachment, node: &str, terms: Terms, can: Abilities) -> Result<Option<Value>> {
     let (volume, mut nodes) = (&attachment.spec.volume, nodes(attachment));
     let is_like = |other: &Terms| Terms { follows: terms.follows, ..*other } == terms;
     if let Some(has) = nodes.get(node) {
         let differs =
-            || Status::already_exists(format!("node {node} has volume {volume} on other terms: {}", json!(has)));
+            || Status::already_exists(format!("volume {volume} is already published to node {node} with a different access mode: {}", json!(has)));
         return is_like(has).then_some(None).ok_or_else(differs);
     }
     let refused = |why: String| Err(Status::failed_precondition(format!("volume {volume} {why}")));
     if let Some(ticket) = foreign(attachment) {
-        return refused(format!("is attached for ticket {ticket}: `addax volume detach {volume}` ends that"));
+        return refused(format!("is attached for ticket {ticket}; run `addax volume detach {volume}` first"));
     }
     let mut place = node;
     for (other, has) in &nodes {
         if !terms.shared || !is_like(has) {
-            return refused(format!("is published to node {other}: that must end first"));
+            return refused(format!("is published to node {other} and must be unpublished there first"));
         }
         let Some(ticket) = attachment.spec.tickets.get(&ticket_name(other)) else { continue };
         if can.frontend != Frontend::Nvmf || ticket.parameters.allowed_hosts.is_empty() {
-            return refused(format!("can be shared by the nodes {other} and {node} only if both have NVMe/TCP"));
+            return refused(format!("can be shared by nodes {other} and {node} only if both have NVMe/TCP"));
         }
         place = &ticket.node_id;
     }
@@ -94,7 +95,7 @@ pub fn publish(attachment: &VolumeAttachment, node: &str, terms: Terms, can: Abi
     Ok(Some(patch(attachment, &nodes, json!({ticket_name(node): ticket}))))
 }
 
-/// The patch that takes the volume from a node; `None` when that does not have it.
+/// Returns the patch that unpublishes the volume from a node, or `None` if it is not published there.
 pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
     let mut nodes = nodes(attachment);
     nodes.remove(node)?;
@@ -106,7 +107,7 @@ pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
     Some(patch(attachment, &nodes, tickets))
 }
 
-/// Holds only for the attachment as it was seen.
+/// Builds a patch that applies only if the attachment has not changed since it was read.
 fn patch(attachment: &VolumeAttachment, nodes: &BTreeMap<String, Terms>, tickets: Value) -> Value {
     let terms = (!nodes.is_empty()).then(|| json!(nodes).to_string());
     json!({

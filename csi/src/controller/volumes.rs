@@ -1,11 +1,13 @@
-//! Volumes are made, changed and deleted.
+//! Creation, modification and deletion of volumes.
 //!
 //! *Invariants.*
-//! - A volume that has no room is not declared, and one that was made in another way or for another request is never given out.
-//! - Snapshots outlive their volume, as CSI wants, though they lie in its copies: a deleted volume is *retired*, which hides it,
-//!   and goes with the last snapshot of the driver. It is retired before its snapshots are looked for, and a snapshot is
-//!   confirmed only if its volume is not retired after it was made, so one of both sees the other.
-//! - The snapshot for a clone is taken after the clone was declared, so there never is one that nothing names.
+//! - A Volume is created only if it can be scheduled. A volume that was created outside the driver or for another
+//!   request is never returned.
+//! - CSI requires snapshots to outlive their volume, but they are stored in its replicas. A deleted volume is therefore
+//!   *retired*, which hides it, and is deleted with the driver's last snapshot of it. Deletion retires the volume
+//!   before listing its snapshots, and a new snapshot is confirmed only if the volume is still not retired afterwards,
+//!   so in a race at least one side sees the other.
+//! - The snapshot for a clone is taken after the clone's Volume is created, so no snapshot is left unreferenced.
 
 use addax_api::volume::{CONDITION_EXPANDED, CONDITION_INITIALIZED, CONDITION_SCHEDULED, VolumeSource};
 use addax_api::{ConditionStatus, LABEL_VOLUME, ResourceExt, Snapshot, Volume, condition};
@@ -22,7 +24,7 @@ use crate::parameters::{self, Class, Context, LUKS_HEADER};
 use crate::pb::volume_content_source::{SnapshotSource, Type, VolumeSource as CloneSource};
 use crate::{Map, Result, names, pb, required};
 
-/// What a volume was asked for with, as far as that cannot change.
+/// Immutable part of the request with which a volume was created.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Origin {
     parameters: Map,
@@ -42,7 +44,7 @@ impl Origin {
     }
 }
 
-/// Bytes of a volume with these parameters that are not its user's.
+/// Returns the bytes of a volume with these parameters that the workload cannot use.
 pub fn overhead(parameters: &Map) -> i64 {
     if parameters::is_encrypted(parameters) { LUKS_HEADER } else { 0 }
 }
@@ -51,28 +53,28 @@ pub fn overhead_of(volume: &Volume) -> i64 {
     Origin::of(volume).map_or(0, |origin| overhead(&origin.parameters))
 }
 
-/// Whether it is there for the orchestrator.
+/// Whether the volume is visible through CSI.
 pub fn is_live(volume: &Volume) -> bool {
     !is_deleting(volume) && !volume.labels().contains_key(names::RETIRED)
 }
 
-/// Bytes that hosts see; `None` until it is made.
+/// Returns the size that hosts see, in bytes, or `None` until the volume is initialized.
 pub fn present_size(volume: &Volume) -> Option<i64> {
     Some(volume.status.as_ref()?.config.as_ref()?.size)
 }
 
-/// The snapshot out of which a volume of the driver is still to be made.
+/// Returns the source snapshot of a volume that the driver has not finished creating.
 pub fn waits_for(volume: &Volume) -> Option<&str> {
     let is_begun = is_live(volume) && Origin::of(volume).is_some() && present_size(volume).is_none();
     volume.spec.source.as_ref().filter(|_| is_begun).map(|source| source.snapshot.as_str())
 }
 
-/// What the first of these conditions says that does not hold.
+/// Returns the message of the first of these conditions that is not true.
 pub fn lacking(volume: &Volume, types: &[&str]) -> String {
     let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let open =
         types.iter().filter_map(|type_| condition::get(conditions, type_)).find(|c| c.status != ConditionStatus::True);
-    open.map_or("`addax volume show` tells how far it is", |open| &open.message).to_owned()
+    open.map_or("run `addax volume show` for details", |open| &open.message).to_owned()
 }
 
 pub fn describe(volume: &Volume) -> pb::Volume {
@@ -98,7 +100,7 @@ fn uses(capabilities: &[pb::VolumeCapability]) -> Result<Vec<Use>> {
 }
 
 impl Controller {
-    /// The volume of an id; `NOT_FOUND` also when it was deleted.
+    /// Returns the volume with this ID. A retired or deleted volume is `NOT_FOUND`.
     pub(super) async fn volume(&self, id: &str) -> Result<Volume> {
         self.objects.find(required("volume_id", id)?).await?.filter(is_live).ok_or_else(|| absent::<Volume>(id))
     }
@@ -130,7 +132,7 @@ impl Controller {
         let patience = Patience::new();
         while present_size(&volume).is_none() {
             let why = lacking(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALIZED]);
-            patience.pause(format!("volume {name} is still being made: {why}")).await?;
+            patience.pause(format!("volume {name} is still being created: {why}")).await?;
             volume = self.volume(&name).await?;
         }
         if matches!(origin.source, Some(Source::Volume(_))) {
@@ -196,7 +198,7 @@ impl Controller {
         Ok(pb::DeleteVolumeResponse {})
     }
 
-    /// Deletes a volume if it is retired and no snapshot of the driver lies in it.
+    /// Deletes a volume if it is retired and holds no snapshots of the driver.
     pub(super) async fn reap(&self, name: &str) -> Result<()> {
         let found = self.objects.find::<Volume>(name).await?;
         if !found.is_some_and(|found| found.labels().contains_key(names::RETIRED)) {
@@ -226,7 +228,8 @@ impl Controller {
             self.objects.patch::<Volume>(id, json!({"spec": {"size": size}})).await?;
             self.grow(id, size).await?;
         }
-        // Also for a block device: the node waits until its kernel has seen the size, and may have an encryption to resize.
+        // Node expansion is also required for block volumes: the node waits until its kernel sees the new size, and may
+        // have to resize a dm-crypt mapping.
         Ok(pb::ControllerExpandVolumeResponse { capacity_bytes: size - overhead, node_expansion_required: true })
     }
 
@@ -234,14 +237,14 @@ impl Controller {
         let (mut volume, patience) = (self.volume(id).await?, Patience::new());
         while present_size(&volume) < Some(size) {
             patience
-                .pause(format!("volume {id} has not grown yet: {}", lacking(&volume, &[CONDITION_EXPANDED])))
+                .pause(format!("volume {id} has not been expanded yet: {}", lacking(&volume, &[CONDITION_EXPANDED])))
                 .await?;
             volume = self.objects.get(id).await?;
         }
         Ok(())
     }
 
-    /// What is not named stays as it is. Copies are made and removed afterwards.
+    /// Changes only the given parameters. Replicas are added or removed asynchronously.
     pub(super) async fn modify(
         &self,
         request: pb::ControllerModifyVolumeRequest,
@@ -274,7 +277,7 @@ impl Controller {
         let made_with = Origin::of(&self.volume(&volume_id).await?).unwrap_or_default().parameters;
         let checked = possible.and(Class::parse(&parameters, &mutable_parameters)).and(Context::parse(&volume_context));
         let other = parameters::own(&parameters).into_iter().find(|(name, text)| made_with.get(name) != Some(text));
-        let other = other.map(|(name, text)| format!("the volume was not made with {name}: {text:?}"));
+        let other = other.map(|(name, text)| format!("the volume was not created with {name}: {text:?}"));
         let why = checked.err().map(|status| status.message().to_owned()).or(other);
         let confirmed = why.is_none().then_some(pb::validate_volume_capabilities_response::Confirmed {
             volume_context,
@@ -286,12 +289,12 @@ impl Controller {
     }
 }
 
-/// The name of the snapshot that a clone begins as.
+/// Returns the name of the source snapshot of a clone.
 fn clone_snapshot(clone: &str) -> String {
     names::derived("clone", clone)
 }
 
-/// A volume that is there, if it is what is asked for.
+/// Returns an existing volume if it matches the request.
 fn same(found: Volume, origin: &Origin, range: Option<pb::CapacityRange>) -> Result<Volume> {
     let name = found.name_any();
     if is_deleting(&found) {
@@ -299,11 +302,11 @@ fn same(found: Volume, origin: &Origin, range: Option<pb::CapacityRange>) -> Res
     }
     let (size, range) = (found.spec.size - overhead_of(&found), range.unwrap_or_default());
     let why = match Origin::of(&found) {
-        None => "that this driver has not made".to_owned(),
-        Some(_) if !is_live(&found) => "that was deleted, and stays until its snapshots are".to_owned(),
-        Some(known) if known != *origin => format!("that was made with {}", json!(known)),
-        Some(_) if size < range.required_bytes || (1..size).contains(&range.limit_bytes) => format!("of {size} bytes"),
+        None => "and was not created by this driver".to_owned(),
+        Some(_) if !is_live(&found) => "and was deleted, but is kept until its snapshots are deleted".to_owned(),
+        Some(known) if known != *origin => format!("and was created with {}", json!(known)),
+        Some(_) if size < range.required_bytes || (1..size).contains(&range.limit_bytes) => format!("with a size of {size} bytes"),
         Some(_) => return Ok(found),
     };
-    Err(Status::already_exists(format!("there is a volume {name} {why}")))
+    Err(Status::already_exists(format!("volume {name} already exists {why}")))
 }

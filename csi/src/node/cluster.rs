@@ -1,4 +1,4 @@
-//! What the node plugin asks of the cluster. Calls block.
+//! The node plugin's interface to the cluster. All calls block.
 
 use addax_api::volume::Endpoint;
 use addax_api::{ResourceExt, Volume, VolumeAttachment};
@@ -11,30 +11,31 @@ use crate::controller::tickets;
 use crate::objects::Objects;
 use crate::{Result, names};
 
-/// A volume as this node has to know it.
+/// State of a volume that is relevant to this node.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// Whether it is published to this node.
+    /// Whether the volume is published to this node.
     pub is_published: bool,
-    /// Where it is served now.
+    /// Current endpoint of the volume.
     pub endpoint: Option<Endpoint>,
-    /// Bytes that its engine shows.
+    /// Size that the engine exposes, in bytes.
     pub size: u64,
     /// See [`Cluster::mark`].
     pub formatting: Option<String>,
 }
 
 pub trait Cluster: Send + Sync {
-    /// `None` when there is no such volume.
+    /// Returns the state of a volume, or `None` if it does not exist.
     fn access(&self, volume: &str) -> Result<Option<Access>>;
-    /// The keys of this node.
+    /// Returns the host keys of this node.
     fn keys(&self) -> Result<HostKeys>;
-    /// Says that something of this UUID is being made on a volume, or that nothing is. This goes with the volume, not with the
-    /// node: another one may finish the work, and what is written then must be safe from this one.
+    /// Records the UUID of the format that is being created on a volume, or clears it. The marker is stored on the
+    /// Volume rather than on the node, because another node may finish formatting, and this node must not overwrite the
+    /// data written after that.
     fn mark(&self, volume: &str, uuid: Option<&str>) -> Result<()>;
 }
 
-/// The real one.
+/// Implementation backed by the API server.
 pub struct Api {
     pub objects: Objects,
     pub node: String,

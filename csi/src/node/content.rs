@@ -1,19 +1,20 @@
-//! What a device holds, and whether it may be formatted.
+//! Detects the contents of a device, and decides whether it may be formatted.
 //!
-//! *Invariant.* Only what is zero where every format keeps something counts as blank: data need not be known to be left alone.
+//! *Invariants.* A device counts as blank only if it is zero in the regions where on-disk formats keep their metadata.
+//! Data in an unrecognized format is therefore also preserved.
 
 use uuid::Uuid;
 
 use crate::capability::FileSystem;
 
-/// Bytes at the start of a device in which the known signatures lie.
+/// Number of bytes at the start of a device that contain the known signatures.
 pub const SIGNATURES: usize = 128 << 10;
 /// Bytes at the start of a device that are zero when it is blank. The data of an adopted Mayastor replica begins at 5 MiB.
 pub const BLANK_HEAD: u64 = 8 << 20;
-/// The same at its end, where RAID and partition tables keep theirs.
+/// Bytes at the end of a device that are zero when it is blank. RAID superblocks and partition tables are stored there.
 pub const BLANK_TAIL: u64 = 1 << 20;
 
-/// A format that the driver makes.
+/// An on-disk format that the driver creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     Luks,
@@ -29,7 +30,8 @@ impl Format {
     }
 }
 
-/// Each format, where it has which magic bytes, and where its UUID is: as text for LUKS.
+/// For each format: the offset of its magic bytes, the magic bytes, and the offset of its UUID. LUKS stores the UUID as
+/// text.
 pub const KNOWN: [(Format, usize, &[u8], usize); 4] = [
     (Format::Luks, 0, b"LUKS\xba\xbe", 168),
     (Format::FileSystem(FileSystem::Xfs), 0, b"XFSB", 32),
@@ -37,18 +39,18 @@ pub const KNOWN: [(Format, usize, &[u8], usize); 4] = [
     (Format::FileSystem(FileSystem::Ext4), 0x438, b"\x53\xef", 0x468),
 ];
 
-/// What a device holds.
+/// Contents of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     Blank,
-    /// A format, with its UUID.
+    /// A recognized format and its UUID.
     Known(Format, String),
-    /// Anything else.
+    /// Unrecognized data.
     Unknown,
 }
 
 impl Content {
-    /// The format that the start of a device tells of.
+    /// Identifies a format by the signature at the start of a device.
     pub fn signed(head: &[u8]) -> Option<Self> {
         let (format, _, _, at) =
             KNOWN.into_iter().find(|(_, at, magic, _)| head.get(*at..at + magic.len()) == Some(magic))?;
@@ -59,8 +61,8 @@ impl Content {
         Some(Self::Known(format, uuid))
     }
 
-    /// Whether nothing is lost by formatting. `begun` is the UUID of a formatting that was never finished: what that has left may
-    /// look like anything, but not like something with another UUID.
+    /// Whether formatting would lose no data. `begun` is the UUID of an interrupted format operation, whose remains can
+    /// look like anything except a known format with a different UUID.
     pub fn is_disposable(&self, begun: Option<&str>) -> bool {
         match self {
             Self::Blank => true,
@@ -73,7 +75,7 @@ impl Content {
         match self {
             Self::Blank => "nothing",
             Self::Known(format, _) => format.name(),
-            Self::Unknown => "data of no known format",
+            Self::Unknown => "data in an unknown format",
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The seam between the node plugin and its machine: what it can look at, and all that it can change.
+//! The interface through which the node plugin inspects and changes its machine.
 //!
-//! *Invariant.* A [`Change`] is one system call or one program, so "between any two changes" is every place where the plugin can
-//! die and leave a trace. Calls block.
+//! *Invariants.* Each [`Change`] is one system call or one command, so the points between changes cover every state
+//! that a crash of the plugin can leave behind. All calls block.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,17 +13,17 @@ use zeroize::Zeroizing;
 pub use crate::capability::FileSystem;
 use crate::pb::VolumeUsage;
 
-/// A key or a passphrase. It is not printed.
+/// A key or a passphrase. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key(Zeroizing<String>);
 
 impl Key {
-    /// Takes a copy.
+    /// Copies `text` into memory that is zeroed on drop.
     pub fn new(text: &str) -> Self {
         Self(text.to_owned().into())
     }
 
-    /// For those who have to know it.
+    /// Exposes the secret.
     pub fn text(&self) -> &str {
         &self.0
     }
@@ -35,68 +35,68 @@ impl std::fmt::Debug for Key {
     }
 }
 
-/// The keys of DH-HMAC-CHAP.
+/// DH-HMAC-CHAP keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostKeys {
-    /// By which the node proves itself.
+    /// Key that authenticates the node.
     pub own: Option<Key>,
-    /// By which a volume does.
+    /// Key that authenticates the volume's controller.
     pub controller: Option<Key>,
 }
 
-/// A connection of this plugin to an engine: a controller of the kernel.
+/// A kernel NVMe controller that this plugin connected to an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Its name, such as `nvme0`.
+    /// Name of the controller, such as `nvme0`.
     pub name: String,
-    /// Where it leads.
+    /// Address of the engine.
     pub to: Address,
-    /// Whether it is up, and the kernel has found the namespace by it.
+    /// Whether the controller is live and the kernel has found the namespace through it.
     pub serves: bool,
-    /// What it connects with the next time.
+    /// Keys for the next reconnect.
     pub keys: HostKeys,
 }
 
 /// A block device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// Its file.
+    /// Path of the device file.
     pub path: PathBuf,
-    /// Its major and minor number.
+    /// Major and minor number.
     pub number: u64,
-    /// Its bytes.
+    /// Size in bytes.
     pub size: u64,
 }
 
-/// What is mounted at a path: a file system, or a device's file.
+/// A mount of a file system, or a bind mount of a device file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mounted {
-    /// The number of the device; `None` when that has gone, or there is none.
+    /// Device number, or `None` if the device has disappeared or the mount has none.
     pub device: Option<u64>,
-    /// The file system, if it is one that volumes can have.
+    /// The file system, if it is a supported one.
     pub file_system: Option<FileSystem>,
-    /// Whether it cannot be written by this path.
+    /// Whether the mount is read-only.
     pub read_only: bool,
 }
 
-/// A change of files and folders. Each may be repeated.
+/// An idempotent change to a file or directory.
 #[derive(Clone, Copy, Debug)]
 pub enum FileChange<'a> {
-    /// Makes a folder.
+    /// Creates a directory.
     Folder(&'a Path),
-    /// Makes an empty file.
+    /// Creates an empty file.
     Empty(&'a Path),
-    /// Replaces a file as a whole.
+    /// Replaces a file atomically.
     Write(&'a Path, &'a str),
-    /// Removes a file or an empty folder.
+    /// Removes a file or an empty directory.
     Remove(&'a Path),
 }
 
 impl FileChange<'_> {
-    /// Does it.
+    /// Applies the change.
     ///
     /// # Errors
-    /// Those of the file system, with the path.
+    /// Returns the I/O error, with the path added.
     pub fn apply(self) -> io::Result<()> {
         let (Self::Folder(path) | Self::Empty(path) | Self::Write(path, _) | Self::Remove(path)) = self;
         let done = || match self {
@@ -119,70 +119,70 @@ impl FileChange<'_> {
     }
 }
 
-/// What the plugin does to its machine. Devices are named by their files, mappings of dm-crypt by their names.
+/// An operation that the plugin performs on its machine. Devices are identified by path, and dm-crypt mappings by name.
 #[derive(Clone, Copy, Debug)]
 pub enum Change<'a> {
-    /// See there.
+    /// Changes a file or directory.
     File(FileChange<'a>),
-    /// Connects to an engine; the kernel keeps that up for ever.
+    /// Connects to an engine. The kernel reconnects indefinitely.
     Connect { to: &'a Address, keys: &'a HostKeys },
-    /// Gives a connection other keys.
+    /// Replaces the keys of a connection.
     Rekey { connection: &'a str, keys: &'a HostKeys },
-    /// Has the kernel ask for the namespace's size.
+    /// Rescans the controller, so that the kernel sees the namespace's current size.
     Rescan { connection: &'a str },
-    /// Ends a connection.
+    /// Deletes a connection.
     Disconnect { connection: &'a str },
-    /// Makes a device of a volume's NBD socket.
+    /// Connects an NBD device to a volume's socket.
     AttachNbd { volume: &'a str, socket: &'a str },
-    /// Ends that.
+    /// Disconnects an NBD device.
     DetachNbd { device: &'a Path },
-    /// Forbids or allows all writes to a device.
+    /// Sets or clears the read-only flag of a device.
     Protect { device: &'a Path, read_only: bool },
     /// Writes a new LUKS2 header.
     Encrypt { device: &'a Path, uuid: &'a str, key: &'a Key },
-    /// Lets one more passphrase open it.
+    /// Adds a passphrase to a LUKS device.
     AddKey { device: &'a Path, key: &'a Key, new: &'a Key },
-    /// Takes a passphrase away.
+    /// Removes a passphrase from a LUKS device.
     RemoveKey { device: &'a Path, key: &'a Key },
-    /// Makes a mapping; `PermissionDenied` for a wrong passphrase.
+    /// Opens a dm-crypt mapping. Fails with `PermissionDenied` if the passphrase is wrong.
     Open { device: &'a Path, name: &'a str, key: &'a Key, read_only: bool },
-    /// Makes a mapping as large as its device.
+    /// Expands a mapping to the size of its device.
     Resize { name: &'a str },
     /// Removes a mapping.
     Close { name: &'a str },
-    /// Makes a file system, whatever the device holds.
+    /// Creates a file system, overwriting any existing data.
     Format { device: &'a Path, file_system: FileSystem, uuid: &'a str, options: &'a [String] },
-    /// Checks an ext4, and repairs what is safe to repair unasked.
+    /// Checks an ext4 file system, and makes the repairs that are safe without confirmation.
     Check { device: &'a Path },
     /// Mounts a file system.
     Mount { device: &'a Path, path: &'a Path, file_system: FileSystem, options: &'a [String] },
-    /// Makes a mounted file system as large as its device.
+    /// Expands a mounted file system to the size of its device.
     Grow { device: &'a Path, path: &'a Path, file_system: FileSystem },
-    /// Lets a group read and write all files, unless the top folder says that it can.
+    /// Gives a group read and write access to all files, unless the root directory shows that it already has it.
     GiveToGroup { path: &'a Path, group: u32 },
-    /// Mounts a folder or a device's file at another place.
+    /// Bind-mounts a directory or a device file.
     Bind { from: &'a Path, to: &'a Path },
-    /// Makes such a mount read-only.
+    /// Remounts a bind mount read-only.
     Restrict { path: &'a Path },
-    /// Removes the top mount of a path.
+    /// Removes the topmost mount at a path.
     Unmount { path: &'a Path },
-    /// Writes a file system out, and holds its writers.
+    /// Flushes a file system and blocks its writers.
     Freeze { path: &'a Path },
-    /// Lets them go on, if they are held.
+    /// Unblocks the writers, if the file system is frozen.
     Thaw { path: &'a Path },
 }
 
-/// A machine. Every method fails with what the system or a program has said.
+/// A machine. Errors carry the message of the failed system call or command.
 pub trait Host: Send + Sync {
-    /// Carries a change out.
+    /// Applies a change.
     fn apply(&self, change: Change<'_>) -> io::Result<()>;
     /// All connections of this plugin.
     fn connections(&self) -> io::Result<Vec<Connection>>;
-    /// The device of a subsystem's namespace, and its UUID.
+    /// Returns the device and UUID of a subsystem's namespace.
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>>;
     /// The NBD device of a volume.
     fn nbd(&self, volume: &str) -> io::Result<Option<Device>>;
-    /// The device of a file.
+    /// Returns the block device at a path.
     fn device(&self, path: &Path) -> io::Result<Option<Device>>;
     /// Whether the data plane created ublk device `id` for the volume with this UUID.
     fn is_ublk_of(&self, id: u32, volume: uuid::Uuid) -> io::Result<bool>;
@@ -192,16 +192,16 @@ pub trait Host: Send + Sync {
     fn header_weakness(&self, device: &Path) -> io::Result<Option<String>>;
     /// The reason why an active mapping is unsafe to use, if there is one.
     fn mapping_weakness(&self, name: &str) -> io::Result<Option<String>>;
-    /// A mapping, and the device under it unless that has gone.
+    /// Returns a mapping and its underlying device, unless that has disappeared.
     fn mapping(&self, name: &str) -> io::Result<Option<(Device, Option<Device>)>>;
-    /// The top mount of a path.
+    /// Returns the topmost mount at a path.
     fn mounted(&self, path: &Path) -> io::Result<Option<Mounted>>;
-    /// Whether a file system or a mapping holds the device, also one that this process cannot see.
+    /// Whether a file system or a mapping holds the device, including one in another mount namespace.
     fn is_held(&self, device: &Path) -> io::Result<bool>;
-    /// Whole blocks of a device, past all caches.
+    /// Reads whole blocks from a device, bypassing the page cache.
     fn read(&self, device: &Path, offset: u64, length: usize) -> io::Result<Vec<u8>>;
     /// Whether a passphrase opens a LUKS device.
     fn opens(&self, device: &Path, key: &Key) -> io::Result<bool>;
-    /// Bytes and inodes of a mounted file system.
+    /// Returns the byte and inode usage of a mounted file system.
     fn usage(&self, path: &Path) -> io::Result<Vec<VolumeUsage>>;
 }

@@ -1,8 +1,9 @@
-//! Inline ephemeral volumes: made when their pod's directory is published, and deleted when that ends. No controller is asked for
-//! them, so the node plugin does its part too.
+//! Inline ephemeral volumes, which NodePublishVolume creates and NodeUnpublishVolume deletes. Kubernetes does not call
+//! the controller plugin for them, so the node plugin performs its steps too.
 //!
-//! *Invariant.* Whoever may write a pod chooses the attributes, so they are few, and the size is bounded by the administrator.
-//! The id that the kubelet makes up is longer than any volume's name: it alone says that a volume is such a one.
+//! *Invariants.* Any user who can create a pod chooses the attributes, so only a few are allowed, and the administrator
+//! limits the size. An inline volume is recognized only by its ID, which the kubelet generates and which is longer than
+//! any volume name.
 
 use addax_api::MIB;
 use addax_api::name::MAX_VOLUME_NAME;
@@ -15,7 +16,7 @@ use crate::controller::Controller;
 use crate::parameters::{self, KUBERNETES, REPLICAS};
 use crate::{Map, Result, names, pb};
 
-/// The name of the volume behind an id, if that is the id of an inline one.
+/// Returns the volume name for an ID, if it is the ID of an inline volume.
 pub fn name(id: &str) -> Option<String> {
     (id.len() > MAX_VOLUME_NAME).then(|| names::derived("inline", id))
 }
@@ -31,23 +32,23 @@ fn bytes(text: &str) -> Option<i64> {
 
 impl Plugin {
     pub(super) async fn publish_inline(&self, request: pb::NodePublishVolumeRequest, how: Use) -> Result<()> {
-        let off = || Status::failed_precondition("inline volumes are off: --ephemeral-max-size turns them on");
+        let off = || Status::failed_precondition("inline ephemeral volumes are disabled; enable them with --ephemeral-max-size");
         let most = self.options.ephemeral_max_size.ok_or_else(off)?;
         let short = || {
-            Status::invalid_argument(format!("volume_id of an inline volume needs more than {MAX_VOLUME_NAME} bytes"))
+            Status::invalid_argument(format!("volume_id of an inline volume must be longer than {MAX_VOLUME_NAME} bytes"))
         };
         let name = name(&request.volume_id).ok_or_else(short)?;
         let mut parameters = parameters::own(&request.volume_context);
         let size = parameters.remove("size").unwrap_or_default();
         let required_bytes = bytes(&size).filter(|size| (1..=most).contains(size)).ok_or_else(|| {
             Status::invalid_argument(format!(
-                "attribute size is {size:?}: a number of Mi, Gi or Ti, at most {}Mi, is allowed",
+                "attribute size is {size:?}: must be an integer followed by Mi, Gi or Ti, and at most {}Mi",
                 most / MIB
             ))
         })?;
         if let Some(other) = parameters.keys().find(|name| *name != REPLICAS) {
             return Err(Status::invalid_argument(format!(
-                "there is no attribute {other:?}; there are size and {REPLICAS}"
+                "there is no attribute {other:?}; valid attributes are size and {REPLICAS}"
             )));
         }
         let _turn = self.locks.take(&[&name]).await?;
@@ -75,14 +76,15 @@ impl Plugin {
             self.blocking(move |steps| steps.stage_alone(&volume, &wish, read_only)).await
         };
         let published = published.await;
-        // After an error that it takes for final the kubelet does not come back to unpublish. One that was there may be in use.
+        // The kubelet does not unpublish after an error that it considers final, so clean up here. A volume that
+        // already existed may be in use and is kept.
         if is_new && published.as_ref().is_err_and(|status| !is_passing(status)) {
             self.remove_inline(&name, request.target_path).await?;
         }
         published
     }
 
-    /// The caller has the turn.
+    /// Unmounts and deletes an inline volume. The caller must hold its lock.
     pub(super) async fn remove_inline(&self, name: &str, target: String) -> Result<()> {
         let volume = name.to_owned();
         self.blocking(move |steps| {

@@ -19,7 +19,7 @@ const FILE: &str = "host.keys";
 /// Time after which the stored keys are used instead of fresh ones.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The source of the keys, and the place where they are stored.
+/// The source of the keys, and the directory in which they are stored.
 #[derive(Clone)]
 pub struct NodeKeys {
     pub source: KeySource,

@@ -1,7 +1,8 @@
-//! The node plugin: volumes as devices and mounts of one machine.
+//! The node plugin, which exposes volumes as devices and mounts on one machine.
 //!
-//! `service` checks requests, `steps` and `paths` decide what is missing, and a [`host::Host`] does it: [`linux::Linux`], or in
-//! tests a simulated one. Devices and mounts are the kernel's, so they outlive the plugin; `upkeep` looks after them.
+//! `service` validates requests, `steps` and `paths` determine the missing steps, and a [`host::Host`] performs them:
+//! [`linux::Linux`], or a simulation in tests. Devices and mounts belong to the kernel, so they outlive the plugin.
+//! `upkeep` maintains them in the background.
 
 mod cluster;
 pub(crate) mod content;
@@ -34,23 +35,23 @@ use crate::objects::Objects;
 use crate::pb::node_server::NodeServer;
 use crate::{Abilities, Result, registration, server};
 
-/// What a node plugin is run with.
+/// Options of the node plugin.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The name of its Node.
+    /// Name of the Node.
     pub node: String,
-    /// A folder that outlives it.
+    /// Directory for state that must survive a restart of the plugin.
     pub state: PathBuf,
-    /// What its machine can do.
+    /// Features that the machine supports.
     pub can: Abilities,
-    /// The most bytes of an inline ephemeral volume; `None` allows none.
+    /// Maximum size of an inline ephemeral volume, in bytes. `None` disables them.
     pub ephemeral_max_size: Option<i64>,
 }
 
-/// Serves at a socket until `shutdown`. It leaves all volumes as they are, but none frozen.
+/// Serves on `socket` until `shutdown`. On exit, all volumes stay mounted and frozen file systems are thawed.
 ///
 /// # Errors
-/// When the socket or the folder cannot be used.
+/// Fails if the socket or the state directory cannot be used.
 pub async fn run(
     socket: &Path,
     client: kube::Client,

@@ -1,8 +1,8 @@
-//! How a volume becomes a device, and stays one when its engine moves.
+//! Connects a volume as a block device, and keeps the device working when the engine moves.
 //!
-//! *Invariants.* A device is taken only if its NQN and its UUID are the volume's. With multipath an old connection goes only when
-//! the new one serves: the kernel ends a device with its last one. The connections of a volume that was taken from the node are
-//! ended, so that its I/O fails rather than waits for ever.
+//! *Invariants.* A device is used only if its NQN and UUID match the volume. With multipath, the old connection is
+//! deleted only after the new one is live, because the kernel removes a device with its last path. When a volume is
+//! unpublished from the node, its connections are deleted, so that I/O fails instead of blocking forever.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -19,11 +19,11 @@ use super::steps::Steps;
 use crate::Result;
 use crate::objects::absent;
 
-/// Bounds the wait for a device, and for its new size.
+/// Maximum time to wait for a device to appear or to have its new size.
 const PATIENCE: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Of a volume's connections, which are to end; and whether one is to be made after that.
+/// Returns the connections to delete, and whether a new one must be created afterwards.
 fn decide<'a>(present: &'a [Connection], to: &Address, multipath: bool) -> (Vec<&'a Connection>, bool) {
     let (right, wrong): (Vec<_>, Vec<_>) = present.iter().partition(|one| one.to == *to);
     let can_go = !multipath || right.iter().any(|one| one.serves);
@@ -53,20 +53,20 @@ impl Steps {
         Ok(self.host.connections()?.into_iter().filter(|one| one.to.nqn == nqn).collect())
     }
 
-    /// Of a volume that is published to this node.
+    /// Returns the state of a volume, and fails unless it is published to this node.
     pub(super) fn access(&self, volume: &str) -> Result<Access> {
         let access = self.cluster.access(volume)?.ok_or_else(|| absent::<Volume>(volume))?;
         let not_ours = || Status::failed_precondition(format!("volume {volume} is not published to this node"));
         Some(access).filter(|access| access.is_published).ok_or_else(not_ours)
     }
 
-    /// The volume's device, as large as the volume is; it is made if it is not there.
+    /// Returns the volume's device once it has the volume's size, and connects it if necessary.
     pub(super) fn attach(&self, volume: &str) -> Result<(Access, Device)> {
         let began = Instant::now();
         loop {
             let access = self.access(volume)?;
             let reached = match &access.endpoint {
-                None => Err(Status::unavailable("no engine serves it")),
+                None => Err(Status::unavailable("no engine is serving it")),
                 Some(endpoint) if endpoint.path.is_empty() => self.reach(volume, endpoint, access.size),
                 Some(endpoint) => self.reach_local(volume, endpoint),
             };
@@ -74,7 +74,7 @@ impl Steps {
                 Ok(device) => return Ok((access, device)),
                 Err(why) if why.code() != tonic::Code::Unavailable => return Err(why),
                 Err(why) if began.elapsed() > PATIENCE => {
-                    let hint = format!("`addax volume show {volume}` and the kernel's log say more");
+                    let hint = format!("see `addax volume show {volume}` and the kernel log for details");
                     return Err(Status::unavailable(format!(
                         "volume {volume} has no device: {}; {hint}",
                         why.message()
@@ -90,7 +90,7 @@ impl Steps {
         self.lead(volume, &to, true)?;
         let connection = self.connections(volume)?.into_iter().find(|one| one.to == to && one.serves);
         let found = connection.zip(self.host.namespace(&to.nqn)?);
-        let (connection, (device, uuid)) = found.ok_or_else(|| Status::unavailable("the kernel has not found it"))?;
+        let (connection, (device, uuid)) = found.ok_or_else(|| Status::unavailable("the kernel has not found its namespace"))?;
         if uuid == endpoint.uuid && device.size >= size {
             return Ok(device);
         }
@@ -124,10 +124,10 @@ impl Steps {
                 device
             }
         };
-        found.ok_or_else(|| Status::unavailable(format!("{path} is no block device here")))
+        found.ok_or_else(|| Status::unavailable(format!("{path} is not a block device on this node")))
     }
 
-    /// One step towards a single connection to that address.
+    /// Takes one step towards having a single connection, to `to`.
     fn lead(&self, volume: &str, to: &Address, may_connect: bool) -> Result<()> {
         let present = self.connections(volume)?;
         let (ending, lacks) = decide(&present, to, self.can.multipath);
@@ -139,7 +139,7 @@ impl Steps {
         Ok(())
     }
 
-    /// Ends the device of a volume, if nothing holds it.
+    /// Disconnects the device of a volume. Fails if the device is still in use.
     pub(super) fn detach(&self, volume: &str) -> Result<()> {
         let (connections, nbd) = (self.connections(volume)?, self.host.nbd(volume)?);
         let namespace = self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device);
@@ -155,17 +155,18 @@ impl Steps {
         nbd.iter().try_for_each(|device| self.change(Change::DetachNbd { device: &device.path }))
     }
 
-    /// The volumes with a connection that does not serve. Only the kernel is asked.
+    /// Returns the volumes that have a connection that is not live. This queries only the kernel.
     pub(super) fn ailing(&self) -> Result<BTreeSet<String>> {
         let (prefix, all) = (volume_nqn(""), self.host.connections()?);
         let ailing = all.iter().filter(|one| !one.serves).filter_map(|one| one.to.nqn.strip_prefix(&prefix));
         Ok(ailing.map(str::to_owned).collect())
     }
 
-    /// Leads a volume's device to where its engine is now. It does not need the volume's turn: who has that may be waiting for
-    /// just this, in a read or an unmount.
+    /// Reconnects a volume's device to the current address of its engine. This does not take the volume's lock, because
+    /// the lock holder may be blocked in a read or an unmount until the device is reconnected.
     pub(super) fn mend(&self, volume: &str) -> Result<()> {
-        // Seen first: what a later stage connects must not be judged by an earlier look at the volume.
+        // List the connections first. Otherwise one that a concurrent NodeStageVolume creates could be deleted based on
+        // outdated volume state.
         let present = self.connections(volume)?;
         match self.cluster.access(volume)?.filter(|access| access.is_published).map(|access| access.endpoint) {
             None => present.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name })),
@@ -176,7 +177,7 @@ impl Steps {
         }
     }
 
-    /// Gives all connections the keys that they will need when they connect again.
+    /// Updates the keys that all connections will use when they reconnect.
     pub(super) fn rekey(&self, keys: &HostKeys) -> Result<()> {
         let all = self.host.connections()?;
         let mut old = all.iter().filter(|one| one.keys.own.is_some() && one.keys != *keys);

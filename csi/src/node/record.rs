@@ -1,7 +1,7 @@
-//! What the plugin was asked for of each volume, in a file of its state folder.
+//! Per-volume records of the plugin's requests, stored as files in its state directory.
 //!
-//! *Invariant.* A record is written before what it tells of is done, and says what was wanted, never what is: that is asked of the
-//! kernel. So one that has outlived a reboot does no harm.
+//! *Invariants.* A record is written before the operation that it describes, and holds only desired state. The actual
+//! state is always read from the kernel, so a record that survives a reboot is harmless.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,18 +18,18 @@ pub struct Record {
     pub how: Use,
     /// The target paths, and whether each is read-only.
     pub targets: BTreeMap<PathBuf, bool>,
-    /// Whether this plugin may have frozen it.
+    /// Whether this plugin may have frozen the file system.
     pub frozen: bool,
 }
 
 impl Record {
-    /// Where the volume is mounted when it is staged.
+    /// Returns the mount point of the staged volume.
     pub fn point(&self) -> PathBuf {
         if self.how.block { block_point(&self.path) } else { self.path.clone() }
     }
 }
 
-/// Where a block volume is mounted in its staging path.
+/// Returns the mount point of a block volume within its staging path.
 pub fn block_point(path: &Path) -> PathBuf {
     path.join("device")
 }

@@ -1,4 +1,4 @@
-//! The node service: checks requests, and has the steps taken in the volume's turn.
+//! The gRPC node service, which validates requests and runs their steps under the volume's lock.
 
 use std::path::PathBuf;
 
@@ -12,13 +12,14 @@ use crate::controller::publish::READ_ONLY;
 use crate::locks::to_its_end;
 use crate::{Answer, Map, Result, names, pb, required};
 
-/// The name of the volume behind an id. It becomes that of files, so an id that is no name gives one that no volume has.
+/// Returns the volume name for an ID. The name is used in file paths, so an invalid ID maps to a safe name that no
+/// volume has.
 fn volume(id: &str) -> Result<String> {
     Ok(inline::name(required("volume_id", id)?).unwrap_or_else(|| names::object(id)))
 }
 
 fn absolute(field: &str, path: &str) -> Result<PathBuf> {
-    let relative = || Status::invalid_argument(format!("{field} is {path:?}: an absolute path is allowed"));
+    let relative = || Status::invalid_argument(format!("{field} is {path:?}: must be an absolute path"));
     Some(PathBuf::from(required(field, path)?)).filter(|path| path.is_absolute()).ok_or_else(relative)
 }
 
@@ -47,7 +48,7 @@ impl pb::node_server::Node for Plugin {
         Ok(Response::new(pb::NodeGetCapabilitiesResponse { capabilities: all.into() }))
     }
 
-    /// Who has learnt the node's id can publish to it.
+    /// Registers the node first, because the orchestrator may publish volumes to it as soon as it knows the node ID.
     async fn node_get_info(&self, _: Request<pb::NodeGetInfoRequest>) -> Answer<pb::NodeGetInfoResponse> {
         self.register().await?;
         let node = &self.options.node;
@@ -101,7 +102,7 @@ impl pb::node_server::Node for Plugin {
             if inline::is_asked_for(&request.volume_context) {
                 this.publish_inline(request, how).await?;
             } else if request.staging_target_path.is_empty() {
-                return Err(Status::failed_precondition("staging_target_path is required: volumes are staged first"));
+                return Err(Status::failed_precondition("staging_target_path is required: the volume must be staged first"));
             } else {
                 let staging = PathBuf::from(request.staging_target_path);
                 this.in_turn(volume, move |steps, volume| steps.publish(volume, &staging, &target, &how)).await?;
@@ -175,12 +176,12 @@ impl pb::node_server::Node for Plugin {
         let found = match self.options.can.frontend {
             Frontend::Nvmf => None,
             Frontend::None => {
-                Some((StorageUnreachable, "NoFrontend", "the kernel has neither NVMe/TCP, nor ublk, nor NBD"))
+                Some((StorageUnreachable, "NoFrontend", "the kernel supports none of NVMe/TCP, ublk and NBD"))
             }
             _ => Some((
                 StorageDegraded,
                 "NoNvmeTcp",
-                "without NVMe/TCP volumes are not shared, and do not grow while in use",
+                "NVMe/TCP is unavailable, so volumes cannot be shared between nodes or expanded while in use",
             )),
         };
         let entry = found.map(|(kind, reason, message)| pb::node_get_storage_health_response::StorageBackendHealth {

@@ -1,13 +1,15 @@
-//! Stage, publish, expand and their ends, as steps on a [`Host`]. The caller has the volume's turn.
+//! Staging, publishing and expansion, and their reverse operations, as steps on a [`Host`]. The caller must hold the
+//! volume's lock.
 //!
-//! *Flow.* A stage makes the device, opens its encryption, formats it if it is blank, checks and mounts it; a block volume's file
-//! is mounted in the staging path. A publication binds that mount. Each step is taken only if the kernel says that it is missing.
+//! *Flow.* Staging connects the device, opens its encryption, formats it if it is blank, and checks and mounts it. For
+//! a block volume, it bind-mounts the device file in the staging path instead. Publishing bind-mounts the staged mount.
+//! Each step runs only if the kernel's state shows that it is missing.
 //!
 //! *Invariants.*
-//! - Nothing is mounted twice at a path, and no volume is staged at two.
-//! - A device is formatted only when it is blank, or holds what an unfinished formatting has left: the Volume is marked before the
-//!   first write of one, and the mark is taken away before anybody gets the volume.
-//! - No device is ended under a mount.
+//! - No path is mounted twice, and no volume is staged at two paths.
+//! - A device is formatted only if it is blank or holds the remains of an interrupted format operation. The Volume is
+//!   marked before the first write, and the marker is removed before any workload can use the volume.
+//! - A mounted device is never disconnected.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,9 +28,9 @@ use crate::pb::volume_health::VolumeHealthEntry;
 use crate::pb::volume_usage::Unit;
 use crate::{Abilities, Map, Result, pb};
 
-/// Entry of the Secret of an encrypted volume.
+/// Secret entry with the passphrase of an encrypted volume.
 const PASSPHRASE: &str = "passphrase";
-/// Another one: what the passphrase is to replace.
+/// Secret entry with the previous passphrase, during a rotation.
 const PREVIOUS: &str = "previousPassphrase";
 
 /// The passphrase of an encrypted volume, and the one that it replaces.
@@ -42,14 +44,14 @@ impl Passphrases {
     pub fn of(secrets: &Map) -> Result<Self> {
         let entry = |name: &str| secrets.get(name).filter(|text| !text.is_empty()).map(|text| Key::new(text));
         let current = entry(PASSPHRASE).ok_or_else(|| {
-            let hint = "csi.storage.k8s.io/node-stage-secret-name of the StorageClass names the Secret";
+            let hint = "set csi.storage.k8s.io/node-stage-secret-name in the StorageClass to a Secret with this key";
             Status::invalid_argument(format!("an encrypted volume needs the secret {PASSPHRASE}: {hint}"))
         })?;
         Ok(Self { previous: entry(PREVIOUS).filter(|previous| *previous != current), current })
     }
 }
 
-/// What a stage is asked for.
+/// Parameters of a NodeStageVolume request.
 #[derive(Clone, Debug)]
 pub struct Stage {
     pub path: PathBuf,
@@ -71,16 +73,16 @@ pub struct Steps {
     pub host: Arc<dyn Host>,
     pub cluster: Arc<dyn Cluster>,
     pub can: Abilities,
-    /// The folder of the records.
+    /// Directory of the volume records.
     pub state: PathBuf,
 }
 
-/// A volume while it is staged.
+/// State of a staging operation in progress.
 struct Staging<'a> {
     volume: &'a str,
     wish: &'a Stage,
     raw: Device,
-    /// The Volume's mark.
+    /// Formatting marker of the Volume.
     formatting: Option<String>,
 }
 
@@ -89,7 +91,7 @@ fn mapping_name(volume: &str) -> String {
 }
 
 fn mount_options(how: &Use, file_system: FileSystem) -> Vec<String> {
-    // Clones have the UUID of their source; readers on several nodes must not replay a journal.
+    // Clones have the same file system UUID as their source. Readers on multiple nodes must not replay the journal.
     let own = [
         (file_system == FileSystem::Xfs).then_some("nouuid"),
         how.read_only.then_some("ro"),
@@ -102,7 +104,7 @@ fn mount_options(how: &Use, file_system: FileSystem) -> Vec<String> {
     how.flags.iter().cloned().chain(own.into_iter().flatten().map(str::to_owned)).collect()
 }
 
-/// A refusal that may pass is tried again; the rest is no fault of the request.
+/// Maps an I/O error to a gRPC status. A refused connection is transient and can be retried.
 fn failed(error: std::io::Error) -> Status {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => Status::unavailable(error.to_string()),
@@ -112,8 +114,8 @@ fn failed(error: std::io::Error) -> Status {
     }
 }
 
-/// A fault point. A debug build with `ADDAX_CSI_DEATHS=FILE` kills itself after every step that the file does not list yet, and lists
-/// it there; release builds have none of this.
+/// A fault-injection point. With `ADDAX_CSI_DEATHS=FILE`, a debug build kills itself after each step that the file does
+/// not list yet, and adds the step to the file. Release builds only log the step.
 fn done(step: &dyn std::fmt::Debug) {
     tracing::debug!("{step:?}");
     if cfg!(debug_assertions)
@@ -155,7 +157,7 @@ impl Steps {
         self.change(Change::File(FileChange::Write(&record::file(&self.state, volume), &text)))
     }
 
-    /// The target paths of a record where something is mounted, and whether each is read-only.
+    /// Returns the record's target paths that are mounted, and whether each is read-only.
     fn published<'a>(&self, record: &'a Record) -> Result<Vec<(&'a Path, bool)>> {
         let mut all = Vec::new();
         for (path, read_only) in &record.targets {
@@ -164,13 +166,13 @@ impl Steps {
         Ok(all)
     }
 
-    /// Whether a device is mounted at a path. What an earlier device of the volume has left there is removed, if the path `is_ours`.
+    /// Whether `device` is mounted at `path`. If the path `is_ours`, a stale mount of an earlier device is removed.
     fn has_mount(&self, path: &Path, device: Option<u64>, is_ours: bool) -> Result<bool> {
         match self.host.mounted(path)? {
             None => Ok(false),
             Some(found) if device.is_some() && found.device == device => Ok(true),
             Some(_) if is_ours => self.change(Change::Unmount { path }).map(|()| false),
-            Some(_) => Err(Status::failed_precondition(format!("something else is mounted at {}", path.display()))),
+            Some(_) => Err(Status::failed_precondition(format!("another device or file system is mounted at {}", path.display()))),
         }
     }
 
@@ -178,7 +180,7 @@ impl Steps {
         let (how, old) = (Use { group: None, ..wish.how.clone() }, self.load(volume)?.unwrap_or_default());
         let record = Record { path: wish.path.clone(), how, ..old.clone() };
         if old != Record::default() && old != record && self.host.mounted(&old.point())?.is_some() {
-            let said = format!("volume {volume} is staged at {} as {}", old.path.display(), serde_json::json!(old.how));
+            let said = format!("volume {volume} is already staged at {} as {}", old.path.display(), serde_json::json!(old.how));
             return Err(if old.path == record.path {
                 Status::already_exists(said)
             } else {
@@ -195,6 +197,7 @@ impl Steps {
             None => Some(raw.number),
         };
         let is_mounted = self.has_mount(&point, top, old.point() == point)?;
+        // Save the record before mounting, so that a mount is never left without one after a crash.
         self.save(volume, &record)?;
         if is_stale {
             self.change(Change::Close { name: &name })?;
@@ -220,12 +223,12 @@ impl Steps {
                 self.mount(&mut staging, &device)?;
             }
         }
-        // A volume may be larger than its source was, or have grown while no node had it.
+        // The volume may be larger than its source, or may have been expanded while it was not staged.
         self.grow(&record, &device)?;
         self.give_to_group(&wish.path, &wish.how)
     }
 
-    /// Stages a volume right where its only user wants it. It is formatted also for one who only reads.
+    /// Stages an inline volume directly at its target path. It is formatted even if it will be used read-only.
     pub fn stage_alone(&self, volume: &str, wish: &Stage, read_only: bool) -> Result<()> {
         if read_only && self.host.mounted(&wish.path)?.is_some_and(|found| found.read_only) {
             return Ok(());
@@ -234,7 +237,8 @@ impl Steps {
         if read_only { self.change(Change::Restrict { path: &wish.path }) } else { Ok(()) }
     }
 
-    /// What a device holds. Zeroes are looked for on the raw one, from `offset` on: decrypted they are noise.
+    /// Detects the contents of a device. The check for zeroes reads the raw device from `offset`, because decrypted
+    /// zeroes look like random data.
     fn content(&self, device: &Device, raw: &Device, offset: u64) -> Result<Content> {
         if let Some(known) = Content::signed(&self.host.read(&device.path, 0, SIGNATURES)?) {
             return Ok(known);
@@ -249,7 +253,8 @@ impl Steps {
         Ok(Content::Blank)
     }
 
-    /// Makes something on a device that holds `found`, if nothing is lost by that; gives what it holds then.
+    /// Formats a device whose contents are `found`, unless that would lose data. Returns the format that the device has
+    /// afterwards.
     fn format(
         &self,
         staging: &mut Staging<'_>,
@@ -262,16 +267,17 @@ impl Steps {
             return match found {
                 Content::Known(format, _) => Ok(*format),
                 _ => Err(Status::failed_precondition(format!(
-                    "volume {volume} holds {holds}, not {name}: it is left as it is"
+                    "volume {volume} holds {holds}, not {name}; it was left unchanged"
                 ))),
             };
         }
         if staging.wish.how.read_only {
             return Err(Status::failed_precondition(format!(
-                "volume {volume} has no {name} yet, and is read-only here"
+                "volume {volume} has no {name} yet, and cannot be formatted because it is read-only on this \
+                 node"
             )));
         }
-        // The same one again: what an earlier attempt has left must stay known for that.
+        // Reuse the UUID of an earlier attempt, so that its remains can still be recognized after another crash.
         let uuid = staging.formatting.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         self.mark(staging, Some(uuid.clone()))?;
         make(&uuid)?;
@@ -279,7 +285,8 @@ impl Steps {
         Ok(wanted)
     }
 
-    /// The mapping of an encrypted volume.
+    /// Opens an encrypted volume and returns its mapping. Creates the LUKS header or rotates the passphrase if
+    /// necessary.
     fn decrypt(&self, staging: &mut Staging<'_>, Passphrases { current, previous }: &Passphrases) -> Result<Device> {
         let (volume, raw, how) = (staging.volume, staging.raw.clone(), &staging.wish.how);
         let (device, name) = (raw.path.as_path(), &mapping_name(volume));
@@ -288,7 +295,7 @@ impl Steps {
         if holds != Format::Luks {
             let holds = holds.name();
             return Err(Status::failed_precondition(format!(
-                "volume {volume} holds {holds} without encryption: it is left as it is"
+                "volume {volume} holds {holds} without encryption; it was left unchanged"
             )));
         }
         let refused = |why: String| {
@@ -306,6 +313,8 @@ impl Steps {
             if how.read_only {
                 key = previous;
             } else {
+                // Add the new passphrase before removing the old one, so that a crash never leaves the volume without a
+                // known key.
                 if !self.host.opens(device, current)? {
                     self.change(Change::AddKey { device, key: previous, new: current })?;
                 }
@@ -316,7 +325,8 @@ impl Steps {
             let read_only = how.read_only && (how.block || how.shared);
             self.change(Change::Open { device, name, key, read_only }).map_err(|status| match status.code() {
                 tonic::Code::PermissionDenied => Status::permission_denied(format!(
-                    "the {PASSPHRASE} does not open volume {volume}; after a change, give the old one as {PREVIOUS}"
+                    "the {PASSPHRASE} does not open volume {volume}; if it was changed, set {PREVIOUS} to \
+                     the old one"
                 )),
                 _ => status,
             })?;
@@ -327,10 +337,10 @@ impl Steps {
             }
             return Err(refused(why));
         }
-        self.fitted(volume, &raw)?.ok_or_else(|| Status::internal(format!("the mapping {name} has gone")))
+        self.fitted(volume, &raw)?.ok_or_else(|| Status::internal(format!("the dm-crypt mapping {name} has disappeared")))
     }
 
-    /// The volume's mapping, as large as its device allows.
+    /// Returns the volume's mapping, after expanding it to the size of its device.
     fn fitted(&self, volume: &str, raw: &Device) -> Result<Option<Device>> {
         let name = &mapping_name(volume);
         if self.host.mapping(name)?.is_some_and(|(mapping, _)| mapping.size + LUKS_HEADER.unsigned_abs() < raw.size) {
@@ -356,7 +366,7 @@ impl Steps {
             }
         };
         self.mark(staging, None)?;
-        // The others check themselves as they are mounted.
+        // The other file systems check themselves when they are mounted.
         if file_system == FileSystem::Ext4 && !how.read_only {
             self.change(Change::Check { device })?;
         }
@@ -390,7 +400,7 @@ impl Steps {
         }
         let name = &mapping_name(volume);
         let mapping = self.host.mapping(name)?.map(|(device, _)| device);
-        // Without a record, by its devices.
+        // If there is no record, the volume's mounts are identified by their devices.
         let devices = [
             mapping.clone(),
             self.host.namespace(&volume_nqn(volume))?.map(|(device, _)| device),
@@ -432,11 +442,11 @@ impl Steps {
                 )));
             }
             if !is_same && (how.exclusive || record.how.exclusive) {
-                return Err(refused(format!("is for one pod alone, and published at {other}")));
+                return Err(refused(format!("is restricted to a single pod and is already published at {other}")));
             }
             if how.block && read_only != how.read_only {
                 return Err(refused(format!(
-                    "is published at {other} with readonly {read_only}, which holds for the whole device"
+                    "is published at {other} with readonly {read_only}, which applies to the whole device"
                 )));
             }
         }
@@ -445,7 +455,7 @@ impl Steps {
         self.save(volume, &record)?;
         self.give_to_group(&point, &how)?;
         if how.block {
-            // A read-only mount of a device's file does not keep anybody from writing the device.
+            // A read-only bind mount of a device file does not prevent writes to the device.
             self.change(Change::Protect { device: &point, read_only: how.read_only })?;
         }
         if !is_mounted {
@@ -468,7 +478,7 @@ impl Steps {
         self.save(volume, &record)
     }
 
-    /// The record of a volume that is staged or published at a path; else `NOT_FOUND`.
+    /// Returns the record of a volume that is staged or published at `path`, or `NOT_FOUND`.
     fn at(&self, volume: &str, path: &Path) -> Result<Record> {
         if let Some(record) =
             self.load(volume)?.filter(|record| record.path == path || record.targets.contains_key(path))
@@ -476,23 +486,23 @@ impl Steps {
         {
             return Ok(record);
         }
-        Err(Status::not_found(format!("volume {volume} is not at {}", path.display())))
+        Err(Status::not_found(format!("volume {volume} is not staged or published at {}", path.display())))
     }
 
-    /// Gives the bytes that its user has.
+    /// Expands the mapping and the file system, and returns the usable size in bytes.
     pub fn expand(&self, volume: &str, path: &Path, least: u64) -> Result<u64> {
         let record = self.at(volume, path)?;
         let (access, raw) = self.attach(volume)?;
         if raw.size < access.size {
             let (has, size) = (raw.size, access.size);
-            let why = "with ublk and NBD it grows when the volume is attached again";
+            let why = "with ublk and NBD, the new size takes effect at the next attachment";
             return Err(Status::failed_precondition(format!(
                 "the device has {has} of the {size} bytes of {volume}: {why}"
             )));
         }
         let device = self.fitted(volume, &raw)?.unwrap_or(raw);
         if device.size < least {
-            return Err(Status::out_of_range(format!("volume {volume} has {} bytes, not {least}", device.size)));
+            return Err(Status::out_of_range(format!("volume {volume} has {} bytes, less than the required {least}", device.size)));
         }
         self.grow(&record, &device)?;
         Ok(device.size)
@@ -504,24 +514,24 @@ impl Steps {
             return Ok(self.host.usage(path)?);
         }
         let device = self.host.device(&record.point())?;
-        let size = device.ok_or_else(|| Status::not_found(format!("the device of volume {volume} has gone")))?.size;
+        let size = device.ok_or_else(|| Status::not_found(format!("the device of volume {volume} has disappeared")))?.size;
         Ok(vec![pb::VolumeUsage { total: size.cast_signed(), unit: Unit::Bytes.into(), ..Default::default() }])
     }
 
     pub fn health(&self, volume: &str) -> Result<Vec<VolumeHealthEntry>> {
         let record =
-            self.load(volume)?.ok_or_else(|| Status::not_found(format!("volume {volume} is not staged here")))?;
+            self.load(volume)?.ok_or_else(|| Status::not_found(format!("volume {volume} is not staged on this node")))?;
         let (staged, connections) = (self.host.mounted(&record.point())?, self.connections(volume)?);
         let found = match staged {
-            None => Some((Inaccessible, "NotMounted", "it is not mounted at its staging path")),
+            None => Some((Inaccessible, "NotMounted", "the volume is not mounted at its staging path")),
             Some(Mounted { device: None, .. }) => {
-                Some((Inaccessible, "DeviceLost", "its device has gone: start its pods again"))
+                Some((Inaccessible, "DeviceLost", "the volume's device has disappeared; restart its pods"))
             }
             Some(_) if !connections.is_empty() && !connections.iter().any(|one| one.serves) => {
-                Some((Inaccessible, "NoPath", "its engine is not reached: I/O waits"))
+                Some((Inaccessible, "NoPath", "the volume's engine is unreachable; I/O is blocked until it reconnects"))
             }
             Some(Mounted { read_only: true, .. }) if !record.how.block && !record.how.read_only => {
-                Some((Degraded, "ReadOnly", "its file system has become read-only: start its pods again"))
+                Some((Degraded, "ReadOnly", "the volume's file system has become read-only; restart its pods"))
             }
             Some(_) => None,
         };
@@ -536,15 +546,16 @@ impl Steps {
     /// Freezes the volume's file system, if one is mounted.
     pub fn freeze(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)?.filter(|record| !record.how.block) else { return Ok(()) };
-        // Else it would be the file system of the node that is frozen.
+        // Without this check, the node's own file system could be frozen.
         if self.host.mounted(&record.path)?.is_some() {
+            // Record the freeze first, so that a restarted plugin knows that it must thaw.
             self.save(volume, &Record { frozen: true, ..record.clone() })?;
             self.change(Change::Freeze { path: &record.path })?;
         }
         Ok(())
     }
 
-    /// Thaws it, if this plugin or an earlier one has frozen it.
+    /// Thaws the file system, if this plugin or an earlier instance froze it.
     pub fn thaw(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)?.filter(|record| record.frozen) else { return Ok(()) };
         if self.host.mounted(&record.path)?.is_some() {
@@ -553,7 +564,7 @@ impl Steps {
         self.save(volume, &Record { frozen: false, ..record })
     }
 
-    /// Removes what is left of a volume that was taken from the node without being unstaged, as after a reboot.
+    /// Cleans up a volume that was unpublished from the node without being unstaged, for example after a reboot.
     pub fn tidy(&self, volume: &str) -> Result<()> {
         let Some(record) = self.load(volume)? else { return Ok(()) };
         if self.cluster.access(volume)?.is_some_and(|access| access.is_published) {

@@ -1,4 +1,4 @@
-//! The steps on a simulated machine, which itself panics at a double mount and at the formatting of data.
+//! Tests of the steps on a simulated machine, which panics on a double mount or if data is formatted.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -51,7 +51,7 @@ enum Call {
     Publish,
     Unpublish,
     Unstage,
-    /// A stage with a new passphrase.
+    /// Staging with a new passphrase.
     Rotate,
 }
 
@@ -106,7 +106,7 @@ impl Scene {
         look(self.machine.state().disks.entry(volume_nqn("v")).or_default())
     }
 
-    /// What must hold when a call has been answered well.
+    /// Checks the postconditions of a successful call.
     fn check(&self, call: Call) {
         let (is_protected, passphrases) = self.disk(|disk| (disk.read_only, disk.passphrases.clone()));
         let state = self.machine.state();
@@ -132,7 +132,7 @@ impl Scene {
 #[derive(Clone, Copy, Debug)]
 enum Then {
     Retry,
-    /// The pod has gone meanwhile, and comes back.
+    /// The pod was deleted in the meantime and is recreated.
     Undo,
     Reboot,
 }
@@ -187,9 +187,9 @@ fn what_holds_anything_is_never_formatted() {
     let made = |format| Layer::Made(format, OTHER.to_owned(), true);
     let (xfs, luks) = (made(Format::FileSystem(FileSystem::Xfs)), made(Format::Luks));
     for (encrypted, outer, inner, said) in [
-        (false, Layer::Noise, Layer::Zeroes, "data of no known format"),
-        (true, Layer::Noise, Layer::Zeroes, "data of no known format"),
-        (true, luks.clone(), Layer::Noise, "data of no known format"),
+        (false, Layer::Noise, Layer::Zeroes, "data in an unknown format"),
+        (true, Layer::Noise, Layer::Zeroes, "data in an unknown format"),
+        (true, luks.clone(), Layer::Noise, "data in an unknown format"),
         (false, xfs.clone(), Layer::Zeroes, "holds xfs, not ext4"),
         (true, xfs, Layer::Zeroes, "xfs without encryption"),
         (false, luks, Layer::Zeroes, "needs encrypted"),

@@ -1,9 +1,9 @@
-//! What the node plugin does unasked: it keeps its registration and the keys of its connections up to date, follows engines that
-//! move, removes what volumes have left, and freezes file systems for the controller.
+//! Background tasks of the node plugin. They keep its registration and connection keys up to date, reconnect to engines
+//! that move, clean up after unpublished volumes, and freeze file systems for the controller plugin.
 //!
-//! *Invariant.* While all is well it only watches two things at the API, and looks at its volumes once in [`TIDY`].
+//! *Invariants.* In steady state, the plugin keeps only two watches open, and checks its volumes once every [`TIDY`].
 //!
-//! *When things fail.* It is logged, and tried again in the next round.
+//! *Failures.* Errors are logged, and the operation is retried in the next round.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,10 +20,10 @@ use crate::Result;
 use crate::freeze::{self, Step};
 use crate::objects::Patience;
 
-/// How often the kernel is asked for connections that do not serve.
+/// Interval at which the kernel is polled for connections that are not live.
 const LOOK: Duration = Duration::from_secs(1);
 const TIDY: Duration = Duration::from_secs(600);
-/// The pause before a registration is tried again.
+/// Delay before a failed registration is retried.
 const RETRY: Duration = Duration::from_secs(5);
 
 fn logged<T>(what: &str, outcome: Result<T>) -> Option<T> {
@@ -36,7 +36,7 @@ impl Plugin {
     }
 
     async fn recorded(&self) -> Vec<String> {
-        logged("the records", self.blocking(|steps| Ok(record::volumes(&steps.state)?)).await).unwrap_or_default()
+        logged("listing volume records", self.blocking(|steps| Ok(record::volumes(&steps.state)?)).await).unwrap_or_default()
     }
 
     pub(super) async fn thaw_all(&self) {
@@ -49,22 +49,22 @@ impl Plugin {
         loop {
             self.register_at_last().await;
             for volume in self.recorded().await {
-                logged("tidying up", self.in_turn(volume, |steps, volume| steps.tidy(volume)).await);
+                logged("cleaning up volumes", self.in_turn(volume, |steps, volume| steps.tidy(volume)).await);
             }
             tokio::time::sleep(TIDY).await;
         }
     }
 
-    /// Each volume by itself: a connection to a dead node takes long to fail.
+    /// Reconnects each volume in its own task, because connecting to a node that is down takes a long time to fail.
     async fn follow_engines(&self) -> Infallible {
         let mut mending: BTreeMap<String, JoinHandle<_>> = BTreeMap::new();
         loop {
             mending.retain(|_, task| !task.is_finished());
-            for volume in logged("the connections", self.blocking(|steps| steps.ailing()).await).unwrap_or_default() {
+            for volume in logged("listing connections", self.blocking(|steps| steps.ailing()).await).unwrap_or_default() {
                 let steps = self.steps.clone();
                 let start = |volume: &String| {
                     let volume = volume.clone();
-                    tokio::task::spawn_blocking(move || logged(&format!("following {volume}"), steps.mend(&volume)))
+                    tokio::task::spawn_blocking(move || logged(&format!("reconnecting volume {volume}"), steps.mend(&volume)))
                 };
                 mending.entry(volume).or_insert_with_key(start);
             }
@@ -97,7 +97,7 @@ impl Plugin {
     async fn follow_freezes(&self) {
         let ours = watcher::Config::default().labels(&format!("{}={}", freeze::NODE, self.options.node));
         let mut events = watcher(self.objects.api::<Volume>(), ours).default_backoff().boxed();
-        // By volume, the last request that this process has taken up.
+        // ID of the last request that this process handled, by volume.
         let (mut known, mut tasks) = (BTreeMap::new(), JoinSet::new());
         while let Some(event) = events.next().await {
             while tasks.try_join_next().is_some() {}
@@ -114,7 +114,7 @@ impl Plugin {
                 }
                 Ok(watcher::Event::Delete(volume)) => drop(known.remove(&volume.name_any())),
                 Ok(_) => {}
-                Err(error) => tracing::warn!(%error, "requests to freeze cannot be watched"),
+                Err(error) => tracing::warn!(%error, "cannot watch for freeze requests"),
             }
         }
     }
@@ -122,12 +122,13 @@ impl Plugin {
     async fn answer(&self, volume: &str, step: Step, id: &str) -> Result<()> {
         let outcome = match step {
             Step::Freeze => self.keep_frozen(volume, id).await,
-            Step::Thaw => Err(Status::aborted("its plugin was started again, and has thawed it")),
+            Step::Thaw => Err(Status::aborted("the node plugin restarted and thawed the file system")),
         };
         freeze::answer(&self.objects, volume, Step::Thaw, id, outcome).await
     }
 
-    /// Well only if it was frozen from the first answer until the controller has asked for the thaw.
+    /// Succeeds only if the file system stayed frozen from the first response until the controller plugin requested the
+    /// thaw.
     async fn keep_frozen(&self, volume: &str, id: &str) -> Result<()> {
         let _turn = self.locks.take(&[volume]).await?;
         let (frozen, thawed) = (volume.to_owned(), volume.to_owned());
@@ -136,7 +137,7 @@ impl Plugin {
             let patience = Patience::new();
             loop {
                 match freeze::request(&self.objects.get(volume).await?).filter(|(_, asked)| *asked == id) {
-                    Some((Step::Freeze, _)) => patience.pause("the snapshot is not taken").await?,
+                    Some((Step::Freeze, _)) => patience.pause("the snapshot has not been taken yet").await?,
                     Some((Step::Thaw, _)) => return Ok(()),
                     None => return Err(Status::aborted("the request was withdrawn")),
                 }
@@ -145,7 +146,7 @@ impl Plugin {
         let held = match self.blocking(move |steps| steps.freeze(&frozen)).await {
             Ok(()) => tokio::time::timeout(freeze::LIMIT, waited)
                 .await
-                .unwrap_or_else(|_| Err(Status::aborted(format!("it was thawed after {} s", freeze::LIMIT.as_secs())))),
+                .unwrap_or_else(|_| Err(Status::aborted(format!("the freeze timed out and the file system was thawed after {} s", freeze::LIMIT.as_secs())))),
             failed => failed,
         };
         self.blocking(move |steps| steps.thaw(&thawed)).await.and(held)

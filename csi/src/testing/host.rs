@@ -1,7 +1,8 @@
-//! A machine for tests: devices, encryption and mounts are entries of tables; files and folders are real.
+//! A simulated machine for tests. Devices, encryption and mounts are table entries; files and directories are real.
 //!
-//! It panics at what would do harm on a real one: a second mount at a path, the formatting of what was handed out, the mount of
-//! what is half made, the end of a device under a mount. It can let its plugin die after any change, and inside a formatting.
+//! It panics on operations that would cause damage on a real machine: mounting twice at a path, formatting a volume
+//! that was in use, mounting a partially formatted device, and removing a mounted device. It can simulate a crash of
+//! the plugin after any change, and during formatting.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,13 +15,13 @@ use crate::parameters::LUKS_HEADER;
 use crate::pb::VolumeUsage;
 use crate::pb::volume_usage::Unit;
 
-/// What a volume holds, or the mapping of an encrypted one.
+/// Contents of a volume, or of the mapping of an encrypted volume.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Layer {
     #[default]
     Zeroes,
     Noise,
-    /// A format with its UUID, and whether it was finished.
+    /// A format, its UUID, and whether formatting completed.
     Made(Format, String, bool),
 }
 
@@ -29,7 +30,7 @@ pub(crate) struct Disk {
     pub outer: Layer,
     pub inner: Layer,
     pub passphrases: Vec<Key>,
-    /// Whether it may hold somebody's data.
+    /// Whether the disk may hold user data.
     pub used: bool,
     pub read_only: bool,
 }
@@ -38,30 +39,30 @@ pub(crate) struct Disk {
 struct Node {
     nqn: String,
     size: u64,
-    /// Of a mapping: its name, and the number of the device under it.
+    /// For a mapping, its name and the number of the underlying device.
     mapping: Option<(String, u64)>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    /// By NQN.
+    /// Disks by NQN.
     pub disks: BTreeMap<String, Disk>,
     pub connections: Vec<Connection>,
     pub mounts: BTreeMap<PathBuf, Mounted>,
     pub frozen: Vec<PathBuf>,
     /// Whether mappings have a null cipher.
     pub null_cipher: bool,
-    /// The fault points that were passed.
+    /// Fault points that have been passed.
     pub points: Vec<String>,
-    /// The number of the one at which the plugin dies.
+    /// Number of the fault point at which the plugin crashes.
     pub fatal: Option<usize>,
     devices: BTreeMap<u64, Node>,
     last: u64,
 }
 
-/// See the module.
+/// A simulated [`Host`].
 pub struct Machine {
-    /// The UUID and the size of the volume behind an NQN.
+    /// Returns the UUID and size of the volume with an NQN.
     volumes: Box<dyn Fn(&str) -> (String, u64) + Send + Sync>,
     state: Mutex<State>,
 }
@@ -146,13 +147,13 @@ impl State {
         }
     }
 
-    /// All that is the kernel's is lost.
+    /// Discards all kernel state.
     #[cfg(test)]
     pub(crate) fn reboot(&mut self) {
         *self = Self { disks: std::mem::take(&mut self.disks), last: self.last, ..Self::default() };
     }
 
-    /// Whether the kernel has nothing of any volume.
+    /// Whether the kernel has no connections, mounts or devices left.
     #[cfg(test)]
     pub(crate) fn is_clean(&self) -> bool {
         self.connections.is_empty() && self.mounts.is_empty() && self.devices.is_empty()
@@ -160,12 +161,12 @@ impl State {
 }
 
 impl Machine {
-    /// `volumes` gives the UUID and the size of the volume behind an NQN.
+    /// Creates a machine. `volumes` returns the UUID and size of the volume with an NQN.
     pub fn new(volumes: impl Fn(&str) -> (String, u64) + Send + Sync + 'static) -> Self {
         Self { volumes: Box::new(volumes), state: Mutex::default() }
     }
 
-    /// The changes that were made so far, by their names.
+    /// Returns the names of the changes applied so far.
     pub fn changes(&self) -> Vec<String> {
         self.state().points.clone()
     }

@@ -1,4 +1,4 @@
-//! The buffer pool from outside: what is handed out never overlaps, always comes back, and is counted right.
+//! Black-box tests of the buffer pool: buffers never overlap, are always returned, and are counted correctly.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;
@@ -270,10 +270,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A handle with what the model knows about it.
+/// A handle with its state in the model.
 struct Held {
     slice: BufSlice,
-    /// Which take it comes from.
+    /// The take operation that produced it.
     take: u32,
 }
 

@@ -1,12 +1,14 @@
-//! The race itself: groups of cells that share a device, pairs of runs in each cell.
+//! Runs the A/B benchmark: groups the cells by device and measures pairs of runs in each cell.
 //!
-//! *Flow.* group by device and block size → prepare both sides → for each cell, pairs: floor, Addax, stock target → the
-//! engine at rest. The order within a pair changes from pair to pair, so that neither side always runs on a machine that
-//! the other has warmed. A device that is compared with its plain one is made anew for each pair, and so is that: where a
-//! process's memory happens to lie makes it some percent faster or slower for all its life, which is more than they differ by.
+//! *Flow.* Group by device and block size → prepare both sides → for each cell, measure pairs (baseline, Addax,
+//! upstream SPDK) → measure the idle engine. The order alternates from pair to pair, so that neither side always
+//! benefits from the other's warm-up. A device and the plain device that it is compared with are recreated for each
+//! pair: memory placement makes a process a few percent faster or slower for its lifetime, which is more than the
+//! difference being measured.
 //!
-//! *When things fail.* A side that cannot be prepared fails its cells with the reason, or is left out with a note when it
-//! just lacks the device. SIGINT and SIGTERM end the race at the next run: its processes, frozen ones too, are killed.
+//! *Failures.* If a side cannot be prepared, its cells fail with the reason. If it only lacks the device type, it is
+//! skipped with a note. SIGINT and SIGTERM end the benchmark before the next run and kill its processes, including
+//! frozen ones.
 
 use std::io::{IsTerminal, Write};
 use std::path::Path;
@@ -24,10 +26,10 @@ use super::target::{Absence, Contestant, Side};
 use super::{BenchArgs, RestChoice, baseline, idle};
 use crate::run::Failure;
 
-/// The part of a run's time that the floor beside it takes.
+/// Duration of a baseline measurement as a fraction of a run's duration.
 const FLOOR_PART: f64 = 0.25;
 
-/// Says how far it is, on standard error.
+/// Prints progress to standard error.
 #[derive(Debug)]
 pub struct Teller {
     quiet: bool,
@@ -35,15 +37,15 @@ pub struct Teller {
 }
 
 impl Teller {
-    /// A line that the next one replaces on a terminal; elsewhere nothing.
+    /// Prints a line that the next one overwrites. Prints nothing unless standard error is a terminal.
     fn passing(&self, text: &str) {
         if !self.quiet && self.terminal {
-            // Progress is a courtesy: a closed standard error is no reason to fail.
+            // Progress output is best effort, so a closed standard error is ignored.
             let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
         }
     }
 
-    /// A line that stays.
+    /// Prints a permanent line.
     pub fn line(&self, text: &str) {
         if !self.quiet {
             let clear = if self.terminal { "\r\x1b[K" } else { "" };
@@ -52,24 +54,24 @@ impl Teller {
     }
 }
 
-/// What all steps of a race share.
+/// State shared by all steps of a benchmark.
 #[derive(Debug)]
 pub struct Course<'a> {
     pub args: &'a BenchArgs,
     pub generator: Generator,
     pub addax: Side,
     pub spdk: Option<Side>,
-    /// Folder for sockets, logs and files.
+    /// Directory for sockets, logs and files.
     pub folder: &'a Path,
     pub teller: Teller,
     stop: Arc<AtomicBool>,
 }
 
 impl Course<'_> {
-    /// Ends everything when a signal has asked for it.
+    /// Checks whether a signal has requested a stop.
     ///
     /// # Errors
-    /// That it was interrupted.
+    /// The benchmark was interrupted.
     pub fn check(&self) -> Result<(), Failure> {
         match self.stop.load(Ordering::Relaxed) {
             true => Err(Failure::Io("interrupted".to_owned())),
@@ -78,7 +80,7 @@ impl Course<'_> {
     }
 }
 
-/// Cells that share a device, one after another.
+/// Groups cells by device and block size.
 #[must_use]
 pub fn groups(cells: &[Cell]) -> Vec<(Device, u32, Vec<Cell>)> {
     let mut groups: Vec<(Device, u32, Vec<Cell>)> = Vec::new();
@@ -91,10 +93,10 @@ pub fn groups(cells: &[Cell]) -> Vec<(Device, u32, Vec<Cell>)> {
     groups
 }
 
-/// Runs it all.
+/// Runs the benchmark.
 ///
 /// # Errors
-/// When it was interrupted, or there is nothing to start.
+/// It was interrupted, or a required binary is missing.
 pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<Race, Failure> {
     check_args(args)?;
     let stop = stop_on_signals()?;
@@ -103,7 +105,7 @@ pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<Race, Failure> {
     let terminal = std::io::stderr().is_terminal();
     let generator = match &args.spdk {
         Some(tree) => Generator::Spdk(tree.join("build/bin/spdk_nvme_perf")),
-        None => Generator::Addax(std::env::current_exe().map_err(|e| Failure::Io(format!("this program: {e}")))?),
+        None => Generator::Addax(std::env::current_exe().map_err(|e| Failure::Io(format!("cannot locate the addax-perf executable: {e}")))?),
     };
     let course = Course {
         args,
@@ -126,14 +128,14 @@ pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<Race, Failure> {
     Ok(race)
 }
 
-/// The folder of a race, away with it.
+/// The working directory of a benchmark. It is removed when dropped.
 #[derive(Debug)]
 struct RunFolder(std::path::PathBuf);
 
 impl RunFolder {
     fn new(path: &Path) -> Result<Self, Failure> {
         std::fs::create_dir_all(path).map_err(|e| Failure::Io(format!("{}: {e}", path.display())))?;
-        // Programs are started with paths below it, from wherever.
+        // Paths below it are passed to child processes, so it must be absolute.
         let absolute = path.canonicalize().map_err(|e| Failure::Io(format!("{}: {e}", path.display())))?;
         Ok(Self(absolute))
     }
@@ -148,29 +150,30 @@ impl Drop for RunFolder {
 fn check_args(args: &BenchArgs) -> Result<(), Failure> {
     if args.target_cpu == args.load_cpu {
         return Err(Failure::Usage(format!(
-            "--target-cpu and --load-cpu are both {}: two processors are needed",
+            "--target-cpu and --load-cpu are both {}: they must be different CPUs",
             args.load_cpu
         )));
     }
     if args.target_cpu.max(args.load_cpu) >= 64 {
-        return Err(Failure::Usage("--target-cpu and --load-cpu: processors 0 to 63 are allowed".to_owned()));
+        return Err(Failure::Usage("--target-cpu and --load-cpu must be between 0 and 63".to_owned()));
     }
     let mut programs = vec![args.engine.clone()];
     if let Some(tree) = &args.spdk {
         programs.extend(["nvmf_tgt", "spdk_nvme_perf"].map(|name| tree.join("build/bin").join(name)));
     }
     match programs.iter().find(|program| !program.is_file()) {
-        Some(missing) => Err(Failure::Usage(format!("{} is not there: build it first", missing.display()))),
+        Some(missing) => Err(Failure::Usage(format!("{} does not exist: build it first", missing.display()))),
         None => Ok(()),
     }
 }
 
 fn stop_on_signals() -> Result<Arc<AtomicBool>, Failure> {
-    let failed = |e: &dyn std::fmt::Display| Failure::Io(format!("signals: {e}"));
+    let failed = |e: &dyn std::fmt::Display| Failure::Io(format!("cannot set up signal handling: {e}"));
     let mut set = SigSet::empty();
     set.add(Signal::SIGINT);
     set.add(Signal::SIGTERM);
-    // Before any thread starts, so that all have it; new programs start with no signal blocked.
+    // Block the signals before any thread starts, so that all threads inherit the mask. Child processes start with an
+    // empty mask.
     set.thread_block().map_err(|e| failed(&e))?;
     let stop = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&stop);
@@ -226,7 +229,7 @@ fn group(
         let note = found.and_then(|found| note(side, device, found));
         race.notes.extend(note.filter(|note| !race.notes.contains(note)));
     }
-    // A stock target without the device does not keep Addax from being measured.
+    // Addax is measured even if upstream SPDK lacks the device.
     let spdk = spdk.and_then(Result::ok);
     match &addax {
         Ok(contestant) => contestant.version().clone_into(&mut race.addax),
@@ -243,7 +246,7 @@ fn group(
     let mut sides = Sides { addax, spdk, plain: plain.and_then(Result::ok) };
     for cell in cells {
         if let Some(why) = course.generator.refuses(cell) {
-            race.notes.push(format!("{cell}: left out: {why}"));
+            race.notes.push(format!("{cell}: skipped: {why}"));
             continue;
         }
         let done = race.cells.len();
@@ -254,14 +257,14 @@ fn group(
     Ok(())
 }
 
-/// Who takes part in the cells of a device.
+/// The data planes that are measured for one device.
 struct Sides {
     addax: Result<Contestant, Absence>,
     spdk: Option<Contestant>,
     plain: Option<Contestant>,
 }
 
-/// Another process of the same engine, with the device that this one is compared with.
+/// Starts a second process of the same engine with the plain device that `device` is compared with.
 fn plain_device(course: &Course<'_>, device: Device, lba: u32) -> Option<Result<Contestant, Absence>> {
     let (plain, _) = device.plain()?;
     let folder = course.folder.join("plain");
@@ -269,9 +272,9 @@ fn plain_device(course: &Course<'_>, device: Device, lba: u32) -> Option<Result<
     Some(made.and_then(|()| Contestant::prepare(&course.addax, plain, lba, &folder, course.args.target_cpu)))
 }
 
-/// Other processes for a device and its plain one; each in its turn gets its memory first.
+/// Restarts the processes of a device and of its plain device. They alternate in allocating their memory first.
 fn renew(course: &Course<'_>, cell: &Cell, sides: &mut Sides, plain_first: bool) {
-    // The old ones have the same sockets.
+    // Stop the old processes first, because they use the same socket paths.
     (sides.addax, sides.plain) = (Err(Absence::Unable), None);
     let plain = || plain_device(course, cell.device, cell.lba());
     let early = plain_first.then(plain);
@@ -311,7 +314,7 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
         let Sides { addax, spdk, plain } = sides;
         let ready = addax.as_mut().map_err(|why| format!("addax: {why}"));
         match ready.and_then(|addax| self::pair(course, cell, addax, (spdk.as_mut(), plain.as_mut()), pair % 2 == 0)) {
-            // Only whole pairs count, in each list at the same place.
+            // Only complete pairs are recorded, so that the lists stay aligned.
             Ok(found) => {
                 result.floor.push(found.floor);
                 result.addax.push(found.ours);
@@ -320,7 +323,7 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
             }
             Err(why) => {
                 course.check()?;
-                // What fails once will fail again, and each time may take minutes.
+                // Skip the remaining pairs: they would probably fail too, and each may take minutes.
                 result.failures.push(why);
                 break;
             }
@@ -329,7 +332,7 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
     Ok(result)
 }
 
-/// What is measured together.
+/// The runs of one pair.
 struct Pair {
     floor: Run,
     ours: Run,
@@ -337,7 +340,7 @@ struct Pair {
     plain: Option<Run>,
 }
 
-/// The floor, then the sides in the order asked for: Addax is between the other two.
+/// Measures the baseline, then the sides in the requested order. Addax runs between the other two.
 fn pair(
     course: &Course<'_>,
     cell: &Cell,
@@ -363,17 +366,17 @@ fn pair(
     Ok(Pair { floor, ours, stock, plain: beside })
 }
 
-/// What a reader must know of one side's device.
+/// The report note about one side's device, if one is needed.
 fn note(side: &str, device: Device, found: &Result<Contestant, Absence>) -> Option<String> {
     let name = device.name();
     match found {
-        Ok(contestant) => contestant.stand_in().map(|what| format!("{name}: {what} stands in on {side}")),
-        Err(Absence::Unable) => Some(format!("{side} has no {name}: left out")),
+        Ok(contestant) => contestant.stand_in().map(|what| format!("{name}: {side} uses {what} instead")),
+        Err(Absence::Unable) => Some(format!("{side} does not support {name}: skipped")),
         Err(Absence::Failed(why)) => Some(format!("{side} could not be prepared with {name}: {why}")),
     }
 }
 
-/// A cell on one line.
+/// Summarizes a cell on one line.
 fn short(result: &CellResult) -> String {
     use super::results::{IOPS, P50, summary};
     let CellResult { cell, addax, spdk, .. } = result;

@@ -1,14 +1,14 @@
-//! The floor: the bytes of an I/O over TCP loopback between two threads that poll, with nothing behind them.
+//! The loopback baseline (`floor` in the results): two polling threads exchange the bytes of an I/O over TCP loopback.
 //!
-//! *What it is.* Two threads, pinned to the two processors of the race, exchange what the host and the target of an
-//! NVMe/TCP I/O exchange: the same messages of the same lengths in the same order, at the same depth over the same
-//! connections. They do no more than to count bytes: no device, no queue, no protocol. No engine on the same sockets can
-//! be faster by much.
+//! *What it is.* The threads are pinned to the benchmark's two CPUs and imitate an NVMe/TCP host and target: the same
+//! message lengths and order, queue depth and number of connections. They only count bytes; there is no device, queue
+//! or protocol processing. No engine that uses the same sockets can be much faster.
 //!
-//! *Messages.* They begin with a kind and a number, within their length. Data of at most [`IN_CAPSULE`] bytes goes with
-//! the command, more is asked for first. [`Walker`] finds messages in a stream; both sides share it.
+//! *Messages.* Each message starts with a kind and a number, which count toward its length. Write data of up to
+//! [`IN_CAPSULE`] bytes is sent with the command; for more, the target requests it first. Both sides use [`Walker`] to
+//! find message boundaries.
 //!
-//! *When things fail.* Any error of a socket ends both sides: whoever stops closes its ends.
+//! *Failures.* Any socket error ends both sides, because the side that stops closes its sockets.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
@@ -25,22 +25,22 @@ use super::parse::Run;
 use crate::access::Rng;
 use crate::plane::process::pin_thread;
 
-/// Most bytes of data that go with a command, as both data planes have it by default.
+/// Maximum in-capsule data size in bytes, the default of both data planes.
 pub const IN_CAPSULE: usize = 4096;
 /// A command capsule: header and submission entry.
 const COMMAND: usize = 8 + 64;
 /// A response capsule: header and completion entry.
 const RESPONSE: usize = 8 + 16;
-/// The header of data, and a whole request for data.
+/// Size of a data PDU header, and of a whole R2T.
 const DATA_HEADER: usize = 24;
-/// Kind and number at the begin of every message.
+/// Size of the kind and number at the start of every message.
 const HEAD: usize = 4;
-/// What is received at once, at most.
+/// Maximum number of bytes per receive call.
 const RECEIVE: usize = 256 << 10;
 
-/// Bounds the wait for the first exchange.
+/// Timeout for the first exchange.
 const LONGEST: Duration = Duration::from_secs(10);
-/// Bounds how long a thread waits that is to be idle.
+/// Read timeout of the idle thread.
 const LONGEST_IDLE: Duration = Duration::from_secs(60);
 
 /// Kinds of messages, as their first byte.
@@ -48,11 +48,11 @@ const LONGEST_IDLE: Duration = Duration::from_secs(60);
 pub enum Kind {
     /// Host: a read.
     Read,
-    /// Host: a write whose data comes along or will be asked for.
+    /// Host: a write, with or without in-capsule data.
     Write,
-    /// Target: data of a read, and with it the success.
+    /// Target: read data, which also signals success.
     Data,
-    /// Target: asks for the data of a write.
+    /// Target: a request for write data (R2T).
     Ask,
     /// Host: data of a write.
     Answer,
@@ -77,7 +77,7 @@ impl Kind {
     }
 }
 
-/// What a target says to a message of a host; nothing to what no host says.
+/// The target's response to a host message, or `None` if hosts do not send that kind.
 #[must_use]
 pub const fn reply(kind: Kind, block: usize) -> Option<Kind> {
     match kind {
@@ -89,11 +89,11 @@ pub const fn reply(kind: Kind, block: usize) -> Option<Kind> {
     }
 }
 
-/// Finds messages in the bytes of a stream, whatever the pieces they come in.
+/// Finds messages in a byte stream, however it is fragmented.
 #[derive(Debug)]
 pub struct Walker {
     block: usize,
-    /// Bytes of the present message that are still to come, after its head.
+    /// Remaining bytes of the current message after its head.
     skip: usize,
     head: [u8; HEAD],
     have: usize,
@@ -106,10 +106,10 @@ impl Walker {
         Self { block, skip: 0, head: [0; HEAD], have: 0 }
     }
 
-    /// Takes bytes; tells of every message that ends in them, with its number.
+    /// Consumes bytes and calls `message` with the kind and number of each message that they complete.
     ///
     /// # Errors
-    /// When a message is of no kind.
+    /// A message has an unknown kind.
     pub fn walk(&mut self, mut bytes: &[u8], mut message: impl FnMut(Kind, u16)) -> io::Result<()> {
         while !bytes.is_empty() {
             if self.have < self.head.len() {
@@ -133,11 +133,11 @@ impl Walker {
 
     fn kind(&self) -> io::Result<Kind> {
         let kind = Kind::ALL.get(usize::from(self.head[0])).copied();
-        kind.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "a message of no kind"))
+        kind.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "unknown message kind"))
     }
 }
 
-/// Messages sent by one call, at most.
+/// Maximum number of messages per send call.
 const BATCH: usize = 32;
 
 /// One end of a connection.
@@ -146,9 +146,9 @@ struct End {
     walker: Walker,
     /// Messages to send, in order.
     out: VecDeque<(Kind, u16)>,
-    /// Bytes of the first of them that are sent.
+    /// Bytes of the first message that have been sent.
     sent: usize,
-    /// What follows the head of any message.
+    /// Payload that follows the head of every message.
     body: Arc<[u8]>,
 }
 
@@ -163,7 +163,7 @@ impl End {
         self.out.push_back((kind, number));
     }
 
-    /// Sends what the socket takes.
+    /// Sends as much as the socket accepts.
     fn flush(&mut self) -> io::Result<()> {
         while !self.out.is_empty() {
             match self.send() {
@@ -193,7 +193,7 @@ impl End {
         self.stream.write_vectored(&pieces[..count])
     }
 
-    /// Forgets what is sent.
+    /// Removes `count` sent bytes from the queue.
     fn advance(&mut self, count: usize) {
         self.sent += count;
         while let Some((kind, _)) = self.out.front() {
@@ -206,7 +206,7 @@ impl End {
         }
     }
 
-    /// Receives once; the number of bytes.
+    /// Receives once and returns the number of bytes.
     fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.stream.read(buffer) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
@@ -217,14 +217,14 @@ impl End {
     }
 }
 
-/// Answers until `stop`.
+/// Serves requests until `stop` is set.
 fn serve(mut ends: Vec<End>, block: usize, stop: &AtomicBool) -> io::Result<()> {
     let mut buffer = vec![0; RECEIVE];
     let mut replies = Vec::new();
     while !stop.load(Ordering::Acquire) {
         for end in &mut ends {
             match answer(end, block, &mut buffer, &mut replies) {
-                // The host has set `stop` before it has closed.
+                // The host sets `stop` before it closes its sockets.
                 Err(_) if stop.load(Ordering::Acquire) => return Ok(()),
                 other => other?,
             }
@@ -233,7 +233,7 @@ fn serve(mut ends: Vec<End>, block: usize, stop: &AtomicBool) -> io::Result<()> 
     Ok(())
 }
 
-/// One look at a connection of the target.
+/// Polls one connection of the target.
 fn answer(end: &mut End, block: usize, buffer: &mut [u8], replies: &mut Vec<(Kind, u16)>) -> io::Result<()> {
     let count = end.receive(buffer)?;
     end.walker.walk(&buffer[..count], |kind, number| replies.extend(reply(kind, block).map(|r| (r, number))))?;
@@ -241,14 +241,14 @@ fn answer(end: &mut End, block: usize, buffer: &mut [u8], replies: &mut Vec<(Kin
     end.flush()
 }
 
-/// The host's side: what is in flight and how long it took.
+/// The host side: tracks in-flight I/O and its latency.
 struct Asker {
     ends: Vec<End>,
     block: usize,
     read_percent: u32,
     began: Vec<Instant>,
     mix: Rng,
-    /// What one look has found.
+    /// Messages received in one poll.
     found: Vec<(Kind, u16)>,
     latency: Histogram<u64>,
 }
@@ -261,19 +261,19 @@ impl Asker {
         Ok(Self { ends, block, read_percent, began, mix: Rng::new(1), found: Vec::new(), latency })
     }
 
-    /// Keeps the depth full for a time; what it has seen.
+    /// Maintains the queue depth for `time` and returns the measurements.
     fn run(&mut self, time: Duration) -> io::Result<Run> {
         let mut buffer = vec![0; RECEIVE];
         let start = Instant::now();
         for number in 0..self.began.len() {
             self.issue(number % self.ends.len(), number as u16, start);
         }
-        // A tenth of the time is for the sockets to find their windows.
+        // Warm up for a tenth of the time, so that the TCP windows can grow.
         while start.elapsed() < time / 10 {
             self.turn(&mut buffer, false)?;
         }
         let start = Instant::now();
-        // On a machine so busy that nothing has ended yet, a little longer.
+        // On a very busy machine, continue until at least one I/O has completed.
         while start.elapsed() < time || (self.latency.is_empty() && start.elapsed() < LONGEST) {
             self.turn(&mut buffer, true)?;
         }
@@ -295,7 +295,7 @@ impl Asker {
         self.ends[end].push(if read { Kind::Read } else { Kind::Write }, number);
     }
 
-    /// One look at every connection; whether to count what ends.
+    /// Polls every connection once. Completions are recorded if `counts` is set.
     fn turn(&mut self, buffer: &mut [u8], counts: bool) -> io::Result<()> {
         let mut messages = std::mem::take(&mut self.found);
         for end in 0..self.ends.len() {
@@ -322,12 +322,11 @@ impl Asker {
     }
 }
 
-/// How long the exchange of a read takes after an `idle` time without any, against a thread on `target_cpu` that waits in
-/// the kernel, in microseconds: what it costs on this machine to wake somebody at all. One figure for each of `count`
-/// times.
+/// Measures the wake-up cost of this machine: the latency of a read exchange, after an `idle` period, with a thread on
+/// `target_cpu` that blocks in the kernel. Returns `count` samples in microseconds.
 ///
 /// # Errors
-/// When sockets or processors cannot be had.
+/// A socket operation or CPU pinning failed.
 pub fn after_idle(idle: impl Fn(), count: usize, block: usize, target_cpu: u32) -> io::Result<Vec<f64>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut host = TcpStream::connect(listener.local_addr()?)?;
@@ -361,15 +360,15 @@ pub fn after_idle(idle: impl Fn(), count: usize, block: usize, target_cpu: u32) 
             }
             found.push(began.elapsed().as_secs_f64() * 1e6);
         }
-        answers.join().map_err(|_| io::Error::other("the answering thread has panicked"))?
+        answers.join().map_err(|_| io::Error::other("the responder thread panicked"))?
     })?;
     Ok(found)
 }
 
-/// Measures the floor of a cell for a time, between a thread on `target_cpu` and one on `load_cpu`.
+/// Measures the loopback baseline of a cell for `time`, between threads on `target_cpu` and `load_cpu`.
 ///
 /// # Errors
-/// When sockets or processors cannot be had.
+/// A socket operation or CPU pinning failed.
 pub fn measure(cell: &Cell, time: Duration, target_cpu: u32, load_cpu: u32) -> io::Result<Run> {
     let block = cell.block as usize;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -390,10 +389,10 @@ pub fn measure(cell: &Cell, time: Duration, target_cpu: u32, load_cpu: u32) -> i
             drop(asker);
             result
         });
-        let gone = || io::Error::other("a thread of the floor has died");
+        let gone = || io::Error::other("a loopback baseline thread panicked");
         let run = host.join().map_err(|_| gone())?;
         let served = server.join().map_err(|_| gone())?;
-        // The server's error is the cause when both fail: the asker then only sees a closed connection.
+        // If both fail, the server's error is the cause: the client only sees a closed connection.
         served.and(run)
     })
 }

@@ -1,7 +1,8 @@
-//! Two results of the same benchmark, cell by cell: what a change has done. A pure function.
+//! Compares two results of the same benchmark, cell by cell. A pure function.
 //!
-//! *What is compared.* Where both were raced against a stock target, the ratio to it: the machine's drift is in both of
-//! its terms and falls out. Else the IOPS themselves. *What counts as a change:* the quartiles do not overlap.
+//! *What is compared.* If both runs included upstream SPDK, the ratios to SPDK are compared, which cancels out machine
+//! drift. Otherwise the IOPS are compared directly. A difference counts as a change if the interquartile ranges do not
+//! overlap.
 
 use std::fmt::Write;
 
@@ -9,7 +10,7 @@ use super::markdown::{figure, plain, ratio};
 use super::results::{CellResult, IOPS, P99_9, Race, summary};
 use super::stats::Summary;
 
-/// What became of a cell.
+/// How the result of a cell changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     Better,
@@ -17,7 +18,7 @@ enum Change {
     Same,
 }
 
-/// Compares two summaries of something of which more is better.
+/// Compares two summaries of a metric for which higher is better.
 fn change(before: &Summary, after: &Summary) -> Change {
     match before.overlaps(after) {
         true => Change::Same,
@@ -34,7 +35,7 @@ pub fn page(before: &Race, after: &Race) -> String {
         let _ = writeln!(out, "- {name}: {} of {}, {}", race.addax, race.began, against(race));
     }
     if before.machine != after.machine {
-        out.push_str("\nThe machines differ: only ratios to SPDK mean anything.\n");
+        out.push_str("\nThe machines differ: only the ratios to SPDK are comparable.\n");
     }
     if before.settings != after.settings {
         out.push_str("\nThe settings differ.\n");
@@ -52,7 +53,7 @@ pub fn page(before: &Race, after: &Race) -> String {
     let added = after.cells.iter().filter(|new| before.cells.iter().all(|old| old.cell != new.cell)).count();
     let [better, worse, same] = counts;
     let _ =
-        writeln!(out, "\n{better} better, {worse} worse, {same} within their quartiles; {missing} gone, {added} new.");
+        writeln!(out, "\n{better} better, {worse} worse, {same} within their quartiles; {missing} removed, {added} new.");
     extras(&mut out, before, after);
     out
 }
@@ -102,7 +103,7 @@ fn extras(out: &mut String, before: &Race, after: &Race) {
     if both.is_empty() {
         return;
     }
-    out.push_str("\n| what | before | after | at most |\n|---|---|---|---|\n");
+    out.push_str("\n| metric | before | after | limit |\n|---|---|---|---|\n");
     for (old, new) in both {
         let limit = new.limit.map_or_else(|| "–".to_owned(), |l| l.to_string());
         let _ = writeln!(out, "| {}, {} | {} | {} | {limit} |", new.name, new.unit, plain(old.addax), plain(new.addax));
@@ -116,7 +117,7 @@ mod tests {
 
     #[test]
     fn the_ratio_to_the_stock_target_counts_where_there_is_one() {
-        // Twice the IOPS, but on a machine on which the stock target is also twice as fast.
+        // IOPS double, but on a machine where upstream SPDK is also twice as fast.
         let before = samples::race(&[("malloc/read/4k/qd1/c1", 100.0, Some(100.0))]);
         let after = samples::race(&[("malloc/read/4k/qd1/c1", 200.0, Some(200.0))]);
         let page = page(&before, &after);
@@ -129,7 +130,7 @@ mod tests {
         let before = samples::race(&[("a", 100.0, None), ("b", 100.0, None), ("c", 100.0, None), ("gone", 1.0, None)]);
         let after = samples::race(&[("a", 150.0, None), ("b", 50.0, None), ("c", 101.0, None), ("new", 1.0, None)]);
         let page = page(&before, &after);
-        assert!(page.contains("1 better, 1 worse, 1 within their quartiles; 1 gone, 1 new."), "{page}");
+        assert!(page.contains("1 better, 1 worse, 1 within their quartiles; 1 removed, 1 new."), "{page}");
         assert!(page.contains("| idle, % | 0.50 | 0.50 | 1 |"));
     }
 

@@ -1,10 +1,10 @@
-//! The load generators: what to start for a cell, and what it has measured.
+//! Load generators: starts one for a cell and collects its results.
 //!
-//! *Which.* `spdk_nvme_perf` of a built SPDK tree drives both data planes of a race; without one, this program does. A
-//! report has figures of one generator only, since they are comparable only then.
+//! *Selection.* If a built SPDK tree is available, its `spdk_nvme_perf` drives both data planes. Otherwise `addax-perf`
+//! does. A report uses a single generator, because results from different generators are not comparable.
 //!
-//! *When things fail.* A generator that ends with an error or prints something else than figures fails its run, with
-//! the end of what it printed.
+//! *Failures.* A run fails if the generator exits with an error or its output cannot be parsed. The error includes the
+//! end of the output.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,35 +17,35 @@ use super::parse::{self, Run};
 use super::setup::NQN;
 use crate::plane::process::spawn_on;
 
-/// How much longer than asked a run may take.
+/// Time that a run may take beyond its requested duration.
 const GRACE: Duration = Duration::from_secs(120);
-/// Memory of the stock generator, in MiB: a depth of 128 at 1 MiB, and its own.
+/// Memory of `spdk_nvme_perf`, in MiB: 128 I/Os of 1 MiB, plus its own needs.
 const MEMORY_MIB: u32 = 512;
-/// Most seconds of a run of a number of I/Os.
+/// Maximum duration, in seconds, of a run that is limited by I/O count.
 const LONGEST_S: u32 = 60;
-/// How many bytes of output an error carries.
+/// Bytes of output included in an error.
 const TAIL: usize = 600;
 
 /// A load generator.
 #[derive(Debug, Clone)]
 pub enum Generator {
-    /// This program: its path.
+    /// Path of `addax-perf`.
     Addax(PathBuf),
-    /// The stock one: its path.
+    /// Path of `spdk_nvme_perf`.
     Spdk(PathBuf),
 }
 
-/// How long a run is.
+/// Length of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Length {
-    /// So many seconds.
+    /// Duration in seconds.
     Seconds(u32),
-    /// So many I/Os.
+    /// Number of I/Os.
     Ios(u64),
 }
 
 impl Generator {
-    /// For reports.
+    /// Name used in reports.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -54,7 +54,7 @@ impl Generator {
         }
     }
 
-    /// Why it cannot drive a cell, if so.
+    /// The reason why the generator cannot run a cell, if any.
     #[must_use]
     pub fn refuses(&self, cell: &Cell) -> Option<&'static str> {
         match self {
@@ -79,10 +79,10 @@ impl Generator {
         first.into_iter().chain(pairs.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value])).collect()
     }
 
-    /// Starts a run on a processor.
+    /// Starts a run on a CPU.
     ///
     /// # Errors
-    /// When the program cannot be started.
+    /// The process cannot be started.
     pub fn start(&self, cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Result<Running, String> {
         let (Self::Addax(program) | Self::Spdk(program)) = self;
         let mut command = Command::new(program);
@@ -142,7 +142,7 @@ fn spdk_args(cell: &Cell, target: SocketAddr, length: Length, cpu: u32) -> Vec<(
     }
     match length {
         Length::Seconds(seconds) => args.push(("-t", seconds.to_string())),
-        // It must have a time as well: one that is never reached.
+        // `spdk_nvme_perf` always requires a time limit, so pass one that is never reached.
         Length::Ios(ios) => args.extend([("-d", ios.to_string()), ("-t", LONGEST_S.to_string())]),
     }
     args
@@ -153,7 +153,7 @@ fn tail(text: &str) -> &str {
     (start..text.len()).find(|at| text.is_char_boundary(*at)).map_or("", |at| &text[at..])
 }
 
-/// A run that goes on; killed when dropped.
+/// A running generator. It is killed when dropped.
 #[derive(Debug)]
 pub struct Running {
     child: Option<Child>,
@@ -168,28 +168,28 @@ impl Running {
         !matches!(self.child.as_mut().map(Child::try_wait), Some(Ok(None)))
     }
 
-    /// Waits for the end; what it has measured.
+    /// Waits for the generator to exit and returns its results.
     ///
     /// # Errors
-    /// What went wrong.
+    /// The generator failed, timed out or printed invalid output.
     pub fn finish(mut self) -> Result<Run, String> {
-        let Some(child) = self.child.take() else { return Err("the run has ended before".to_owned()) };
+        let Some(child) = self.child.take() else { return Err("the run has already finished".to_owned()) };
         let pid = child.id();
-        // Its output is read while it runs: a full pipe would stop it.
+        // Read the output concurrently, because a full pipe would block the process.
         let reader = thread::spawn(move || child.wait_with_output());
         while !reader.is_finished() {
             if Instant::now() > self.deadline {
                 let raw = i32::try_from(pid).unwrap_or(i32::MAX);
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(raw), nix::sys::signal::Signal::SIGKILL);
                 let _ = reader.join();
-                return Err(format!("{} does not end", self.generator.name()));
+                return Err(format!("{} timed out", self.generator.name()));
             }
             thread::sleep(Duration::from_millis(10));
         }
         match reader.join() {
             Ok(Ok(output)) => self.generator.read(&output),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the thread that reads the output has died".to_owned()),
+            Err(_) => Err("the output reader thread panicked".to_owned()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The report as one HTML file with its plots inside: nothing is fetched. A pure function of the results.
+//! Renders the report as a self-contained HTML file with embedded plots. A pure function of the results.
 
 use std::fmt::Write;
 
@@ -63,7 +63,7 @@ fn promises(out: &mut String, race: &Race) {
     if count == 0 {
         return;
     }
-    let _ = writeln!(out, "<h2>Promises</h2>\n<p>{} of {count} kept.</p>", count - broken.len());
+    let _ = writeln!(out, "<h2>Performance goals</h2>\n<p>{} of {count} met.</p>", count - broken.len());
     if !broken.is_empty() {
         out.push_str("<ul>\n");
         broken.iter().for_each(|line| {
@@ -173,8 +173,8 @@ fn extras(out: &mut String, race: &Race) {
         return;
     }
     out.push_str(
-        "<h2>At rest, and RPC under load</h2>\n<div class=\"scroll\"><table>\n<tr><th>what</th><th>Addax</th>\
-         <th>SPDK</th><th>at most</th><th>how</th></tr>\n",
+        "<h2>Idle cost, and RPC under load</h2>\n<div \
+         class=\"scroll\"><table>\n<tr><th>metric</th><th>Addax</th><th>SPDK</th><th>limit</th><th>method</th></tr>\n",
     );
     for extra in &race.extras {
         let bad = if extra.is_kept() == Some(false) { " class=\"bad\"" } else { "" };

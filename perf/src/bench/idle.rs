@@ -1,14 +1,14 @@
-//! What an engine costs at rest, and whether it listens at full load: figures that are no cells.
+//! Measurements outside the matrix: the cost of an idle engine, and its RPC latency at full load.
 //!
-//! *Many connected volumes, no I/O*: processor time over [`WINDOW`] with and without keep-alives, the first I/O after
-//! such a window against the usual one (and what waking a bare thread costs on this machine), memory for each volume.
-//! *Full load*: how long calls take while the engine, all of it on one processor, serves I/O at depth 128.
+//! *Many connected volumes, no I/O*: CPU time over [`WINDOW`] with and without keep-alives; latency of the first I/O
+//! after such a window compared with the busy latency and with the cost of waking a bare thread; memory per volume.
+//! *Full load*: RPC latency while the engine, confined to one CPU, serves I/O at depth 128.
 //!
-//! *Hosts* are plain sockets of this process, without any load of their own. I/O is timed by a host that polls, on the
-//! load's processor, before its I/O ([`AWAKE`]) as while it waits: what is seen is the engine's waking and not this
-//! program's. The other data plane never sleeps: its row shows what is left of the latter.
+//! *Hosts* are plain sockets of this process and generate no load. The host that times an I/O polls on the load CPU,
+//! both before the I/O ([`AWAKE`]) and while it waits, so that the result shows the engine's wake-up time and not this
+//! process's. SPDK never sleeps, so its result shows the remaining overhead of this process.
 //!
-//! *When things fail.* The figures that were not reached are missing, and a note says why.
+//! *Failures.* Measurements that could not be taken are omitted, and a note gives the reason.
 
 use std::net::SocketAddr;
 use std::thread;
@@ -30,86 +30,85 @@ use crate::plane::rpc::Connection;
 use crate::run::Failure;
 use crate::wirehost::{Host, Names, Queue, Wait, WireError};
 
-/// A time without I/O.
+/// Length of an idle window.
 const WINDOW: Duration = Duration::from_secs(10);
-/// The end of it that a host polls through: it has all of its processor when it begins an I/O, as one has that is polled
-/// all the time.
+/// The host busy-polls for this long at the end of a window, so that its CPU is fully awake when the I/O starts.
 const AWAKE: Duration = Duration::from_millis(200);
-/// Windows without keep-alives: each gives one first I/O.
+/// Number of windows without keep-alives. Each yields one first-I/O sample.
 const WINDOWS: usize = 5;
-/// Keep-alive timeout of the hosts, in milliseconds: long, since all of them are one thread here.
+/// Keep-alive timeout of the hosts, in milliseconds. It is long because one thread serves all hosts.
 const KEEP_ALIVE_MS: u32 = 120_000;
-/// How often a host tells of itself where that is measured.
+/// Keep-alive interval of each host in the measurement with keep-alives.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(10);
-/// I/Os that show the usual latency.
+/// Number of I/Os used to measure the busy latency.
 const BUSY_IOS: usize = 2000;
-/// Seconds of load under which calls are made.
+/// Duration of the load during which RPCs are timed, in seconds.
 const LOAD_SECONDS: u32 = 4;
 /// Pause between calls.
 const CALL_PAUSE: Duration = Duration::from_millis(5);
 
-/// Processor time for a connected volume at rest, in percent of one processor for all of them.
+/// Limit on the total CPU use with all volumes connected and idle, in percent of one CPU.
 const CPU_LIMIT: f64 = 1.0;
-/// First I/O above the usual one, in microseconds.
+/// Limit on the extra latency of the first I/O, in microseconds.
 const FIRST_LIMIT: f64 = 100.0;
-/// Memory with one volume, in MiB.
+/// Limit on memory with one volume, in MiB.
 const ONE_LIMIT: f64 = 64.0;
-/// Memory for each further volume, in MiB.
+/// Limit on memory per additional volume, in MiB.
 const MORE_LIMIT: f64 = 2.0;
-/// Calls at full load, in milliseconds.
+/// Limit on RPC latency at full load, in milliseconds.
 const CALL_LIMIT: f64 = 10.0;
 
-/// Figures of one data plane by name.
+/// Named measurements of one data plane.
 type Figures = Vec<(&'static str, f64)>;
 
-/// What is measured: name, unit, promise, how.
+/// The metrics: name, unit, limit and method.
 const KINDS: [(&str, &str, Option<f64>, &str); 9] = [
     ("idle processor", "% of a core", Some(CPU_LIMIT), "connected volumes without I/O or keep-alives, over 10 s"),
     (
         "idle processor with keep-alives",
         "% of a core",
         Some(CPU_LIMIT),
-        "as above, each host telling of itself every 10 s",
+        "as above, with a keep-alive from each host every 10 s",
     ),
     (
         "first I/O after idle, above busy",
         "µs",
         Some(FIRST_LIMIT),
-        "4 KiB read after 10 s without any, median, less the median at depth 1",
+        "median 4 KiB read after 10 s without I/O, minus the median at depth 1",
     ),
     (
         "bare sockets after idle, above busy",
         "µs",
         None,
-        "the same bytes from a thread that waited in the kernel as long, less the same: what waking costs here",
+        "as above, from a thread that blocks in the kernel: the wake-up cost of this machine",
     ),
-    ("4 KiB read at depth 1, busy", "µs", None, "median, by a host that polls"),
-    ("memory with one volume", "MiB", Some(ONE_LIMIT), "resident, one connected volume, memory options as they come"),
+    ("4 KiB read at depth 1, busy", "µs", None, "median, measured by a polling host"),
+    ("memory with one volume", "MiB", Some(ONE_LIMIT), "resident, one connected volume, default memory options"),
     ("memory for each further volume", "MiB", Some(MORE_LIMIT), "resident, connected and idle"),
     (
         "RPC at full load, p99",
         "ms",
         Some(CALL_LIMIT),
-        "bdev_get_bdevs, all of the data plane on one processor, 4 KiB reads at depth 128",
+        "bdev_get_bdevs, with the whole data plane on one CPU serving 4 KiB reads at depth 128",
     ),
     ("RPC at full load, p50", "ms", None, "as above"),
 ];
 
-/// Measures both sides and adds the figures.
+/// Measures both sides and adds the results.
 ///
 /// # Errors
-/// When it was interrupted.
+/// The benchmark was interrupted.
 pub fn measure(course: &Course<'_>, race: &mut Race) -> Result<(), Failure> {
     let mut found: Vec<(Figures, Figures)> = Vec::new();
     for (side, of_addax) in [(Some(&course.addax), true), (course.spdk.as_ref(), false)] {
         let Some(side) = side else { continue };
-        course.teller.line(&format!("at rest: {} with {} volumes", side.name(), course.args.idle_volumes));
+        course.teller.line(&format!("idle: {} with {} volumes", side.name(), course.args.idle_volumes));
         let mut figures = Figures::new();
         for part in [at_rest, under_load] {
             course.check()?;
             if let Err(why) = part(course, side, race, &mut figures) {
                 course.check()?;
-                race.notes.push(format!("{} at rest and under load: not all was measured: {why}", side.name()));
+                race.notes.push(format!("{}: the idle and RPC measurements are incomplete: {why}", side.name()));
             }
         }
         found.push(if of_addax { (figures, Figures::new()) } else { (Figures::new(), figures) });
@@ -174,7 +173,7 @@ fn at_rest(course: &Course<'_>, side: &Side, race: &mut Race, figures: &mut Figu
     Ok(())
 }
 
-/// Lets a time without I/O pass, awake at its end.
+/// Waits for `time`, busy-polling at the end.
 fn pass(time: Duration) {
     let began = Instant::now();
     thread::sleep(time.saturating_sub(AWAKE));
@@ -183,11 +182,11 @@ fn pass(time: Duration) {
     }
 }
 
-/// Does something in a thread of one processor; this one stays free, and with it the processes that it starts.
+/// Runs `what` in a thread pinned to `cpu`. The calling thread, and the processes that it starts, stay unpinned.
 fn on_processor<T: Send>(cpu: u32, what: impl FnOnce() -> Result<T, String> + Send) -> Result<T, String> {
     thread::scope(|scope| {
         let pinned =
-            scope.spawn(move || pin_thread(cpu).map_err(|e| format!("processor {cpu}: {e}")).and_then(|()| what()));
+            scope.spawn(move || pin_thread(cpu).map_err(|e| format!("cannot pin a thread to CPU {cpu}: {e}")).and_then(|()| what()));
         pinned.join().unwrap_or_else(|_| Err("a measuring thread has panicked".to_owned()))
     })
 }
@@ -201,7 +200,7 @@ fn remember_version(side: &Side, plane: &DataPlane, race: &mut Race) -> Result<(
     Ok(())
 }
 
-/// A connected host that does nothing: an admin queue and one I/O queue.
+/// An idle connected host with an admin queue and one I/O queue.
 #[derive(Debug)]
 struct Idle {
     host: Host,
@@ -218,7 +217,7 @@ impl Idle {
     }
 }
 
-/// Lets each host tell of itself every [`KEEP_ALIVE_EVERY`], one after another as real hosts would.
+/// Sends a keep-alive from each host every [`KEEP_ALIVE_EVERY`], staggered as with real hosts.
 fn keep_alive_for(hosts: &mut [Idle], time: Duration) -> Result<(), WireError> {
     let step = KEEP_ALIVE_EVERY / u32::try_from(hosts.len()).unwrap_or(u32::MAX).max(1);
     let (began, count) = (Instant::now(), hosts.len());
@@ -256,11 +255,11 @@ fn percent(before: Duration, after: Duration, period: Duration) -> f64 {
 }
 
 fn cpu_time(plane: &DataPlane) -> Result<Duration, String> {
-    procfs::cpu_time(plane.pid()).ok_or_else(|| "its processor time cannot be read".to_owned())
+    procfs::cpu_time(plane.pid()).ok_or_else(|| "cannot read the CPU time of the data plane".to_owned())
 }
 
 fn rss_mib(plane: &DataPlane) -> Result<f64, String> {
-    let bytes = procfs::rss_bytes(plane.pid()).ok_or("its memory cannot be read")?;
+    let bytes = procfs::rss_bytes(plane.pid()).ok_or("cannot read the memory use of the data plane")?;
     Ok(bytes as f64 / 1_048_576.0)
 }
 
@@ -271,7 +270,7 @@ fn under_load(course: &Course<'_>, side: &Side, _: &mut Race, figures: &mut Figu
     let contestant = contestant.map_err(|e| e.to_string())?;
     let calls = contestant.while_loaded(|address, socket| {
         let mut running = course.generator.start(&cell, address, Length::Seconds(LOAD_SECONDS), load_cpu)?;
-        // The generator takes a moment to begin, and ends by itself.
+        // Wait for the generator to start. It exits by itself.
         thread::sleep(Duration::from_secs(1));
         let mut connection = Connection::open(socket).map_err(|e| e.to_string())?;
         let (mut calls, began) = (Vec::new(), Instant::now());

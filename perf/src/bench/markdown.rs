@@ -24,29 +24,29 @@ pub fn page(race: &Race) -> String {
     out
 }
 
-/// What was raced, where and how, as lines of text and value.
+/// The subjects, machine and settings of the benchmark, as label and value pairs.
 #[must_use]
 pub fn facts(race: &Race) -> Vec<(&'static str, String)> {
     let Race { machine, settings, .. } = race;
     vec![
         ("Began", race.began.clone()),
         ("Engine", race.addax.clone()),
-        ("Against", race.spdk.clone().unwrap_or_else(|| "the floor alone".to_owned())),
-        ("Machine", format!("{}, {} processors, Linux {}", machine.processor, machine.processors, machine.kernel)),
+        ("Against", race.spdk.clone().unwrap_or_else(|| "the loopback baseline only".to_owned())),
+        ("Machine", format!("{}, {} CPUs, Linux {}", machine.processor, machine.processors, machine.kernel)),
         (
             "Runs",
             format!(
-                "{} pairs of {} s in each cell, in turns; {} on processor {}, targets on processor {}",
+                "{} alternating pairs of {} s per cell; {} on CPU {}, targets on CPU {}",
                 settings.pairs, settings.seconds, settings.generator, settings.load_cpu, settings.target_cpu
             ),
         ),
     ]
 }
 
-/// How to read it.
-pub const LEGEND: &str = "Figures are medians of the runs with their quartiles (q1–q3); ratios are medians over pairs of \
-    runs, with quartiles. The floor is a busy-polled exchange of the same bytes over TCP loopback between the same two \
-    processors. Depth counts I/Os in flight over all connections.";
+/// Explanation of the tables.
+pub const LEGEND: &str = "Results are medians of the runs with their quartiles (q1–q3); ratios are medians over pairs of runs, with \
+ quartiles. The floor is the loopback baseline: a busy-polled exchange of the same bytes over TCP loopback \
+ between the same two CPUs. Depth counts I/Os in flight over all connections.";
 
 fn head(out: &mut String, race: &Race) {
     for (what, text) in facts(race) {
@@ -55,7 +55,7 @@ fn head(out: &mut String, race: &Race) {
     let _ = writeln!(out, "\n{LEGEND}");
 }
 
-/// How many promises were looked at and the ones not kept, with their cells.
+/// Returns the number of performance goals evaluated and a description of each missed goal.
 #[must_use]
 pub fn broken(race: &Race) -> (usize, Vec<String>) {
     let (mut count, mut broken) = (0, Vec::new());
@@ -83,9 +83,9 @@ fn promises(out: &mut String, race: &Race) {
     if count == 0 {
         return;
     }
-    let _ = writeln!(out, "\n## Promises\n\n{} of {count} kept.", count - broken.len());
+    let _ = writeln!(out, "\n## Performance goals\n\n{} of {count} met.", count - broken.len());
     if !broken.is_empty() {
-        out.push_str("\nNot kept:\n\n");
+        out.push_str("\nMissed:\n\n");
         broken.iter().for_each(|line| {
             let _ = writeln!(out, "- {line}");
         });
@@ -159,7 +159,7 @@ fn cells(out: &mut String, race: &Race) {
     }
 }
 
-/// A figure that is no cell, for people.
+/// Formats a measurement that does not belong to a cell.
 #[must_use]
 pub fn plain(value: Option<f64>) -> String {
     value.map_or_else(|| "–".to_owned(), |v| format!("{v:.2}"))
@@ -170,7 +170,8 @@ fn extras(out: &mut String, extras: &[Extra]) {
         return;
     }
     out.push_str(
-        "\n## At rest, and RPC under load\n\n| what | Addax | SPDK | at most | how |\n|---|---|---|---|---|\n",
+        "\n## Idle cost, and RPC under load\n\n| metric | Addax | SPDK | limit | method \
+         |\n|---|---|---|---|---|\n",
     );
     for Extra { name, unit, addax, spdk, limit, how } in extras {
         let limit = limit.map_or_else(|| "–".to_owned(), |l| l.to_string());
@@ -210,7 +211,7 @@ mod tests {
         let page = page(&race);
         for part in [
             "| malloc/read/4k/qd1/c1 | 100k (95.0k–105k) | 390.6 MiB/s | 110k",
-            "3 of 4 kept",
+            "3 of 4 met",
             "- malloc/read/4k/qd1/c1: IOPS / SPDK 0.909, bound 1",
             "## Failures",
             "raid1 stands in",

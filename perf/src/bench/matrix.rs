@@ -1,38 +1,38 @@
-//! What is measured: cells of device, pattern, block size, depth and connections, their names, and the choice of them.
+//! The benchmark matrix. A cell is a combination of device, pattern, block size, queue depth and connection count.
 //!
 //! A cell is named `device/pattern/block/qdDEPTH/cCONNECTIONS`, such as `malloc/read/4k/qd32/c1`. The depth is the
-//! number of I/Os in flight over all connections. A filter is such a name in which a part may be `*`, or a list with
-//! commas, and parts at the end may be left out: `malloc,null/read/4k`.
+//! number of in-flight I/Os over all connections. A filter has the same form, but each part may be `*` or a
+//! comma-separated list, and trailing parts may be omitted: `malloc,null/read/4k`.
 
 use std::fmt;
 use std::str::FromStr;
 
 use clap::ValueEnum;
 
-/// What lies behind the namespace.
+/// The device that backs the namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum)]
 pub enum Device {
-    /// Answers at once.
+    /// Completes I/O immediately.
     Null,
     /// Memory.
     Malloc,
-    /// A file, by io_uring; by libaio where a data plane has no io_uring.
+    /// A file accessed with io_uring, or with libaio if the data plane lacks io_uring.
     Uring,
     /// SPDK's raid1 over three malloc devices.
     Raid1,
     /// The mirror over three malloc devices; raid1 in a data plane without mirrors.
     Mirror,
-    /// The mirror over three subsystems of the same data plane, by NVMe/TCP; raid1 likewise.
+    /// The mirror over three NVMe/TCP subsystems of the same data plane; raid1 in a data plane without mirrors.
     MirrorTcp,
-    /// The mirror over three null devices with write-intent bits: a small volume, whose regions stay hot.
+    /// The mirror over three null devices with a write-intent bitmap. The volume is small, so its regions stay active.
     MirrorHot,
-    /// The same of 1 TiB, where nearly every write is the first to its region for long.
+    /// The same with a 1 TiB volume, so that nearly every write goes to an inactive region.
     MirrorCold,
     /// A fully allocated logical volume.
     LvolThick,
-    /// A thin logical volume: every I/O is, if it can be, the first to its cluster.
+    /// A thin logical volume. Most I/Os are the first write to their cluster.
     LvolThin,
-    /// A logical volume with a snapshot: every I/O is, if it can be, the first to its cluster since.
+    /// A logical volume with a snapshot. Most I/Os are the first write to their cluster since the snapshot.
     LvolCow,
 }
 
@@ -52,7 +52,7 @@ impl Device {
         Self::LvolCow,
     ];
 
-    /// As in names of cells.
+    /// The name used in cell names.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -70,37 +70,39 @@ impl Device {
         }
     }
 
-    /// For people.
+    /// A human-readable description.
     #[must_use]
     pub const fn title(self) -> &'static str {
         match self {
             Self::Null => "null device",
             Self::Malloc => "malloc device",
-            Self::Uring => "file by io_uring",
+            Self::Uring => "file with io_uring",
             Self::Raid1 => "raid1 over three malloc devices",
-            Self::Mirror => "mirror over three malloc devices, with bits",
+            Self::Mirror => "mirror over three malloc devices, with write-intent bitmap",
             Self::MirrorTcp => "mirror over three NVMe/TCP subsystems",
-            Self::MirrorHot => "mirror over three null devices, with bits, hot",
-            Self::MirrorCold => "mirror over three null devices of 1 TiB, with bits, cold",
+            Self::MirrorHot => "mirror over three null devices, with write-intent bitmap, hot",
+            Self::MirrorCold => "mirror over three null devices of 1 TiB, with write-intent bitmap, cold",
             Self::LvolThick => "thick lvol, overwritten",
             Self::LvolThin => "thin lvol, first writes",
             Self::LvolCow => "lvol with a snapshot, first writes",
         }
     }
 
-    /// Whether what a run finds is used up by it: the device is made anew for every run, and a run has so many I/Os.
+    /// Whether the device measures first writes. Such a device is recreated for every run, and a run has a fixed number
+    /// of I/Os.
     #[must_use]
     pub const fn first_writes(self) -> bool {
         matches!(self, Self::LvolThin | Self::LvolCow)
     }
 
-    /// The device of the same engine that it is compared with, and the least part of its IOPS promised.
+    /// The simpler device of the same engine that this one is compared with, and the minimum IOPS ratio that is
+    /// required.
     #[must_use]
     pub const fn plain(self) -> Option<(Self, f64)> {
         match self {
             Self::LvolThick => Some((Self::Malloc, 0.97)),
             Self::Mirror => Some((Self::Raid1, 0.95)),
-            // What a cold volume costs is told, not promised.
+            // The cost of a cold volume is reported but has no goal.
             Self::MirrorCold => Some((Self::MirrorHot, 0.0)),
             _ => None,
         }
@@ -113,14 +115,14 @@ impl Device {
     }
 }
 
-/// The kind of load; always in random order.
+/// I/O pattern. Offsets are always random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pattern {
     /// Reads.
     Read,
     /// Writes.
     Write,
-    /// Seven reads in ten.
+    /// 70% reads.
     Mixed,
 }
 
@@ -131,7 +133,7 @@ impl Pattern {
     /// All of them.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Mixed];
 
-    /// As in names of cells.
+    /// The name used in cell names.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -141,7 +143,7 @@ impl Pattern {
         }
     }
 
-    /// As the load generators, both of them, call it.
+    /// The name that both load generators use.
     #[must_use]
     pub const fn rw(self) -> &'static str {
         match self {
@@ -169,7 +171,7 @@ pub const DEPTHS: [u16; 5] = [1, 8, 16, 32, 128];
 /// Connections of the matrix.
 pub const CONNECTIONS: [u16; 2] = [1, 4];
 
-/// One thing to measure; see the module.
+/// One benchmark configuration; see the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cell {
     pub device: Device,
@@ -189,8 +191,8 @@ impl Cell {
         self.block.min(4096)
     }
 
-    /// Whether it means anything: each connection has something in flight, and first writes are writes of at most a
-    /// cluster.
+    /// Whether the cell is valid: every connection has I/O in flight, and a first-write device gets only writes of at
+    /// most one cluster.
     #[must_use]
     pub fn is_meaningful(&self) -> bool {
         let first =
@@ -217,13 +219,13 @@ impl fmt::Display for Cell {
 impl FromStr for Cell {
     type Err = String;
 
-    /// A full name, in which each part is one that the matrix has.
+    /// Parses the full name of a cell of the matrix.
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.split('/').collect();
         full()
             .into_iter()
             .find(|cell| parts == cell.parts())
-            .ok_or_else(|| format!("{text:?} is no cell: a name such as malloc/read/4k/qd32/c1 is needed"))
+            .ok_or_else(|| format!("{text:?} is not a cell: expected a name such as malloc/read/4k/qd32/c1"))
     }
 }
 
@@ -240,7 +242,7 @@ impl Cell {
     }
 }
 
-/// Every meaningful cell, in the order in which they are measured: all of one device and block size of it together.
+/// All valid cells in measurement order, grouped by device and block size.
 #[must_use]
 pub fn full() -> Vec<Cell> {
     let mut cells = Vec::new();
@@ -257,8 +259,7 @@ pub fn full() -> Vec<Cell> {
     cells
 }
 
-/// What is measured unless something is asked for: the cells that the project promises something about, and one or two
-/// of each other device.
+/// The default selection: the cells that have performance goals, and one or two for each other device.
 const QUICK: [&str; 11] = [
     "null,malloc,raid1x3/read,write/4k/qd1,qd32,qd128/c1",
     "malloc,null/read,write/128k/qd16/c1",
@@ -280,21 +281,21 @@ pub fn quick() -> Vec<Cell> {
     select(&filters)
 }
 
-/// The cells of the full matrix that any of the filters lets through.
+/// The cells of the full matrix that match any of the filters.
 #[must_use]
 pub fn select(filters: &[Filter]) -> Vec<Cell> {
     full().into_iter().filter(|cell| filters.iter().any(|filter| filter.allows(cell))).collect()
 }
 
-/// Which cells; see the module.
+/// Selects cells; see the module documentation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filter {
-    /// For each part of a name the values allowed; any value when empty.
+    /// The allowed values for each part of a name. An empty list allows any value.
     parts: Vec<Vec<String>>,
 }
 
 impl Filter {
-    /// Whether a cell is meant.
+    /// Whether the filter matches a cell.
     #[must_use]
     pub fn allows(&self, cell: &Cell) -> bool {
         cell.parts().iter().zip(&self.parts).all(|(part, allowed)| allowed.is_empty() || allowed.contains(part))
@@ -307,8 +308,8 @@ impl FromStr for Filter {
     fn from_str(text: &str) -> Result<Self, String> {
         let refuse = |what: String| {
             format!(
-                "{text:?}: {what}; DEVICE/PATTERN/BLOCK/qdDEPTH/cCONNECTIONS is needed, as in malloc/read/4k/qd32/c1 \
-                 or null,malloc/*/4k"
+                "{text:?}: {what}; expected DEVICE/PATTERN/BLOCK/qdDEPTH/cCONNECTIONS, as in \
+                 malloc/read/4k/qd32/c1 or null,malloc/*/4k"
             )
         };
         let all: Vec<[String; 5]> = full().iter().map(Cell::parts).collect();
@@ -352,7 +353,8 @@ mod tests {
         let cells = full();
         let set: std::collections::BTreeSet<String> = cells.iter().map(Cell::to_string).collect();
         assert_eq!(set.len(), cells.len());
-        // Nine depths with connections each; first writes only write, and at most a cluster.
+        // There are nine combinations of depth and connections. First-write devices have only writes of at most one
+        // cluster.
         assert_eq!(cells.len(), 9 * (3 * 5 * 9) + 2 * 3 * 9);
         assert!(!set.contains("lvol-thin/read/4k/qd1/c1") && set.contains("lvol-thin/write/16k/qd128/c4"));
     }

@@ -1,23 +1,23 @@
-//! `addax-perf bench`: races Addax's engine against a stock SPDK target, and always against the floor.
+//! `addax-perf bench`: benchmarks `addax-engine` against a loopback baseline and, optionally, against upstream SPDK.
 //!
-//! *How.* For every cell of a matrix, runs of Addax and of the stock target take turns on the same processor, under the
-//! same load generator on another one, with the floor measured beside each pair; the one that is not measured is frozen.
-//! What counts is the median of the ratios within pairs, see [`stats`].
+//! *Method.* For each cell of the matrix, runs of Addax and of SPDK alternate on the same CPU, driven by the same load
+//! generator on another CPU. The baseline is measured with each pair. The side that is not being measured is frozen.
+//! The result is the median of the per-pair ratios; see [`stats`].
 //!
-//! | Module | Job |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`matrix`] | the cells, their names, the choice of them |
-//! | [`setup`] | which calls make and export a device |
-//! | [`generator`], [`parse`] | the load generators and what they print |
-//! | [`baseline`] | the ping-pong that no engine can beat by much |
-//! | [`target`], [`ab_test`] | a data plane ready to be measured; pairs of runs |
-//! | [`idle`] | what an idle engine costs, RPC under load |
-//! | [`stats`], [`results`] | medians, ratios, promises; what is kept as JSON |
+//! | [`matrix`] | cells, their names and filters |
+//! | [`setup`] | RPCs that create and export a device |
+//! | [`generator`], [`parse`] | load generators and parsing of their output |
+//! | [`floor`] | the loopback baseline |
+//! | [`contest`], [`race`] | preparation of a data plane; pairs of runs |
+//! | [`rest`] | idle cost, and RPC latency under load |
+//! | [`stats`], [`results`] | medians, ratios and performance goals; the JSON format |
 //! | [`markdown`], [`html`], [`svg`] | the report |
-//! | [`compare`] | two results, cell by cell |
+//! | [`compare`] | cell-by-cell comparison of two results |
 //!
-//! *When things fail.* A run that fails is in the report with its reason; the race goes on, and the exit code says so. A
-//! signal ends the race; no process is left.
+//! *Failures.* A failed run is reported with its reason and sets the exit code, but the benchmark continues. A signal
+//! ends the benchmark and leaves no process behind.
 
 pub mod ab_test;
 pub mod baseline;
@@ -46,70 +46,70 @@ use results::Race;
 /// `addax-perf bench`.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
-    /// The engine to measure.
+    /// The addax-engine binary to measure.
     #[arg(long, env = "ADDAX_ENGINE_BIN", value_name = "FILE", default_value = "target/release/addax-engine")]
     pub engine: PathBuf,
-    /// A built SPDK tree to race against; alone against the floor without it.
+    /// Built SPDK tree to compare with. Without it, the engine is compared only with the loopback baseline.
     #[arg(long, env = "SPDK_DIR", value_name = "FOLDER")]
     pub spdk: Option<PathBuf>,
-    /// Cells to measure, such as malloc/read/4k/qd32/c1; * and lists with commas are allowed, parts at the end may be
-    /// left out. May be repeated. A quick subset unless given.
+    /// Cells to measure, such as malloc/read/4k/qd32/c1. Each part may be * or a comma-separated list, and trailing
+    /// parts may be omitted. May be repeated. Defaults to a quick subset.
     #[arg(long, value_name = "CELLS", conflicts_with = "full")]
     pub cells: Vec<Filter>,
-    /// The full matrix: takes hours.
+    /// Measure the full matrix. This takes hours.
     #[arg(long)]
     pub full: bool,
-    /// Runs of each side in a cell, one of each at a time.
+    /// Number of alternating runs of each side per cell.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub pairs: u32,
-    /// Seconds of a run.
+    /// Duration of each run, in seconds.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub seconds: u32,
-    /// Processor of the data planes.
+    /// CPU for the data planes.
     #[arg(long, default_value_t = 0)]
     pub target_cpu: u32,
-    /// Processor of the load generator.
+    /// CPU for the load generator.
     #[arg(long, default_value_t = 1)]
     pub load_cpu: u32,
-    /// Measure also what costs without load, or only that.
+    /// Whether to measure the idle cost and the RPC latency under load.
     #[arg(long, value_enum, default_value = "also")]
     pub rest: RestChoice,
-    /// Connected volumes without I/O.
+    /// Number of connected volumes in the idle measurement.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(2..=1000))]
     pub idle_volumes: u16,
-    /// Folder for the report and for the file behind the uring device.
+    /// Directory for the report and for the backing file of the uring device.
     #[arg(long, value_name = "FOLDER", default_value = "target/bench")]
     pub out: PathBuf,
-    /// List the cells and end.
+    /// List the selected cells and exit.
     #[arg(long)]
     pub list: bool,
-    /// No progress on standard error.
+    /// Do not print progress to standard error.
     #[arg(short, long)]
     pub quiet: bool,
 }
 
-/// Whether to measure an engine at rest.
+/// Whether to measure an idle engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum RestChoice {
-    /// After the cells.
+    /// Measure it after the cells.
     Also,
-    /// Nothing else.
+    /// Measure it and skip the cells.
     Only,
-    /// Not at all.
+    /// Skip it.
     No,
 }
 
 /// `addax-perf bench-compare`.
 #[derive(Debug, Clone, Args)]
 pub struct CompareArgs {
-    /// Results of the old state: bench.json.
+    /// The bench.json from before the change.
     pub before: PathBuf,
-    /// Results of the new state.
+    /// The bench.json from after the change.
     pub after: PathBuf,
 }
 
 impl BenchArgs {
-    /// The cells asked for.
+    /// The selected cells.
     #[must_use]
     pub fn chosen(&self) -> Vec<Cell> {
         match self {
@@ -121,10 +121,10 @@ impl BenchArgs {
     }
 }
 
-/// Runs the race, writes the report, and gives the text for the terminal and whether every run went well.
+/// Runs the benchmark and writes the report. Returns the text for the terminal and whether all runs succeeded.
 ///
 /// # Errors
-/// When nothing can be measured or the report cannot be written.
+/// The benchmark cannot start or the report cannot be written.
 pub fn bench(args: &BenchArgs) -> Result<(String, bool), Failure> {
     let cells = args.chosen();
     if args.list {
@@ -160,7 +160,7 @@ pub fn bench_compare(args: &CompareArgs) -> Result<String, Failure> {
         let text = fs::read_to_string(path).map_err(|e| refuse(e.to_string()))?;
         let race: Race = serde_json::from_str(&text).map_err(|e| refuse(format!("not a bench.json: {e}")))?;
         if race.format != results::FORMAT {
-            return Err(refuse(format!("format {}: {} is read here", race.format, results::FORMAT)));
+            return Err(refuse(format!("format version {} is not supported: expected {}", race.format, results::FORMAT)));
         }
         Ok(race)
     };

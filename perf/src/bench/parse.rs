@@ -1,9 +1,9 @@
-//! What the load generators print, as figures. Pure functions.
+//! Parsers for the output of the load generators. Pure functions.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// What one run has measured.
+/// Results of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     pub iops: f64,
@@ -16,10 +16,10 @@ pub struct Run {
     pub p99_9_us: f64,
 }
 
-/// Reads what `spdk_nvme_perf -L` prints: the line of totals and the summary of latencies.
+/// Parses the totals line and the latency summary that `spdk_nvme_perf -L` prints.
 ///
 /// # Errors
-/// What is missing.
+/// Part of the output is missing.
 pub fn spdk_nvme_perf(text: &str) -> Result<Run, String> {
     let total = text
         .lines()
@@ -50,17 +50,17 @@ fn percentile(line: &str) -> Option<(f64, f64)> {
     Some((percent, us))
 }
 
-/// Reads what `addax-perf run -o json` prints.
+/// Parses the output of `addax-perf run -o json`.
 ///
 /// # Errors
-/// What is missing, or the I/O errors that the run had.
+/// A field is missing, or the run had I/O errors.
 pub fn addax_perf(text: &str) -> Result<Run, String> {
     let report: Value = serde_json::from_str(text).map_err(|e| format!("not JSON: {e}"))?;
     if report["errors"] != 0 {
         return Err(format!("{} I/O errors: {}", report["errors"], report["error_samples"]));
     }
     if let Some(why) = report["aborted"].as_str() {
-        return Err(format!("ended early: {why}"));
+        return Err(format!("aborted: {why}"));
     }
     let number = |path: &str| report.pointer(path).and_then(Value::as_f64).ok_or_else(|| format!("no {path}"));
     Ok(Run {

@@ -1,7 +1,7 @@
-//! The results of a race, as they are kept in JSON, and the judgements over them.
+//! Benchmark results as stored in JSON, and their evaluation against the performance goals.
 //!
-//! *JSON.* Field names carry their unit. They do not change their meaning; new ones may be added; [`FORMAT`] rises when
-//! an old reader would misread.
+//! *JSON.* Field names include their unit. Existing fields keep their meaning; new fields may be added. [`FORMAT`] is
+//! incremented when an older reader would misinterpret the data.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,25 +12,25 @@ use super::stats::{Summary, paired_ratios};
 /// Version of the JSON.
 pub const FORMAT: u32 = 1;
 
-/// A race over some cells.
+/// Results of one benchmark.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Race {
     pub format: u32,
-    /// When it began, as RFC 3339.
+    /// Start time in RFC 3339 format.
     pub began: String,
     pub machine: Machine,
     pub settings: Settings,
-    /// What was raced.
+    /// Version of Addax.
     pub addax: String,
-    /// Against what; none when alone.
+    /// Version of SPDK, if it was measured.
     pub spdk: Option<String>,
     pub cells: Vec<CellResult>,
     pub extras: Vec<Extra>,
-    /// What a reader must know: stand-ins, cells left out.
+    /// Notes on substituted devices and skipped cells.
     pub notes: Vec<String>,
 }
 
-/// Where it was.
+/// The machine that ran the benchmark.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     pub processor: String,
@@ -38,7 +38,7 @@ pub struct Machine {
     pub kernel: String,
 }
 
-/// How it was.
+/// Benchmark settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     pub pairs: u32,
@@ -55,56 +55,56 @@ pub struct CellResult {
     pub cell: String,
     /// Runs of Addax, in order.
     pub addax: Vec<Run>,
-    /// Runs of the stock target; each the pair of the one in the same place.
+    /// Runs of upstream SPDK, each paired with the Addax run at the same index.
     pub spdk: Vec<Run>,
-    /// The floor, measured beside each pair.
+    /// The loopback baseline, measured with each pair.
     pub floor: Vec<Run>,
-    /// The plainer device of the same engine, if the cell's has one, measured beside each pair.
+    /// Runs of the plain device of the same engine, measured with each pair, if the cell's device has one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub plain: Vec<Run>,
-    /// What went wrong.
+    /// Errors of failed runs.
     pub failures: Vec<String>,
 }
 
-/// A figure that is no cell.
+/// A measurement outside the matrix.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Extra {
-    /// What was measured.
+    /// Name of the metric.
     pub name: String,
     pub unit: String,
     pub addax: Option<f64>,
     pub spdk: Option<f64>,
-    /// What Addax promises: at most so much.
+    /// The goal for Addax, as an upper limit.
     pub limit: Option<f64>,
     /// How it was measured.
     pub how: String,
 }
 
 impl Extra {
-    /// Whether the promise is kept; none without a promise or a figure.
+    /// Whether the goal is met, or `None` without a limit or a measurement.
     #[must_use]
     pub fn is_kept(&self) -> Option<bool> {
         Some(self.addax? <= self.limit?)
     }
 }
 
-/// A figure of a run.
+/// Selects a metric of a run.
 pub type Figure = fn(&Run) -> f64;
 
-/// I/Os in a second.
+/// I/Os per second.
 pub const IOPS: Figure = |run| run.iops;
-/// Bytes in a second.
+/// Bytes per second.
 pub const BYTES_PER_S: Figure = |run| run.bytes_per_s;
 /// Mean latency.
 pub const MEAN: Figure = |run| run.mean_us;
 /// Median latency.
 pub const P50: Figure = |run| run.p50_us;
-/// Latency that one in a hundred exceeds.
+/// 99th percentile latency.
 pub const P99: Figure = |run| run.p99_us;
-/// Latency that one in a thousand exceeds.
+/// 99.9th percentile latency.
 pub const P99_9: Figure = |run| run.p99_9_us;
 
-/// A figure over all runs.
+/// Summarizes a metric over all runs.
 #[must_use]
 pub fn summary(runs: &[Run], figure: Figure) -> Option<Summary> {
     Summary::of(runs.iter().map(figure))
@@ -115,57 +115,57 @@ fn ratio(a: &[Run], b: &[Run], figure: Figure) -> Option<Summary> {
     paired_ratios(&values(a), &values(b))
 }
 
-/// How a promise stands in a cell.
+/// A performance goal and its outcome in one cell.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Promise {
-    /// In short.
+    /// Short name of the goal.
     pub what: &'static str,
     /// The median of the ratios.
     pub found: f64,
-    /// The least or most that is promised.
+    /// The required minimum or maximum.
     pub bound: f64,
     pub kept: bool,
 }
 
-/// IOPS of Addax by those of the stock target, at least.
+/// Minimum IOPS ratio of Addax to upstream SPDK.
 pub const IOPS_RATIO_MIN: f64 = 1.0;
-/// 99.9th percentile of latency of Addax by that of the stock target, at most, at depths up to 32.
+/// Maximum p99.9 latency ratio of Addax to upstream SPDK, at depths up to 32.
 pub const TAIL_RATIO_MAX: f64 = 1.1;
-/// Mean latency at depth 1 by that of the floor, at most.
+/// Maximum mean latency ratio of Addax to the loopback baseline, at depth 1.
 pub const FLOOR_RATIO_MAX: f64 = 1.25;
 
 impl CellResult {
-    /// IOPS of Addax by those of the stock target, in pairs.
+    /// Per-pair IOPS ratio of Addax to upstream SPDK.
     #[must_use]
     pub fn iops_ratio(&self) -> Option<Summary> {
         ratio(&self.addax, &self.spdk, IOPS)
     }
 
-    /// IOPS by those of the plainer device of the same engine.
+    /// IOPS ratio to the plain device of the same engine.
     #[must_use]
     pub fn plain_iops_ratio(&self) -> Option<Summary> {
         ratio(&self.addax, &self.plain, IOPS)
     }
 
-    /// Tail latency of Addax by that of the stock target, in pairs.
+    /// Per-pair tail latency ratio of Addax to upstream SPDK.
     #[must_use]
     pub fn tail_ratio(&self) -> Option<Summary> {
         ratio(&self.addax, &self.spdk, P99_9)
     }
 
-    /// IOPS of Addax by those of the floor.
+    /// IOPS ratio of Addax to the loopback baseline.
     #[must_use]
     pub fn floor_iops_ratio(&self) -> Option<Summary> {
         ratio(&self.addax, &self.floor, IOPS)
     }
 
-    /// Mean latency of Addax by that of the floor.
+    /// Mean latency ratio of Addax to the loopback baseline.
     #[must_use]
     pub fn floor_latency_ratio(&self) -> Option<Summary> {
         ratio(&self.addax, &self.floor, MEAN)
     }
 
-    /// How the project's promises stand here: those that this cell can show.
+    /// Evaluates the performance goals that apply to this cell.
     #[must_use]
     pub fn promises(&self) -> Vec<Promise> {
         let mut all = Vec::new();

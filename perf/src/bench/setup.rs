@@ -1,7 +1,7 @@
-//! Which calls make a device and export it, for either data plane. Pure: the calls are made elsewhere.
+//! Builds the RPCs that create and export a device on either data plane. Pure functions: the caller sends the RPCs.
 //!
-//! The same devices are made on both. Where a data plane lacks one, its nearest stands in and a note says so: raid1 for
-//! the mirror, libaio for io_uring.
+//! Both data planes get the same devices. If one lacks a device type, the closest substitute is used and noted in the
+//! report: raid1 for the mirror, libaio for io_uring.
 
 use std::path::Path;
 
@@ -19,22 +19,22 @@ pub const CLUSTER: u32 = 64 << 10;
 pub const DEVICE_BYTES: u64 = 128 << 20;
 /// Bytes of [`Device::MirrorCold`].
 const COLD_BYTES: u64 = 1 << 40;
-/// Bytes of a meta area: room for the bits and stamps of [`COLD_BYTES`].
+/// Size of a metadata area: enough for the bitmap and region generations of [`COLD_BYTES`].
 const META_BYTES: u64 = 16 << 20;
-/// Bytes for which there is a write-intent bit, in volumes of up to [`COLD_BYTES`].
+/// Bytes covered by one write-intent bit, in volumes of up to [`COLD_BYTES`].
 const REGION_BYTES: u64 = 1 << 20;
 /// Bytes of a logical volume.
 pub const LVOL_BYTES: u64 = 512 << 20;
-/// Bytes of the device that logical volumes are on: two copies of a volume, and metadata.
+/// Size of the lvstore's device: twice the volume size, plus metadata.
 const STORE_BYTES: u64 = 2 * LVOL_BYTES + (256 << 20);
-/// I/Os of a run of first writes: few enough clusters of the volume that seven in eight I/Os are the first to theirs.
+/// Number of I/Os in a first-write run. It is small enough that seven in eight I/Os are the first to their cluster.
 pub const FIRST_WRITES: u64 = LVOL_BYTES / CLUSTER as u64 / 4;
 /// The exported device.
 const TOP: &str = "bench";
 const STORE: &str = "benchstore";
 const MIRROR_UUID: &str = "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c10";
 
-/// A call of a data plane.
+/// An RPC to a data plane.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
     pub method: &'static str,
@@ -45,14 +45,14 @@ fn call(method: &'static str, params: Value) -> Call {
     Call { method, params }
 }
 
-/// What a data plane can do, by the methods it has.
+/// Capabilities of a data plane, derived from its RPC methods.
 #[derive(Debug, Clone, Default)]
 pub struct Abilities {
     methods: Vec<String>,
 }
 
 impl Abilities {
-    /// From the answer of `rpc_get_methods`.
+    /// Parses the response of `rpc_get_methods`.
     #[must_use]
     pub fn new(methods: &Value) -> Self {
         let names = methods.as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -63,7 +63,7 @@ impl Abilities {
         self.methods.iter().any(|m| m == method)
     }
 
-    /// Whether it can serve a device, or something that stands in for it.
+    /// Whether the data plane supports the device type or a substitute.
     #[must_use]
     pub fn can(&self, device: Device) -> bool {
         match device {
@@ -79,7 +79,7 @@ impl Abilities {
         }
     }
 
-    /// What stands in for the device, if something does.
+    /// The substitute for the device type, if one is needed.
     #[must_use]
     pub fn stand_in(&self, device: Device) -> Option<&'static str> {
         match device {
@@ -90,7 +90,7 @@ impl Abilities {
     }
 }
 
-/// Where a setup is.
+/// Port and backing file of a setup.
 #[derive(Debug, Clone, Copy)]
 pub struct Place<'a> {
     /// Port of 127.0.0.1.
@@ -123,7 +123,7 @@ pub const fn memory_mib(device: Device) -> u64 {
     bytes >> 20
 }
 
-/// The calls that make a device in blocks of `lba` bytes and export it.
+/// The RPCs that create a device with `lba`-byte blocks and export it.
 #[must_use]
 pub fn build(device: Device, lba: u32, abilities: &Abilities, place: Place<'_>) -> Vec<Call> {
     let mut calls = vec![call("nvmf_create_transport", json!({"trtype": "TCP"}))];
@@ -187,7 +187,7 @@ fn meta_of(name: &str) -> String {
     format!("{name}-meta")
 }
 
-/// A mirror of so many bytes, with local legs or not, with meta areas or not.
+/// Creates a mirror of `size` bytes, optionally with local legs and metadata areas.
 fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, abilities: &Abilities) -> Call {
     if !abilities.has("addax_mirror_create") {
         return raid(names);
@@ -206,19 +206,19 @@ fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, ab
     let mut params = json!({"name": TOP, "uuid": MIRROR_UUID, "volume": "bench", "block_size": lba,
         "size_bytes": size, "config": config, "legs": legs});
     if meta {
-        // One bit for each region; nothing is inherited.
+        // One bit per region; no region needs a resync.
         let bytes = usize::try_from(size.div_ceil(REGION_BYTES).div_ceil(8)).unwrap_or_default();
         params["dirty_regions"] = BASE64.encode(vec![0; bytes]).into();
     }
     call("addax_mirror_create", params)
 }
 
-/// Exports a base and attaches it again over TCP; the name of what comes of it.
+/// Exports a base device and attaches it again over TCP. Returns the name of the resulting bdev.
 fn remote(calls: &mut Vec<Call>, base: &str, port: u16) -> String {
     let nqn = format!("nqn.2026-11.io.addax:replica:{base}");
     let before = calls.len();
     export(calls, &nqn, base, port);
-    // The device that comes of it is beside its base in one process, so it cannot have the same identifiers.
+    // The attached device is in the same process as its base, so it needs different identifiers.
     let uuid = uuid::Uuid::new_v5(&uuid::Uuid::NAMESPACE_OID, nqn.as_bytes());
     for call in calls[before..].iter_mut().filter(|call| call.method == "nvmf_subsystem_add_ns") {
         call.params["namespace"]["uuid"] = json!(uuid);
@@ -255,7 +255,8 @@ fn volume(device: Device) -> Call {
     call("bdev_lvol_create", params)
 }
 
-/// The calls that make a device of first writes anew before a run: before it is filled with data, and after that.
+/// The RPCs that recreate a first-write device before a run: those to send before it is filled, and those to send
+/// afterwards.
 #[must_use]
 pub fn renew(device: Device, has_snapshot: bool) -> (Vec<Call>, Vec<Call>) {
     if !device.first_writes() {
@@ -279,13 +280,13 @@ pub fn renew(device: Device, has_snapshot: bool) -> (Vec<Call>, Vec<Call>) {
     (before, after)
 }
 
-/// Whether a device is filled with data before it is measured: memory that was never written is not memory yet.
+/// Whether a device is filled before it is measured. Memory that was never written is not yet allocated.
 #[must_use]
 pub const fn is_filled(device: Device) -> bool {
     !matches!(device, Device::Null | Device::LvolThin | Device::MirrorHot | Device::MirrorCold)
 }
 
-/// The calls that make and export so many null devices of 64 MiB, for the cells at rest: one subsystem each.
+/// The RPCs that create and export `count` null devices of 64 MiB, one per subsystem, for the idle measurements.
 #[must_use]
 pub fn many_volumes(count: usize, port: u16) -> Vec<Call> {
     let mut calls = vec![call("nvmf_create_transport", json!({"trtype": "TCP"}))];

@@ -1,11 +1,12 @@
-//! Statistics of repeated runs: medians, quartiles, ratios of pairs. Pure functions.
+//! Statistics of repeated runs: medians, quartiles and paired ratios. Pure functions.
 //!
-//! *Why pairs.* Absolute figures of a machine drift by more than what is to be told apart; two runs one after the other
-//! see the same machine. So a comparison is the median of the ratios within pairs, never the ratio of medians.
+//! *Why pairs.* A machine's absolute performance drifts by more than the differences of interest, but two consecutive
+//! runs see the same conditions. A comparison is therefore the median of the per-pair ratios, never the ratio of
+//! medians.
 
 use serde::{Deserialize, Serialize};
 
-/// The middle of some values and where their middle half lies.
+/// Median and quartiles of a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     /// Median.
@@ -17,7 +18,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Of any number of values; none of nothing. Values that are not finite are left out.
+    /// Summarizes the finite values, or returns `None` if there are none.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = values.into_iter().filter(|v| v.is_finite()).collect();
@@ -32,7 +33,7 @@ impl Summary {
         self.q3 - self.q1
     }
 
-    /// Whether the middle halves share a value.
+    /// Whether the interquartile ranges overlap.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.q1 <= other.q3 && other.q1 <= self.q3
@@ -72,7 +73,7 @@ mod tests {
 
     #[test]
     fn ratios_are_of_pairs() {
-        // The machine got three times as fast in between: the ratio does not see it.
+        // The machine was three times as fast during one pair, which does not affect the ratio.
         let ratio = paired_ratios(&[100.0, 300.0, 100.0], &[50.0, 150.0, 50.0]).unwrap();
         assert_eq!(ratio, Summary { median: 2.0, q1: 2.0, q3: 2.0 });
         assert_eq!(paired_ratios(&[1.0], &[0.0]), None);

@@ -1,7 +1,7 @@
-//! Plots as SVG text: whiskers around a reference, bars, spans of latency. Pure functions.
+//! SVG plots: whiskers around a reference, bars, and latency spans. Pure functions.
 //!
-//! Colours and fonts come from classes that the page defines, so that a plot is right on light and dark grounds. Every
-//! mark has a title with its figures, for who points at it.
+//! Colours and fonts come from CSS classes of the page, so that plots work on light and dark backgrounds. Every mark
+//! has a tooltip with its values.
 
 use std::fmt::Write;
 
@@ -11,14 +11,14 @@ use super::stats::Summary;
 const LABELS: f64 = 230.0;
 /// Width of the area for marks.
 const AREA: f64 = 560.0;
-/// Room for figures at the right.
+/// Width of the value labels at the right.
 const RIGHT: f64 = 90.0;
 /// Height of the axis at the bottom.
 const AXIS: f64 = 26.0;
-/// Room above the first row.
+/// Margin above the first row.
 const TOP: f64 = 8.0;
 
-/// Text as it may stand in markup.
+/// Escapes text for use in markup.
 #[must_use]
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
@@ -40,7 +40,7 @@ pub fn short(value: f64) -> String {
     format!("{scaled:.digits$}{suffix}")
 }
 
-/// Where values lie on the axis.
+/// Maps values to positions on the axis.
 #[derive(Debug, Clone, Copy)]
 struct Scale {
     low: f64,
@@ -131,11 +131,11 @@ impl Plot {
 pub struct Row {
     pub label: String,
     pub summary: Summary,
-    /// Which class its marks have.
+    /// CSS class of its marks.
     pub class: &'static str,
 }
 
-/// Medians as dots with their middle halves, around a reference line.
+/// Plots medians as dots with their interquartile ranges, around a reference line.
 #[must_use]
 pub fn whiskers(title: &str, rows: &[Row], reference: f64) -> String {
     const ROW: f64 = 22.0;
@@ -166,7 +166,7 @@ pub struct Group<T> {
     pub series: Vec<(&'static str, T)>,
 }
 
-/// Bars from zero, with their middle halves.
+/// Plots bars from zero, with their interquartile ranges.
 #[must_use]
 pub fn bars(title: &str, groups: &[Group<Summary>]) -> String {
     const BAR: f64 = 11.0;
@@ -190,7 +190,7 @@ pub fn bars(title: &str, groups: &[Group<Summary>]) -> String {
     plot.end()
 }
 
-/// The latencies of a row: median, and what one in a hundred and in a thousand exceeds, in microseconds.
+/// Latency percentiles of a row, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Latencies {
     pub p50: f64,
@@ -228,14 +228,14 @@ pub fn spans(title: &str, groups: &[Group<Latencies>]) -> String {
     plot.end()
 }
 
-/// Room between groups.
+/// Space between groups.
 const GAP: f64 = 8.0;
 
 fn rows_height<T>(groups: &[Group<T>], row: f64) -> f64 {
     groups.iter().map(|g| g.series.len() as f64 * row + GAP).sum()
 }
 
-/// Goes through the rows from top to bottom; each group's label is given once, at its middle.
+/// Visits the rows from top to bottom. Each group's label is passed once, at the group's centre.
 fn place<T: Copy>(groups: &[Group<T>], row: f64, mut draw: impl FnMut(f64, &str, Option<(&'static str, T)>)) {
     let mut top = TOP + GAP / 2.0;
     for group in groups {
@@ -255,7 +255,7 @@ mod tests {
         Summary { median, q1: median * 0.9, q3: median * 1.1 }
     }
 
-    /// Whether every element is closed and no figure is missing.
+    /// Asserts that every element is closed and no value is missing.
     fn is_sound(svg: &str) {
         assert_eq!(svg.matches("<g ").count(), svg.matches("</g>").count());
         assert_eq!(svg.matches("<text").count(), svg.matches("</text>").count());

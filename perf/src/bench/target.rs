@@ -1,8 +1,8 @@
-//! One side of a race: a data plane with a device, exported and filled, that can be measured or frozen.
+//! One side of an A/B benchmark: a data plane with an exported, prefilled device.
 //!
-//! *States.* Frozen except while it is measured, so that it never takes the processor from the other side.
+//! *States.* The process is frozen except while it is measured, so that it never takes CPU time from the other side.
 //!
-//! *When things fail.* A setup that fails ends the process; the reason names the call.
+//! *Failures.* A failed setup terminates the data-plane process. The error names the RPC that failed.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,18 +19,18 @@ use crate::wirehost::{Host, Names};
 /// Which data plane.
 #[derive(Debug, Clone)]
 pub enum Side {
-    /// Addax's engine: its path.
+    /// Path of `addax-engine`.
     Addax(PathBuf),
-    /// The target of a built SPDK tree.
+    /// Path of a built SPDK tree.
     Spdk(PathBuf),
 }
 
-/// What a data plane may take.
+/// Memory configuration of a data plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Memory {
-    /// As it comes, or the least with which it starts.
+    /// The default, or the minimum that it needs to start.
     Least,
-    /// Enough that no load waits for buffers, beside devices of so many MiB.
+    /// Enough that no workload waits for buffers, in addition to the memory of the devices.
     Ample {
         /// Memory of devices, in MiB.
         device_mib: u64,
@@ -39,15 +39,15 @@ pub enum Memory {
 
 /// Memory of the engine for I/O buffers, in MiB.
 const ADDAX_MIB: u64 = 128;
-/// Memory of the stock target besides devices, in MiB: its pools, and what its allocator loses.
+/// Memory of upstream SPDK excluding devices, in MiB: its pools plus allocator overhead.
 const SPDK_MIB: u64 = 512;
 /// Name of the host that fills devices.
 const HOST: &str = "nqn.2026-11.io.addax:host:bench";
-/// Bytes that are written at once to fill a device.
+/// Size of the writes that fill a device, in bytes.
 const FILL_BYTES: usize = 128 << 10;
 
 impl Side {
-    /// For messages.
+    /// Name used in messages.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl Side {
             (Self::Addax(program), Memory::Least) => (program.clone(), None),
             (Self::Addax(program), Memory::Ample { .. }) => (program.clone(), Some(ADDAX_MIB)),
             (Self::Spdk(tree), Memory::Least) => (tree.join("build/bin/nvmf_tgt"), Some(SPDK_MIB)),
-            // An eighth is lost to the allocator.
+            // Add an eighth for allocator overhead.
             (Self::Spdk(tree), Memory::Ample { device_mib }) => {
                 (tree.join("build/bin/nvmf_tgt"), Some(SPDK_MIB + device_mib + device_mib / 8))
             }
@@ -77,28 +77,28 @@ impl Side {
         }
     }
 
-    /// Starts it.
+    /// Starts the data plane.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// It fails to start or to respond.
     pub fn start(&self, folder: &Path, cpu: u32, memory: Memory) -> Result<DataPlane, String> {
         DataPlane::start(self.launch(folder, cpu, memory)).map_err(|e| e.to_string())
     }
 }
 
-/// What it says it is.
+/// Queries the version of a data plane.
 ///
 /// # Errors
-/// When it does not say.
+/// The RPC failed.
 pub fn version(plane: &DataPlane) -> Result<String, String> {
     let answer = plane.call("spdk_get_version", &Value::Null).map_err(|e| e.to_string())?;
     Ok(answer["version"].as_str().unwrap_or("of unknown version").to_owned())
 }
 
-/// Makes some calls.
+/// Executes RPCs in order.
 ///
 /// # Errors
-/// The first that was refused.
+/// Returns the first error.
 pub fn apply(plane: &DataPlane, calls: &[Call]) -> Result<(), String> {
     for Call { method, params } in calls {
         plane.call(method, params).map_err(|e| e.to_string())?;
@@ -106,10 +106,10 @@ pub fn apply(plane: &DataPlane, calls: &[Call]) -> Result<(), String> {
     Ok(())
 }
 
-/// What a data plane can do.
+/// Queries the capabilities of a data plane.
 ///
 /// # Errors
-/// When it does not say.
+/// The RPC failed.
 pub fn abilities(plane: &DataPlane) -> Result<Abilities, String> {
     let methods = plane.call("rpc_get_methods", &json!({})).map_err(|e| e.to_string())?;
     Ok(Abilities::new(&methods))
@@ -126,13 +126,13 @@ pub struct Contestant {
     stand_in: Option<&'static str>,
 }
 
-/// Why there is no contestant.
+/// Why a data plane could not be prepared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Absence {
-    /// It has no such device.
-    #[error("it has no such device")]
+    /// The data plane does not support the device type.
+    #[error("the device type is not supported")]
     Unable,
-    /// Something went wrong.
+    /// The setup failed.
     #[error("{0}")]
     Failed(String),
 }
@@ -170,21 +170,22 @@ impl Contestant {
         Ok(contestant)
     }
 
-    /// What the data plane says it is.
+    /// The version that the data plane reports.
     #[must_use]
     pub fn version(&self) -> &str {
         &self.version
     }
 
-    /// What stands in for the device, if something does.
+    /// The substitute for the device type, if one is used.
     #[must_use]
     pub const fn stand_in(&self) -> Option<&'static str> {
         self.stand_in
     }
 
-    /// Writes all of the device once: memory never written is not memory yet, and would be read from a single page.
+    /// Writes the whole device once. Memory that was never written is not allocated, so reads would all hit the shared
+    /// zero page.
     fn fill(&self, lba: u32) -> Result<(), String> {
-        let fail = |e: crate::wirehost::WireError| format!("fill: {e}");
+        let fail = |e: crate::wirehost::WireError| format!("cannot fill the device: {e}");
         let host = Host::connect(self.address, Names::new(NQN, HOST), 0).map_err(fail)?;
         let mut queue = host.io_queue(1, 32).map_err(fail)?;
         let mut data = vec![0; FILL_BYTES];
@@ -196,7 +197,7 @@ impl Contestant {
         Ok(())
     }
 
-    /// Makes a device of first writes as it was.
+    /// Resets a device that is used to measure first writes.
     fn renew(&mut self, lba: u32) -> Result<(), String> {
         let (before, after) = setup::renew(self.device, self.has_snapshot);
         if before.is_empty() {
@@ -211,24 +212,24 @@ impl Contestant {
         Ok(())
     }
 
-    /// One run of a cell.
+    /// Measures one run of a cell.
     ///
     /// # Errors
-    /// What went wrong.
+    /// The run failed or the data plane exited.
     pub fn measure(&mut self, cell: &Cell, generator: &Generator, seconds: u32, cpu: u32) -> Result<Run, String> {
         self.plane.thaw().map_err(|e| e.to_string())?;
         let run = self.run(cell, generator, seconds, cpu);
         if !self.plane.is_running() {
-            return Err(format!("the data plane has ended:\n{}", self.plane.log()));
+            return Err(format!("the data plane exited:\n{}", self.plane.log()));
         }
         self.plane.freeze().map_err(|e| e.to_string())?;
         run
     }
 
-    /// Runs a job while it is not frozen; the job gets the address of the device and the RPC socket.
+    /// Thaws the data plane while `job` runs. The job receives the address of the device and the RPC socket.
     ///
     /// # Errors
-    /// Those of the job, or when the process is gone.
+    /// The job failed or the process has exited.
     pub fn while_loaded<T>(&self, job: impl FnOnce(SocketAddr, &Path) -> Result<T, String>) -> Result<T, String> {
         self.plane.thaw().map_err(|e| e.to_string())?;
         let result = job(self.address, self.plane.socket());
@@ -244,16 +245,16 @@ impl Contestant {
     }
 }
 
-/// A port of 127.0.0.1 that is free now.
+/// Finds a free port on 127.0.0.1.
 ///
 /// # Errors
-/// When the machine has none.
+/// No port is available.
 pub fn free_port() -> Result<u16, String> {
     let bound = std::net::TcpListener::bind(("127.0.0.1", 0)).and_then(|listener| listener.local_addr());
     bound.map(|address| address.port()).map_err(|e| format!("no free port: {e}"))
 }
 
-/// A file whose every block is there: a file system's first writes are not what is measured.
+/// Creates a fully allocated file, so that file system allocation is not part of the measurement.
 fn make_file(path: &Path) -> std::io::Result<()> {
     use std::io::Write;
     let mut file = std::fs::File::create(path)?;

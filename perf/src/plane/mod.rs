@@ -1,12 +1,12 @@
-//! A data plane as a process beside this one: its JSON-RPC socket, its life, and what the kernel says of it.
+//! Controls a data plane as a child process: its JSON-RPC socket, its lifecycle and its resource use.
 //!
-//! | Module | Job |
+//! | Module | Responsibility |
 //! |---|---|
-//! | [`rpc`] | calls over the Unix socket, blocking, with a deadline |
-//! | [`process`] | start, stop, freeze; never outlives its handle |
-//! | [`procfs`] | memory and processor time of a process |
+//! | [`rpc`] | blocking calls over the Unix socket, with a deadline |
+//! | [`process`] | start, stop and freeze; the process never outlives its handle |
+//! | [`procfs`] | memory and CPU time of a process |
 //!
-//! Addax's engine and a stock SPDK target are driven by the same code: that they can be is the point of comparing them.
+//! The same code drives `addax-engine` and upstream SPDK, which makes them comparable.
 
 pub mod process;
 pub mod procfs;

@@ -1,10 +1,10 @@
-//! A data plane's process: start it, wait until it answers, freeze it, end it.
+//! A data-plane process: start it, wait until it responds, freeze it and stop it.
 //!
-//! *States.* Running or frozen (SIGSTOP) until it is ended; dropped, it is killed in either.
+//! *States.* Running or frozen (SIGSTOP). Dropping the handle kills the process in either state.
 //!
-//! *Invariants.* With a processor given, all threads of the process begin there, whatever they later ask for themselves.
+//! *Invariants.* If a CPU is specified, all threads of the process start on it. They may change their affinity later.
 //!
-//! *When things fail.* A start that does not answer in time is undone, and its error carries the end of its log.
+//! *Failures.* A process that does not respond in time is killed, and the error includes the end of its log.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,63 +20,63 @@ use serde_json::Value;
 
 use super::rpc::{self, RpcError};
 
-/// Bounds the start until the first answer, and an orderly end.
+/// Timeout for the first response after a start, and for a graceful shutdown.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How much of a log an error carries, in bytes.
+/// Bytes of the log included in an error.
 const LOG_TAIL: usize = 4096;
 
-/// Why a data plane does not do what it should.
+/// An error in controlling a data-plane process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// The program cannot be started, or its files cannot be made.
+    /// The process cannot be started, or its files cannot be created.
     #[error("cannot start {program}: {source}")]
     Start {
-        /// The program.
+        /// The executable.
         program: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// It has ended or stays silent.
-    #[error("{program} does not answer at {socket}:\n{log}")]
+    /// The process exited or does not respond.
+    #[error("{program} does not respond at {socket}:\n{log}")]
     Silent {
-        /// The program.
+        /// The executable.
         program: PathBuf,
         /// Its socket.
         socket: PathBuf,
-        /// The end of what it has printed.
+        /// The end of its output.
         log: String,
     },
-    /// It goes on after SIGTERM.
-    #[error("{program} does not end by SIGTERM:\n{log}")]
+    /// The process is still running after SIGTERM.
+    #[error("{program} did not exit after SIGTERM:\n{log}")]
     Endless {
-        /// The program.
+        /// The executable.
         program: PathBuf,
-        /// The end of what it has printed.
+        /// The end of its output.
         log: String,
     },
-    /// A signal or a wait was refused.
+    /// Signalling or waiting for the process failed.
     #[error("process {pid}: {source}")]
     Process {
         /// The process.
         pid: u32,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
 }
 
-/// What to start.
+/// Launch parameters.
 #[derive(Debug, Clone)]
 pub struct Launch {
-    /// The program.
+    /// The executable.
     pub program: PathBuf,
     /// Its arguments, without the socket.
     pub args: Vec<String>,
-    /// RPC socket, given to it by `-r`.
+    /// RPC socket, passed with `-r`.
     pub socket: PathBuf,
-    /// File for all that it prints; truncated.
+    /// Log file for its output. It is truncated at the start.
     pub log: PathBuf,
-    /// The processor on which all its threads begin.
+    /// The CPU on which all its threads start.
     pub cpu: Option<u32>,
 }
 
@@ -87,29 +87,29 @@ pub struct DataPlane {
     child: Child,
 }
 
-/// Pins the calling thread to a processor.
+/// Pins the calling thread to a CPU.
 ///
 /// # Errors
-/// When there is no such processor or this process may not use it.
+/// The CPU does not exist or is not available to this process.
 pub fn pin_thread(cpu: u32) -> io::Result<()> {
     let mut set = CpuSet::new();
     set.set(cpu as usize)?;
     Ok(sched_setaffinity(Pid::from_raw(0), &set)?)
 }
 
-/// Starts a command whose threads all begin on `cpu`.
+/// Starts a command with all its threads on `cpu`.
 ///
 /// # Errors
-/// When the program or the processor is not there.
+/// The executable or the CPU is not available.
 pub fn spawn_on(cpu: Option<u32>, mut command: Command) -> io::Result<Child> {
     let Some(cpu) = cpu else { return command.spawn() };
-    // A new process has the processors of the thread that makes it.
+    // A new process inherits the CPU affinity of the thread that spawns it.
     let spawner = thread::spawn(move || pin_thread(cpu).and_then(|()| command.spawn()));
-    spawner.join().unwrap_or_else(|_| Err(io::Error::other("the thread that starts processes has died")))
+    spawner.join().unwrap_or_else(|_| Err(io::Error::other("the spawning thread panicked")))
 }
 
 impl DataPlane {
-    /// Starts it and waits until it has finished its start.
+    /// Starts the process and waits until it has initialized.
     ///
     /// # Errors
     /// See [`ProcessError`].
@@ -155,13 +155,13 @@ impl DataPlane {
         &self.launch.socket
     }
 
-    /// Its process.
+    /// Its process ID.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// All that it has printed.
+    /// Its complete output.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(&self.launch.log).unwrap_or_default()
@@ -174,7 +174,7 @@ impl DataPlane {
         log[start..].to_owned()
     }
 
-    /// Whether the process is still there.
+    /// Whether the process is running.
     #[must_use]
     pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
@@ -186,10 +186,10 @@ impl DataPlane {
         sent.map_err(|source| ProcessError::Process { pid, source })
     }
 
-    /// Takes the processor from it, so that another one can be measured there.
+    /// Suspends the process, so that another one can be measured on its CPU.
     ///
     /// # Errors
-    /// When the process has gone.
+    /// The process no longer exists.
     pub fn freeze(&self) -> Result<(), ProcessError> {
         self.signal(Signal::SIGSTOP)
     }
@@ -197,25 +197,25 @@ impl DataPlane {
     /// Undoes [`Self::freeze`].
     ///
     /// # Errors
-    /// When the process has gone.
+    /// The process no longer exists.
     pub fn thaw(&self) -> Result<(), ProcessError> {
         self.signal(Signal::SIGCONT)
     }
 
-    /// Kills it where it stands.
+    /// Kills the process with SIGKILL.
     ///
     /// # Errors
-    /// When it cannot be waited for.
+    /// Killing or waiting for the process failed.
     pub fn kill(mut self) -> Result<(), ProcessError> {
         let pid = self.pid();
         let ended = self.child.kill().and_then(|()| self.child.wait());
         ended.map(drop).map_err(|source| ProcessError::Process { pid, source })
     }
 
-    /// Ends it by SIGTERM; whether it ended well.
+    /// Stops the process with SIGTERM and returns whether it exited successfully.
     ///
     /// # Errors
-    /// When it goes on; it is then killed.
+    /// It did not exit in time, in which case it is killed.
     pub fn terminate(mut self) -> Result<bool, ProcessError> {
         self.signal(Signal::SIGTERM)?;
         let deadline = Instant::now() + PATIENCE;

@@ -1,6 +1,6 @@
-//! Memory and processor time of a process, from `/proc`.
+//! Memory and CPU time of a process, from `/proc`.
 //!
-//! Parsing is apart from reading. A process that has ended has neither: reads give `None`.
+//! Parsing is separate from reading. Reads return `None` for a process that has exited.
 
 use std::fs;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use nix::unistd::{SysconfVar, sysconf};
 /// The fields of `/proc/<pid>/stat` from the state on (the third field of the file is the first here).
 #[must_use]
 pub fn parse_stat(stat: &str) -> Option<Vec<&str>> {
-    // The name before it is in parentheses and may itself hold any of them.
+    // The preceding name is in parentheses and may itself contain parentheses.
     Some(stat.rsplit_once(')')?.1.split_whitespace().collect())
 }
 
-/// Processor time in user and kernel mode, in clock ticks, from the text of `/proc/<pid>/stat`.
+/// User plus system CPU time in clock ticks, from the text of `/proc/<pid>/stat`.
 #[must_use]
 pub fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     let fields = parse_stat(stat)?;
@@ -42,25 +42,25 @@ pub fn rss_bytes(pid: u32) -> Option<u64> {
     status_bytes(pid, "VmRSS")
 }
 
-/// Processor time so far, in clock ticks, see [`ticks_per_second`].
+/// CPU time so far in clock ticks; see [`ticks_per_second`].
 #[must_use]
 pub fn cpu_ticks(pid: u32) -> Option<u64> {
     parse_cpu_ticks(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// Clock ticks in a second; 100 where the system does not say.
+/// Clock ticks per second, or 100 if the system does not report it.
 #[must_use]
 pub fn ticks_per_second() -> u64 {
     let said = sysconf(SysconfVar::CLK_TCK).ok().flatten();
     said.and_then(|ticks| u64::try_from(ticks).ok()).filter(|ticks| *ticks > 0).unwrap_or(100)
 }
 
-/// The sum over all threads of the nanoseconds on a processor, from `/proc/<pid>/task/*/schedstat`: finer than ticks.
+/// Total CPU time of all threads, from `/proc/<pid>/task/*/schedstat`, which is more precise than clock ticks.
 #[must_use]
 pub fn cpu_time(pid: u32) -> Option<Duration> {
     let mut nanos = 0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
-        // A thread may end between the two reads; its time is then lost, which a process at rest does not have.
+        // The time of a thread that exits between the two reads is lost. This does not happen in an idle process.
         let Ok(text) = fs::read_to_string(task.path().join("schedstat")) else { continue };
         nanos += text.split_whitespace().next()?.parse::<u64>().ok()?;
     }

@@ -1,9 +1,9 @@
-//! JSON-RPC 2.0 over the Unix socket of a data plane: one call at a time, blocking.
+//! A blocking JSON-RPC 2.0 client for the Unix socket of a data plane, with one call at a time.
 //!
-//! *Invariants.* Every call has a deadline, [`DEADLINE`]. An answer is at most [`ANSWER_BYTES_MAX`] long.
+//! *Invariants.* Every call times out after [`DEADLINE`]. A response is at most [`ANSWER_BYTES_MAX`] bytes long.
 //!
-//! *When things fail.* [`RpcError::Method`] is the data plane's own answer; after any other error the connection is of
-//! no use any more and the outcome of the call is unknown.
+//! *Failures.* [`RpcError::Method`] is an error response from the data plane. After any other error, the connection is
+//! unusable and the outcome of the call is unknown.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,38 +12,38 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-/// Longest wait for the answer of a call.
+/// Timeout of a call.
 pub const DEADLINE: Duration = Duration::from_secs(30);
-/// Longest answer, in bytes.
+/// Maximum response size in bytes.
 pub const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// Why a call has no result.
+/// A failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum RpcError {
-    /// The socket failed or was silent until the deadline.
+    /// The socket failed or timed out.
     #[error("{method}: {source}")]
     Io {
         /// The method called.
         method: String,
-        /// What happened.
+        /// The cause.
         source: io::Error,
     },
-    /// What came is no answer of JSON-RPC.
-    #[error("{method}: the answer is not JSON-RPC: {reason}")]
+    /// The response is not valid JSON-RPC.
+    #[error("{method}: the response is not JSON-RPC: {reason}")]
     Answer {
         /// The method called.
         method: String,
         /// What is wrong with it.
         reason: String,
     },
-    /// The data plane refused or failed.
+    /// The data plane returned an error.
     #[error("{method}: {code} {message}")]
     Method {
         /// The method called.
         method: String,
         /// JSON-RPC code, or a negated errno.
         code: i64,
-        /// The data plane's words.
+        /// The data plane's error message.
         message: String,
     },
 }
@@ -59,7 +59,7 @@ impl Connection {
     /// Connects.
     ///
     /// # Errors
-    /// When nobody listens there.
+    /// No process is listening on the socket.
     pub fn open(socket: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(socket)?;
         Ok(Self { stream, next_id: 1 })
@@ -82,7 +82,7 @@ impl Connection {
         result_of(method, answer)
     }
 
-    /// Reads until a whole JSON value is there.
+    /// Reads until a complete JSON value has arrived.
     fn answer(&mut self) -> io::Result<Value> {
         let deadline = Instant::now() + DEADLINE;
         let mut bytes = Vec::new();
@@ -103,7 +103,7 @@ impl Connection {
                 return Ok(value);
             }
             if bytes.len() > ANSWER_BYTES_MAX {
-                return Err(io::Error::other(format!("an answer of more than {ANSWER_BYTES_MAX} bytes")));
+                return Err(io::Error::other(format!("the response exceeds {ANSWER_BYTES_MAX} bytes")));
             }
         }
     }
@@ -111,7 +111,7 @@ impl Connection {
 
 /// The JSON value that `bytes` begin with; none when it is not complete yet.
 fn first_value(bytes: &[u8]) -> io::Result<Option<Value>> {
-    // A complete answer is an object: most unfinished ones are told by their last byte, without parsing.
+    // Most incomplete responses can be recognized by their last byte, without parsing.
     if !matches!(bytes.trim_ascii_end().last(), Some(b'}' | b']')) {
         return Ok(None);
     }

@@ -1,17 +1,18 @@
-//! The judgement: what a read of a unit may have returned, and what it means when it returned something else.
+//! The checker: decides what a read of a unit may return, and classifies anything else.
 //!
-//! *What it is.* Pure functions. [`content`] says what a unit's bytes are; [`judge`] compares that with the state of the
-//! unit when the read was issued and when it ended.
+//! *What it is.* Pure functions. [`content`] interprets the bytes of a unit. [`judge`] compares the result with the
+//! unit's state when the read was issued and when it completed.
 //!
-//! *What a read may return.* Let nothing be written to the unit while the read runs: then exactly the newest write that
-//! was acknowledged or read before; or, when the fate of later writes is unknown (`uncertain`), any of those, and from
-//! then on that one. When a write was in flight meanwhile: also that write. Nothing older, ever.
+//! *Allowed results.* If the unit is not written during the read, the read must return the newest write that was
+//! acknowledged or previously read. If later writes have an unknown outcome (`uncertain`), it may return any of those,
+//! and subsequent reads must agree. A write that was in flight during the read is also allowed. Older data is never
+//! allowed.
 //!
-//! *Atomicity.* The sectors of a unit are of one write. Only where the device promises less than a unit (`atomic_bytes`)
-//! and a write was in flight, or is of unknown fate, may pieces of that size be of different allowed writes.
+//! *Atomicity.* All sectors of a unit come from one write. Parts of `atomic_bytes` may come from different allowed
+//! writes only if the device guarantees less than a unit, and a write was in flight or has an unknown outcome.
 //!
-//! *Soundness.* What is reported is a fault of the storage for any order in which it may have done the I/O. The converse
-//! is not claimed: a wrong answer among those allowed to concurrent I/O goes unseen.
+//! *Soundness.* A reported mismatch is a storage fault, in whatever order the storage executed the I/O. The check is
+//! not complete: a wrong result goes undetected if concurrent I/O could have produced it.
 
 use std::fmt;
 
@@ -20,21 +21,21 @@ use serde::Serialize;
 use super::stamp::{SECTOR_BYTES, SECTORS, Sector, Stamp, UNIT_BYTES, read_unit};
 use super::state::UnitState;
 
-/// What is wrong with a unit.
+/// The kind of a mismatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
     /// An acknowledged write is absent; older content is there.
     Lost,
-    /// A read has returned what is older than what an earlier read returned, or what the next read returns.
+    /// A read returned older data than an earlier read or the next read.
     Stale,
-    /// Pieces of different writes in what must be whole.
+    /// An atomic unit contains parts of different writes.
     Torn,
-    /// Content of another place or of another volume.
+    /// Content from another offset or another volume.
     Misplaced,
-    /// Content that was never written by anyone.
+    /// Content that no write produced.
     Corrupt,
-    /// A write of unknown fate appeared after a read had shown that it was not there.
+    /// A write with an unknown outcome appeared after a read had shown it to be absent.
     Resurrected,
     /// A write that the log has never issued.
     Unissued,
@@ -45,7 +46,7 @@ impl Class {
     pub const ALL: [Self; 7] =
         [Self::Lost, Self::Stale, Self::Torn, Self::Misplaced, Self::Corrupt, Self::Resurrected, Self::Unissued];
 
-    /// The word for it.
+    /// The name used in reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -66,28 +67,28 @@ impl fmt::Display for Class {
     }
 }
 
-/// Which blocks are ours.
+/// Identifies the blocks of this log and volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     pub log: u64,
     pub volume: u64,
 }
 
-/// One sector as seen from the place where it was found.
+/// A sector, classified relative to the position where it was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// Of this unit, by this log.
+    /// Written for this unit by this log.
     Ours {
         seq: u32,
         serial: u64,
         io_first: u64,
         io_units: u16,
     },
-    /// Of this unit, by another log.
+    /// Written for this unit by another log.
     Earlier,
-    /// By this log, for another place.
+    /// Written by this log for another position.
     Elsewhere(Stamp, u8),
-    /// By another log, for another place or volume.
+    /// Written by another log for another position or volume.
     Stranger(Stamp, u8),
     Zero,
     Foreign,
@@ -114,7 +115,7 @@ impl Part {
         }
     }
 
-    /// The write it stands for: 0 for what was there before all writes.
+    /// The sequence number of its write, or 0 for the initial content.
     fn version(&self) -> Option<u32> {
         match self {
             Self::Ours { seq, .. } => Some(*seq),
@@ -123,7 +124,7 @@ impl Part {
         }
     }
 
-    /// Whether both are pieces of one whole.
+    /// Whether both sectors belong to the same write.
     fn same_write(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Ours { seq: a, .. }, Self::Ours { seq: b, .. }) => a == b,
@@ -149,7 +150,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// What a unit's bytes are, sector by sector.
+/// The content of a unit, sector by sector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Content(pub [Part; SECTORS]);
 
@@ -165,7 +166,7 @@ pub fn content(bytes: &[u8], identity: Identity, unit: u64) -> Content {
 }
 
 impl Content {
-    /// The one write that all of it is of, if there is one.
+    /// The common write of all sectors, if there is one.
     #[must_use]
     pub fn whole(&self) -> Option<&Part> {
         self.0.iter().all(|p| p.same_write(&self.0[0])).then_some(&self.0[0])
@@ -202,10 +203,10 @@ impl fmt::Display for Content {
     }
 }
 
-/// What must hold beyond the log.
+/// Guarantees to check in addition to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rules {
-    /// Bytes that a write changes at once, by the device's promise.
+    /// The atomic write size that the device guarantees, in bytes.
     pub atomic_bytes: usize,
     /// Whether units that were never written must be all zeroes.
     pub unwritten_zero: bool,
@@ -217,27 +218,27 @@ impl Default for Rules {
     }
 }
 
-/// A right answer's news.
+/// Information gained from a correct read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     pub seq: u32,
-    /// Nothing else can be there from now on.
+    /// Whether the unit can no longer hold any other write.
     pub settled: bool,
 }
 
-/// A wrong answer.
+/// An incorrect read result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub class: Class,
-    /// What was allowed, in words.
+    /// Description of the allowed content.
     pub expected: String,
-    /// What was there, in words.
+    /// Description of the actual content.
     pub found: String,
 }
 
 /// What the read of one unit may return.
 struct Allowed {
-    /// Nothing older.
+    /// Lower bound: older data is not allowed.
     base: UnitState,
     /// Newest write that was issued when the read began.
     last_before: u32,
@@ -252,8 +253,8 @@ impl Allowed {
     fn new(before: UnitState, now: UnitState) -> Self {
         let active = before.in_flight() || before.last() != now.last();
         Self {
-            // Without writes only reads have changed the state, and what they found holds for this one too: storage
-            // that is not written to does not change.
+            // Without concurrent writes, only reads have changed the state. Their findings apply to this read too,
+            // because data changes only when it is written.
             base: if active { before } else { now },
             last_before: before.last(),
             last_now: now.last(),
@@ -278,7 +279,7 @@ impl fmt::Display for Allowed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seen = self.base.seen();
         match seen {
-            0 => f.write_str("what was there before all writes")?,
+            0 => f.write_str("the initial content")?,
             _ => write!(f, "write {seen}")?,
         }
         if self.base.acked() < seen {
@@ -305,7 +306,7 @@ pub fn judge(before: UnitState, now: UnitState, content: &Content, rules: Rules)
     }
 }
 
-/// The write that the content is of; `None` where that cannot be said and need not be.
+/// Returns the write that the content belongs to, or `None` for an allowed mix of writes.
 fn check(allowed: &Allowed, content: &Content, rules: Rules) -> Result<Option<u32>, Class> {
     if content.find(|p| matches!(p, Part::Elsewhere(..))).is_some() {
         return Err(Class::Misplaced);
@@ -325,7 +326,7 @@ fn check(allowed: &Allowed, content: &Content, rules: Rules) -> Result<Option<u3
     }
 }
 
-/// Units where the content from before all writes may still be. `None`: go on as usual.
+/// Checks a unit that may still have its initial content. `None` means that the normal checks apply.
 fn check_before_all_writes(content: &Content, rules: Rules) -> Option<Result<Option<u32>, Class>> {
     if content.find(|p| matches!(p, Part::Ours { .. })).is_some() {
         return None;

@@ -1,14 +1,15 @@
-//! Verification: what was written is there, whole, in its place, and never older than what was seen before.
+//! Verification: checks that written data is present, complete, at the right offset, and never older than data read
+//! before.
 //!
-//! | Module | Job | I/O |
+//! | Module | Responsibility | I/O |
 //! |---|---|---|
 //! | [`stamp`] | self-describing blocks | none |
-//! | [`state`] | what is known of one unit, in eight bytes | none |
-//! | [`judge`] | what a read may return, and the class of what it may not | none |
+//! | [`state`] | the state of one unit, in eight bytes | none |
+//! | [`judge`] | allowed read results; classification of mismatches | none |
 //! | [`model`] | all units; issue, acknowledge, fail, read | none |
-//! | [`record`] | changes of the model as bytes | none |
+//! | [`record`] | encoding of model changes | none |
 //! | [`writelog`] | the file of records | the file |
-//! | [`workload`] | phases: write and read under load, full read-back | none: asked by the worker |
+//! | [`workload`] | phases: write and read under load, full read-back | none: polled by the worker |
 
 pub mod judge;
 pub mod model;

@@ -1,15 +1,17 @@
-//! What the volume must hold: the state of every unit, moved by what is issued, acknowledged, failed and read.
+//! The expected content of the volume: the state of every unit, updated as I/O is issued, acknowledged, failed and
+//! read.
 //!
-//! *What it is.* An I/O-free model. The driver asks [`Model::begin_write`] for leave to write, fills the buffer by
-//! [`Model::fill`], reports the end by [`Model::end_write`]; around a read it calls [`Model::begin_read`] and
-//! [`Model::end_read`], which judges the bytes. Every change that must survive is handed out as a [`Record`], and
-//! [`Model::apply`] makes the same change from a record, so the log and the model cannot drift apart.
+//! *What it is.* A sans-I/O model. To write, the driver calls [`Model::begin_write`], fills the buffer with
+//! [`Model::fill`] and reports the completion with [`Model::end_write`]. To read, it calls [`Model::begin_read`] and
+//! then [`Model::end_read`], which verifies the data. Every change that must persist is returned as a [`Record`], and
+//! [`Model::apply`] replays a record, so the log and the model cannot diverge.
 //!
-//! *Memory.* Eight bytes for each 4 KiB unit: 128 MiB for 64 GiB, zeroed pages until they are used.
+//! *Memory.* Eight bytes per 4 KiB unit (128 MiB for 64 GiB), in zero pages until they are used.
 //!
-//! *Invariants.* At most one write of a unit is in flight; reads may overlap with writes and with each other.
+//! *Invariants.* At most one write per unit is in flight. Reads may overlap with writes and with each other.
 //!
-//! *When things fail.* A record that does not fit the state is refused by [`ModelError`]: the log is not what it claims.
+//! *Failures.* A record that contradicts the state is rejected with [`ModelError`], which means that the log is
+//! inconsistent.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +20,12 @@ use super::record::Record;
 use super::stamp::{Stamp, UNIT_BYTES, write_unit};
 use super::state::UnitState;
 
-/// A record that does not fit.
+/// A record that is inconsistent with the model.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ModelError {
     #[error("{record:?} is beyond the last unit of {units}")]
     Range { record: Record, units: u64 },
-    #[error("{record:?} does not fit the state of unit {unit}")]
+    #[error("{record:?} contradicts the state of unit {unit}")]
     State { record: Record, unit: u64 },
 }
 
@@ -48,7 +50,7 @@ impl ReadTicket {
     }
 }
 
-/// A unit that is not as it must be.
+/// A unit with incorrect content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mismatch {
     pub unit: u64,
@@ -68,7 +70,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// A volume of `units` units of which nothing is known.
+    /// Creates the model of a volume of `units` units with unknown content.
     #[must_use]
     pub fn new(identity: Identity, units: u64, rules: Rules) -> Self {
         let units = vec![UnitState::default(); units as usize];
@@ -87,30 +89,30 @@ impl Model {
         self.units.is_empty()
     }
 
-    /// Changes what must hold beyond the log.
+    /// Replaces the rules.
     pub fn set_rules(&mut self, rules: Rules) {
         self.rules = rules;
     }
 
-    /// Makes room for a volume that has grown.
+    /// Extends the model after a volume expansion.
     pub fn grow(&mut self, units: u64) {
         let units = self.units.len().max(units as usize);
         self.units.resize(units, UnitState::default());
     }
 
-    /// The state of a unit; that of an unwritten one beyond the end.
+    /// The state of a unit. Units beyond the end count as unwritten.
     #[must_use]
     pub fn state(&self, unit: u64) -> UnitState {
         self.units.get(unit as usize).copied().unwrap_or_default()
     }
 
-    /// Number of the present run.
+    /// Number of the current run.
     #[must_use]
     pub fn run(&self) -> u32 {
         self.run
     }
 
-    /// Units that were ever written, and of those the ones whose last write may be there or not.
+    /// Counts the units that were ever written, and those whose last write has an unknown outcome.
     #[must_use]
     pub fn census(&self) -> (u64, u64) {
         self.units.iter().fold((0, 0), |(written, uncertain), state| {
@@ -118,7 +120,7 @@ impl Model {
         })
     }
 
-    /// What a log must hold so that the model can be made from it again.
+    /// Emits the records from which the model can be reconstructed.
     pub fn snapshot(&self, mut emit: impl FnMut(Record)) {
         emit(Record::Run { run: self.run, serial: self.serial });
         let mut start = 0;
@@ -132,7 +134,7 @@ impl Model {
         }
     }
 
-    /// Begins another run: what was in flight in the last one may be there or not.
+    /// Starts a new run. Writes that were in flight in the previous run have an unknown outcome.
     pub fn begin_run(&mut self) -> Record {
         let record = Record::Run { run: self.run + 1, serial: self.serial };
         self.start_run(self.run + 1, self.serial);
@@ -192,7 +194,7 @@ impl Model {
         ReadTicket { first, states: (first..first + u64::from(count)).map(|unit| self.state(unit)).collect() }
     }
 
-    /// Judges what a read has returned. `news` gets what the log has to remember.
+    /// Verifies the data of a read. Records that must be logged are appended to `news`.
     pub fn end_read(&mut self, ticket: &ReadTicket, bytes: &[u8], news: &mut Vec<Record>) -> Vec<Mismatch> {
         let mut faults = BTreeMap::new();
         let mut contents = Vec::with_capacity(ticket.units());
@@ -225,7 +227,7 @@ impl Model {
         Mismatch { unit, fault, repeated }
     }
 
-    /// Where whole I/Os are promised to be atomic: no unit of one may be older than another.
+    /// If whole I/Os must be atomic, checks that no unit of an I/O is older than the others.
     fn check_whole_ios(&self, first: u64, contents: &[Content], faults: &mut BTreeMap<u64, Fault>) {
         if self.rules.atomic_bytes <= UNIT_BYTES {
             return;
@@ -253,7 +255,7 @@ impl Model {
         }
     }
 
-    /// Makes the change that a record stands for.
+    /// Replays a record.
     pub fn apply(&mut self, record: &Record) -> Result<(), ModelError> {
         let units = self.len();
         match *record {

@@ -1,10 +1,10 @@
 //! Records of the write log: 24 bytes each, with a checksum.
 //!
-//! *Layout (little-endian).* 0 CRC-32C of bytes 4 to 23, 4 kind, 5 flags, 6 units (u16), 8 first unit or run (u64),
-//! 16 value (u64).
+//! *Layout (little-endian).* 0 CRC-32C of bytes 4 to 23, 4 kind, 5 flags, 6 units (u16), 8 first unit or run (u64), 16
+//! value (u64).
 //!
-//! *When things fail.* Bytes that are not a record give `None`; whether that is the end of a log that was cut off or
-//! damage in its middle is for the reader of the file to say.
+//! *Failures.* Invalid bytes decode to `None`. The reader of the file decides whether that means a truncated or a
+//! corrupt log.
 
 use nvme_wire::crc32c;
 
@@ -14,15 +14,15 @@ pub const RECORD_BYTES: usize = 24;
 /// One change of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Record {
-    /// A run begins; later I/Os have serial numbers above `serial`. What was in flight is of unknown fate.
+    /// A run starts. Later I/Os have serial numbers above `serial`. In-flight writes get an unknown outcome.
     Run { run: u32, serial: u64 },
     /// A write is about to be sent.
     Issue { first: u64, units: u16, serial: u64 },
-    /// It was acknowledged.
+    /// A write was acknowledged.
     Ack { first: u64, units: u16 },
-    /// It ended with an error; it may be there or not.
+    /// A write failed, so its outcome is unknown.
     Fail { first: u64, units: u16 },
-    /// A read has returned a write that was not acknowledged, or has settled what is there.
+    /// A read returned an unacknowledged write, or resolved an unknown outcome.
     Seen { unit: u64, seq: u32, settled: bool },
     /// The state of a range of units, in a compacted log.
     State { first: u64, units: u16, bits: u64 },
@@ -31,7 +31,7 @@ pub enum Record {
 const SETTLED: u8 = 1;
 
 impl Record {
-    /// The units it is about.
+    /// The first unit and the number of units that the record covers.
     #[must_use]
     pub fn units(&self) -> (u64, u16) {
         match *self {
@@ -44,7 +44,7 @@ impl Record {
         }
     }
 
-    /// Its bytes.
+    /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         let (kind, flags, value) = match *self {
@@ -70,7 +70,7 @@ impl Record {
         bytes
     }
 
-    /// From bytes; `None` when they are no record.
+    /// Decodes a record, or returns `None` if the bytes are invalid.
     #[must_use]
     pub fn decode(bytes: &[u8; RECORD_BYTES]) -> Option<Self> {
         let (crc, rest) = bytes.split_first_chunk::<4>()?;

@@ -1,15 +1,14 @@
-//! Self-describing blocks: every 512-byte sector says where and when it was written, and by whom.
+//! Self-describing blocks: every 512-byte sector records where, when and by which log it was written.
 //!
-//! *What it is.* A *unit* is 4096 bytes, the smallest thing that is written; it has eight sectors. Each sector carries
-//! a [`Stamp`] (log, volume, unit, sequence number, run, I/O), its place in the unit, a pattern derived from all of
-//! these, and a CRC-32C. So a sector found anywhere can be told apart: right, older, of another place, of another
-//! volume, damaged.
+//! *What it is.* A *unit* is the smallest write: 4096 bytes, or eight sectors. Each sector contains a [`Stamp`] (log,
+//! volume, unit, sequence number, run, I/O), its index in the unit, a pattern derived from these, and a CRC-32C. Any
+//! sector can therefore be classified as correct, older, from another position, from another volume, or corrupt.
 //!
-//! *Layout of a sector (little-endian).* 0 magic, 8 log, 16 volume, 24 unit, 32 sequence, 36 run, 40 serial,
-//! 48 first unit of the I/O, 56 units of the I/O (u16), 58 sector, 59 zero, 60 pattern, 508 CRC-32C of bytes 0 to 507.
+//! *Layout of a sector (little-endian).* 0 magic, 8 log, 16 volume, 24 unit, 32 sequence, 36 run, 40 serial, 48 first
+//! unit of the I/O, 56 units of the I/O (u16), 58 sector, 59 zero, 60 pattern, 508 CRC-32C of bytes 0 to 507.
 //!
-//! *When things fail.* Reading never fails: bytes that mean nothing are [`Sector::Foreign`], a sector with our magic
-//! and a wrong checksum is [`Sector::Damaged`].
+//! *Failures.* Decoding never fails. Unrecognized bytes are [`Sector::Foreign`], and a sector with the right magic but
+//! a wrong checksum is [`Sector::Damaged`].
 
 use nvme_wire::crc32c;
 
@@ -24,7 +23,7 @@ const MAGIC: &[u8; 8] = b"ADXVRFY1";
 const PATTERN_AT: usize = 60;
 const CRC_AT: usize = SECTOR_BYTES - 4;
 
-/// What a written unit says of itself.
+/// The header of a written unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     /// The write log it belongs to.
@@ -45,16 +44,16 @@ pub struct Stamp {
     pub io_units: u16,
 }
 
-/// What a sector turned out to be.
+/// A decoded sector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sector {
     /// All zeroes.
     Zero,
-    /// Nothing of a verifier's.
+    /// Not written by a verifier.
     Foreign,
-    /// A verifier's magic, a wrong checksum.
+    /// Has the verifier's magic but a wrong checksum.
     Damaged,
-    /// Whole; `index` is the place in its unit that it was written for.
+    /// Intact. `index` is the position within the unit that it was written for.
     Valid { stamp: Stamp, index: u8 },
 }
 
@@ -109,7 +108,7 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |b| u32::from_le_bytes(*b))
 }
 
-/// Looks at one sector ([`SECTOR_BYTES`] long).
+/// Decodes one sector ([`SECTOR_BYTES`] long).
 #[must_use]
 pub fn read_sector(bytes: &[u8]) -> Sector {
     if !bytes.starts_with(MAGIC) {
@@ -131,7 +130,7 @@ pub fn read_sector(bytes: &[u8]) -> Sector {
     Sector::Valid { stamp, index: bytes[58] }
 }
 
-/// Looks at a unit ([`UNIT_BYTES`] long), sector by sector.
+/// Decodes a unit ([`UNIT_BYTES`] long), sector by sector.
 #[must_use]
 pub fn read_unit(bytes: &[u8]) -> [Sector; SECTORS] {
     let mut sectors = [Sector::Foreign; SECTORS];

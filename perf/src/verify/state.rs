@@ -1,14 +1,13 @@
-//! What is known of one unit, in eight bytes.
+//! The state of one unit, packed into eight bytes.
 //!
-//! *Fields.* `acked`: the last write that was acknowledged (0 for none). `seen`: the newest write that a read has
-//! returned, never below `acked`. `last`: the newest write that was issued. The latter two are kept as distances from
-//! `acked`, which an acknowledgement brings back to zero; a unit with [`DISTANCE_MAX`] writes issued and none
-//! acknowledged takes no more of them. Flags: a write is in flight; a write of which the fate is unknown may be there
-//! (`uncertain`); a mismatch was reported already.
+//! *Fields.* `acked`: the last acknowledged write (0 for none). `seen`: the newest write that a read has returned,
+//! never below `acked`. `last`: the newest issued write. `seen` and `last` are stored as distances from `acked`, which
+//! an acknowledgement resets to zero. A unit with [`DISTANCE_MAX`] unacknowledged writes accepts no more. Flags: a
+//! write is in flight; a write has an unknown outcome (`uncertain`); a mismatch was already reported.
 //!
-//! *Invariants.* `acked ≤ seen ≤ last`. At most one write of a unit is in flight.
+//! *Invariants.* `acked ≤ seen ≤ last`. At most one write per unit is in flight.
 
-/// Most writes of a unit that may be issued beyond the last acknowledged one.
+/// Maximum number of writes to a unit after its last acknowledged write.
 pub const DISTANCE_MAX: u32 = 255;
 
 const SEEN_SHIFT: u32 = 32;
@@ -60,7 +59,7 @@ impl UnitState {
         self.0 & IN_FLIGHT != 0
     }
 
-    /// Whether a write newer than `seen` may be there or not.
+    /// Whether a write newer than `seen` has an unknown outcome.
     #[must_use]
     pub fn uncertain(self) -> bool {
         self.0 & UNCERTAIN != 0
@@ -90,13 +89,13 @@ impl UnitState {
         Self(u64::from(self.last()))
     }
 
-    /// The write in flight has failed, or its fate will never be known.
+    /// The in-flight write failed, or its outcome will never be reported.
     #[must_use]
     pub fn abandon(self) -> Self {
         if self.in_flight() { Self((self.0 & !IN_FLIGHT) | UNCERTAIN) } else { self }
     }
 
-    /// A read has returned write `seq`, between `seen` and `last`; `settled` when nothing else can be there now.
+    /// A read returned write `seq`, between `seen` and `last`. `settled` means that no other write can appear later.
     #[must_use]
     pub fn observe(self, seq: u32, settled: bool) -> Self {
         let distance = u64::from(seq.clamp(self.seen(), self.last()) - self.acked());

@@ -1,4 +1,5 @@
-//! The judge on trial: a simulated disk that behaves, and one that loses, tears, misplaces, corrupts and serves old blocks.
+//! Tests of the checker against a correct simulated disk, and against one that loses, tears, misplaces and corrupts
+//! blocks or returns stale ones.
 
 use std::path::Path;
 
@@ -65,7 +66,7 @@ impl Bench {
         self.records.push(record);
     }
 
-    /// A write as it should be.
+    /// Performs a successful write.
     fn write(&mut self, first: u64, units: u16) -> Vec<u8> {
         let write = self.issue(first, units);
         self.apply(&write);
@@ -457,12 +458,12 @@ enum Step {
         first: u64,
         units: u16,
     },
-    /// The disk does a write, or a part of its units, without having answered yet.
+    /// The disk applies a write, or some of its units, without completing it.
     Apply {
         pick: usize,
         part: u16,
     },
-    /// It is applied and answered.
+    /// The write is applied and completed.
     Acknowledge {
         pick: usize,
     },
@@ -473,7 +474,7 @@ enum Step {
         first: u64,
         units: u16,
     },
-    /// The disk answers a read with what it holds now.
+    /// The disk completes a read with its current data.
     EndRead {
         pick: usize,
     },
@@ -496,7 +497,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..200)
 }
 
-/// Runs a history on a disk that behaves, and gives it back with everything answered.
+/// Runs a history on a correct disk and returns the disk with all I/O completed.
 fn behave(steps: &[Step]) -> Bench {
     let mut bench = Bench::new();
     let mut writes: Vec<Issued> = Vec::new();
@@ -531,7 +532,7 @@ fn behave(steps: &[Step]) -> Bench {
                 assert_eq!(found, [], "a disk that behaves");
             }
             Step::Restart => {
-                // Whatever was in flight ends with the process, done or not.
+                // In-flight writes end with the process, whether or not they were applied.
                 writes.clear();
                 reads.clear();
                 bench.restart();
@@ -551,7 +552,7 @@ fn behave(steps: &[Step]) -> Bench {
     bench
 }
 
-/// What goes wrong with one settled, acknowledged unit.
+/// A fault injected into one settled, acknowledged unit.
 #[derive(Debug, Clone, Copy)]
 enum Evil {
     RollBack,
@@ -670,7 +671,7 @@ fn a_log_cut_off_anywhere_loses_only_what_was_cut_off() {
         assert_eq!(opened.dropped_bytes as usize, (len - 512) % RECORD_BYTES);
         let kept = (len - 512) / RECORD_BYTES;
         assert_eq!(opened.model.state(1).acked(), u32::from(kept >= 4), "{kept} of {records} records");
-        // What is appended follows what was kept.
+        // New records follow the retained ones.
         let Opened { mut log, mut model, .. } = opened;
         let run = model.run();
         log.push(&model.begin_run());
@@ -727,7 +728,7 @@ fn compaction_keeps_the_states() {
     assert!(log.bytes() < before / 10);
     let states = |model: &Model| (0..UNITS).map(|unit| model.state(unit)).collect::<Vec<_>>();
     let expected = states(&model);
-    // Records after a compaction go on from its states.
+    // Records after a compaction continue from the compacted states.
     log.push(&model.end_write(9, 1, true));
     log.flush(&model).unwrap();
     drop(log);

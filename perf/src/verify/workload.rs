@@ -1,14 +1,13 @@
-//! What the verifier does under load: writes and judged reads ([`Phase::Write`]), then a read of everything
-//! ([`Phase::Check`]).
+//! The verification workload: writes and verified reads ([`Phase::Write`]), then a full read-back ([`Phase::Check`]).
 //!
-//! *Invariants.* The record of a write is in the log before the write is sent: [`Workload::flush`] comes between. Writes
-//! never overlap with writes in flight; reads may overlap with anything.
+//! *Invariants.* A write is logged before it is sent, because [`Workload::flush`] runs in between. Writes never overlap
+//! with in-flight writes. Reads may overlap with any I/O.
 //!
-//! *A wrong answer is asked again.* The extent is read anew up to [`CONFIRM_READS`] times. What was lost, torn or corrupt
-//! and is right at a later read was not lost: it is *stale* if old content was served, otherwise it keeps its class and
-//! is marked transient.
+//! *Confirming mismatches.* An extent with a mismatch is reread up to [`CONFIRM_READS`] times. If a later read is
+//! correct, the mismatch is marked transient. A transient *lost* unit is reclassified as *stale*; other classes are
+//! kept.
 //!
-//! *When things fail.* A write that ends with an error may be there or not. A log that cannot be written ends the run.
+//! *Failures.* A failed write has an unknown outcome. A failure to write the log ends the run.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,12 +24,12 @@ use crate::load::Limit;
 use crate::session::IoError;
 use crate::worker::{Next, Request, Workload};
 
-/// How often a wrong answer is asked again.
+/// Maximum number of rereads that confirm a mismatch.
 pub const CONFIRM_READS: u32 = 3;
-/// How many extents are tried for a write that does not overlap with another before a read takes its place.
+/// Number of attempts to find an extent without an in-flight write, before a read is issued instead.
 const WRITE_TRIES: u32 = 8;
 
-/// What is done.
+/// A phase of the verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     /// Writes and reads until the limit; it counts written bytes.
@@ -47,28 +46,28 @@ pub struct Finding {
     pub unit: u64,
     /// Its byte offset on the volume.
     pub offset: u64,
-    /// What was allowed.
+    /// Description of the allowed content.
     pub expected: String,
-    /// What was there.
+    /// Description of the actual content.
     pub found: String,
-    /// Right again at a later read.
+    /// Whether a later read was correct.
     pub transient: bool,
 }
 
-/// All that was wrong.
+/// All mismatches found.
 #[derive(Debug, Clone, Default)]
 pub struct Findings {
-    /// Units with a mismatch, by class; a unit counts anew after it was written anew.
+    /// Units with a mismatch, by class. A unit is counted again after it has been rewritten.
     pub counts: BTreeMap<Class, u64>,
-    /// Further wrong answers of units that were reported already.
+    /// Further mismatches of units that were already reported.
     pub repeated: u64,
-    /// The first ones.
+    /// Details of the first mismatches.
     pub samples: Vec<Finding>,
     samples_max: usize,
 }
 
 impl Findings {
-    /// None so far; at most `samples_max` will be described.
+    /// Creates an empty set that keeps details of at most `samples_max` mismatches.
     #[must_use]
     pub fn new(samples_max: usize) -> Self {
         Self { samples_max, ..Self::default() }
@@ -100,7 +99,7 @@ impl Findings {
     }
 }
 
-/// An extent that gave a wrong answer and is read again.
+/// An extent with a mismatch that is being reread.
 #[derive(Debug)]
 struct Suspect {
     first: u64,
@@ -161,21 +160,21 @@ impl Verifier {
         }
     }
 
-    /// Goes on with another phase, from its start.
+    /// Switches to the start of another phase.
     pub fn set_phase(&mut self, phase: Phase) {
         self.phase = phase;
         self.cursor = self.region.first;
         self.units_read = 0;
     }
 
-    /// After the last I/O of a phase: suspects that could not be asked again are reported as they were found.
+    /// Called after the last I/O of a phase. Reports the mismatches that could not be reread.
     pub fn settle(&mut self) {
         let left = std::mem::take(&mut self.suspects);
         left.into_iter().for_each(|suspect| self.pursue(Suspect { reads: CONFIRM_READS, ..suspect }));
         self.running.clear();
     }
 
-    /// What was wrong so far.
+    /// The mismatches found so far.
     #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.findings
@@ -193,13 +192,13 @@ impl Verifier {
         &self.log
     }
 
-    /// Units read and judged in this phase.
+    /// Units read and verified in this phase.
     #[must_use]
     pub fn units_read(&self) -> u64 {
         self.units_read
     }
 
-    /// Whether a check phase has come to its end.
+    /// Whether the check phase has reached the end of the region.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.cursor >= self.region.first + self.region.units
@@ -242,8 +241,8 @@ impl Verifier {
             }
             choice = self.access.next();
         }
-        // Everything around is being written to. Reading it is worth as much, unless the amount of writes ends the run
-        // and nothing could ever be written again.
+        // All candidates have a write in flight, so read instead. Stop if no unit can be written again, because a byte
+        // limit would never be reached.
         if self.running.is_empty() && !self.any_writable() {
             return Next::Done;
         }
@@ -271,7 +270,7 @@ impl Verifier {
         self.read(slot, first, units, None)
     }
 
-    /// Nothing new; what runs may still bring suspects.
+    /// Issues no new I/O, but waits for in-flight reads, which may still need confirming.
     fn drain(&self) -> Next {
         if self.running.is_empty() { Next::Done } else { Next::Wait }
     }
@@ -347,7 +346,7 @@ impl Workload for Verifier {
             }
             Some(Running::Read { ticket, suspect }) => match result {
                 Ok(()) => self.judge(&ticket, suspect, buffer),
-                // What could not be read again stays as it was found.
+                // If the reread fails, report the original mismatch.
                 Err(_) => suspect.into_iter().for_each(|s| self.pursue(Suspect { reads: CONFIRM_READS, ..s })),
             },
             None => {}

@@ -1,4 +1,4 @@
-//! The verifier's phases on a simulated disk that answers out of order and sometimes wrongly.
+//! Tests of the verifier's phases on a simulated disk that completes I/O out of order and sometimes incorrectly.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,9 +23,9 @@ const SLOTS: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Answer {
     Right,
-    /// Takes a write, says so, and forgets it.
+    /// Acknowledges a write but drops it.
     Forget,
-    /// Answers a read with what was there before the last write.
+    /// Returns the data from before the last write.
     Old,
     Error,
 }
@@ -60,7 +60,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Does what the worker does, with answers in random order. At most `ios` I/Os; whether the phase came to its end.
+    /// Imitates the worker, completing at most `ios` I/Os in random order. Returns whether the phase finished.
     fn run(&mut self, verifier: &mut Verifier, ios: u64, mut how: impl FnMut(u64, &Request) -> Answer) -> bool {
         let mut running: Vec<(usize, Request, Vec<u8>)> = Vec::new();
         let mut free: Vec<usize> = (0..SLOTS).collect();
@@ -214,7 +214,8 @@ fn only_what_was_written_is_checked_when_asked_so() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// The process is killed after any number of I/Os, with others in flight that land or not, and goes on from its log.
+    /// The process is killed after any number of I/Os and resumes from its log. In-flight writes may or may not be
+    /// applied.
     #[test]
     fn a_kill_at_any_time_costs_no_wrong_verdict(kills in prop::collection::vec((1_u64..80, any::<u64>()), 1..5)) {
         let folder = log_folder();

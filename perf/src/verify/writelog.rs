@@ -1,17 +1,16 @@
-//! The write log: an append-only file from which the model can be made again after any end of this process.
+//! The write log: an append-only file from which the model is reconstructed after this process exits or crashes.
 //!
-//! *Format.* A header of 512 bytes (magic, version, bytes of a unit, log identifier, units, volume name, CRC-32C), then
-//! [`Record`]s. A record of an issued write is in the file before the write is sent; records of acknowledgements follow
-//! with the next flush. What is lost by `kill -9` is therefore at most the knowledge that a write was acknowledged,
-//! which then counts as "may be there or not".
+//! *Format.* A 512-byte header (magic, version, unit size, log ID, unit count, volume name, CRC-32C), followed by
+//! [`Record`]s. A write is recorded in the file before it is sent; its acknowledgement follows with the next flush.
+//! `kill -9` can therefore lose only acknowledgements, and those writes then count as having an unknown outcome.
 //!
-//! *Durability.* Appends survive the end of the process, not that of the machine, unless `sync` is set.
+//! *Durability.* Appends survive a crash of the process. They survive a crash of the machine only if `sync` is set.
 //!
-//! *Growth.* Above [`COMPACT_BYTES`] and twice the size after the last compaction, the file is written anew from the
-//! model beside the old one and renamed over it; the I/O waits meanwhile (24 bytes for each run of equal units).
+//! *Compaction.* When the file exceeds both [`COMPACT_BYTES`] and twice its size after the last compaction, a new file
+//! is written from the model (24 bytes per range of units in the same state) and renamed over it. I/O waits meanwhile.
 //!
-//! *When things fail.* A cut-off end is dropped and reported; anything else that is not a log, or damage before a later
-//! whole record, is an error: a judge does not guess. The file is locked against a second user.
+//! *Failures.* An incomplete tail is dropped and reported. An invalid header, or a corrupt record that is followed by a
+//! valid one, is an error. The file is locked against concurrent use.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -27,7 +26,7 @@ use super::stamp::{UNIT_BYTES, volume_hash};
 
 /// Size from which a log is compacted.
 pub const COMPACT_BYTES: u64 = 64 << 20;
-/// Longest volume name, as that of an NQN.
+/// Maximum length of a volume name, the same as for an NQN.
 pub const NAME_BYTES_MAX: usize = 223;
 
 const HEADER_BYTES: usize = 512;
@@ -43,15 +42,15 @@ pub enum LogError {
     InUse { path: PathBuf },
     #[error("log {path} is not a write log of version {VERSION}: {what}")]
     NotALog { path: PathBuf, what: &'static str },
-    #[error("log {path} is damaged at byte {at}: a record with a wrong checksum is followed by whole ones")]
+    #[error("log {path} is damaged at byte {at}: a record with a wrong checksum is followed by valid records")]
     Damaged { path: PathBuf, at: u64 },
     #[error("log {path} is inconsistent at byte {at}: {error}")]
     Inconsistent { path: PathBuf, at: u64, error: ModelError },
-    #[error("volume name {name:?} is not allowed: 1 to {NAME_BYTES_MAX} bytes are")]
+    #[error("volume name {name:?} must be 1 to {NAME_BYTES_MAX} bytes long")]
     Name { name: String },
 }
 
-/// What the header says.
+/// The log header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     /// Identifier of the log, in every block.
@@ -87,14 +86,14 @@ impl Header {
     fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, &'static str> {
         let (body, crc) = bytes.split_at(HEADER_BYTES - 4);
         if !body.starts_with(MAGIC) {
-            return Err("its first bytes are others");
+            return Err("the magic number is wrong");
         }
         if crc != crc32c(body).to_le_bytes() {
             return Err("the checksum of its header is wrong");
         }
         let u64_at = |at: usize| body[at..].first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
         if body[8..12] != VERSION.to_le_bytes() || body[12..16] != (UNIT_BYTES as u32).to_le_bytes() {
-            return Err("its version or the size of its units is another");
+            return Err("its version or unit size differs");
         }
         let len = usize::from(u16::from_le_bytes([body[32], body[33]]));
         let name = body.get(34..34 + len).and_then(|n| std::str::from_utf8(n).ok());
@@ -120,12 +119,12 @@ pub struct WriteLog {
 pub struct Opened {
     pub log: WriteLog,
     pub model: Model,
-    /// Bytes at the end that were cut off in the middle of an append.
+    /// Bytes dropped from the end because an append was interrupted.
     pub dropped_bytes: u64,
 }
 
 impl WriteLog {
-    /// Makes the log of a volume of which nothing is known. An existing file is replaced.
+    /// Creates the log of a volume with unknown content. An existing file is replaced.
     pub fn create(path: &Path, header: Header, rules: Rules, sync: bool) -> Result<Opened, LogError> {
         if header.volume.is_empty() || header.volume.len() > NAME_BYTES_MAX {
             return Err(LogError::Name { name: header.volume });
@@ -136,14 +135,14 @@ impl WriteLog {
         Ok(Opened { log, model, dropped_bytes: 0 })
     }
 
-    /// Opens a log and makes its model.
+    /// Opens a log and reconstructs its model.
     pub fn open(path: &Path, rules: Rules, sync: bool) -> Result<Opened, LogError> {
         let fail = |what| move |error| LogError::Io { path: path.into(), what, error };
         let mut file = OpenOptions::new().read(true).append(true).open(path).map_err(fail("open"))?;
         lock(path, &file)?;
         let meta = file.metadata().map_err(fail("read"))?;
         if std::fs::metadata(path).map_err(fail("read"))?.ino() != meta.ino() {
-            // Its user has compacted it between our open and our lock.
+            // Another process compacted the log between the open and the lock.
             return Err(LogError::InUse { path: path.into() });
         }
         let len = meta.len();
@@ -154,14 +153,14 @@ impl WriteLog {
         let mut model = Model::new(header.identity(), header.units, rules);
         let good = replay(path, &mut BufReader::with_capacity(1 << 20, &file), &mut model)?;
         if good < len {
-            file.set_len(good).map_err(fail("cut off an incomplete end"))?;
+            file.set_len(good).map_err(fail("truncate an incomplete tail"))?;
         }
         file.seek(SeekFrom::End(0)).map_err(fail("seek"))?;
         let log = Self { path: path.into(), file, header, pending: Vec::new(), bytes: good, bytes_compacted: 0, sync };
         Ok(Opened { log, model, dropped_bytes: len - good })
     }
 
-    /// What the header says.
+    /// The log header.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
@@ -173,12 +172,12 @@ impl WriteLog {
         self.bytes
     }
 
-    /// Takes a record; it is in the file after the next [`Self::flush`].
+    /// Buffers a record until the next [`Self::flush`].
     pub fn push(&mut self, record: &Record) {
         self.pending.extend_from_slice(&record.encode());
     }
 
-    /// Brings all records into the file. `model` is their sum, for compaction.
+    /// Writes the buffered records. `model` must reflect all records, because it is used for compaction.
     pub fn flush(&mut self, model: &Model) -> Result<(), LogError> {
         if self.pending.is_empty() {
             return Ok(());
@@ -196,7 +195,7 @@ impl WriteLog {
         Ok(())
     }
 
-    /// Writes the file anew from the model.
+    /// Rewrites the file from the model.
     pub fn compact(&mut self, model: &Model) -> Result<(), LogError> {
         self.pending.clear();
         self.header.units = model.len();
@@ -216,7 +215,7 @@ fn lock(path: &Path, file: &File) -> Result<(), LogError> {
     }
 }
 
-/// Writes a whole log beside `path`, then puts it in its place.
+/// Writes a complete log to a temporary file and renames it to `path`.
 fn write_snapshot(path: &Path, header: &Header, model: &Model) -> Result<(File, u64), LogError> {
     let fail = |what| move |error| LogError::Io { path: path.into(), what, error };
     let mut name = path.file_name().unwrap_or_default().to_owned();
@@ -237,12 +236,12 @@ fn write_snapshot(path: &Path, header: &Header, model: &Model) -> Result<(File, 
     file.sync_all().map_err(fail("sync"))?;
     std::fs::rename(&beside, path).map_err(fail("rename"))?;
     let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(fail("sync the folder"))?;
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(fail("sync the directory"))?;
     let bytes = file.metadata().map_err(fail("read"))?.len();
     Ok((file, bytes))
 }
 
-/// Applies all records; the size up to the end of the last whole one.
+/// Applies all records and returns the offset of the end of the last valid one.
 fn replay(path: &Path, reader: &mut impl Read, model: &mut Model) -> Result<u64, LogError> {
     let fail = |error| LogError::Io { path: path.into(), what: "read", error };
     let mut at = HEADER_BYTES as u64;
@@ -262,7 +261,7 @@ fn replay(path: &Path, reader: &mut impl Read, model: &mut Model) -> Result<u64,
     Ok(bad.unwrap_or(at))
 }
 
-/// Whether there was a whole record.
+/// Reads one record and returns whether it was complete.
 fn read_record(reader: &mut impl Read, bytes: &mut [u8; RECORD_BYTES]) -> io::Result<bool> {
     match reader.read_exact(bytes) {
         Ok(()) => Ok(true),

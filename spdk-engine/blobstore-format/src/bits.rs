@@ -93,7 +93,7 @@ impl Bits {
         self.first(from, |w| !w)
     }
 
-    /// All set bits, rising.
+    /// All set bits, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
         let mut from = Some(0);
         std::iter::from_fn(move || {

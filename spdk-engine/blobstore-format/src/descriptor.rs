@@ -1,7 +1,7 @@
-//! Descriptors: what a metadata page says, one after the other, each `type: u8, length: u32` and its payload.
+//! Descriptors: the records in a metadata page, each `type: u8, length: u32` followed by its payload.
 //!
-//! A page's descriptors end at a padding descriptor of length 0, or where no further header fits. None crosses a page
-//! border. [`iter`] walks them without interpreting; the payloads are parsed here ([`Flags`], [`Xattr`]) and in
+//! The list ends at a padding descriptor of length 0, or where no further header fits. A descriptor never crosses a
+//! page boundary. [`iter`] walks them without interpreting them; payloads are parsed here ([`Flags`], [`Xattr`]) and in
 //! [`extent`](crate::extent).
 
 use std::fmt;
@@ -46,7 +46,7 @@ pub enum DescriptorError {
         room: usize,
     },
     /// Its length does not fit its type.
-    #[error("descriptor {kind:#04x} at byte {at} has length {length}; allowed is {allowed}")]
+    #[error("descriptor {kind:#04x} at byte {at} has length {length}; expected {allowed}")]
     Length {
         /// Byte within the page's descriptors.
         at: usize,
@@ -140,11 +140,11 @@ pub enum ClearMethod {
 /// The three words of a flags descriptor. Unknown bits are kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flags {
-    /// Bits without whose knowledge a blob must not be opened.
+    /// Incompatible features: a blob with an unknown bit must not be opened.
     pub invalid: u64,
-    /// Bits without whose knowledge a blob must not be written.
+    /// A blob with an unknown bit here must not be written.
     pub data_ro: u64,
-    /// Bits without whose knowledge a blob's metadata must not be written.
+    /// The metadata of a blob with an unknown bit here must not be written.
     pub md_ro: u64,
 }
 
@@ -159,9 +159,9 @@ impl Flags {
     pub const EXTERNAL: u64 = 8;
     /// All known bits of `invalid`.
     pub const KNOWN_INVALID: u64 = 0xf;
-    /// In `data_ro`, and all that is known of it: read-only.
+    /// In `data_ro` (its only known bit): read-only.
     pub const READ_ONLY: u64 = 1;
-    /// In `md_ro`, and all that is known of it: the clear method.
+    /// In `md_ro` (its only known bits): the clear method.
     pub const CLEAR_METHOD: u64 = 3;
     /// Bytes of the payload.
     pub const SIZE: usize = 24;
@@ -236,7 +236,7 @@ impl Flags {
     }
 }
 
-/// An extended attribute. Names are bytes: nothing keeps other writers to UTF-8.
+/// An extended attribute. Names are bytes, because other writers may not use UTF-8.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Xattr {
     /// Its name, without terminator.

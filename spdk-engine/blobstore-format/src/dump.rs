@@ -1,5 +1,5 @@
-//! What an image holds, as data for JSON and as text for people: super block, masks, and every blob with its flags,
-//! xattrs and clusters. Nothing is judged here, see [`check`](crate::check); what cannot be read is shown as such.
+//! Dumps an image as JSON data or as text: the super block, the masks, and every blob with its flags, xattrs and
+//! clusters. Unreadable parts are shown as such. For validation, see [`check`](crate::check).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::metadata::{Extents, Parent};
 use crate::superblock::Region;
 use crate::{Bits, BlobId, MaskKind, Metadata, ReadAt};
 
-/// The super block, with the values that zeroes of old stores stand for.
+/// The super block, with defaults substituted for the zero fields of old stores.
 #[derive(Clone, Debug, Serialize)]
 #[allow(missing_docs)]
 pub struct SuperDump {

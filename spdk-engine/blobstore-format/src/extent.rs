@@ -1,7 +1,8 @@
-//! Where a blob's clusters lie: an extent table that names extent pages, or (old) run-length lists of clusters.
+//! Cluster locations of a blob: an extent table that references extent pages, or (in old stores) run-length lists of
+//! clusters.
 //!
-//! Both are kept as the runs they are on disk, so that a blob of any claimed length takes no more memory than its
-//! metadata. Cluster 0 and page 0 stand for "not allocated": both always belong to the store's own metadata.
+//! Both are kept in their on-disk run-length form, so memory use is bounded by the metadata size, whatever length a
+//! blob declares. Cluster 0 and page 0 mean "not allocated", because both always belong to the store's own metadata.
 
 use thiserror::Error;
 
@@ -30,7 +31,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Whether `next` goes on where this run ends, so that both are one.
+    /// Whether `next` continues this run, so that the two can be merged.
     fn joins(self, next: Run) -> bool {
         let length_fits = self.length.checked_add(next.length).is_some();
         let follows = match self.cluster {
@@ -132,7 +133,7 @@ impl ExtentTable {
 /// Why a page is not a usable extent page.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ExtentPageError {
-    /// Not the only page of its kind of chain.
+    /// The sequence number is not 0.
     #[error("an extent page's sequence number is {0}; it has to be 0")]
     Sequence(u32),
     /// Linked to another page.
@@ -147,8 +148,8 @@ pub enum ExtentPageError {
     /// The descriptor cannot be read.
     #[error(transparent)]
     Descriptor(#[from] DescriptorError),
-    /// It begins elsewhere than the table says.
-    #[error("the extent page begins with cluster {found} of the blob; by its place it has to be {expected}")]
+    /// Its first cluster does not match its position in the table.
+    #[error("the extent page begins with cluster {found} of the blob; its position in the table requires {expected}")]
     Start {
         /// As recorded.
         found: u32,
@@ -228,7 +229,7 @@ impl ExtentPage {
     }
 }
 
-/// Refuses a payload that is not made of pairs of 32-bit numbers.
+/// Rejects a payload that does not consist of pairs of 32-bit numbers.
 fn check_pairs(raw: &Raw) -> Result<(), DescriptorError> {
     let length = raw.payload.len();
     if length == 0 || !length.is_multiple_of(8) {

@@ -1,37 +1,37 @@
-//! Where everything lies on a device: for a store about to be made, and for one found.
+//! On-disk layout of a new or existing store.
 //!
 //! ```text
 //! page 0      super block
-//! page 1      used-page mask, used-cluster mask (with room to grow), used-blobid mask
+//! page 1      used-page mask, used-cluster mask (with space to grow), used-blobid mask
 //! md_start    md_len metadata pages
 //! rest        clusters for data, counted from the start of the device
 //! ```
-//! A [`Geometry`] is sound by construction: its numbers fit each other and the device, so that offsets calculated from
-//! it neither overflow nor leave the device.
+//! A [`Geometry`] is valid by construction: its fields are consistent with each other and with the device, so offsets
+//! computed from it neither overflow nor exceed the device.
 
 use thiserror::Error;
 
 use crate::mask::{MaskKind, bytes_for};
 use crate::superblock::{BsType, Region, SuperBlock};
 
-/// The smallest metadata page, and what an old store's zero stands for.
+/// The smallest metadata page size, and the default when an old store records 0.
 pub const MIN_MD_PAGE: u32 = 4096;
 /// The largest metadata page.
 pub const MAX_MD_PAGE: u32 = 65536;
 /// Cluster sizes are multiples of this, in bytes.
 pub const CLUSTER_UNIT: u32 = 4096;
 
-/// Why a store does not fit, or is not sound.
+/// Why a layout is invalid or does not fit the device.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GeometryError {
     /// A field that cannot have this value.
-    #[error("{field} is {value}; allowed is {allowed}")]
+    #[error("{field} is {value}; expected {allowed}")]
     Field {
         /// The field's name.
         field: &'static str,
         /// Its value.
         value: u64,
-        /// What it may be.
+        /// The allowed values.
         allowed: String,
     },
     /// The device is smaller than the store.
@@ -50,8 +50,8 @@ pub enum GeometryError {
         /// Clusters of the device.
         clusters: u64,
     },
-    /// Two parts of the metadata lie on each other.
-    #[error("{first} (pages {} to {}) and {second} (from page {}) lie on each other", .at.0, .at.1, .at.2)]
+    /// Two metadata regions overlap.
+    #[error("{first} (pages {} to {}) and {second} (from page {}) overlap", .at.0, .at.1, .at.2)]
     Overlap {
         /// The part that begins first.
         first: &'static str,
@@ -60,12 +60,12 @@ pub enum GeometryError {
         /// Begin and end of the first, begin of the second.
         at: (u64, u64, u64),
     },
-    /// A mask has no room for its bits.
+    /// A mask's region is too small for its bits.
     #[error("the {kind} has {room} bytes; {needed} are needed")]
     MaskRoom {
         /// The mask.
         kind: MaskKind,
-        /// Bytes there are.
+        /// Bytes available.
         room: u64,
         /// Bytes needed.
         needed: u64,
@@ -76,7 +76,7 @@ fn field(field: &'static str, value: impl Into<u64>, allowed: impl Into<String>)
     GeometryError::Field { field, value: value.into(), allowed: allowed.into() }
 }
 
-/// What a new store is made with.
+/// Parameters of a new store.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// Bytes of the device.
@@ -93,7 +93,7 @@ pub struct Plan {
     pub md_pages: u32,
 }
 
-/// The numbers of a store, zeroes of old stores replaced by what they stand for.
+/// The layout of a store, with defaults substituted for the zero fields of old stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Bytes of the device that the store uses.
@@ -207,8 +207,8 @@ impl Geometry {
         Ok(geometry)
     }
 
-    /// The geometry after the device has grown to `device_size` bytes. The used-cluster mask must stay within the room
-    /// that was left when the store was made.
+    /// The geometry after the device has grown to `device_size` bytes. The used-cluster mask must fit in the space
+    /// reserved at format time.
     pub fn grown(&self, device_size: u64) -> Result<Self, GeometryError> {
         if device_size < self.size {
             return Err(GeometryError::Size { recorded: self.size, device: device_size });
@@ -439,12 +439,12 @@ mod tests {
             Geometry::of(&sb, plan.device_size).unwrap_err().to_string()
         };
         assert!(refused(|sb| sb.cluster_size = 0).contains("cluster_size is 0"));
-        assert!(refused(|sb| sb.cluster_size = 5000).contains("cluster_size is 5000; allowed is a multiple of 4096"));
+        assert!(refused(|sb| sb.cluster_size = 5000).contains("cluster_size is 5000; expected a multiple of 4096"));
         assert!(refused(|sb| sb.md_page_size = 5000).contains("md_page_size is 5000"));
         assert!(refused(|sb| sb.io_unit_size = 3).contains("io_unit_size is 3"));
         assert!(refused(|sb| sb.md_len = 0).contains("md_len is 0"));
         assert!(refused(|sb| sb.md_len = u32::MAX).contains("metadata"));
-        assert!(refused(|sb| sb.md_start = 2).contains("lie on each other"));
+        assert!(refused(|sb| sb.md_start = 2).contains("overlap"));
         assert!(refused(|sb| sb.used_cluster_mask.len = 0).contains("used-cluster mask has 0 bytes; 13 are needed"));
         assert!(refused(|sb| sb.size += 1).contains("this one has 67108864"));
         assert!(refused(|sb| sb.size = 4096).contains("4096"));

@@ -1,4 +1,4 @@
-//! Blob ids: the index of a blob's root page in the metadata region, with a mark above it.
+//! Blob IDs: the index of a blob's root page in the metadata region, with bit 32 set.
 
 use std::fmt;
 

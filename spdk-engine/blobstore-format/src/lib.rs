@@ -1,28 +1,28 @@
-//! The on-disk formats of SPDK's blobstore, of the lvolstore on it, and of its RAID superblock.
+//! The on-disk formats of SPDK's blobstore, lvstore and RAID superblock.
 //!
-//! Bytes come in, typed values go out, and the reverse; what is emitted is byte for byte what SPDK writes for the same
-//! contents. Nothing here does I/O: the `image` reader and the checker take whatever can read from it by a trait.
+//! Parses bytes into typed values and serializes them again. The output is byte for byte what SPDK writes for the same
+//! content. This crate performs no I/O itself: the `image` reader and the checker read through a trait.
 //!
-//! | Module | Holds |
+//! | Module | Contents |
 //! |---|---|
 //! | [`superblock`] | the super block of a blobstore |
-//! | [`geometry`] | where everything lies on a device, for a new store and for one found |
-//! | [`bits`], [`mask`] | bit arrays, and the masks of used pages, clusters and blob ids |
-//! | [`page`], [`descriptor`] | metadata pages and the descriptors in them |
+//! | [`geometry`] | the layout of a new or existing store |
+//! | [`bits`], [`mask`] | bit arrays, and the masks of used pages, clusters and blob IDs |
+//! | [`page`], [`descriptor`] | metadata pages and their descriptors |
 //! | [`extent`] | extent tables, extent pages, run-length lists of clusters |
-//! | [`metadata`] | one blob's metadata as a whole, parsed from and emitted as a chain of pages |
-//! | [`lvs`] | what makes a blobstore an lvolstore: names, UUIDs, parents |
-//! | [`repair`] | what becomes of unfinished snapshots |
+//! | [`metadata`] | a blob's complete metadata, stored as a chain of pages |
+//! | [`lvs`] | the lvstore layer: names, UUIDs, parents |
+//! | [`repair`] | recovery rules for unfinished snapshots |
 //! | [`image`], [`read`] | a read-only reader of whole images |
-//! | [`check`], [`dump`] | what is wrong in an image, and what it holds |
+//! | [`check`], [`dump`] | the consistency checker and the metadata dump |
 //! | [`raid`] | the RAID superblock of a member disk |
 //!
 //! # Invariants
-//! * All integers on disk are little-endian. "Page" is a metadata page; its contents are always [`PAGE_SIZE`] bytes,
-//!   also where the store's metadata pages are larger (the rest of such a page is meaningless).
-//! * No parser panics or allocates more than its input justifies, whatever the bytes are.
-//! * A parser that refuses names the field, its value and what is allowed. What SPDK tolerates is tolerated.
-//! * Reserved bytes and unknown flags or descriptors are kept, so that writing back loses nothing.
+//! * All on-disk integers are little-endian. "Page" means a metadata page. Its content is always [`PAGE_SIZE`] bytes;
+//!   in a store with larger metadata pages, the remainder is unused.
+//! * No input makes a parser panic or allocate memory out of proportion to the input.
+//! * A parse error names the field, its value and the allowed values. Input that SPDK tolerates is accepted.
+//! * Reserved bytes and unknown flags or descriptors are preserved when written back.
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,8 +1,8 @@
-//! What makes a blobstore an lvolstore.
+//! The lvstore layer on top of a blobstore.
 //!
-//! The store's super blob carries its name and UUID as xattrs; every other blob is an lvol and carries its own. Names are
-//! C strings of at most 63 bytes: an lvol's is padded to 64 bytes when it is made and ends after its NUL once renamed.
-//! UUIDs are 36 lower-case characters and a NUL.
+//! The super blob stores the lvstore's name and UUID as xattrs. Every other blob is an lvol and stores its own. Names
+//! are C strings of at most 63 bytes: an lvol's name is padded to 64 bytes at creation and ends after its NUL once
+//! renamed. UUIDs are 36 lower-case characters and a NUL.
 
 use thiserror::Error;
 use uuid::Uuid;
@@ -18,15 +18,15 @@ pub const UUID: &str = "uuid";
 pub const MAX_NAME: usize = 63;
 /// Bytes of a UUID's text with its NUL.
 pub const UUID_SIZE: usize = 37;
-/// Cluster size that a store is made with by default, in bytes.
+/// Default cluster size in bytes.
 pub const DEFAULT_CLUSTER_SIZE: u32 = 4 << 20;
 /// Metadata pages per hundred clusters by default.
 pub const DEFAULT_MD_RATIO: u32 = 100;
 
-/// Why a blob is not what an lvolstore needs.
+/// Why a blob is not valid in an lvstore.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LvsError {
-    /// An xattr that has to be there.
+    /// A required xattr is missing.
     #[error("blob {blob} has no xattr {name:?}")]
     Missing {
         /// The blob.
@@ -64,7 +64,7 @@ pub fn md_pages(ratio: u32, total_clusters: u32) -> u32 {
     ratio.wrapping_mul(total_clusters) / 100
 }
 
-/// Checks a name that somebody wants to give.
+/// Validates a new name.
 pub fn check_name(name: &str) -> Result<(), LvsError> {
     if name.is_empty() || name.len() > MAX_NAME {
         return Err(LvsError::NameLength(name.len()));
@@ -75,7 +75,7 @@ pub fn check_name(name: &str) -> Result<(), LvsError> {
     }
 }
 
-/// The value of an lvol's name when it is made: padded to 64 bytes.
+/// Encodes an lvol's name at creation: padded to 64 bytes.
 pub fn created_name(name: &str) -> Result<Vec<u8>, LvsError> {
     check_name(name)?;
     let mut value = name.as_bytes().to_vec();
@@ -118,7 +118,7 @@ fn name_of(blob: &Metadata) -> Result<String, LvsError> {
     Ok(name_text(value))
 }
 
-/// What the super blob says.
+/// The name and UUID stored in the super blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreNames {
     /// The store's name.
@@ -142,7 +142,7 @@ impl StoreNames {
     }
 }
 
-/// What an lvol's blob says.
+/// The name and UUID stored in an lvol's blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LvolNames {
     /// The lvol's name.
@@ -163,7 +163,7 @@ impl LvolNames {
         Ok(vec![Xattr::new(NAME, created_name(&self.name)?), Xattr::new(UUID, uuid_value(self.uuid))])
     }
 
-    /// What tells the lvol from all others: its UUID, or where there is none, the store's and the blob's id.
+    /// The lvol's unique ID: its UUID or, if it has none, the store's UUID and the blob ID.
     pub fn unique_id(&self, store: Uuid, blob: BlobId) -> String {
         if self.uuid.is_nil() { format!("{store}_{}", blob.0) } else { self.uuid.to_string() }
     }

@@ -1,7 +1,7 @@
-//! The three masks of a store: which metadata pages, clusters and blob ids are used.
+//! The three allocation masks of a store: used metadata pages, clusters and blob IDs.
 //!
-//! They are written only on an orderly unload, and mean something only when the super block is clean. On disk a mask is
-//! a header of five bytes (type, length in bits) and its bits, in a run of pages of its own.
+//! They are written only on a clean unload and are valid only if the super block is clean. On disk, each mask has its
+//! own run of pages, with a five-byte header (type, length in bits) followed by the bits.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use crate::bytes::{put, u32_at};
 /// Bytes before the bits.
 pub const HEADER: usize = 5;
 
-/// What a mask is about.
+/// The resource that a mask tracks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaskKind {
     /// Used metadata pages: root, chain and extent pages.
@@ -34,7 +34,7 @@ impl fmt::Display for MaskKind {
     }
 }
 
-/// Why bytes are not the mask that was looked for.
+/// Why a mask cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MaskError {
     /// Another mask, or none.

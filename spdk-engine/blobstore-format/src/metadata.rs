@@ -1,8 +1,8 @@
-//! One blob's metadata as a whole: flags, xattrs, where its clusters lie.
+//! A blob's complete metadata: flags, xattrs and extents.
 //!
-//! It is parsed from, and emitted as, the chain of pages that begins with the blob's root page, in SPDK's order: flags,
-//! xattrs, internal xattrs, extents. Descriptors of unknown types are kept (between xattrs and extents), because a newer
-//! blobstore may have left them; while replaying after a crash they are refused, as SPDK does.
+//! It is stored in the page chain that starts at the blob's root page, in SPDK's order: flags, xattrs, internal xattrs,
+//! extents. Descriptors of unknown types are preserved (between xattrs and extents), because a newer blobstore may have
+//! written them. As in SPDK, they are rejected during crash recovery.
 
 use thiserror::Error;
 
@@ -16,7 +16,7 @@ use crate::page::{DESCRIPTORS, MdPage};
 pub mod internal {
     /// Of a clone: the id of its snapshot.
     pub const SNAPSHOT: &str = "SNAP";
-    /// Of a snapshot being made: the id of the blob it is made of.
+    /// On a snapshot being created: the ID of its source blob.
     pub const SNAPSHOT_IN_PROGRESS: &str = "SNAPTMP";
     /// Of a snapshot being deleted: the id of its clone.
     pub const SNAPSHOT_PENDING_REMOVAL: &str = "SNAPRM";
@@ -37,7 +37,7 @@ pub enum MetadataError {
         /// The blob found.
         found: BlobId,
     },
-    /// A page from elsewhere in a chain.
+    /// A page with the wrong sequence number.
     #[error("page {expected} of the chain has sequence number {found}")]
     Sequence {
         /// Position in the chain.
@@ -78,7 +78,7 @@ pub enum MetadataError {
         /// The blob's length.
         num_clusters: u64,
     },
-    /// A run of extent pages that exist.
+    /// An allocated table entry that covers more than one page.
     #[error("the extent table's entry for page {page} stands for {count} pages; 1 is allowed")]
     TableEntry {
         /// The page.
@@ -86,7 +86,7 @@ pub enum MetadataError {
         /// Its count.
         count: u32,
     },
-    /// A cluster that does not exist, in a blob that allocates all.
+    /// A thick blob has an unallocated cluster.
     #[error("the blob is thick, but has no cluster allocated at {0}")]
     ThickHole(u64),
     /// Run-length extents that list nothing.
@@ -116,7 +116,7 @@ pub enum EmitError {
         /// Bytes of its descriptor.
         bytes: usize,
     },
-    /// Pages and places do not match.
+    /// The numbers of pages and page indices differ.
     #[error("{pages} pages, but {places} places to chain them")]
     Places {
         /// Number of pages.
@@ -126,17 +126,17 @@ pub enum EmitError {
     },
 }
 
-/// What metadata is read for.
+/// The purpose for which metadata is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
     /// To open a blob: descriptors of unknown types are kept and not interpreted.
     Load,
-    /// To recover after a crash: they are refused, because they might claim clusters. What only opening checks (flags,
-    /// the table's length, holes) is not looked at.
+    /// To recover after a crash: unknown descriptors are rejected, because they might claim clusters. Flags, table
+    /// length and holes are not checked.
     Replay,
 }
 
-/// Where a blob's clusters lie.
+/// Cluster locations of a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Extents {
     /// In extent pages, named by a table.
@@ -145,7 +145,7 @@ pub enum Extents {
     Runs(Vec<Run>),
 }
 
-/// What lies below a blob's unallocated clusters.
+/// The data source for a blob's unallocated clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Parent {
     /// Zeroes.
@@ -176,9 +176,9 @@ pub struct Metadata {
     pub xattrs: Vec<Xattr>,
     /// The blobstore's own xattrs.
     pub internal_xattrs: Vec<Xattr>,
-    /// What is not known, kept.
+    /// Preserved descriptors of unknown types.
     pub unknown: Vec<UnknownDescriptor>,
-    /// Where its clusters lie.
+    /// Its cluster locations.
     pub extents: Extents,
 }
 
@@ -268,7 +268,7 @@ impl Metadata {
         self.set_internal_xattr(name, id.0.to_le_bytes());
     }
 
-    /// What lies below unallocated clusters. A thick blob has no parent, whatever its xattrs say.
+    /// Returns the blob's parent. A thick blob has none, regardless of its xattrs.
     pub fn parent(&self) -> Result<Parent, MetadataError> {
         if self.flags.external() {
             let id = self.internal_xattr(internal::EXTERNAL_SNAPSHOT).ok_or(MetadataError::NoExternalId)?;
@@ -305,7 +305,7 @@ impl Metadata {
     }
 }
 
-/// Links pages as they are to be written: each to the place of the next. `places` has the index of every page.
+/// Links each page to the index of the next. `places` contains the index of every page.
 pub fn chain(pages: &mut [MdPage], places: &[u32]) -> Result<(), EmitError> {
     if pages.len() != places.len() {
         return Err(EmitError::Places { pages: pages.len(), places: places.len() });
@@ -366,7 +366,7 @@ impl Parser {
                     let (num_clusters, entries) = ExtentTable::parse_piece(&raw).map_err(refused)?;
                     self.table(num_clusters, &entries)?;
                 }
-                // An extent page's descriptor has no place in a chain, except as the page of its own that it is.
+                // An extent page descriptor is only valid in its own page, never in a chain.
                 kind::EXTENT_PAGE => {
                     let allowed = "no extents of this kind in a chain";
                     let length = raw.payload.len();
@@ -446,7 +446,7 @@ impl Parser {
     }
 }
 
-/// Refuses the first entry that is 0; entries are given with the number of clusters they stand for.
+/// Rejects the first entry that is 0. Each entry is paired with the number of clusters that it covers.
 fn no_hole(entries: impl Iterator<Item = (u32, u64)>) -> Result<(), MetadataError> {
     let mut at = 0;
     for (entry, clusters) in entries {

@@ -26,12 +26,12 @@ pub enum PageError {
     /// Fewer bytes than a page has.
     #[error("the page is {0} bytes long; {PAGE_SIZE} are needed")]
     Short(usize),
-    /// Damaged, or never written.
+    /// Corrupt, or never written.
     #[error("the page's CRC is {stored:#010x}; its contents have {computed:#010x}")]
     Crc {
         /// As recorded.
         stored: u32,
-        /// As the contents have it.
+        /// Computed from the content.
         computed: u32,
     },
 }
@@ -39,7 +39,7 @@ pub enum PageError {
 /// A metadata page.
 #[derive(Clone, PartialEq, Eq)]
 pub struct MdPage {
-    /// The blob that wrote it. On an extent page not necessarily the blob that owns it now: not to be checked there.
+    /// The blob that wrote the page. An extent page may now belong to another blob, so do not check this field there.
     pub id: BlobId,
     /// Number in the chain.
     pub sequence: u32,

@@ -56,20 +56,20 @@ pub enum RaidError {
     Crc {
         /// As recorded.
         stored: u32,
-        /// As the contents have it.
+        /// Computed from the content.
         computed: u32,
     },
     /// Made by a version that is not known here.
     #[error("the RAID superblock's version is {0}.{1}; {MAJOR}.x is known")]
     Version(u16, u16),
     /// A field that cannot have this value.
-    #[error("the RAID superblock's {field} is {value}; allowed is {allowed}")]
+    #[error("the RAID superblock's {field} is {value}; expected {allowed}")]
     Field {
         /// The field's name.
         field: &'static str,
         /// Its value.
         value: u64,
-        /// What it may be.
+        /// The allowed values.
         allowed: &'static str,
     },
     /// A name that is too long, or none, or no text.
@@ -77,7 +77,7 @@ pub enum RaidError {
     Name(String),
 }
 
-/// How members make up the array.
+/// RAID level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Level {
     /// Striped.
@@ -114,7 +114,7 @@ impl Level {
     }
 }
 
-/// What has become of a member.
+/// State of a member disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MemberState {
     /// Removed.
@@ -160,7 +160,7 @@ pub struct Member {
     pub data_offset: u64,
     /// Length of its data, in blocks.
     pub data_size: u64,
-    /// What has become of it.
+    /// Its state.
     pub state: MemberState,
     /// Unused; kept.
     pub flags: u32,
@@ -213,7 +213,7 @@ pub struct RaidSuperblock {
     pub raid_size: u64,
     /// Bytes of a block.
     pub block_size: u32,
-    /// How members make up the array.
+    /// RAID level.
     pub level: Level,
     /// Length of a strip, in blocks; 0 for raid1.
     pub strip_size: u32,
@@ -221,7 +221,7 @@ pub struct RaidSuperblock {
     pub state: u32,
     /// Grows with every write; the highest is the newest.
     pub seq_number: u64,
-    /// Places in the array; members' slots are below it.
+    /// Number of slots in the array.
     pub num_base_bdevs: u8,
     /// The members, at most 255.
     pub members: Vec<Member>,

@@ -1,11 +1,11 @@
-//! What an image is read from: a file, a device, memory, a closure.
+//! Data sources for images: a file, a device, memory or a closure.
 //!
-//! Reading is synchronous and leaves the image as it is. An implementation that knows holes says so by
-//! [`ReadAt::next_data`], so that a metadata region of which little was ever written is passed over quickly.
+//! Reads are synchronous and never modify the image. An implementation can report holes through [`ReadAt::next_data`],
+//! so that a mostly unwritten metadata region is scanned quickly.
 
 use std::io;
 
-/// Something that can be read at any place.
+/// A source that supports positioned reads.
 pub trait ReadAt {
     /// Its length in bytes.
     fn size(&self) -> u64;

@@ -1,15 +1,15 @@
-//! What becomes of a snapshot that was being made or deleted when the store went down.
+//! Recovery rules for a snapshot that was being created or deleted at the time of a crash.
 //!
-//! Both operations move clusters between two blobs in several writes. They leave a mark (SNAPTMP, SNAPRM) on the snapshot
-//! that names the other blob; whether that blob names the snapshot as its parent tells how far it came:
+//! Both operations move clusters between two blobs in several writes. They put a mark (SNAPTMP, SNAPRM) with the other
+//! blob's ID on the snapshot. The other blob's parent shows how far the operation got:
 //!
-//! | The other blob's parent | While being made | While being deleted | So |
+//! | The other blob's parent | During creation | During deletion | Action |
 //! |---|---|---|---|
-//! | is the snapshot | it is linked | nothing has moved yet | keep it, read-only, without mark |
-//! | is not the snapshot | not linked yet | everything has moved | remove it; its clusters are the other's |
+//! | is the snapshot | it is linked | nothing has moved yet | keep it, read-only, without the mark |
+//! | is not the snapshot | not linked yet | everything has moved | remove it; the other blob owns its clusters |
 //!
-//! Where the snapshot is removed, whatever it lists that the other blob does not list is free, and extent pages that both
-//! list are the other's.
+//! When the snapshot is removed, anything that only it lists is free, and extent pages that both list belong to the
+//! other blob.
 
 use crate::metadata::{MetadataError, Parent, internal};
 use crate::{BlobId, Metadata};
@@ -17,7 +17,7 @@ use crate::{BlobId, Metadata};
 /// The mark of an unfinished operation on a snapshot, with the other blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
-    /// It was being made of this blob.
+    /// It was being created from this blob.
     Creating(BlobId),
     /// It was being deleted, and this was its one clone.
     Deleting(BlobId),
@@ -40,16 +40,16 @@ impl Mark {
     }
 }
 
-/// What becomes of a marked snapshot.
+/// The recovery action for a marked snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It stays, read-only; the mark goes.
+    /// Keep it, read-only, and clear the mark.
     Keep,
-    /// It goes.
+    /// Remove it.
     Remove,
 }
 
-/// The verdict on a marked snapshot, by the blob that its mark names.
+/// Decides the recovery action for a marked snapshot, given the blob that its mark refers to.
 pub fn verdict(snapshot: BlobId, other: &Metadata) -> Result<Verdict, MetadataError> {
     let linked = other.parent()? == Parent::Snapshot(snapshot);
     Ok(if linked { Verdict::Keep } else { Verdict::Remove })

@@ -1,7 +1,7 @@
 //! The super block: the first 4096 bytes of a blobstore's device.
 //!
-//! Parsing checks what SPDK checks before it looks further: signature, version, CRC. Whether the numbers make a store
-//! that fits the device is the matter of [`Geometry::of`](crate::Geometry::of). Reserved bytes are kept.
+//! Like SPDK, the parser checks the signature, version and CRC. [`Geometry::of`](crate::Geometry::of) validates the
+//! layout against the device. Reserved bytes are preserved.
 
 use std::fmt;
 
@@ -38,7 +38,7 @@ pub enum SuperError {
     Crc {
         /// As recorded.
         stored: u32,
-        /// As the contents have it.
+        /// Computed from the content.
         computed: u32,
     },
 }
@@ -64,7 +64,7 @@ impl Region {
 pub struct BsType(pub [u8; 16]);
 
 impl BsType {
-    /// The type of an lvolstore.
+    /// The type of an lvstore.
     pub const LVOLSTORE: Self = Self(*b"LVOLSTORE\0\0\0\0\0\0\0");
 
     /// The text up to the first NUL.
@@ -88,15 +88,15 @@ pub struct SuperBlock {
     pub version: u32,
     /// Bytes of the super block; 4096. Not checked by readers.
     pub length: u32,
-    /// 1 after an orderly unload, 0 while a store is in use or after a crash.
+    /// 1 after a clean unload; 0 while the store is in use or after a crash.
     pub clean: u32,
     /// The blob that describes the store; [`BlobId::INVALID`] for none.
     pub super_blob: BlobId,
     /// Bytes of a cluster.
     pub cluster_size: u32,
-    /// Where the mask of used metadata pages lies.
+    /// Location of the used-page mask.
     pub used_page_mask: Region,
-    /// Where the mask of used clusters lies.
+    /// Location of the used-cluster mask.
     pub used_cluster_mask: Region,
     /// First page of the metadata region.
     pub md_start: u32,
@@ -196,7 +196,7 @@ impl SuperBlock {
         out
     }
 
-    /// Whether the masks on disk may be trusted: an orderly end, and all three masks exist.
+    /// Whether the on-disk masks can be trusted: the store is clean and all three masks exist.
     pub fn masks_are_valid(&self) -> bool {
         self.clean != 0 && self.used_blobid_mask.len != 0
     }

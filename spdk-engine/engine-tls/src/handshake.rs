@@ -1,6 +1,6 @@
-//! Handshakes. A server hears its client's first message without any key, to learn the identities in it. Then it hears the same
-//! message again with each key that it is given for them, until one fits: the message is signed by the client's key, and a
-//! wrong one fails before any key exchange.
+//! TLS handshakes. A server first processes the ClientHello without any key, to learn the identities in it. It then
+//! replays the same message with each candidate key until one matches. The message is signed with the client's key, so
+//! a wrong key fails before any key exchange.
 
 use std::sync::LazyLock;
 
@@ -14,9 +14,9 @@ use openssl::x509::X509;
 
 use crate::{Error, Key, Pipes, Session, psk};
 
-/// Bytes of a client's first message, and of one receive during a handshake.
+/// Maximum size of a ClientHello, and of one receive during a handshake.
 const HELLO_BYTES_MAX: usize = 8 << 10;
-/// Numbers of alerts.
+/// TLS alert codes.
 pub(crate) const ACCESS_DENIED: u8 = 49;
 const HANDSHAKE_FAILURE: u8 = 40;
 
@@ -29,25 +29,25 @@ static BY_KEYS: LazyLock<Result<SslContext, ErrorStack>> = LazyLock::new(|| {
 fn context(oldest: SslVersion) -> Result<SslContextBuilder, ErrorStack> {
     let mut context = SslContext::builder(SslMethod::tls())?;
     context.set_min_proto_version(Some(oldest))?;
-    // NVMe/TCP demands the last one. Larger groups would let a client choose what it costs.
+    // NVMe/TCP requires the last group. Larger groups would let a client drive up the server's CPU cost.
     context.set_groups_list("X25519:P-256:P-384:ffdhe3072")?;
-    // Linux ends an NVMe connection at any record that is no data.
+    // Linux ends an NVMe connection on any record that is not application data.
     context.set_num_tickets(0)?;
     context.set_options(SslOptions::NO_TICKET | SslOptions::NO_RENEGOTIATION | SslOptions::NO_COMPRESSION);
     context.set_session_cache_mode(SslSessionCacheMode::OFF);
     Ok(context)
 }
 
-/// What a server shows, and whom it trusts.
+/// A server's certificate, and the CAs that it trusts.
 #[derive(Debug, Clone)]
 pub struct Certificates(SslContext);
 
 impl Certificates {
-    /// From PEM: the server's certificate with its chain, and its key, which is not encrypted. With `authorities`, clients have to show
-    /// a certificate that one of them has issued.
+    /// Loads the server's certificate chain and its unencrypted key from PEM. If `authorities` is set, clients must
+    /// present a certificate that one of those CAs has issued.
     ///
     /// # Errors
-    /// Which of the three is wrong, and how.
+    /// If one of the three inputs is invalid. The message names the input and the problem.
     pub fn new(chain: &[u8], key: &[u8], authorities: Option<&[u8]>) -> Result<Self, Error> {
         let of =
             |what: &'static str| move |stack: ErrorStack| Error::Protocol(format!("{what}: {}", Error::from(stack)));
@@ -60,7 +60,7 @@ impl Certificates {
         let mut chain = read("certificate", chain)?;
         context.set_certificate(&chain.remove(0)).map_err(of("certificate"))?;
         chain.into_iter().try_for_each(|link| context.add_extra_chain_cert(link)).map_err(of("certificate"))?;
-        // Without a pass phrase OpenSSL would ask the terminal for one.
+        // Without a passphrase argument, OpenSSL would prompt on the terminal.
         let key = PKey::private_key_from_pem_passphrase(key, b"").map_err(of("key"))?;
         context.set_private_key(&key).and_then(|()| context.check_private_key()).map_err(of("key"))?;
         if let Some(authorities) = authorities {
@@ -68,7 +68,8 @@ impl Certificates {
                 context.add_client_ca(&authority)?;
                 context.cert_store_mut().add_cert(authority)?;
             }
-            // Without one, a client that tries to resume would fail instead of beginning anew.
+            // Without a session ID context, a client that tries to resume would fail instead of starting a full
+            // handshake.
             context.set_session_id_context(b"addax")?;
             context.set_verify(SslVerifyMode::PEER | SslVerifyMode::FAIL_IF_NO_PEER_CERT);
         }
@@ -76,22 +77,22 @@ impl Certificates {
     }
 }
 
-/// How far a handshake has come.
+/// The state of a handshake after one step.
 #[derive(Debug)]
 pub enum Step {
-    /// Its output is to be sent, and more to be received.
+    /// Send the handshake's output and receive more input.
     Wait(Handshake),
-    /// The server has to say what it has for this client.
+    /// The server must supply the keys or certificates for this client.
     Asks(Question),
-    /// There may be output left to send.
+    /// The handshake is complete. The session may have output left to send.
     Done(Session),
-    /// With the bytes that tell the peer.
+    /// The handshake failed. The bytes are the alert to send to the peer.
     Failed(Error, Vec<u8>),
 }
 
 impl Step {
     fn refuse(error: Error, alert: u8) -> Self {
-        // A record of alerts, of two bytes, the first of which says "fatal".
+        // A two-byte alert record, whose first byte means "fatal".
         Self::Failed(error, vec![21, 3, 3, 0, 2, 2, alert])
     }
 
@@ -102,7 +103,7 @@ impl Step {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum By {
-    /// A server that does not know yet.
+    /// A server that has not chosen its credentials yet.
     Nothing,
     Key,
     Certificate,
@@ -116,18 +117,18 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Begins as a client.
+    /// Starts a client handshake.
     #[must_use]
     pub fn client(key: Key) -> Step {
         Step::first(keyed(Some(key)).and_then(|mut ssl| {
-            // Nobody is trusted, so a server that shows a certificate in place of the key fails.
+            // No CA is trusted, so a server that presents a certificate instead of using the key fails.
             ssl.set_verify(SslVerifyMode::PEER);
             ssl.set_connect_state();
             Self::new(ssl, By::Key, Pipes::default())
         }))
     }
 
-    /// Begins as a server, of whose client the `first` bytes have been received already.
+    /// Starts a server handshake. `first` holds the bytes already received from the client.
     #[must_use]
     pub fn server(first: &[u8]) -> Step {
         Step::first(keyed(None).and_then(|ssl| {
@@ -150,19 +151,19 @@ impl Handshake {
         Ok(Self { ssl: SslStream::new(ssl, pipes)?, by })
     }
 
-    /// The wire's side.
+    /// The network-side buffers.
     pub fn pipes(&mut self) -> &mut Pipes {
         self.ssl.get_mut()
     }
 
-    /// Works on what was received.
+    /// Processes the received input.
     #[must_use]
     pub fn advance(mut self) -> Step {
         let outcome = self.ssl.do_handshake();
         let waits = outcome.as_ref().is_err_and(|error| error.code() == ErrorCode::WANT_READ);
         let has_output = !self.pipes().output().is_empty();
         match (self.by, outcome) {
-            // Without a key it can only fail, but by then it has seen the identities.
+            // Without a key the handshake can only fail, but by then it has recorded the identities.
             (By::Nothing, outcome) if !waits || has_output => Step::Asks(Question {
                 identities: psk::named(self.ssl.ssl()).to_vec(),
                 hello: self.pipes().replay(),
@@ -182,23 +183,23 @@ fn keyed(key: Option<Key>) -> Result<Ssl, Error> {
     Ok(ssl)
 }
 
-/// A client's first message.
+/// A received ClientHello that waits for the server's choice of credentials.
 #[derive(Debug)]
 pub struct Question {
     identities: Vec<Vec<u8>>,
     hello: Pipes,
-    /// What is wrong with a message that names nothing.
+    /// The error to report if the message names no identity.
     why: Error,
 }
 
 impl Question {
-    /// The names of the keys that it offers: a few, and short ones.
+    /// The PSK identities that the client offers. Their number and length are bounded.
     #[must_use]
     pub fn identities(&self) -> &[Vec<u8>] {
         &self.identities
     }
 
-    /// Goes on with the first of `keys` that the client has; with the certificates only if there are no keys.
+    /// Continues with the first of `keys` that the client has. The certificates are used only if `keys` is empty.
     #[must_use]
     pub fn answer(self, keys: Vec<Key>, certificates: Option<&Certificates>) -> Step {
         let hear = |ssl: Result<Ssl, Error>, by| {
@@ -218,7 +219,7 @@ impl Question {
         }
     }
 
-    /// Tells the client that no key would help: it fails with [`Error::Denied`].
+    /// Denies the client access regardless of its key. The client fails with [`Error::Denied`].
     #[must_use]
     pub fn deny(self) -> Step {
         Step::refuse(self.unknown(), ACCESS_DENIED)

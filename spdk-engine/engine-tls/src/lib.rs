@@ -1,19 +1,22 @@
-//! TLS of the data plane, both ends: OpenSSL between buffers ([`Pipes`]), without sockets, clocks or threads.
+//! Client and server TLS for the data plane: OpenSSL over in-memory buffers ([`Pipes`]), without sockets, clocks or
+//! threads.
 //!
 //! ```text
 //! Handshake::client ─▶ Wait ⇄ advance ─────────────────────────────────────────▶ Done(Session)
 //! Handshake::server ─▶ Wait ⇄ advance ─▶ Asks ─▶ answer ─▶ Wait ⇄ advance ─▶ Done(Session)
 //! ```
 //!
-//! A pre-shared [`Key`] is used with TLS 1.3 and an ephemeral key exchange; [`Certificates`], which only servers have, also with
-//! TLS 1.2. There are no tickets, no resumption and no early data.
+//! A pre-shared [`Key`] is used with TLS 1.3 and an ephemeral key exchange. [`Certificates`], which only servers have,
+//! also allow TLS 1.2. There are no tickets, no resumption and no early data.
 //!
-//! *Invariants.* A [`Session`] that was to be made by a key exists only if the peer has that key. A peer gets [`QUIET_BYTES_MAX`] for
-//! its handshake, and as many between any two bytes of data. No input panics.
+//! *Invariants.* A handshake with a pre-shared key yields a [`Session`] only if the peer has that key. A peer may send
+//! at most [`QUIET_BYTES_MAX`] for its handshake, and as many between any two bytes of application data. No input
+//! causes a panic.
 //!
-//! *Cost.* A step of a handshake takes up to milliseconds: not for a reactor. A session allocates nothing for its data.
+//! *Cost.* A handshake step can take milliseconds, so do not run it on a reactor. A session allocates nothing for its
+//! data.
 //!
-//! *When things fail.* The first [`Error`] ends a handshake or a session for good.
+//! *Failures.* The first [`Error`] permanently ends a handshake or session.
 #![warn(missing_docs)]
 
 mod handshake;
@@ -42,9 +45,9 @@ pub enum Suite {
 /// A pre-shared key.
 #[derive(Clone)]
 pub struct Key {
-    /// Its name, which is sent in the clear.
+    /// The key's identity, which is sent unencrypted.
     pub identity: Vec<u8>,
-    /// The only one that it is used with.
+    /// The only cipher suite that the key is used with.
     pub suite: Suite,
     /// At most 256 bytes.
     pub secret: Zeroizing<Vec<u8>>,
@@ -59,26 +62,26 @@ impl std::fmt::Debug for Key {
 /// Why a handshake or a session has ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The server says, without a proof, that this client may not come in with any key.
+    /// The server denies this client access regardless of its key. The alert is not authenticated.
     #[error("access is denied")]
     Denied,
-    /// The server has nothing to answer with.
+    /// The server has no key for any of the client's identities.
     #[error("there is no key for the identities {0:?}")]
     Unknown(Vec<String>),
-    /// The peer went on without the key.
+    /// The peer continued without the key.
     #[error("the peer does not use the key")]
     KeyUnused,
     /// See [`QUIET_BYTES_MAX`].
     #[error("more than {QUIET_BYTES_MAX} bytes without any data")]
     TooLong,
-    /// In OpenSSL's words.
+    /// An error reported by OpenSSL.
     #[error("{0}")]
     Protocol(String),
 }
 
 impl From<&ErrorStack> for Error {
     fn from(stack: &ErrorStack) -> Self {
-        /// The reason of an alert that was received is 1000 and its number.
+        /// The reason code of a received alert is 1000 plus the alert code.
         const DENIED: i32 = 1000 + handshake::ACCESS_DENIED as i32;
         if stack.errors().iter().any(|error| error.reason_code() == DENIED) {
             return Self::Denied;

@@ -1,29 +1,29 @@
-//! What OpenSSL takes for its socket: one buffer of bytes that have arrived, and one of bytes that are to leave.
+//! The transport that OpenSSL uses instead of a socket: one input buffer and one output buffer.
 
 use std::io::{self, Read, Write};
 
 use crate::Error;
 
-/// Bytes that may arrive without any data in them: two records.
+/// Maximum bytes that may arrive without application data: two records.
 pub const QUIET_BYTES_MAX: usize = 33 << 10;
 
-/// The wire's side of a handshake or a session.
+/// The network-side buffers of a handshake or session.
 #[derive(Debug, Default)]
 pub struct Pipes {
     input: Vec<u8>,
     /// How far OpenSSL has read the input, and how far it is filled.
     read: usize,
     filled: usize,
-    /// What was read stays, to be read again.
+    /// Whether consumed input is kept for replay.
     pub(crate) keeps: bool,
-    /// Bytes received since the last data.
+    /// Bytes received since the last application data.
     pub(crate) quiet: usize,
     output: Vec<u8>,
     sent: usize,
 }
 
 impl Pipes {
-    /// Where to receive to, once all that was received before is used up; never empty.
+    /// Returns the buffer for the next receive, which is never empty. Call it once all earlier input is consumed.
     ///
     /// # Errors
     /// [`Error::TooLong`].
@@ -36,19 +36,19 @@ impl Pipes {
             .ok_or(Error::TooLong)
     }
 
-    /// So many bytes were put into [`Self::room`].
+    /// Records that `count` bytes were written to [`Self::room`].
     pub fn received(&mut self, count: usize) {
         self.filled = (self.filled + count).min(self.input.len());
         self.quiet += count;
     }
 
-    /// What is to be sent.
+    /// The bytes to send.
     #[must_use]
     pub fn output(&self) -> &[u8] {
         &self.output[self.sent..]
     }
 
-    /// The first `count` bytes of [`Self::output`] were sent.
+    /// Records that the first `count` bytes of [`Self::output`] were sent.
     pub fn sent(&mut self, count: usize) {
         self.sent += count;
         if self.sent >= self.output.len() {
@@ -65,7 +65,7 @@ impl Pipes {
         self.input.resize(bytes.max(self.input.len()), 0);
     }
 
-    /// The input that was kept, from its beginning.
+    /// A copy of the kept input, rewound to its start.
     pub(crate) fn replay(&self) -> Self {
         Self { input: self.input.clone(), filled: self.filled, quiet: self.quiet, ..Self::default() }
     }

@@ -1,6 +1,7 @@
-//! External pre-shared keys of TLS 1.3: the calls into OpenSSL that its crate does not wrap (ADR 0026).
+//! External TLS 1.3 pre-shared keys: the OpenSSL calls that the `openssl` crate does not wrap (ADR 0026).
 //!
-//! OpenSSL takes such a key as a session that two callbacks make. They know only the [`Keys`] of their own connection, and do not panic.
+//! OpenSSL takes such a key as a session, which two callbacks create. They access only the [`Keys`] of their own
+//! connection, and do not panic.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;
@@ -14,7 +15,7 @@ use openssl_sys::{EVP_MD, SSL, SSL_CIPHER, SSL_CTX, SSL_SESSION, TLS1_3_VERSION}
 
 use crate::{Error, Key, Suite};
 
-/// Identities of one client that are looked at, and the bytes of each: two NQNs, a digest and then some.
+/// Maximum number of identities examined per client, and the maximum size of each: two NQNs, a digest and a margin.
 const IDENTITIES_MAX: usize = 8;
 const IDENTITY_BYTES_MAX: usize = 600;
 
@@ -32,7 +33,7 @@ unsafe extern "C" {
     fn SSL_SESSION_set_protocol_version(session: *mut SSL_SESSION, version: c_int) -> c_int;
 }
 
-/// What a connection has, and what its client has named.
+/// A connection's own key, and the identities that its client has offered.
 struct Keys {
     own: Option<Key>,
     named: Vec<Vec<u8>>,
@@ -40,19 +41,19 @@ struct Keys {
 
 static KEYS: LazyLock<Result<Index<Ssl, Keys>, ErrorStack>> = LazyLock::new(Ssl::new_ex_index);
 
-/// Lets the connections of a context use keys.
+/// Enables pre-shared keys for the connections of a context.
 pub(crate) fn enable(context: &mut SslContextBuilder) {
-    // SAFETY: the context is alive and nobody else has it; the callbacks have the types that OpenSSL calls.
+    // SAFETY: the context is alive and exclusively borrowed; the callbacks have the types that OpenSSL calls.
     unsafe {
         SSL_CTX_set_psk_find_session_callback(context.as_ptr(), find);
         SSL_CTX_set_psk_use_session_callback(context.as_ptr(), offer);
     }
 }
 
-/// Gives a connection its key. A server without one only notes what its client names.
+/// Sets a connection's key. A server without one only records the client's identities.
 pub(crate) fn give(ssl: &mut Ssl, own: Option<Key>) -> Result<(), Error> {
     if let Some(key) = &own {
-        // A server chooses the suite first, and would pass over a key that is for another.
+        // A server chooses the cipher suite first, and would skip a key that is for another suite.
         ssl.set_ciphersuites(match key.suite {
             Suite::Aes128GcmSha256 => "TLS_AES_128_GCM_SHA256",
             Suite::Aes256GcmSha384 => "TLS_AES_256_GCM_SHA384",
@@ -62,7 +63,7 @@ pub(crate) fn give(ssl: &mut Ssl, own: Option<Key>) -> Result<(), Error> {
     Ok(())
 }
 
-/// The identities that the client has named.
+/// The identities that the client has offered.
 pub(crate) fn named(ssl: &SslRef) -> &[Vec<u8>] {
     KEYS.as_ref().ok().and_then(|index| ssl.ex_data(*index)).map_or(&[], |keys| &keys.named)
 }
@@ -74,7 +75,7 @@ unsafe fn keys_of<'a>(ssl: *mut SSL) -> Option<&'a mut Keys> {
     unsafe { SslRef::from_ptr_mut(ssl) }.ex_data_mut(*KEYS.as_ref().ok()?)
 }
 
-/// A session that stands for `key`, for OpenSSL to own; null when none can be made.
+/// Creates a session for `key`, which OpenSSL will own. Returns null on failure.
 ///
 /// # Safety
 /// `ssl` is alive.
@@ -99,7 +100,8 @@ unsafe fn session(ssl: *mut SSL, key: &Key) -> *mut SSL_SESSION {
     }
 }
 
-/// A server is asked for each identity of its client. No session passes it over; 0 ends the handshake.
+/// Server callback, called for each identity of the client. A null session skips the identity. Returning 0 aborts the
+/// handshake.
 unsafe extern "C" fn find(ssl: *mut SSL, identity: *const u8, bytes: usize, found: *mut *mut SSL_SESSION) -> c_int {
     // SAFETY: OpenSSL passes its connection, `bytes` bytes inside the client's message, and a place for the answer.
     unsafe {
@@ -118,7 +120,7 @@ unsafe extern "C" fn find(ssl: *mut SSL, identity: *const u8, bytes: usize, foun
     1
 }
 
-/// A client is asked for its key; 0 ends the handshake.
+/// Client callback that supplies the key. Returning 0 aborts the handshake.
 unsafe extern "C" fn offer(
     ssl: *mut SSL,
     _hash: *const EVP_MD,

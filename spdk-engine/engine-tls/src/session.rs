@@ -1,4 +1,4 @@
-//! A connection after its handshake: data in, records out; records in, data out.
+//! A connection after its handshake. It encrypts data into records, and decrypts records into data.
 
 use openssl::ssl::{ErrorCode, SslStream};
 
@@ -9,7 +9,7 @@ pub const RECORD_BYTES: usize = 16 << 10;
 /// Bytes of one receive.
 const INPUT_BYTES: usize = 68 << 10;
 
-/// See the module.
+/// An established TLS session; see the module documentation.
 #[derive(Debug)]
 pub struct Session {
     ssl: SslStream<Pipes>,
@@ -23,12 +23,12 @@ impl Session {
         Self { ssl, end: None }
     }
 
-    /// The wire's side.
+    /// The network-side buffers.
     pub fn pipes(&mut self) -> &mut Pipes {
         self.ssl.get_mut()
     }
 
-    /// Takes data out of what was received. Less than `into` holds means that all is used up, or that the session has ended.
+    /// Decrypts received data into `into`. A short count means that the input is exhausted or the session has ended.
     pub fn open(&mut self, into: &mut [u8]) -> usize {
         let mut count = 0;
         while count < into.len() && self.end.is_none() && !(self.pipes().is_dry() && self.ssl.ssl().pending() == 0) {
@@ -45,25 +45,25 @@ impl Session {
         count
     }
 
-    /// Why no more data comes, if so: the peer has said that it is done, or an error.
+    /// The reason that no more data will arrive, if any: a clean close by the peer, or an error.
     #[must_use]
     pub fn end(&self) -> Option<Result<(), Error>> {
         self.end.clone()
     }
 
-    /// Adds all of `data` to the output.
+    /// Encrypts all of `data` and appends it to the output.
     ///
     /// # Errors
-    /// When the session has failed.
+    /// If the session has failed.
     pub fn seal(&mut self, data: &[u8]) -> Result<(), Error> {
         self.end().unwrap_or(Ok(()))?;
         self.ssl.ssl_write(data).map(drop).map_err(Error::from)
     }
 
-    /// Adds to the output that this end is done.
+    /// Appends a close notification to the output.
     pub fn close(&mut self) {
         if !matches!(self.end, Some(Err(_))) {
-            // A courtesy: the peer sees the end of the stream anyway.
+            // Best effort: the peer sees the end of the stream anyway.
             let _ = self.ssl.shutdown();
         }
     }

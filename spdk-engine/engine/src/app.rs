@@ -1,8 +1,8 @@
-//! The application: what every control-core module shares.
+//! Application state shared by all modules on the control core.
 //!
-//! *What it is.* [`App`] is a cheap handle, valid on the control core only: the core, the registry of devices, the
-//! network seam, the event ring, and the state of the start-up. Modules keep their own state by [`App::module`] and add
-//! their RPC methods and saved configuration through [`crate::rpc::Methods`].
+//! [`App`] is a cheap handle that is valid only on the control core. It holds the core, the bdev registry, the network
+//! interface, the event ring and the startup phase. Modules store their own state with [`App::module`], and register
+//! RPC methods and saved configuration through [`crate::rpc::Methods`].
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -16,21 +16,21 @@ use crate::events::EventRing;
 use crate::reactor::Core;
 use crate::reactor::net::Net;
 
-/// How far the start has come (SPDK's two RPC states).
+/// Startup phase, corresponding to SPDK's two RPC states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Only methods that set options, until `framework_start_init`.
+    /// Before `framework_start_init`. Only methods that set options are allowed.
     Startup,
     Runtime,
 }
 
-/// Command-line facts that modules need.
+/// Command-line options that modules need.
 #[derive(Debug, Clone)]
 pub struct Options {
     pub rpc_socket: std::path::PathBuf,
     pub cpus: Vec<u32>,
     pub interrupt_mode: bool,
-    /// What all rebuilds together may copy in a second.
+    /// Combined bandwidth limit of all rebuilds.
     pub rebuild_limit: Arc<RebuildLimit>,
 }
 
@@ -44,7 +44,7 @@ struct AppInner {
     options: Options,
 }
 
-/// The application; see the module.
+/// Handle to the application state. See the module documentation.
 #[derive(Clone)]
 pub struct App(Rc<AppInner>);
 
@@ -55,7 +55,7 @@ impl std::fmt::Debug for App {
 }
 
 impl App {
-    /// An application on the control core `core`.
+    /// Creates the application on the control core `core`.
     #[must_use]
     pub fn new(core: Core, net: Rc<dyn Net>, options: Options) -> Self {
         let events = core.local(|| EventRing::new(core.clone()));
@@ -91,7 +91,7 @@ impl App {
         &self.0.events
     }
 
-    /// New at every start of the process.
+    /// Incarnation ID, generated each time the process starts.
     #[must_use]
     pub fn instance(&self) -> Uuid {
         self.0.instance
@@ -111,7 +111,7 @@ impl App {
         self.0.phase.set(phase);
     }
 
-    /// A module's state on the control core, made at the first call.
+    /// Returns a module's state on the control core, creating it on first use.
     pub fn module<T: 'static>(&self, make: impl FnOnce() -> T) -> Rc<T> {
         self.0.core.local(make)
     }

@@ -1,8 +1,8 @@
-//! `addax-engine blob`: looks into a blobstore on a device or in a file, without an engine and without changing it.
+//! `addax-engine blob`: offline, read-only inspection of a blobstore on a device or in a file.
 //!
-//! The image is opened for reading only. `check` exits with 0 when nothing is wrong, 1 when something was found, 2 when
-//! the image cannot be read or holds no blobstore; `dump` with 0 or 2. A store that an engine has open changes under the
-//! reader: what is found then is not to be relied on.
+//! `check` exits with 0 if the blobstore is consistent, 1 if it is not, and 2 if the image is unreadable or contains no
+//! blobstore. `dump` exits with 0 or 2. Results are unreliable if an engine has the blobstore open, because it can
+//! change while it is being read.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -18,31 +18,32 @@ use clap::{Args, Subcommand, ValueEnum};
 use nix::errno::Errno;
 use nix::unistd::{Whence, lseek};
 
-/// Exit code when something was found.
+/// Exit code when inconsistencies were found.
 const FINDINGS: u8 = 1;
 /// Exit code when the image cannot be read.
 const UNREADABLE: u8 = 2;
 
-/// What to do with an image.
+/// Blobstore inspection commands.
 #[derive(Subcommand, Debug)]
 pub enum BlobTool {
-    /// Find and name every inconsistency: exit code 0 if there is none, 1 if there is, 2 if the image cannot be read.
+    /// Report all inconsistencies. Exits with 0 if there are none, 1 if there are any, and 2 if the image cannot be
+    /// read.
     #[command(after_help = "Example: addax-engine blob check /dev/sdb -o json")]
     Check(Input),
-    /// Show super block, masks and all blobs: exit code 0, or 2 if the image cannot be read.
+    /// Print the superblock, the allocation masks and all blobs. Exits with 0, or 2 if the image cannot be read.
     #[command(after_help = "Example: addax-engine blob dump disk.img")]
     Dump(Input),
 }
 
-/// Where the blobstore is, and how to tell about it.
+/// Blobstore location and output format.
 #[derive(Args, Debug)]
 pub struct Input {
-    /// A device or a file with a blobstore. It is opened for reading only and should not be in use.
+    /// Device or file that contains the blobstore. It is opened read-only and should not be in use.
     image: PathBuf,
-    /// Where the blobstore begins, in bytes; on a member of a raid1 array with a superblock, its data_offset.
+    /// Offset of the blobstore in bytes. For a member of a raid1 array with a superblock, use its data_offset.
     #[arg(long, default_value_t = 0, value_name = "BYTES")]
     offset: u64,
-    /// How to tell.
+    /// Output format.
     #[arg(short = 'o', long, default_value = "text")]
     output: Output,
 }
@@ -83,10 +84,10 @@ fn print<T: serde::Serialize + std::fmt::Display>(output: Output, what: &T) -> R
         Output::Text => what.to_string(),
         Output::Json => serde_json::to_string_pretty(what).map_err(|e| e.to_string())?,
     };
-    writeln!(io::stdout().lock(), "{}", text.trim_end()).map_err(|e| format!("writing the result: {e}"))
+    writeln!(io::stdout().lock(), "{}", text.trim_end()).map_err(|e| format!("cannot write the result: {e}"))
 }
 
-/// A device or file, from some byte on.
+/// The part of a device or file that begins at a given offset.
 struct Image {
     file: File,
     start: u64,
@@ -96,9 +97,9 @@ struct Image {
 impl Image {
     fn open(path: &Path, start: u64) -> Result<Self, String> {
         let mut file = File::open(path).map_err(|e| e.to_string())?;
-        // The length in a device's metadata is 0; its end tells.
+        // File metadata reports a length of 0 for block devices, so seek to the end instead.
         let end = file.seek(SeekFrom::End(0)).map_err(|e| e.to_string())?;
-        let size = end.checked_sub(start).ok_or_else(|| format!("--offset is {start}; the image has {end} bytes"))?;
+        let size = end.checked_sub(start).ok_or_else(|| format!("--offset {start} is beyond the end of the image ({end} bytes)"))?;
         Ok(Self { file, start, size })
     }
 }
@@ -122,7 +123,7 @@ impl ReadAt for Image {
         match i64::try_from(self.start + offset).map(|at| lseek(&self.file, at, Whence::SeekData)) {
             Ok(Ok(data)) => Ok(Some((data as u64).saturating_sub(self.start).max(offset)).filter(|at| *at < self.size)),
             Ok(Err(Errno::ENXIO)) => Ok(None),
-            // Not every file system and no device knows holes: then all may be data.
+            // Block devices and some file systems do not report holes, so assume that everything is data.
             _ => Ok(Some(offset)),
         }
     }

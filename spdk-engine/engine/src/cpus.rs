@@ -1,20 +1,20 @@
-//! Which processors to run on, as SPDK's `-m` names them: a hexadecimal mask, or a list in brackets.
+//! CPU selection in the format of SPDK's `-m` option: a hexadecimal mask or a list in brackets.
 
-/// Processors: a hexadecimal mask, or a list in brackets.
+/// A set of CPUs, parsed from a hexadecimal mask or a list in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cpus(pub Vec<u32>);
 
-/// Parses a mask such as 0x3 or a list such as `[0,2-3]`, of processors below 1024.
+/// Parses a mask such as 0x3 or a list such as `[0,2-3]`. CPU numbers must be below 1024.
 ///
 /// # Errors
-/// A sentence that names the text and what is allowed.
+/// Returns a message that quotes the input and describes the accepted formats.
 pub fn parse_cpus(text: &str) -> Result<Cpus, String> {
     let cpus = match text.strip_prefix('[').and_then(|t| t.strip_suffix(']')) {
         Some(list) => parse_list(list),
         None => parse_mask(text.strip_prefix("0x").or(text.strip_prefix("0X")).unwrap_or(text)),
     };
     cpus.filter(|cpus| !cpus.is_empty()).map(Cpus).ok_or_else(|| {
-        format!("{text:?} names no processors: a mask like 0x3, or a list like [0,2-3], of processors below 1024")
+        format!("invalid CPU set {text:?}: expected a mask like 0x3 or a list like [0,2-3], with CPU numbers below 1024")
     })
 }
 

@@ -1,7 +1,7 @@
-//! The ring of events behind `addax_wait_events`: what an agent must learn without polling objects.
+//! Event ring behind `addax_wait_events`, which notifies agents of changes so that they need not poll.
 //!
-//! *Invariants.* Sequence numbers start at 1 and have no gaps. The ring keeps the newest [`EVENTS_MAX`]; a reader that
-//! asks for older ones is told that it has lost some and reads the objects instead.
+//! *Invariants.* Sequence numbers start at 1 and have no gaps. The ring keeps the newest [`EVENTS_MAX`] events. A
+//! reader that requests older ones is notified that events were lost, and reads the objects instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
-/// Events kept for readers that are behind.
+/// Number of events retained for slow readers.
 pub const EVENTS_MAX: usize = 4096;
-/// Longest wait of one call, in milliseconds.
+/// Maximum wait time of one call, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 60_000;
 
-/// The ring; lives on the control core.
+/// The event ring. It lives on the control core.
 pub struct EventRing {
     core: Core,
     ring: RefCell<VecDeque<(u64, Value)>>,
@@ -36,7 +36,7 @@ impl EventRing {
         Self { core, ring: RefCell::default(), next: Cell::new(1), waiting: RefCell::default() }
     }
 
-    /// Adds an event; `fields` is an object, `seq`, `type` and `name` are put in front.
+    /// Appends an event consisting of `seq`, `type`, `name` and the members of the JSON object `fields`.
     pub fn push(&self, kind: &str, name: &str, fields: Value) {
         let seq = self.next.get();
         self.next.set(seq + 1);
@@ -54,7 +54,7 @@ impl EventRing {
         }
     }
 
-    /// The events after `after`, waiting up to `timeout_ms` for the first: `{events, next, lost?}`.
+    /// Returns the events newer than `after` as `{events, next, lost?}`, waiting up to `timeout_ms` for the first one.
     pub async fn wait(&self, after: u64, timeout_ms: u64) -> Value {
         if after + 1 >= self.next.get() && after < self.next.get() {
             let (sender, receiver) = oneshot::channel();
@@ -66,7 +66,7 @@ impl EventRing {
         let ring = self.ring.borrow();
         let events: Vec<&Value> = ring.iter().filter(|(seq, _)| *seq > after).map(|(_, e)| e).collect();
         let oldest = ring.front().map_or(self.next.get(), |(seq, _)| *seq);
-        // A reader from an earlier process asks for numbers that do not exist yet.
+        // A reader that last talked to a previous process may request sequence numbers that do not exist yet.
         let lost = after + 1 < oldest || after >= self.next.get();
         let mut answer = json!({ "events": events, "next": self.next.get() - 1 });
         if lost {

@@ -1,19 +1,20 @@
-//! Addax's data plane: reactors, block devices, NVMe/TCP target and initiator, mirror, and SPDK's JSON-RPC.
+//! The Addax data plane: reactors, block devices, NVMe/TCP target and initiator, mirror, and SPDK-compatible JSON-RPC.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`reactor`] | one loop per core; seams for clock, disk, net |
-//! | [`bdev`] | the block device trait and the simple devices |
-//! | [`bdev::raid`], [`bdev::mirror`] | SPDK's raid1; the replicated volume |
-//! | [`bdev::nvme`], [`nvmf`] | NVMe/TCP initiator and target |
-//! | [`frontend::nbd`] | NBD server |
-//! | [`frontend::ublk`], [`frontend::vhost`], [`frontend`] | disks for this machine and for virtual ones; what they share |
-//! | [`listener`] | bounds and deadlines for pending connections; private sockets |
-//! | [`keyring`] | names for key files |
+//! | [`reactor`] | One event loop per core; interfaces for the clock, disks and network |
+//! | [`bdev`] | Block device trait and basic devices |
+//! | [`raid`], [`mirror`] | SPDK's raid1; replicated volumes |
+//! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
+//! | [`nbd`] | NBD server |
+//! | [`ublk`], [`vhost`], [`frontend`] | Frontends for the local host and for VMs; their shared code |
+//! | [`listener`] | Limits and deadlines for pending connections; private sockets |
+//! | [`keyring`] | Named key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |
-//! | [`app`], [`start`] | what modules share; start and stop of the process |
+//! | [`app`], [`start`] | Shared state; process startup and shutdown |
 //!
-//! Control state (registry, targets, admin queues, RPC) lives on core 0, the control core; I/O queues live on data cores.
+//! Control state (registry, targets, admin queues, RPC) lives on core 0, the control core. I/O queues live on data
+//! cores.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,10 +1,11 @@
-//! Protection that all listeners share: a bound and a deadline for connections that have not completed their handshake, recovery from
-//! failed accepts, and private Unix sockets.
+//! Protection shared by all listeners: a limit and a deadline for connections that have not completed their handshake,
+//! recovery from failed accepts, and private Unix sockets.
 //!
-//! *Invariants.* A [`Pool`] always admits a new connection, and evicts an older one if it is full. A pool holds at most a sixteenth of
-//! the process's limit of open files, so that pending connections cannot take the descriptors of disks and established connections.
+//! *Invariants.* A [`Pool`] always admits a new connection, and evicts an older one if it is full. A pool holds at most
+//! a sixteenth of the process's open file limit, so that pending connections cannot take the descriptors of disks and
+//! established connections.
 //!
-//! *When things fail.* A listener whose accept fails (EMFILE, ENFILE, ENOMEM) stays open and retries after [`accept_failed`].
+//! *Failures.* A listener whose accept fails (EMFILE, ENFILE, ENOMEM) stays open and retries after [`accept_failed`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! `addax-engine`: the data plane's process, with the options of `spdk_tgt` that people use.
+//! `addax-engine`, the data-plane process. It accepts the commonly used options of `spdk_tgt`.
 
 mod blob_tool;
 mod log_escape;
@@ -27,43 +27,43 @@ use log_escape::Escaped;
 use nix::sys::stat::{Mode, umask};
 use tracing_subscriber::reload;
 
-/// Addax's data plane: serves disks and replicated volumes over NVMe/TCP, driven by JSON-RPC.
+/// The Addax data plane. Serves disks and replicated volumes over NVMe/TCP and is controlled through JSON-RPC.
 #[derive(Parser, Debug)]
 #[command(version, after_help = "Example: addax-engine -m 0x1 -r /run/addax/engine.sock --no-huge -s 128")]
 #[command(args_conflicts_with_subcommands = true)]
 struct Args {
-    /// Instead of serving: a tool.
+    /// Offline tool to run instead of the server.
     #[command(subcommand)]
     tool: Option<Tool>,
-    /// Processors for data cores: a hexadecimal mask (0x3) or a list in brackets ([0,2-3]).
+    /// CPUs for the data cores, as a hexadecimal mask (0x3) or a list in brackets ([0,2-3]).
     #[arg(short = 'm', long = "cpumask", default_value = "0x1", value_parser = parse_cpus)]
     cpumask: Cpus,
-    /// Memory for I/O buffers in MiB. All of it is resident, since the kernel keeps it for disk I/O.
+    /// Memory for I/O buffers, in MiB. All of it stays resident because the kernel pins it for disk I/O.
     #[arg(short = 's', long = "mem-size", default_value_t = 48, value_parser = clap::value_parser!(u32).range(8..=65536))]
     mem_size: u32,
     /// Path of the RPC socket.
     #[arg(short = 'r', long = "rpc-socket", default_value = "/var/tmp/spdk.sock")]
     rpc_socket: PathBuf,
-    /// Folder for the sockets of vhost controllers whose names are no absolute paths.
+    /// Directory for the sockets of vhost controllers whose names are not absolute paths.
     #[arg(short = 'S', long, default_value = ".")]
     socket_dir: PathBuf,
-    /// JSON configuration to replay at the start.
+    /// JSON configuration file to load at startup.
     #[arg(short = 'c', long = "config", visible_alias = "json")]
     config: Option<PathBuf>,
-    /// Stay in the start-up phase until framework_start_init.
+    /// Stay in the startup phase until framework_start_init is called.
     #[arg(long)]
     wait_for_rpc: bool,
-    /// Use no hugepages.
+    /// Do not use hugepages.
     #[arg(long)]
     no_huge: bool,
-    /// Never poll: sleep whenever there is nothing to do at once.
+    /// Sleep when idle instead of polling.
     #[arg(long)]
     interrupt_mode: bool,
-    /// Most MiB that all rebuilds of replicated volumes served here may copy in a second; 0 for no limit. Below that, what
-    /// hosts notice of a rebuild decides.
+    /// Combined bandwidth limit for all volume rebuilds in this process, in MiB/s; 0 means unlimited. Below this limit,
+    /// rebuilds are throttled according to their impact on host I/O.
     #[arg(long, default_value_t = 0, value_name = "MIB", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     rebuild_mib_per_s: u32,
-    /// Log components in debug detail (a module of the engine, such as nvmf; may be repeated).
+    /// Enable debug logging for an engine module, such as nvmf. Can be repeated.
     #[arg(short = 'L', long = "logflag")]
     logflag: Vec<String>,
     /// Log level: ERROR, WARNING, NOTICE, INFO or DEBUG.
@@ -72,18 +72,18 @@ struct Args {
     /// Log as JSON lines.
     #[arg(long)]
     log_json: bool,
-    /// Shared-memory id of SPDK's command line; without effect.
+    /// Shared memory ID. Accepted for SPDK compatibility and ignored.
     #[arg(short = 'i', long = "shm-id", hide = true, allow_negative_numbers = true)]
     _shm_id: Option<i64>,
-    /// Trace group mask of SPDK's command line; without effect.
+    /// Tracepoint group mask. Accepted for SPDK compatibility and ignored.
     #[arg(short = 'e', long = "tpoint-group", hide = true)]
     _tpoint_group: Option<String>,
 }
 
-/// What the program does besides serving.
+/// Offline tools.
 #[derive(Subcommand, Debug)]
 enum Tool {
-    /// Look into a blobstore on a device or in a file, without changing it.
+    /// Inspect a blobstore on a device or in a file without modifying it.
     #[command(subcommand)]
     Blob(BlobTool),
 }
@@ -93,7 +93,7 @@ fn parse_level(text: &str) -> Result<String, String> {
     if LOG_LEVELS.contains(&upper.as_str()) {
         return Ok(upper);
     }
-    Err(format!("{text:?} is not allowed: {}", LOG_LEVELS.join(", ")))
+    Err(format!("invalid log level {text:?}; expected one of: {}", LOG_LEVELS.join(", ")))
 }
 
 fn filter(level: &str, flags: &[String]) -> String {
@@ -126,13 +126,13 @@ fn start_logging(args: &Args) -> Reload {
 
 fn pool(args: &Args) -> Result<BufPool, String> {
     let bytes = u64::from(args.mem_size) << 20;
-    // One part in four for small transfers: 4 KiB I/O is the most frequent, 128 KiB the most hungry.
+    // Reserve a quarter for small transfers: 4 KiB I/O is the most frequent, but 128 KiB I/O needs the most memory.
     let small = ClassConfig { bytes: 8 << 10, count: (bytes / 4 / (8 << 10)) as u32 };
     let large_bytes = 132 << 10;
     let large = ClassConfig { bytes: large_bytes, count: (bytes * 3 / 4 / large_bytes as u64) as u32 };
     let hugepages = if args.no_huge { Hugepages::Never } else { Hugepages::Auto };
     let policy = MapPolicy { hugepages, ..MapPolicy::default() };
-    BufPool::new(PoolConfig { small, large, policy }).map_err(|e| format!("buffers: {e}"))
+    BufPool::new(PoolConfig { small, large, policy }).map_err(|e| format!("cannot allocate I/O buffers: {e}"))
 }
 
 fn all_methods() -> Rc<Methods> {
@@ -178,12 +178,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// What outlives the reactors.
+/// State that outlives the reactors.
 #[derive(Default)]
 struct Process {
     /// The RPC socket.
     server: RefCell<Option<Server>>,
-    /// Whether the start failed.
+    /// Whether startup failed.
     failed: Cell<bool>,
 }
 
@@ -200,18 +200,18 @@ fn start(args: Args, reload: Reload) -> Result<ExitCode, String> {
     let start = StartConfig { cpus: args.cpumask.0.clone(), pool, options, pin: true };
     let process = Rc::new(Process::default());
     let inside = Rc::clone(&process);
-    run(start, move |app| init(&app, args, config, reload, inside)).map_err(|e| format!("start: {e}"))?;
-    // Nobody is to find a socket that nobody serves.
+    run(start, move |app| init(&app, args, config, reload, inside)).map_err(|e| format!("cannot start the reactors: {e}"))?;
+    // Remove the RPC socket so that clients do not find a stale one.
     drop(process.server.take());
     Ok(if process.failed.get() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// SIGTERM and SIGINT are taken by a thread of their own and become a message to the control core.
+/// Blocks SIGTERM and SIGINT. A dedicated thread waits for them and forwards them to the control core.
 fn block_signals() -> Result<(), String> {
     let mut set = nix::sys::signal::SigSet::empty();
     set.add(nix::sys::signal::Signal::SIGTERM);
     set.add(nix::sys::signal::Signal::SIGINT);
-    set.thread_block().map_err(|e| format!("signals: {e}"))
+    set.thread_block().map_err(|e| format!("cannot block signals: {e}"))
 }
 
 fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: Rc<Process>) {
@@ -226,7 +226,7 @@ fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: 
         }
     });
     if let Err(error) = waiter {
-        tracing::error!(%error, "signals are not handled");
+        tracing::error!(%error, "cannot start the signal handling thread");
     }
     let logging = app.module(Logging::default);
     *logging.level.borrow_mut() = args.log_level.clone();
@@ -244,14 +244,16 @@ fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: 
     });
 }
 
-/// The application, until the first signal takes it to end it in order.
+/// Holds the application until the first signal takes it for a graceful shutdown.
 #[derive(Default)]
 struct OnSignal(RefCell<Option<App>>);
 
-/// The first signal ends the process in order: disks are left clean. A second one ends it at once.
+/// The first signal starts a graceful shutdown, which leaves the disks clean. A second signal stops the process
+/// immediately.
 fn stop_by_signal(core: &addax_engine::reactor::Core) {
     let Some(app) = core.local(OnSignal::default).0.borrow_mut().take() else { return core.stop() };
     core.spawn(async move {
+        // Pause the frontends first, so that they submit no I/O to lvstores that are being unloaded.
         frontend::pause_all(&app).await;
         bdev::lvol::stop_all(&app).await;
         app.core().stop();

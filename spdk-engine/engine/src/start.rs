@@ -1,4 +1,4 @@
-//! Start and stop of the process: cores, pools, the application, signals.
+//! Process startup and shutdown: cores, buffer pools, the application and signals.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::reactor::net::KernelNet;
 use crate::reactor::uring::UringDriver;
 use crate::reactor::{CONTROL, Core, CoreId, Peer, Reactor};
 
-/// What to run.
+/// Startup configuration.
 #[derive(Debug, Clone)]
 pub struct StartConfig {
-    /// One data core per entry, pinned to that processor.
+    /// CPUs to run on. Each one gets a data core that is pinned to it.
     pub cpus: Vec<u32>,
     pub pool: BufPool,
     pub options: Options,
@@ -24,12 +24,12 @@ pub struct StartConfig {
     pub pin: bool,
 }
 
-/// Runs the engine on this thread (which becomes the control core) until [`Core::stop`] on it.
+/// Runs the engine until [`Core::stop`] is called on the control core. The calling thread becomes the control core.
 ///
-/// `init` is called on the control core once all cores run.
+/// `init` is called on the control core once all cores are running.
 ///
 /// # Errors
-/// When a core's io_uring cannot be made.
+/// Fails if a core's io_uring cannot be created.
 pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> std::io::Result<()> {
     // The usual soft limit of 1024 is too low for many volumes, and would shrink the pools of pending connections.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
@@ -67,7 +67,7 @@ pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> std::io::Re
             reactor.set_peers(peers);
             reactor.run();
         })?);
-        let peer = made.recv().map_err(|_| std::io::Error::other("a reactor ended at its start"))??;
+        let peer = made.recv().map_err(|_| std::io::Error::other("a reactor thread exited during startup"))??;
         peers.push(peer);
     }
     peers[0].stats.tid.store(thread_id(), std::sync::atomic::Ordering::Relaxed);
@@ -88,7 +88,7 @@ pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> std::io::Re
     Ok(())
 }
 
-/// The driver of a data core: disk I/O happens here, from buffers of the pool.
+/// Creates the driver of a data core and registers the buffer pool with it for disk I/O.
 fn data_driver(pool: &BufPool) -> std::io::Result<UringDriver> {
     let mut driver = UringDriver::new()?;
     driver.register(pool);
@@ -104,6 +104,6 @@ fn pin_to(cpu: u32) {
     let pinned =
         set.set(cpu as usize).and_then(|()| nix::sched::sched_setaffinity(nix::unistd::Pid::from_raw(0), &set));
     if let Err(error) = pinned {
-        tracing::warn!(cpu, %error, "cannot pin a reactor to its processor; it runs anywhere");
+        tracing::warn!(cpu, %error, "cannot pin the reactor to its CPU; running unpinned");
     }
 }

@@ -1,4 +1,4 @@
-//! The blob tool from outside: exit codes, both outputs, and that it leaves the image alone.
+//! Black-box tests of the blob tool: exit codes, both output formats, and that it does not modify the image.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::File;
@@ -10,7 +10,7 @@ use blobstore_format::ReadAt;
 use blobstore_golden::case;
 use serde_json::Value;
 
-/// Writes a golden image into a file with holes, `start` bytes into it.
+/// Writes a golden image into a sparse file, at byte offset `start`.
 fn image(folder: &Path, name: &str, start: u64) -> PathBuf {
     let (sparse, path) = (case(name).image(), folder.join(name));
     let file = File::create(&path).unwrap();

@@ -1,9 +1,10 @@
-//! Which clusters and metadata pages are free, and which free clusters are known to read as zeroes. No I/O.
+//! Allocators for clusters and metadata pages. Also tracks which free clusters are known to read as zeroes. No I/O.
 //!
 //! # Invariants
-//! * Clusters of the metadata, 0 among them, are used for ever; so an entry of 0 in a map can stand for a hole.
-//! * The lowest free one is given first, as SPDK does. A hint keeps that from being a scan.
-//! * A cluster is "zeroed" only when zeroes were made durable there since it was last used. After a load nothing is known.
+//! * Metadata clusters, including cluster 0, are permanently allocated, so a map entry of 0 can denote a hole.
+//! * The lowest free index is allocated first, as in SPDK. A hint avoids a full scan.
+//! * A cluster is "zeroed" only if it was durably zeroed after its last use. After a load, no cluster is known to be
+//!   zeroed.
 
 use blobstore_format::Bits;
 use std::collections::HashSet;
@@ -22,7 +23,7 @@ pub(crate) struct Clusters {
     hint: u32,
 }
 
-/// A cluster just taken.
+/// A newly allocated cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Taken {
     /// Its number on the disk.
@@ -71,7 +72,7 @@ impl Clusters {
         Some(Taken { cluster, zeroed: self.zeroed.clear(cluster) })
     }
 
-    /// Takes `count` clusters, or none.
+    /// Allocates `count` clusters, or none if too few are free.
     pub(crate) fn take_many(&mut self, count: u64) -> Option<Vec<Taken>> {
         if count > u64::from(self.free) {
             return None;
@@ -79,7 +80,7 @@ impl Clusters {
         (0..count).map(|_| self.take()).collect()
     }
 
-    /// Gives a cluster back whose content is unknown.
+    /// Frees a cluster with unknown content.
     pub(crate) fn give_back(&mut self, cluster: u32) {
         if self.used.clear(cluster) {
             self.free += 1;
@@ -87,7 +88,7 @@ impl Clusters {
         }
     }
 
-    /// Gives a cluster back that was cleared; `durable` when nothing can bring its old content back.
+    /// Frees a cleared cluster. `durable` means that a crash cannot restore its old content.
     pub(crate) fn give_back_zeroed(&mut self, cluster: u32, durable: bool) {
         self.give_back(cluster);
         if durable {
@@ -97,7 +98,7 @@ impl Clusters {
         }
     }
 
-    /// Every free cluster reads as zeroes, durably.
+    /// Marks all free clusters as durably zeroed.
     pub(crate) fn all_free_are_zeroed(&mut self) {
         for n in 0..self.used.len() {
             if !self.used.get(n) {
@@ -106,7 +107,7 @@ impl Clusters {
         }
     }
 
-    /// A flush begins: what was cleared before will be durable with it.
+    /// Records the start of a flush, which covers all clusters cleared so far.
     pub(crate) fn flush_begins(&mut self) {
         self.flushing.extend(self.clearing.drain());
     }
@@ -122,7 +123,7 @@ impl Clusters {
         }
     }
 
-    /// More clusters, all free.
+    /// Extends the allocator to `total` clusters. The new clusters are free.
     pub(crate) fn grow(&mut self, total: u32) {
         self.free += total.saturating_sub(self.used.len());
         self.used.resize(total);

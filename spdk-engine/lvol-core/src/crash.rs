@@ -1,74 +1,79 @@
-//! Why a crash, at any moment, loses nothing that was promised.
+//! Crash consistency of the lvstore.
 //!
-//! # What is promised
-//! After a power cut at any moment the store opens; every volume is as before or after each operation that was in flight,
-//! and as after each one that was answered; flushed data is intact; a volume reads as zeroes where nothing was written; no
-//! cluster and no metadata page leaks or has two owners. The last is worked out by the recovery from what the root pages
-//! name, so it is enough that at every moment, whatever subset of unflushed writes survives, the root pages on disk name
-//! each cluster once (but for marked snapshots, below), and only clusters whose content is right.
+//! # Guarantees
+//! After a power loss at any point:
+//! * The store opens.
+//! * Each in-flight operation is either fully applied or not applied, and each completed operation is applied.
+//! * Flushed data is intact, and unwritten ranges of a volume read as zeroes.
+//! * No cluster or metadata page is leaked or has two owners.
 //!
-//! # What is assumed of the device
-//! * A completed flush makes everything durable that had completed before it was sent. Without a volatile cache
-//!   ([`crate::Device::write_cache`]) completed writes are durable, and no flush is sent.
-//! * Any subset of the writes since may survive, in any order.
-//! * **A metadata page is written whole or not at all.** Root pages, extent pages and the super block have their one place
-//!   in the format and are rewritten there; a page that was torn within its 4096 bytes fails its CRC, and the format keeps
-//!   no second copy of a root page. SPDK assumes the same. Devices with physical blocks of 4096 bytes keep it; stores on
-//!   devices with larger ones get metadata pages of that size. A batch of pages may be torn between pages.
+//! Recovery derives ownership from the root pages. It is therefore sufficient that, whichever unflushed writes survive,
+//! the root pages on disk reference each cluster at most once (except for marked snapshots, see below) and only
+//! reference clusters with correct content.
+//!
+//! # Assumptions about the device
+//! * A completed flush makes durable all writes that completed before it was submitted. Without a volatile cache
+//!   ([`crate::Device::write_cache`]), completed writes are durable and no flush is sent.
+//! * Any subset of later writes may survive, in any order.
+//! * **Metadata page writes are atomic.** Root pages, extent pages and the super block are rewritten in place. A page
+//!   torn within its 4096 bytes fails its CRC, and the format has no backup of a root page. SPDK makes the same
+//!   assumption. It is true for devices with 4096-byte physical blocks; on devices with larger blocks, metadata pages
+//!   have the block size. A batch of pages may be torn between pages.
 //!
 //! # The five rules
-//! 1. The super block says "in use" durably before any metadata changes, and "clean" only when masks and metadata are
-//!    durable.
-//! 2. What a page is about to name is durable before that page is written: data in a copied or zeroed cluster before its
-//!    extent page, a new extent page and the rest of a chain before the root page.
-//! 3. What nothing names any more is reused only when that is durable: the root page or extent page that dropped it comes
-//!    first, then a flush, then clearing and giving back. I/O that may still use it has ended by then (grace).
-//! 4. Changes of structure happen in one write of one root page, the commit. Extent pages whose number of entries or owner
-//!    changes are written anew elsewhere and named by that root page; in place they are rewritten only to fill holes or to
-//!    make them, where each entry stands for itself.
-//! 5. Where two blobs change (snapshot, deletion of a snapshot), the snapshot bears a mark that names the other, durably,
-//!    while both name the same clusters. The recovery asks the other whether it names the snapshot as its parent.
+//! 1. The super block is durably marked "in use" before any metadata changes. It is marked "clean" only after masks and
+//!    metadata are durable.
+//! 2. Everything that a page references is durable before the page is written: a copied or zeroed cluster before its
+//!    extent page, and a new extent page and the rest of a chain before the root page.
+//! 3. A cluster or page is reused only after the removal of its last reference is durable: write the root or extent
+//!    page, flush, then clear and free. In-flight I/O to it has completed by then (grace period).
+//! 4. A structural change commits with a single write of one root page. An extent page whose entry count or owner
+//!    changes is written to a new location, which that root page references. Extent pages are rewritten in place only
+//!    to fill or punch holes, where the entries are independent of each other.
+//! 5. When two blobs change (creating or deleting a snapshot), the snapshot carries a durable mark with the ID of the
+//!    other blob for as long as both reference the same clusters. Recovery checks whether that blob has the snapshot as
+//!    its parent.
 //!
 //! # Operations
-//! "F" is a flush, sent only to a device with a volatile cache. "Chain" is: pages of the chain but the root at unused
-//! places, F, root page, F. For a chain of one page it is the root page and F. Each row starts after "super block: in
-//! use, F", once per load.
+//! "F" is a flush, sent only to a device with a volatile cache. "Chain" means: write the non-root pages to unused
+//! locations, F, write the root page, F. For a single-page chain it is the root page and F. Each sequence is preceded
+//! by "super block: in use, F", once per load.
 //!
-//! | Operation | Sequence | After a cut |
+//! | Operation | Sequence | After a crash |
 //! |---|---|---|
 //! | format | super block zeroed, F; metadata zeroed, data cleared, F; super blob, F; super block, F | no store, or an empty one |
-//! | create | (thick: clusters zeroed where unknown, F; extent pages); F; chain | without root page nothing names the rest |
+//! | create | (thick: clusters zeroed where unknown, F; extent pages); F; chain | without the root page, the rest is unreferenced |
 //! | first write to a cluster | fill, F if anything was filled; extent page | hole or cluster with the same content |
 //! | … without extent page | fill, F; extent page, F; chain | the same |
-//! | unmap of whole clusters, thin without parent | hole in the map; grace; extent page, F; clear; give back | old data or zeroes |
+//! | unmap of whole clusters, thin without parent | hole in the map; grace; extent page, F; clear; free | old data or zeroes |
 //! | rename, attribute, read-only, new parent | chain | old or new |
-//! | grow a volume | (thick: clusters zeroed, F); extent page of the border anew; F; chain; old page zeroed | old or new size |
-//! | shrink | I/O held; extent page of the border anew; F; chain; I/O goes on; grace; clear, give back | old or new size |
-//! | snapshot | I/O held; chain of the snapshot, with SNAPTMP, naming all clusters; chain of the volume, naming none but its parent; I/O goes on; chain of the snapshot, without mark, read-only | before the second chain: SNAPTMP, and the volume does not name the snapshot: its root is zeroed. After it: kept, mark dropped |
+//! | expand a volume | (thick: clusters zeroed, F); new boundary extent page; F; chain; old page zeroed | old or new size |
+//! | shrink | pause I/O; new boundary extent page; F; chain; resume I/O; grace; clear, free | old or new size |
+//! | snapshot | pause I/O; snapshot chain with SNAPTMP and all clusters; volume chain with its parent and no clusters; resume I/O; snapshot chain without mark, read-only | before the second chain: the snapshot is not the volume's parent, so its root is zeroed. After it: snapshot kept, mark removed |
 //! | clone | chain | exists or not |
-//! | delete without clone | root page zeroed, F; grace; clear, give back; pages zeroed | whole or gone |
-//! | delete with a clone | chain of the snapshot with SNAPRM; I/O of the clone held; merged extent pages anew; F; chain of the clone, naming what it inherits and its new parent; I/O goes on; root page of the snapshot zeroed, F; grace; clear what is left, give back | before the second chain: mark dropped. After it: the clone does not name the snapshot, whose root is zeroed |
-//! | inflate, decouple | like first writes, cluster by cluster; then F, chain without parent | same content at every moment |
-//! | rebase | like first writes, cluster by cluster; then F, chain with the new parent | same content at every moment |
-//! | grow the store | super block with the new size, F | old or new size |
+//! | delete without clone | root page zeroed, F; grace; clear, free; pages zeroed | intact or deleted |
+//! | delete with a clone | snapshot chain with SNAPRM; pause the clone's I/O; new merged extent pages; F; clone chain with inherited clusters and new parent; resume I/O; snapshot root page zeroed, F; grace; clear and free the rest | before the second chain: mark removed. After it: the snapshot is not the clone's parent, so its root is zeroed |
+//! | inflate, decouple | like first writes, cluster by cluster; then F, chain without parent | content unchanged |
+//! | rebase | like first writes, cluster by cluster; then F, chain with the new parent | content unchanged |
+//! | expand the store | super block with the new size, F | old or new size |
 //! | unload | masks, F; super block "clean", F | recovered, or clean |
-//! | destroy | super block zeroed, F; clear | whole or gone |
+//! | destroy | super block zeroed, F; clear | intact or deleted |
 //!
-//! Repairs after a crash are such writes themselves (root page zeroed, F; extent page in place, F; chain) and are planned
-//! from what is on disk, so that a second crash amid them only repeats them. They run before anything is allocated.
+//! Repairs after a crash use the same writes (root page zeroed, F; extent page in place, F; chain). They are planned
+//! from the on-disk state, so a second crash only causes them to be repeated. They run before anything is allocated.
 //!
-//! An extent entry needs no flush of its own, though the write that caused it has been answered: until the user flushes,
-//! both may be lost, and the hole then shows what it showed. The user's flush covers the extent page, which completed
-//! before the data was sent. Zeroes that were read from a released cluster likewise hold only once flushed.
+//! An extent entry needs no flush of its own, even though the write that caused it has completed. Until the user
+//! flushes, both may be lost, and the hole then reads as before. The user's flush covers the extent page, which
+//! completed before the data was submitted. Likewise, the zeroes of a released cluster are durable only after a flush.
 //!
 //! # When a write fails
-//! A metadata write that fails, or the flush after it, leaves open what is on disk. The page is written once more as it
-//! was; when that succeeds nothing has happened, and what was taken is given back. When it fails as well, everything that
-//! either version names stays reserved, and [`crate::Store::unload`] does not mark the store clean: the next load finds
-//! out. After a failed flush nothing counts as durable that only that flush would have made so.
+//! If a metadata write or the following flush fails, the on-disk state is unknown, so the previous version of the page
+//! is rewritten. If that succeeds, the operation has no effect and its allocations are freed. If it also fails,
+//! everything that either version references stays reserved, and [`crate::Store::unload`] does not mark the store
+//! clean, so the next load runs recovery. A failed flush makes nothing durable.
 //!
 //! # Zeroes
-//! A cluster may hold old data: on a device whose unmap promises nothing, after a crash, or in a store of another writer.
-//! So after a load no free cluster is taken for zeroes, and the first use of each costs an unmap where that reads as
-//! zeroes, else writing zeroes, durable before the cluster is named. Clusters cleared since (at format, at release), and
-//! flushed since, are known to be zero and cost nothing.
+//! A free cluster may contain old data: if unmap does not guarantee zeroes, after a crash, or if other software wrote
+//! the store. After a load, no free cluster is therefore assumed to be zeroed. On first use it is unmapped (if that
+//! yields zeroes) or overwritten with zeroes, durably, before it is referenced. Clusters that were cleared (at format
+//! or release) and flushed since the load are known to be zeroed and skip this step.

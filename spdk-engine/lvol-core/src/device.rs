@@ -1,23 +1,22 @@
-//! The seam to the disk: what the store needs of a block device, and how it fails.
+//! The block device interface that the store requires, and its errors.
 //!
-//! Offsets and lengths are bytes and multiples of [`Device::block_size`]. Several requests may be in flight at once, in
-//! any order; the device orders nothing by itself. What a completed write leaves behind after a power loss depends on
-//! [`Device::write_cache`]: with a volatile cache only a later completed [`Device::flush`] makes it durable, and any
-//! subset of unflushed writes may be lost. A metadata page (4096 bytes or more) is assumed to be written whole or not at
-//! all (see [`crate::crash`]).
+//! Offsets and lengths are in bytes and are multiples of [`Device::block_size`]. Several requests may be in flight, and
+//! the device does not order them. If [`Device::write_cache`] is true, a completed write is durable only after a later
+//! [`Device::flush`] completes, and a power loss may drop any subset of unflushed writes. Writes of a metadata page
+//! (4096 bytes or more) are assumed to be atomic (see [`crate::crash`]).
 
 use std::{any::Any, future::Future, pin::Pin};
 
-/// A boxed future of this thread.
+/// A boxed future that is not `Send`.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
-/// What a device call answers.
+/// The future returned by a device call.
 pub type DeviceFuture<'a, T> = LocalFuture<'a, Result<T, DeviceError>>;
 
-/// Why a device refused or failed a request.
+/// Error of a device request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    /// The device itself is thin and has no room for this write.
+    /// The device is thin-provisioned and has no space for this write.
     #[error("the device has no space left")]
     NoSpace,
     /// The device was removed.
@@ -59,7 +58,7 @@ pub trait Device {
     /// Makes a range read as zeroes, for certain.
     fn write_zeroes(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()>;
 
-    /// Gives the space of a range back. Called only when [`Device::can_unmap`].
+    /// Deallocates a range. Called only if [`Device::can_unmap`].
     fn unmap(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()>;
 
     /// Makes everything that completed before durable.
@@ -94,16 +93,17 @@ pub trait Device {
         })
     }
 
-    /// Where data may begin at or after `offset`: everything between reads as zeroes. The answer may be `offset` itself
-    /// (the default) and must not lie beyond `end`. Lets a recovery skip the holes of a sparse file.
+    /// Returns the first offset at or after `offset` that may contain data; everything before it reads as zeroes. The
+    /// result may be `offset` itself (the default) and must not exceed `end`. Lets recovery skip the holes of a sparse
+    /// file.
     fn next_data(&self, offset: u64, end: u64) -> DeviceFuture<'_, u64> {
         debug_assert!(offset <= end);
         Box::pin(async move { Ok(offset) })
     }
 
-    /// For an implementation that wants to know its own kind again in [`Device::copy_from`].
+    /// Allows an implementation to downcast the source in [`Device::copy_from`].
     fn as_any(&self) -> &dyn Any;
 }
 
-/// Bytes that a default copy moves at once.
+/// Bytes per request in the default copy implementations.
 const COPY_PIECE: u64 = 1 << 20;

@@ -1,11 +1,11 @@
-//! Why an operation was refused or failed, and which errno SPDK answers in the same case.
+//! Store errors and the corresponding SPDK errno values.
 
 use crate::device::DeviceError;
 
-/// An operation that was refused or failed.
+/// Error of a store operation.
 ///
-/// A refusal changes nothing. After a device error the operation may or may not have reached the disk; the store in
-/// memory holds the state before it, except where the text of the operation says otherwise.
+/// A rejected operation changes nothing. After a device error, the operation may or may not have reached the disk; the
+/// in-memory state is unchanged unless the operation documents otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A parameter is out of range.
@@ -26,10 +26,10 @@ pub enum Error {
     /// No free cluster or metadata page is left.
     #[error("no space left in the store: {0}")]
     NoSpace(&'static str),
-    /// The device has no lvolstore.
+    /// The device has no lvstore.
     #[error("the device holds no lvolstore: {0}")]
     NotAStore(String),
-    /// Metadata on disk is damaged.
+    /// On-disk metadata is corrupt.
     #[error("damaged metadata: {0}")]
     Damaged(String),
     /// The external device that the volume is a clone of is absent.
@@ -44,7 +44,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The positive errno that SPDK answers in this case.
+    /// Returns the positive errno that SPDK uses for this error.
     pub fn errno(&self) -> i32 {
         match self {
             Self::Invalid(_) => 22,

@@ -1,23 +1,23 @@
-//! What the owner of the data path does when the store must change something under running I/O.
+//! Callbacks that let the store synchronize metadata changes with in-flight I/O.
 //!
-//! The store's own data path ([`crate::Lvol::read`] and its like) keeps these rules by itself. An engine whose cores look
-//! into a [`crate::Map`] and send I/O to the disk directly implements them across its cores.
+//! The store's own data path ([`crate::Lvol::read`] and related methods) synchronizes internally. An engine whose
+//! reactors read a [`crate::Map`] and submit I/O directly to the disk must implement these hooks across its reactors.
 
 use crate::{device::LocalFuture, types::BlobId};
 
-/// Pauses and barriers that the store asks for.
+/// I/O pauses and barriers requested by the store.
 pub trait Hooks {
-    /// Stops new I/O of one volume and waits until all of its I/O in flight has ended, requests to the store included
-    /// (such as [`crate::Lvol::ensure_allocated`]). The store does not hold anything these need while it waits. I/O that
-    /// arrives meanwhile is kept back until [`Hooks::resume`].
+    /// Pauses new I/O to one volume and waits for its in-flight I/O to complete, including requests to the store (such
+    /// as [`crate::Lvol::ensure_allocated`]). While waiting, the store holds no lock that these requests need. New I/O
+    /// is queued until [`Hooks::resume`].
     fn quiesce(&self, lvol: BlobId) -> LocalFuture<'_, ()>;
 
-    /// Lets I/O of the volume go on; it must look the map up anew.
+    /// Resumes I/O to the volume. Queued I/O must repeat its map lookup.
     fn resume(&self, lvol: BlobId);
 
-    /// Waits until every I/O, of any volume of this store, has ended that went to the disk by a map lookup made before
-    /// this call. It must not wait for requests that the store itself is serving (unmap, write zeroes, allocation): those
-    /// may be what waits here.
+    /// Waits for all disk I/O, to any volume of this store, that is based on a map lookup made before this call. It
+    /// must not wait for requests that the store itself is serving (unmap, write zeroes, allocation), because one of
+    /// them may be the caller.
     fn grace(&self) -> LocalFuture<'_, ()>;
 }
 

@@ -1,27 +1,26 @@
 //! Logical volumes on SPDK's blobstore format.
 //!
-//! A [`Store`] is an lvolstore on one [`Device`]; its [`Lvol`]s are thin or thick volumes, snapshots and clones. What is
-//! on disk is exactly what SPDK writes, so that a disk moves freely between the two. This crate knows nothing of the
-//! engine: a device is a trait, what must not run beside I/O is bracketed by [`Hooks`], and the cluster map of a volume
-//! is shared with data cores through [`Map`].
+//! A [`Store`] is an lvstore on one [`Device`]; its [`Lvol`]s are thin or thick volumes, snapshots and clones. The
+//! on-disk format is identical to SPDK's, so disks are interchangeable. This crate does not depend on the engine: the
+//! device is a trait, [`Hooks`] pause I/O where necessary, and [`Map`] shares a volume's cluster map with the reactors.
 //!
-//! | Module | Holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`device`] | the seam to whatever holds the bytes; [`memory`] is one for tests |
-//! | [`hooks`] | what the engine does when I/O must pause |
-//! | [`map`] | cluster maps that other cores read without locks |
+//! | [`device`] | the block device trait; [`memory`] implements it for tests |
+//! | [`hooks`] | callbacks that pause the engine's I/O |
+//! | [`map`] | cluster maps that other threads read without locks |
 //! | [`store`] | the store: format, load, unload, grow, names |
 //! | [`lvol`] | one volume: data path and operations |
 //! | [`types`] | options and reports |
-//! | [`error`] | errors and the errno SPDK answers in each case |
+//! | [`error`] | errors and their SPDK errno values |
 //!
 //! # Invariants
-//! * A store lives on one thread. Every method is `async`, driven by whatever executor polls it; nothing is spawned, no
-//!   clock is read and no random number drawn, so the same calls on the same device give the same bytes.
-//! * A future returned here must be driven to its end. One that is dropped half-way leaves the store in memory behind
-//!   what is on disk, as a crash would; the store then has to be loaded anew.
-//! * After any crash, power loss included, the store opens, every volume is as before or after the operation in flight,
-//!   and nothing leaks. [`crash`] says for each operation why.
+//! * A store is confined to one thread. Its methods are `async` and run on any executor. It spawns no tasks and uses no
+//!   clock or random numbers, so the same calls on the same device produce the same bytes.
+//! * Returned futures must be polled to completion. Dropping one early may leave the in-memory state behind the on-disk
+//!   state, and the store must then be reloaded.
+//! * After any crash, including power loss, the store opens, each in-flight operation is either fully applied or not
+//!   applied, and nothing leaks. [`crash`] gives the argument for each operation.
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,11 +1,11 @@
-//! One volume of a store: its data path, and what can be done to it.
+//! Data path and operations of one volume.
 //!
-//! An [`Lvol`] is a handle; clones are the same volume. After the volume was deleted, or the store ended, every method
-//! answers [`Error::NotFound`] or [`Error::Unloaded`].
+//! An [`Lvol`] is a handle; its clones refer to the same volume. After the volume is deleted or the store is unloaded,
+//! methods return [`Error::NotFound`] or [`Error::Unloaded`].
 //!
-//! Operations that change the structure (snapshot, delete, resize, …) on one volume exclude each other: the second is
-//! refused with [`Error::Busy`], as SPDK does. I/O goes on beside them, but for the moments bracketed by
-//! [`crate::Hooks::quiesce`]. I/O on a degraded volume is refused with [`Error::NoExternal`].
+//! Structural operations (snapshot, delete, resize, …) on one volume are mutually exclusive: as in SPDK, the second
+//! fails with [`Error::Busy`]. I/O continues during them, except while paused by [`crate::Hooks::quiesce`]. I/O to a
+//! degraded volume fails with [`Error::NoExternal`].
 
 use crate::{
     blob::{Blob, Fill},
@@ -51,7 +51,7 @@ impl Lvol {
         Ok((&self.inner, &self.blob))
     }
 
-    /// Goes in for I/O; `writing` for what changes the content.
+    /// Enters the I/O gate. `writing` is set for requests that modify data.
     async fn enter(&self, writing: bool) -> Result<Inside<'_>, Error> {
         self.parts()?;
         let inside = self.blob.io.enter().await;
@@ -69,7 +69,7 @@ impl Lvol {
         Ok(())
     }
 
-    /// The store that it is in.
+    /// Returns the store that contains the volume.
     pub fn store(&self) -> Store {
         Store { inner: self.inner.clone() }
     }
@@ -89,12 +89,12 @@ impl Lvol {
         self.blob.state.borrow().uuid
     }
 
-    /// What it is.
+    /// Returns the volume's properties.
     pub fn info(&self) -> LvolInfo {
         self.inner.info(&self.blob)
     }
 
-    /// The space it takes. Walks the maps of its chain.
+    /// Returns the volume's space usage. Walks the maps of all ancestors.
     pub fn space(&self) -> SpaceUse {
         self.inner.space(&self.blob)
     }
@@ -131,14 +131,14 @@ impl Lvol {
         self.inner.write(&self.blob, offset, data).await
     }
 
-    /// Makes a range read as zeroes. A thin volume without parent gives whole clusters back; a thick one keeps them.
+    /// Zeroes a range. A thin volume without a parent frees whole clusters; a thick volume keeps them.
     pub async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
         self.inner.zero(&self.blob, offset, len, false).await
     }
 
-    /// Gives a range up, which then reads as zeroes, also on a clone (whose parent shows data there). A thin volume
-    /// without parent gives whole clusters back.
+    /// Deallocates a range. It then reads as zeroes, even on a clone whose parent has data there. A thin volume without
+    /// a parent frees whole clusters.
     pub async fn unmap(&self, offset: u64, len: u64) -> Result<(), Error> {
         let _inside = self.enter(true).await?;
         self.inner.zero(&self.blob, offset, len, true).await
@@ -153,14 +153,15 @@ impl Lvol {
         self.inner.flush().await
     }
 
-    /// Gives the volume its own cluster for each of a range of clusters, with the data that showed there. Ranges asked
-    /// for at once share their metadata writes. For the fast path: when this has returned, the map holds the clusters and
-    /// writes may go to the disk directly (unless an unmap beside them released one again: look the map up anew); a write
-    /// that must be durable by itself needs a flush after it.
+    /// Allocates a range of clusters, preserving their visible content. Concurrent calls share metadata writes.
     ///
-    /// The I/O that this is for counts as in flight: it is served also while [`crate::Hooks::quiesce`] waits for it.
+    /// Intended for the fast path: on return, the clusters are in the map and writes may go directly to the disk. A
+    /// concurrent unmap may have released one again, so repeat the map lookup. A write that must be durable needs a
+    /// subsequent flush.
     ///
-    /// Errors: [`Error::NoSpace`] (clusters got so far stay), [`Error::NotPermitted`] on a read-only volume.
+    /// The calling I/O counts as in flight, so this call proceeds even while [`crate::Hooks::quiesce`] is waiting.
+    ///
+    /// Errors: [`Error::NoSpace`] (clusters allocated so far are kept), [`Error::NotPermitted`] on a read-only volume.
     pub async fn ensure_allocated(&self, clusters: Range<u64>) -> Result<(), Error> {
         self.check_io(true)?;
         let _inside = self.blob.io.enter_now();
@@ -190,7 +191,7 @@ impl Lvol {
         inner.resize(blob, inner.size_in_clusters(size_bytes)?).await
     }
 
-    /// Makes it read-only for good.
+    /// Makes the volume permanently read-only.
     pub async fn set_read_only(&self) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.set_read_only(blob).await
@@ -221,10 +222,10 @@ impl Lvol {
         inner.delete(blob).await
     }
 
-    /// Gives it every cluster, copied from the chain, and no parent; it is thick afterwards. `progress` is called at the
-    /// start and after each batch.
+    /// Allocates all clusters, copying data from the ancestors, and removes the parent. The volume becomes thick.
+    /// `progress` is called at the start and after each batch.
     ///
-    /// Errors: [`Error::NoSpace`], [`Error::Busy`]. What was copied until then stays.
+    /// Errors: [`Error::NoSpace`], [`Error::Busy`]. Clusters copied so far are kept.
     pub async fn inflate(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.inflate(blob, progress).await
@@ -263,11 +264,12 @@ impl Lvol {
         inner.shallow_copy(blob, target, progress).await
     }
 
-    /// Makes a read-only volume the parent of this thin one, which goes on to read as it did: what would differ is copied first.
-    /// It may be written meanwhile. At most `most` clusters are copied; the answer is how many are left, 0 when it is done.
+    /// Makes a read-only volume the parent of this thin volume without changing its content: clusters that would differ
+    /// are copied first. Concurrent writes are allowed. Copies at most `most` clusters and returns the number
+    /// remaining, or 0 when done.
     ///
-    /// Errors: [`Error::Exists`] when it is the parent already; [`Error::Invalid`] when it is not read-only, larger, or a
-    /// descendant; [`Error::NoSpace`]; [`Error::Busy`]. What was copied until then stays.
+    /// Errors: [`Error::Exists`] if it is already the parent; [`Error::Invalid`] if it is writable, larger, or a
+    /// descendant; [`Error::NoSpace`]; [`Error::Busy`]. Clusters copied so far are kept.
     pub async fn rebase(&self, snapshot: &Lvol, most: u64) -> Result<u64, Error> {
         let (inner, blob) = self.parts()?;
         let (_, parent) = snapshot.parts()?;
@@ -277,9 +279,11 @@ impl Lvol {
         inner.rebase(blob, parent, most).await
     }
 
-    /// A part of the clusters at which this volume may read otherwise than `base`, or than zeroes. Both are read-only.
+    /// Returns one batch of the clusters in which this volume may differ from `base`, or from zeroes. Both must be
+    /// read-only.
     ///
-    /// Errors: [`Error::NotPermitted`] when one is not read-only; [`Error::Invalid`] when one rests on an external device.
+    /// Errors: [`Error::NotPermitted`] if either is writable; [`Error::Invalid`] if either is backed by an external
+    /// device.
     pub fn difference(&self, base: Option<&Lvol>, part: CopyPart) -> Result<Difference, Error> {
         let (inner, blob) = self.parts()?;
         inner.difference(blob, self.blob_beside(base)?, part)
@@ -292,12 +296,12 @@ impl Lvol {
         Ok(base.map(|base| &base.blob))
     }
 
-    /// Copies a part of what makes this volume differ from `base`, or of all that it holds, to the same offsets of another
-    /// device. Both are read-only. Once all parts were copied, in any order, onto what `base` holds (or zeroes), that device
-    /// holds what this volume does.
+    /// Copies one batch of the clusters that differ from `base` (or of all data, without a base) to the same offsets of
+    /// another device. Both volumes must be read-only. If the target starts with the content of `base` (or zeroes), it
+    /// equals this volume once all batches are copied, in any order.
     ///
-    /// Errors: [`Error::NotPermitted`] when one is not read-only; [`Error::Invalid`] when the target is too small or its blocks do
-    /// not divide the store's; [`Error::NotFound`] when this volume was deleted meanwhile.
+    /// Errors: [`Error::NotPermitted`] if either is writable; [`Error::Invalid`] if the target is too small or its
+    /// block size does not divide the store's; [`Error::NotFound`] if this volume is deleted during the copy.
     pub async fn copy_difference(
         &self,
         base: Option<&Lvol>,

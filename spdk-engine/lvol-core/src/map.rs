@@ -1,16 +1,17 @@
-//! Cluster maps, shared between the store's thread and data cores.
+//! Cluster maps, shared between the store's thread and the reactors.
 //!
-//! A [`Map`] says for each cluster of a volume where it lies on the disk, or that it is a hole, and what shows through
-//! holes ([`Backing`]). The store's thread alone changes it. Any core reads it through a [`MapView`] of its own, without
-//! locks as long as nothing was replaced: one load of a generation and one of an entry.
+//! A [`Map`] maps each cluster of a volume to a disk cluster or a hole. Holes read from the [`Backing`]. Only the
+//! store's thread modifies a map. Each reactor reads it through its own [`MapView`], which is lock-free unless the
+//! table was replaced: a lookup loads one generation and one entry.
 //!
 //! # Invariants
-//! * A map keeps its identity while the volume exists. Single entries change in place; size, backing and the exchange of
-//!   whole maps (snapshot, deletion) replace the table in it and raise the generation, which views notice.
-//! * An entry of 0 is a hole: cluster 0 of the disk is always metadata.
-//! * Chunks of 512 entries (one extent page) exist only once an entry in them was set: a hole of any size costs a pointer
-//!   per 512 clusters. Tables that follow each other share chunks.
-//! * The chain of backings has no cycle; the store checks that before it links two maps.
+//! * A map keeps its identity for the lifetime of the volume. Single entries change in place. Changing the size or
+//!   backing, or exchanging whole maps (snapshot, deletion), replaces the table and increments the generation, which
+//!   views detect.
+//! * An entry of 0 is a hole, because disk cluster 0 is always metadata.
+//! * A chunk of 512 entries (one extent page) is allocated when its first entry is set, so a hole costs one pointer per
+//!   512 clusters. Successive tables share chunks.
+//! * The backing chain is acyclic; the store checks this before it links two maps.
 
 use std::{
     collections::HashSet,
@@ -36,12 +37,12 @@ pub enum Place {
     Ancestor(u32),
     /// On the external device at the end of the chain, at the same offset; beyond its size there are zeroes.
     External,
-    /// Nowhere: zeroes.
+    /// Unallocated; reads as zeroes.
     Zeroes,
 }
 
 impl Place {
-    /// The cluster of the disk, whoever it belongs to.
+    /// The disk cluster, regardless of its owner.
     pub fn cluster(self) -> Option<u32> {
         match self {
             Self::Own(at) | Self::Ancestor(at) => Some(at),
@@ -77,7 +78,7 @@ impl External {
     }
 }
 
-/// What shows through the holes of a map.
+/// The data source for the holes of a map.
 #[derive(Clone, Debug)]
 pub enum Backing {
     /// Zeroes.
@@ -88,7 +89,7 @@ pub enum Backing {
     External(Arc<External>),
 }
 
-/// One state of a map: its size, its chunks, what is behind.
+/// One version of a map: its size, chunks and backing.
 #[derive(Debug)]
 pub(crate) struct Table {
     clusters: u64,
@@ -257,16 +258,16 @@ impl Map {
     }
 
     fn snapshot(&self) -> (u64, Arc<Table>) {
-        // The generation first: a replacement in between then only makes the view refresh once more.
+        // Load the generation first: a concurrent replacement then only causes one extra refresh.
         let generation = self.generation.load(Ordering::Acquire);
         (generation, self.table())
     }
 }
 
-/// One core's view of a map. Cheap to use, not to be shared; made by [`Map::view`].
+/// A per-thread view of a map, created by [`Map::view`].
 ///
-/// What a lookup answers is valid for I/O that the engine counts as in flight (see [`crate::Hooks`]): the store waits for
-/// such I/O before it gives a cluster to others.
+/// A lookup result stays valid while the engine counts the I/O as in flight (see [`crate::Hooks`]): the store waits for
+/// such I/O before it reuses a cluster.
 #[derive(Debug)]
 pub struct MapView {
     map: Arc<Map>,

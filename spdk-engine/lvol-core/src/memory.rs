@@ -1,4 +1,4 @@
-//! A device in memory, for tests: sparse, with the properties one asks for.
+//! A sparse, configurable in-memory device for tests.
 
 use crate::device::{Device, DeviceError, DeviceFuture};
 use std::{
@@ -9,7 +9,7 @@ use std::{
     task::Poll,
 };
 
-/// Bytes of one piece that is kept or not.
+/// Allocation granularity in bytes.
 const PIECE: u64 = 4096;
 
 /// A sparse device in memory.
@@ -61,37 +61,37 @@ impl MemoryDevice {
         self
     }
 
-    /// With a volatile cache, at least by name: the store then flushes.
+    /// Reports a volatile write cache, so that the store sends flushes.
     pub fn with_write_cache(mut self) -> Self {
         self.write_cache = true;
         self
     }
 
-    /// That cannot unmap.
+    /// Disables unmap support.
     pub fn without_unmap(mut self) -> Self {
         self.unmap = false;
         self.unmap_zeroes = false;
         self
     }
 
-    /// Whose unmap promises nothing: it leaves rubbish.
+    /// Makes unmapped ranges read as garbage.
     pub fn with_unmap_rubbish(mut self) -> Self {
         self.unmap_zeroes = false;
         self
     }
 
-    /// That lets others run before it carries a request out, as a real one does.
+    /// Yields before each request, as a real device does.
     pub fn with_waits(mut self) -> Self {
         self.waits = true;
         self
     }
 
-    /// Makes it larger (or smaller).
+    /// Resizes the device.
     pub fn set_size(&self, size: u64) {
         self.size.set(size);
     }
 
-    /// Takes it away: every request fails from now on.
+    /// Simulates removal: all later requests fail.
     pub fn remove(&self) {
         self.gone.set(true);
     }

@@ -1,25 +1,25 @@
-//! Steps that a test can leave out on purpose, to show that the tests notice.
+//! Injected bugs, used to verify that the tests detect them.
 //!
-//! Without the feature `planted-bugs` [`is`] is always false and costs nothing.
+//! Without the feature `planted-bugs`, [`is`] is always false and has no cost.
 
 /// A step that is left out or done too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A copied or zeroed cluster is not durable when an extent page names it.
+    /// An extent page references a copied or zeroed cluster before it is durable.
     ExtentBeforeData,
     /// The root page is written before the chain pages that it names are durable.
     RootBeforeChain,
-    /// Clusters are given to others before the metadata that named them is durably gone.
+    /// Clusters are reused before the removal of their references is durable.
     ReuseBeforeUnnamed,
     /// A commit is reported before it is durable.
     CommitNotDurable,
-    /// A snapshot in the making bears no mark.
+    /// A snapshot that is being created is not marked.
     NoMark,
-    /// Half-made and half-deleted snapshots are taken for whole ones.
+    /// Partially created or deleted snapshots are treated as complete.
     NoRepair,
-    /// Metadata pages that nothing names any more are not given back.
+    /// Unreferenced metadata pages are not freed.
     LeakPages,
-    /// The clusters of a deleted snapshot that its clone has of its own are not given back.
+    /// Clusters of a deleted snapshot that its clone has overwritten are not freed.
     LeakClusters,
     /// A new cluster is not zeroed on a disk that may show old data.
     NoZeroing,
@@ -54,19 +54,19 @@ thread_local! {
     static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
-/// Plants a bug for this thread, or removes it.
+/// Injects a bug on this thread, or removes it.
 #[cfg(feature = "planted-bugs")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);
 }
 
-/// Whether this bug is planted.
+/// Whether this bug is injected.
 #[cfg(feature = "planted-bugs")]
 pub(crate) fn is(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
 }
 
-/// Whether this bug is planted: never.
+/// Always false: bug injection is disabled.
 #[cfg(not(feature = "planted-bugs"))]
 #[inline]
 pub(crate) const fn is(_bug: Bug) -> bool {

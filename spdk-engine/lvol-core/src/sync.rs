@@ -1,6 +1,6 @@
-//! Waiting within one thread: lists of wakers, a mutex, gates and epochs for I/O.
+//! Single-threaded async synchronization: wait lists, a mutex, and gates and epochs for I/O.
 //!
-//! Nothing here crosses threads. A future that is dropped while it waits leaves nothing behind.
+//! Dropping a waiting future is safe.
 
 use std::{
     cell::{Cell, RefCell},
@@ -9,7 +9,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-/// Futures that wait for a condition; whoever may have changed it calls [`WaitList::wake_all`].
+/// Futures waiting for a condition. Code that may have changed the condition calls [`WaitList::wake_all`].
 #[derive(Debug, Default)]
 pub(crate) struct WaitList(RefCell<Vec<Waker>>);
 
@@ -19,7 +19,7 @@ impl WaitList {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Waits until `ready` answers something; it is asked at once and after each wake.
+    /// Waits until `ready` returns `Some`. It is called immediately and after each wakeup.
     pub(crate) async fn until<T>(&self, mut ready: impl FnMut() -> Option<T>) -> T {
         poll_fn(|context| match ready() {
             Some(value) => Poll::Ready(value),
@@ -59,7 +59,7 @@ impl Drop for LocalGuard<'_> {
     }
 }
 
-/// Counts what is in flight, can hold newcomers back and wait until nothing is left.
+/// Counts in-flight requests. Closing the gate blocks new requests and waits for the others to drain.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     inside: Cell<usize>,
@@ -67,7 +67,7 @@ pub(crate) struct Gate {
     waiting: WaitList,
 }
 
-/// Something in flight.
+/// Guard for one in-flight request.
 #[derive(Debug)]
 pub(crate) struct Inside<'a>(&'a Gate);
 
@@ -76,18 +76,18 @@ pub(crate) struct Inside<'a>(&'a Gate);
 pub(crate) struct Closed<'a>(&'a Gate);
 
 impl Gate {
-    /// Goes in, once the gate is open.
+    /// Waits until the gate is open, then enters.
     pub(crate) async fn enter(&self) -> Inside<'_> {
         self.waiting.until(|| (self.closed.get() == 0).then(|| self.enter_now())).await
     }
 
-    /// Goes in although the gate may be closed; for what the one who closed it waits for.
+    /// Enters even if the gate is closed. For work that an in-flight request depends on.
     pub(crate) fn enter_now(&self) -> Inside<'_> {
         self.inside.set(self.inside.get() + 1);
         Inside(self)
     }
 
-    /// Closes the gate and waits until nobody is inside.
+    /// Closes the gate and waits until no request is in flight.
     pub(crate) async fn close(&self) -> Closed<'_> {
         self.closed.set(self.closed.get() + 1);
         let closed = Closed(self);
@@ -112,7 +112,7 @@ impl Drop for Closed<'_> {
     }
 }
 
-/// Tells when everything that began before a moment has ended, without holding newcomers back.
+/// Waits for requests that started before a given point, without blocking new ones.
 #[derive(Debug, Default)]
 pub(crate) struct Epochs {
     now: Cell<u64>,
@@ -120,7 +120,7 @@ pub(crate) struct Epochs {
     waiting: WaitList,
 }
 
-/// Something that began in an epoch.
+/// Guard for a request that started in an epoch.
 #[derive(Debug)]
 pub(crate) struct InEpoch<'a>(&'a Epochs, u64);
 
@@ -130,7 +130,7 @@ impl Epochs {
         InEpoch(self, self.now.get())
     }
 
-    /// Waits until all have ended that entered before this call.
+    /// Waits for all requests that entered before this call.
     pub(crate) async fn drain(&self) {
         let last = self.now.get();
         self.now.set(last + 1);

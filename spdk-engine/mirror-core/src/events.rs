@@ -1,36 +1,35 @@
-//! What goes into the core and what comes out: inputs, actions, results, reasons.
+//! Inputs, actions, results and reasons of the mirror state machine.
 //!
-//! *What it is.* The whole vocabulary between the core and whoever runs it (the engine's device, the simulator).
-//! Plain values without behaviour.
+//! These plain values are the entire interface between the mirror and its driver (the engine's bdev or the simulator).
 //!
-//! *Duties of the runner.*
-//! - Carry out actions in the order given; feed every outcome back as an input; call in one thread at a time.
-//! - Every [`Action::LegIo`] gets exactly one [`Input::LegDone`] while its leg is up. When a connection is lost, one
-//!   [`Input::LegLost`] may stand for all I/O that was in flight on it; after it nothing may touch the buffers of
-//!   that I/O. `LegDone` for I/O that the core no longer knows is ignored.
-//! - A replica whose instance changed since it was promoted or since the last session has perhaps lost what was not
-//!   flushed: `LegBack` says so. Between promote and connect, the leg is given to the core as not up.
-//! - [`Input::LegBack`] is sent only on a new session, after the replica has ended and drained the old one (rule 13).
-//! - After [`Action::LegDrop`] the connection is ended and its I/O is answered (`LegDone` with any result, or one
-//!   `LegLost`); only then may the leg number be used again.
-//! - The payload of a host write is captured once before `Input::Host` (rule 4) and is kept until every `LegIo` that
-//!   names it is done, which may be after `HostDone` if a leg was dropped meanwhile.
-//! - Every [`Action::Swap`] gets exactly one [`Input::SwapAnswer`], within the runner's own deadline
-//!   ([`SwapOutcome::Unknown`] when it passed).
-//! - After [`Event::Checkpointed`] the runner merges the checkpoints of [`crate::Mirror::record`] into the membership record, and
-//!   retries until that succeeds. When the core has ended, the runner does the same or passes them to the next opener (rule 24).
-//! - The time given with an input is read from the clock after the inputs before it had arrived. An engine that was
-//!   stopped in between must not answer a read by a time from before the stop (rule 16).
-//! - A meta write is durable when it is answered (force unit access, or a flush after it). `MetaIo` is answered as
-//!   `LegIo` is, but a read that succeeded by [`Input::MetaRead`].
-//! - Where checksums are kept ([`crate::Mirror::keeps_sums`]) the runner tells those of a host's write when it sends it
-//!   ([`crate::Mirror::note_sums`]), and those of what was read by `ReadDone`.
-//! - Hashes of the same blocks on two legs are equal only when the blocks are: the runner asks all legs under one key, drawn
-//!   anew for every rebuild and never shown to hosts.
-//! - A write of [`Payload::Copy`] fails with [`LegError::NoSpace`] only if a block that differs cannot be changed. All blocks
-//!   that can be changed have been written then (rule 27).
-//! - A transport that hangs is the runner's to end: its timeout turns it into `LegLost`. A disk that hangs behind one that
-//!   lives is found by the core, which asks for [`Action::LegReset`].
+//! *Driver requirements.*
+//! - Perform actions in the given order, feed every outcome back as an input, and call from one thread at a time.
+//! - Complete every [`Action::LegIo`] with exactly one [`Input::LegDone`] while its leg is up. When a connection is
+//!   lost, one [`Input::LegLost`] may replace the completions of all its in-flight I/O, whose buffers must not be
+//!   accessed afterwards. The mirror ignores `LegDone` for unknown I/O.
+//! - Report in `LegBack` whether the replica's boot ID has changed since its activation or its last session, because it
+//!   may then have lost unflushed writes. Between activation and connect, pass the leg to the mirror as not up.
+//! - Send [`Input::LegBack`] only for a new session, after the replica has ended and drained the old one (rule 13).
+//! - After [`Action::LegDrop`], close the connection and complete its I/O (`LegDone` with any result, or one
+//!   `LegLost`). Only then may the leg ID be reused.
+//! - Capture the payload of a host write once, before `Input::Host` (rule 4). Keep it until every `LegIo` that refers
+//!   to it has completed, which may be after `HostDone` if a leg was dropped.
+//! - Complete every [`Action::Swap`] with exactly one [`Input::SwapAnswer`] within the driver's own timeout. Report a
+//!   timeout as [`SwapOutcome::Unknown`].
+//! - After [`Event::Checkpointed`], merge the checkpoints of [`crate::Core::record`] into the membership record, and
+//!   retry until that succeeds. When the mirror has ended, do the same or pass them to the next opener (rule 24).
+//! - Read the time for an input after all earlier inputs have arrived. An engine that was suspended in between must not
+//!   complete a read based on a time from before the suspension (read lease, rule 16).
+//! - Complete a metadata write only when it is durable (force unit access, or a subsequent flush). Complete `MetaIo`
+//!   like `LegIo`, except that a successful read uses [`Input::MetaRead`].
+//! - If checksums are enabled ([`crate::Core::keeps_sums`]), report those of a host write when sending it
+//!   ([`crate::Core::note_sums`]), and those of a read in `ReadDone`.
+//! - Hash all legs with the same key, which is generated for each rebuild and never exposed to hosts. Equal hashes then
+//!   imply equal blocks.
+//! - Fail a write of [`Payload::Copy`] with [`LegError::NoSpace`] only if a block that differs cannot be changed, and
+//!   only after writing all blocks that can be changed (rule 27).
+//! - Time out a hung transport and report it as `LegLost`. The mirror itself detects a hung disk behind a live
+//!   transport and requests [`Action::LegReset`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,33 +38,34 @@ use crate::format::MetaError;
 use crate::membership::record::{Config, ConfigVersion, Head, HeadId, ReplicaId, SnapshotId, TreeVersion};
 use crate::rollback::Rollback;
 
-/// A point in time in nanoseconds of a clock that never goes back and that runs on while the machine is suspended
-/// (rule 16). Only differences count.
+/// Time in nanoseconds on a monotonic clock that keeps running while the machine is suspended (rule 16). Only
+/// differences are meaningful.
 pub type Nanos = u64;
 
-/// Number of a leg (a connection to one replica); chosen by the runner, below [`crate::LEGS_MAX`].
+/// ID of a leg (a connection to one replica). The driver chooses it below [`crate::LEGS_MAX`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LegId(pub u32);
 
-/// Number of a host command; chosen by the runner, unique among commands in flight.
+/// ID of a host command. The driver chooses it to be unique among in-flight commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub u64);
 
-/// Number of an I/O on a leg; chosen by the core, never used twice in one run.
+/// ID of an I/O on a leg. The mirror chooses it and never reuses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IoId(pub u64);
 
-/// Number of a swap; chosen by the core, never used twice in one run.
+/// ID of a membership update. The mirror chooses it and never reuses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SwapId(pub u64);
 
-/// Number of a copy buffer of `copy_window_blocks`, below [`crate::Mirror::copy_slots`].
+/// Index of a copy buffer of `copy_window_blocks`, below [`crate::Core::copy_slots`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopySlot(pub u32);
 
-/// What a command does. The same for hosts and for legs.
+/// I/O operation of a host or a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-// A tag of its own: packed into `fua`, each comparison takes several instructions, a dozen times for every write.
+// Forces a separate tag. With the tag packed into `fua`, each of the dozen comparisons per write takes several
+// instructions.
 #[repr(u8)]
 pub enum Op {
     /// Read.
@@ -91,7 +91,7 @@ impl Op {
     }
 }
 
-/// What is done with a leg's meta area, in blocks of [`crate::format::META_BLOCK_BYTES`].
+/// Operation on a leg's metadata area, in blocks of [`crate::meta::META_BLOCK_BYTES`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaOp {
     /// Read blocks.
@@ -110,16 +110,16 @@ pub enum MetaOp {
     },
 }
 
-/// Where the data of a leg's I/O lies.
+/// Data buffer of an I/O on a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Payload {
     /// The host command this I/O serves: its buffer for reads and writes; only a label for the other operations.
     Host(HostId),
     /// A copy buffer.
     Copy(CopySlot),
-    /// A block that nobody looks at: the runner gives each such read a buffer of its own.
+    /// One block whose content is ignored. The driver provides a separate buffer for each such read.
     Probe,
-    /// No data (flushes that the core itself asks for).
+    /// No data. Used for flushes that the mirror itself issues.
     None,
 }
 
@@ -132,13 +132,13 @@ pub enum LegError {
     /// The disk cannot read or write these blocks.
     #[error("media error")]
     Media,
-    /// It read something else than what was written there.
+    /// The data that was read does not match its checksum.
     #[error("checksum error")]
     Corrupt,
-    /// The replica refused the session: a newer epoch exists.
+    /// The replica rejected the session because a newer epoch exists.
     #[error("fenced by a newer epoch")]
     Fenced,
-    /// The disk has no room.
+    /// The disk has no free space.
     #[error("no space")]
     NoSpace,
     /// Any other definite failure.
@@ -149,10 +149,10 @@ pub enum LegError {
 /// Why a host command failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum HostError {
-    /// This engine is no longer the volume's: retry on another path. Nothing is known about the outcome.
+    /// This engine no longer owns the volume. The outcome is unknown, and the host should retry on another path.
     #[error("path gone")]
     PathGone,
-    /// No member could read or write these blocks.
+    /// No in-sync replica could read or write these blocks.
     #[error("media error")]
     Media,
     /// Too few replicas have space for the change (rule 27); the blocks hold what they held before, or part of the new data.
@@ -180,49 +180,49 @@ impl HostError {
 /// Result of a host command.
 pub type HostResult = Result<(), HostError>;
 
-/// Arbiter's answer to a swap.
+/// Response of the membership store to a membership update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "there is one for each membership update, and it is not stored")]
 pub enum SwapOutcome {
-    /// The record is now what was proposed.
+    /// The proposed record was stored.
     Committed,
-    /// The record was not what was expected; here is what it is.
+    /// The stored record did not have the expected version.
     Refused {
-        /// The record as the arbiter holds it.
+        /// The stored record.
         current: Config,
     },
-    /// Nobody knows: timed out, or the connection broke.
+    /// The outcome is unknown because the request timed out or the connection failed.
     Unknown,
 }
 
-/// Why a leg leaves.
+/// Reason why a leg is dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DropReason {
-    /// Its connection did not come back within the grace window.
+    /// The leg did not reconnect within the grace window.
     Lost,
-    /// It failed a write that others have.
+    /// The leg failed a write that succeeded on other legs.
     WriteFailed(LegError),
-    /// It answers, but with nothing that tells whether its session holds (rule 16).
+    /// The leg responds only with errors that do not confirm its session (read lease, rule 16).
     Unusable(LegError),
-    /// Its disk lost acknowledged writes that were not flushed (rule 1).
+    /// The replica's disk lost acknowledged writes that were not flushed (rule 1).
     CacheLost,
-    /// It was restored to an earlier image (rule 24).
+    /// The replica was restored to an earlier image (rule 24).
     RolledBack,
-    /// Its meta area cannot be read or written.
+    /// The replica's metadata area cannot be read or written.
     MetaFailed(LegError),
-    /// Copying to it failed.
+    /// Copying to the replica failed.
     CopyFailed(LegError),
-    /// No member could deliver the blocks to copy.
+    /// No in-sync replica could read the blocks to copy.
     NoSource,
-    /// It did not take a snapshot that the other members have (rule 19).
+    /// The replica failed to take a snapshot that the other in-sync replicas have (rule 19).
     SnapshotMissed,
-    /// It cannot hold what the volume is reverted to (rule 19).
+    /// The replica could not create the new head of a revert (rule 19).
     RevertMissed,
-    /// The runner asked.
+    /// The driver requested the removal.
     Removed,
     /// The engine stopped or closed.
     Stopped,
-    /// Its number was in use, or its replica is a member or joiner already.
+    /// The leg ID is in use, or the replica is already in sync or being rebuilt.
     Refused,
 }
 
@@ -247,10 +247,10 @@ impl DropReason {
     }
 }
 
-/// Why a swap is asked for.
+/// Reason for a membership update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum SwapReason {
-    /// Members leave (rule 6).
+    /// Replicas leave the in-sync set (rule 6).
     Leave,
     /// Replicas start rebuilding (rule 8).
     StartRebuild,
@@ -258,13 +258,13 @@ pub enum SwapReason {
     AbandonRebuild,
     /// A rebuilt replica joins (rule 10).
     Join,
-    /// All members have a snapshot (rule 19).
+    /// All in-sync replicas have taken a snapshot (rule 19).
     Snapshot,
-    /// The volume holds what a snapshot held (rules 9 and 19).
+    /// The volume is reverted to a snapshot (rules 9 and 19).
     Revert,
-    /// The volume is larger (rule 20).
+    /// The volume is expanded (rule 20).
     Expand,
-    /// The device is closed in order.
+    /// The volume is closed cleanly.
     Close,
 }
 
@@ -284,169 +284,169 @@ impl SwapReason {
     }
 }
 
-/// Why the volume did not become larger.
+/// Reason why an expansion failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExpandError {
-    /// It never shrinks.
-    #[error("num_blocks: the volume has {size_blocks} blocks: only a larger number is allowed")]
+    /// The requested size does not exceed the current size.
+    #[error("num_blocks must be larger than the current size of {size_blocks} blocks")]
     NotLarger {
-        /// Blocks that it has.
+        /// Current size in blocks.
         size_blocks: u64,
     },
-    /// No layout of meta areas fits.
-    #[error("num_blocks is {num_blocks}: no layout of the meta areas is that large")]
+    /// No metadata layout supports the requested size.
+    #[error("num_blocks is {num_blocks}, which exceeds the largest size that the metadata layout supports")]
     Layout {
-        /// What was asked for.
+        /// Requested size in blocks.
         num_blocks: u64,
     },
-    /// Members may differ.
-    #[error("members are still being made equal after an unclean stop ({regions} regions): try again later")]
+    /// A resync is in progress.
+    #[error("replicas are still being resynchronized after an unclean shutdown ({regions} regions): try again later")]
     Unequal {
-        /// Regions left; 0 when all of the volume is copied.
+        /// Number of dirty regions left, or 0 during a full resync.
         regions: u32,
     },
-    /// Somebody is copied to.
+    /// A rebuild is in progress.
     #[error("a replica is being rebuilt: try again later")]
     Rebuilding,
-    /// One thing at a time.
-    #[error("a snapshot, a revert or another expansion is under way: try again later")]
+    /// Another operation is in progress.
+    #[error("a snapshot, a revert or another expansion is in progress: try again later")]
     Busy,
-    /// All or nothing.
-    #[error("{missing:?} have no room for it")]
+    /// Not all in-sync replicas were expanded.
+    #[error("replicas {missing:?} have not been expanded to the new size")]
     NotGrown {
-        /// Members that are too small.
+        /// In-sync replicas that are too small.
         missing: BTreeSet<ReplicaId>,
     },
-    /// The hold ended before the swap could be asked for.
-    #[error("it took longer than hosts may be held back")]
+    /// The pause of host writes timed out before the membership update was sent.
+    #[error("the expansion exceeded the time limit for pausing host writes")]
     TooSlow,
-    /// A member could not flush.
-    #[error("a member could not flush: {0}")]
+    /// An in-sync replica could not flush.
+    #[error("an in-sync replica could not flush: {0}")]
     Flush(LegError),
     /// The volume is being closed, or is closed.
     #[error("the volume is being closed")]
     Closing,
-    /// The engine stopped. Whether the record has the size is unknown; whoever opens it next knows.
-    #[error("the engine stopped meanwhile")]
+    /// The engine stopped. The next open shows whether the new size was recorded.
+    #[error("the engine stopped during the expansion")]
     Stopped,
 }
 
-/// Why there is no snapshot. What replicas have taken under its name is to be deleted.
+/// Reason why a snapshot failed. The caller must delete any snapshots that replicas have taken under its ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Members may differ.
-    #[error("members are still being made equal after an unclean stop ({regions} regions): try again later")]
+    /// A resync is in progress.
+    #[error("replicas are still being resynchronized after an unclean shutdown ({regions} regions): try again later")]
     Unequal {
-        /// Regions left; 0 when all of the volume is copied.
+        /// Number of dirty regions left, or 0 during a full resync.
         regions: u32,
     },
     /// An in-sync replica has reconnected, and may have been restored to an image without the snapshot (rule 24).
     #[error("a replica reconnected while the snapshot was being taken; try again")]
     Reconnected,
-    /// One at a time.
-    #[error("snapshot {other} is being taken: only one at a time is allowed")]
+    /// Another snapshot is in progress.
+    #[error("snapshot {other} is being taken: try again when it has finished")]
     Busy {
-        /// The other one.
+        /// The snapshot in progress.
         other: SnapshotId,
     },
     /// The volume is being reverted.
     #[error("the volume is being reverted to head {head}")]
     Reverting {
-        /// What it will hold then.
+        /// The new head.
         head: HeadId,
     },
-    /// The volume is becoming larger.
+    /// The volume is being expanded.
     #[error("the volume is being expanded: try again later")]
     Expanding,
-    /// The hold ended before all was done.
-    #[error("it took longer than hosts may be held back")]
+    /// The pause of host writes timed out before the snapshot was complete.
+    #[error("the snapshot exceeded the time limit for pausing host writes")]
     TooSlow,
-    /// Nobody is waited for under that name; the hold may have ended meanwhile.
-    #[error("it is not being taken, or no longer")]
+    /// No snapshot with this ID is in progress. It may have timed out.
+    #[error("the snapshot is not in progress; it may have timed out")]
     NotHeld,
-    /// No member has it.
-    #[error("no member has taken it")]
+    /// No in-sync replica took the snapshot.
+    #[error("no in-sync replica took the snapshot")]
     NobodyTookIt,
-    /// Members without it cannot leave.
-    #[error("{missed:?} did not take it, and the in-sync set may not shrink so far")]
+    /// The replicas that missed the snapshot cannot leave the in-sync set.
+    #[error("replicas {missed:?} did not take the snapshot, and the in-sync set would be too small without them")]
     MayNotShrink {
-        /// Which.
+        /// Replicas that missed the snapshot.
         missed: Vec<ReplicaId>,
     },
-    /// The last member could not flush.
-    #[error("the last member could not flush: {0}")]
+    /// The last in-sync replica could not flush.
+    #[error("the last in-sync replica could not flush: {0}")]
     Flush(LegError),
-    /// The runner gave it up.
-    #[error("it was given up")]
+    /// The driver aborted the snapshot.
+    #[error("the snapshot was aborted")]
     Aborted,
     /// The volume is being closed, or is closed.
     #[error("the volume is being closed")]
     Closing,
-    /// The engine stopped. Whether the record names it is unknown.
-    #[error("the engine stopped meanwhile")]
+    /// The engine stopped. The snapshot may or may not have been recorded.
+    #[error("the engine stopped during the snapshot")]
     Stopped,
 }
 
-/// Why the volume was not reverted. What replicas have made under the name of the new head is to be deleted.
+/// Reason why a revert failed. The caller must delete any heads that replicas have created under the new ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RevertError {
     /// An in-sync replica has reconnected, and may have been restored to an image without the new head (rule 24).
     #[error("a replica reconnected while the volume was being reverted; try again")]
     Reconnected,
-    /// Hosts use the volume.
-    #[error("{commands} commands of hosts are under way: no host may be attached")]
+    /// Hosts are using the volume.
+    #[error("{commands} host commands are in flight: detach all hosts first")]
     HostsActive {
-        /// How many.
+        /// Number of in-flight commands.
         commands: u32,
     },
-    /// One at a time.
-    #[error("{other} is under way: only one snapshot or revert at a time is allowed")]
+    /// Another operation is in progress.
+    #[error("{other} is in progress: only one snapshot or revert can run at a time")]
     Busy {
-        /// The snapshot or the head.
+        /// The snapshot or head of that operation.
         other: String,
     },
-    /// Its time was over before the record was to be changed.
-    #[error("it took longer than allowed")]
+    /// The revert timed out before the membership update was sent.
+    #[error("the revert timed out")]
     TooSlow,
-    /// Nobody is waited for under that name.
-    #[error("it is not under way, or no longer")]
+    /// No revert with this ID is in progress.
+    #[error("the revert is not in progress; it may have timed out")]
     NotReady,
-    /// No member has the new head.
-    #[error("no member holds that snapshot")]
+    /// No in-sync replica has the new head.
+    #[error("no in-sync replica holds the snapshot")]
     NobodyHoldsIt,
-    /// Members without it cannot leave.
-    #[error("{missed:?} cannot hold it, and the in-sync set may not shrink so far")]
+    /// The replicas without the new head cannot leave the in-sync set.
+    #[error("replicas {missed:?} cannot be reverted, and the in-sync set would be too small without them")]
     MayNotShrink {
-        /// Which.
+        /// Replicas without the new head.
         missed: Vec<ReplicaId>,
     },
-    /// The runner gave it up.
-    #[error("it was given up")]
+    /// The driver aborted the revert.
+    #[error("the revert was aborted")]
     Aborted,
     /// The volume is being closed, or is closed.
     #[error("the volume is being closed")]
     Closing,
-    /// The engine stopped. Whether the record names the new head is unknown.
-    #[error("the engine stopped meanwhile")]
+    /// The engine stopped. The new head may or may not have been recorded.
+    #[error("the engine stopped during the revert")]
     Stopped,
 }
 
-/// Why the core stopped for good.
+/// Reason why the mirror stopped permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopReason {
-    /// A replica refused the session: a newer epoch exists.
+    /// A replica rejected the session because a newer epoch exists.
     Fenced {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// The arbiter's record belongs to another engine, epoch or lineage.
+    /// The stored membership record belongs to another engine, epoch or lineage.
     Superseded {
-        /// What the record says.
+        /// Version of the stored record.
         current: ConfigVersion,
     },
-    /// The last member lost acknowledged writes (rule 1).
+    /// The last in-sync replica lost acknowledged writes (rule 1).
     CacheLost {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
     /// An in-sync replica that cannot leave was rolled back (rule 24). The volume is to be opened again.
@@ -454,12 +454,12 @@ pub enum StopReason {
         /// The replica's leg.
         leg: LegId,
     },
-    /// The last member could not flush while closing; the record does not say "clean".
+    /// The last in-sync replica could not flush during a close. The record stays unclean.
     CloseFailed {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// The volume was reverted: what its members serve is not the volume any more. It is to be opened anew.
+    /// The volume was reverted, so the replicas are serving an obsolete head. The volume must be reopened.
     Reverted,
 }
 
@@ -477,72 +477,72 @@ impl StopReason {
     }
 }
 
-/// What came of blocks that are not as they should be.
+/// Outcome of an attempt to repair corrupt blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RotOutcome {
-    /// They were written anew with what another member holds.
+    /// The blocks were rewritten from another in-sync replica.
     Repaired,
-    /// No member holds what was written there: reads fail until the blocks are written.
+    /// No in-sync replica has the correct data. Reads fail until the blocks are overwritten.
     Lost,
-    /// Members differ, and nothing tells who is right.
+    /// The replicas differ, and no checksum identifies the correct one.
     Undecided,
 }
 
-/// What happened, for logs, metrics and conditions. Only [`Event::Checkpointed`] requires an action of the runner.
+/// Notification for logs, metrics and conditions. Only [`Event::Checkpointed`] requires the driver to act.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A leg's connection is lost; the grace window runs.
+    /// A leg lost its connection, and the grace window has started.
     LegLost {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// A leg has not answered for long, although it is connected and its peers answer: it is ended.
+    /// A connected leg has stopped responding while its peers still respond. Its connection is reset.
     LegHung {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// A leg is back and its I/O is being replayed.
+    /// A leg has reconnected, and its I/O is being replayed.
     LegBack {
-        /// Which.
+        /// The leg.
         leg: LegId,
-        /// I/O sent again.
+        /// Number of replayed I/Os.
         replayed: u32,
     },
-    /// Most members are lost at once: the engine is the suspect and ejects nobody (rule 12).
+    /// Most in-sync replicas were lost together. The engine suspects its own connectivity and ejects none (rule 12).
     Suspect,
     /// `S` may not shrink further: acknowledgements wait (rule 6).
     Frozen,
-    /// Acknowledgements that waited go on.
+    /// Acknowledgements have resumed.
     Thawed,
-    /// A member could not read blocks; another was asked.
+    /// A read failed on one replica and is retried on another.
     ReadFailed {
-        /// Which.
+        /// The leg.
         leg: LegId,
         /// First block.
         lba: u64,
-        /// Count.
+        /// Number of blocks.
         blocks: u32,
-        /// Why.
+        /// The error.
         error: LegError,
     },
-    /// A leg holds something else than the volume does.
+    /// Data corruption was detected on a leg.
     Rot {
-        /// Which.
+        /// The leg.
         leg: LegId,
         /// First block.
         lba: u64,
-        /// Count.
+        /// Number of blocks.
         blocks: u32,
-        /// What came of it.
+        /// Outcome of the repair.
         outcome: RotOutcome,
     },
-    /// All of the volume was compared.
+    /// A scrub reached the end of the volume.
     Scrubbed,
-    /// A write failed on some members and the range was made equal on all of them.
+    /// A write failed on some in-sync replicas, and its range was resynchronized on all of them.
     RangeRepaired {
         /// First block.
         lba: u64,
-        /// Count.
+        /// Number of blocks.
         blocks: u32,
     },
     /// Checkpoints were confirmed that the membership record may lack.
@@ -560,46 +560,46 @@ pub enum Event {
         /// The new record.
         config: Box<Config>,
     },
-    /// The outcome of a swap is unknown; it is tried again until it is settled (rule 7).
+    /// The outcome of a membership update is unknown. It is retried until the outcome is known (rule 7).
     SwapUnknown {
-        /// Which.
+        /// ID of the update.
         swap: SwapId,
     },
-    /// Copying to a replica began.
+    /// A rebuild has started.
     RebuildStarted {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
     },
     /// A replica joined `S`.
     Joined {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
     },
-    /// All members are equal after an unclean stop: no region is inherited any more, or, without bits, the full copy
-    /// is done and hosts are served.
+    /// The resync after an unclean shutdown is complete: no dirty region remains or, without a write-intent bitmap, the
+    /// full copy is done and hosts are served.
     Equalised,
-    /// A member that cannot leave cannot keep its meta area; it is tried again. As long as it does not carry the record,
-    /// acknowledgements wait.
+    /// The metadata area of an in-sync replica that cannot leave has failed, and the I/O is retried. Acknowledgements
+    /// wait until its superblock has the current record.
     MetaFailed {
-        /// Which.
+        /// The leg.
         leg: LegId,
-        /// Why.
+        /// The error.
         error: LegError,
-        /// Why, when there is nothing to be written.
+        /// The cause, if the metadata could not be encoded.
         why: Option<MetaError>,
     },
     /// An in-sync replica has no space for a write to its metadata area (rule 27).
     MetaFull {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
     },
-    /// The runner asked to remove a member that must stay.
+    /// The driver requested the removal of an in-sync replica that must stay.
     RemoveRefused {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
 }
@@ -632,14 +632,14 @@ impl Event {
     }
 }
 
-/// What the core is told.
+/// Input to the mirror.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
     /// A host command. For `Flush`, `lba` and `blocks` are ignored.
     Host {
-        /// Its number.
+        /// ID of the command.
         id: HostId,
-        /// What to do.
+        /// The operation.
         op: Op,
         /// First block.
         lba: u64,
@@ -648,77 +648,76 @@ pub enum Input {
     },
     /// An I/O on a leg is done.
     LegDone {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which I/O.
+        /// ID of the I/O.
         io: IoId,
-        /// How it ended.
+        /// The result.
         result: Result<(), LegError>,
     },
-    /// A read of a leg's meta area succeeded. One that failed is told by `LegDone`.
+    /// A read of a leg's metadata area succeeded. A failure is reported with `LegDone`.
     MetaRead {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which I/O.
+        /// ID of the I/O.
         io: IoId,
         /// The bytes.
         data: Arc<[u8]>,
     },
-    /// The data of a read of a leg has come, where checksums are kept ([`crate::Mirror::to_check`]). Else, and when it
-    /// failed, that is told by `LegDone`.
+    /// A read whose checksums must be verified ([`crate::Core::to_check`]) succeeded. Other reads and failures are
+    /// reported with `LegDone`.
     ReadDone {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which I/O.
+        /// ID of the I/O.
         io: IoId,
-        /// A checksum for each piece that lies wholly in the range, in order.
+        /// One checksum for each checksum block that lies entirely within the range, in order.
         sums: Arc<[u32]>,
     },
-    /// Checksums of a leg's blocks, in order, as [`Action::SumIo`] asked for. What could not be read is told by
-    /// `LegDone`.
+    /// Successful completion of [`Action::SumIo`]. A failure is reported with `LegDone`.
     Sums {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which I/O.
+        /// ID of the I/O.
         io: IoId,
-        /// One for each piece that lies wholly in the range.
+        /// One checksum for each checksum block that lies entirely within the range, in order.
         sums: Arc<[u32]>,
     },
-    /// All of the volume is to be read and compared, from a block on. One that is under way begins anew.
+    /// Starts a scrub at the given block. A scrub in progress is restarted.
     ScrubBegin {
-        /// Where; 0 is all of it.
+        /// First block. 0 scrubs the whole volume.
         from: u64,
-        /// Bytes of the volume in a second; 0: as fast as hosts hardly notice.
+        /// Rate limit in volume bytes per second. 0 adapts the rate to protect host latency.
         bytes_per_s: u64,
     },
-    /// Enough of that.
+    /// Stops the scrub.
     ScrubEnd,
-    /// Hashes of a leg's blocks, in order. What could not be read or is not offered is told by `LegDone`.
+    /// Hashes of a leg's blocks, in order. A failed or unsupported request is reported with `LegDone`.
     Hashes {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Which I/O.
+        /// ID of the I/O.
         io: IoId,
-        /// [`crate::HASH_BYTES`] for each piece of `hash_blocks`; the last piece may be shorter.
+        /// [`crate::HASH_BYTES`] for each chunk of `hash_blocks`. The last chunk may be shorter.
         data: Arc<[u8]>,
     },
     /// A leg's connection is lost; everything in flight on it has an unknown outcome.
     LegLost {
-        /// Which.
+        /// The leg.
         leg: LegId,
-        /// The restart was announced: the longer grace window counts.
+        /// Whether the restart was announced, in which case the longer grace window applies.
         announced: bool,
     },
     /// A leg has a new session of the same epoch; the replica drained the old one first.
     LegBack {
-        /// Which.
+        /// The leg.
         leg: LegId,
         /// The replica's disk may have lost writes that were not flushed (its machine lost power).
         cache_lost: bool,
     },
-    /// A leg's replica has this instance now. Before the `LegBack` of a session with a changed one, and after `AddLeg`.
+    /// Reports the boot ID of a leg's replica. Send it after `AddLeg`, and before `LegBack` if the ID has changed.
     LegInstance {
-        /// Which.
+        /// The leg.
         leg: LegId,
         /// See [`crate::ReplicaFacts`].
         instance: String,
@@ -730,234 +729,235 @@ pub enum Input {
         /// The requested number.
         count: u32,
     },
-    /// A replica refused a new session for good: it was promoted to a newer epoch (rule 13). The core stops.
+    /// A replica permanently rejected a new session because it was activated for a newer epoch (rule 13). The mirror
+    /// stops.
     LegFenced {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// The arbiter's answer.
+    /// Response of the membership store.
     SwapAnswer {
-        /// To which swap.
+        /// ID of the membership update.
         swap: SwapId,
-        /// What it said.
+        /// Outcome of the update.
         outcome: SwapOutcome,
     },
-    /// A connected replica outside `S` is to be rebuilt.
+    /// Starts rebuilding a connected replica that is outside `S`.
     AddLeg {
-        /// Its number.
+        /// ID of the new leg.
         leg: LegId,
-        /// Its name.
+        /// Name of the replica.
         replica: ReplicaId,
-        /// It is on this machine.
+        /// Whether the replica is on this node.
         local: bool,
-        /// It has a meta area. Not used when the core was opened without any.
+        /// Whether the replica has a metadata area. Ignored if the mirror was opened without metadata areas.
         meta: bool,
     },
-    /// A replica is to leave in order.
+    /// Removes a replica gracefully.
     RemoveLeg {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// A replica that is being rebuilt and has no leg is to leave the record. Ignored when it has one, or is not in `R`.
+    /// Removes a rebuild target that has no leg from the record. Ignored if the replica has a leg or is not in `R`.
     Abandon {
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
     },
-    /// A snapshot is to be taken: hold changes back, for at most so long. Answered by `SnapshotHeld` or `SnapshotDone`.
+    /// Starts a snapshot and pauses writes. The response is `SnapshotHeld` or `SnapshotDone`.
     SnapshotBegin {
-        /// Its name; never used before.
+        /// ID of the snapshot, which must not have been used before.
         id: SnapshotId,
-        /// Longest hold.
+        /// Maximum duration of the pause.
         hold_ns: Nanos,
     },
-    /// These replicas have the snapshot. Answered by `SnapshotDone`.
+    /// Reports which replicas have taken the snapshot. The response is `SnapshotDone`.
     SnapshotTaken {
-        /// Which.
+        /// ID of the snapshot.
         id: SnapshotId,
-        /// Who has it.
+        /// Replicas that have the snapshot.
         replicas: BTreeSet<ReplicaId>,
     },
-    /// There will be no such snapshot. Nothing happens when the record may name it already.
+    /// Aborts a snapshot. Ignored if the snapshot may already be recorded.
     SnapshotAbort {
-        /// Which.
+        /// ID of the snapshot.
         id: SnapshotId,
     },
-    /// The volume is to become larger; these replicas have room for it, data and meta area, durably. Hold changes back, for at
-    /// most so long. Answered by `ExpandDone`.
+    /// Expands the volume, pausing writes meanwhile. The response is `ExpandDone`.
     Expand {
-        /// Blocks that it is to have.
+        /// New size in blocks.
         num_blocks: u64,
-        /// Who has room.
+        /// Replicas whose data and metadata areas have been durably expanded.
         grown: BTreeSet<ReplicaId>,
-        /// Longest time until the record is to be changed.
+        /// Time limit for sending the membership update.
         hold_ns: Nanos,
     },
-    /// The volume is to hold what a snapshot held. No host may be attached. Answered by `RevertReady` or `RevertDone`.
+    /// Starts a revert to a snapshot. No host may be attached. The response is `RevertReady` or `RevertDone`.
     RevertBegin {
-        /// What the volume will hold then, and the snapshot; its name was never used before.
+        /// The new head and its parent snapshot. The head ID must not have been used before.
         head: Head,
-        /// Longest time that it may take until the record is to be changed.
+        /// Time limit for sending the membership update.
         within_ns: Nanos,
     },
-    /// These replicas have made that head, beside the one that they serve. Answered by `RevertDone`.
+    /// Reports which replicas have created the new head alongside their current one. The response is `RevertDone`.
     RevertPrepared {
-        /// Which.
+        /// ID of the new head.
         id: HeadId,
-        /// Who has it.
+        /// Replicas that have the new head.
         replicas: BTreeSet<ReplicaId>,
     },
-    /// There will be no such revert. Nothing happens when the record may name it already.
+    /// Aborts a revert. Ignored if the revert may already be recorded.
     RevertAbort {
-        /// Which.
+        /// ID of the new head.
         id: HeadId,
     },
     /// Finish, flush, record a clean close.
     Close,
-    /// So much may be copied by rebuilds in a second, from now on.
+    /// Sets the rate limit of rebuilds.
     CopyLimit {
-        /// 0: any number.
+        /// Bytes per second, or 0 for no limit.
         bytes_per_s: u64,
     },
     /// Time passed (asked for by [`Action::WakeAt`]).
     Tick,
 }
 
-/// What the core asks for.
+/// Request from the mirror to its driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send an I/O to a leg.
     LegIo {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Number of the I/O, to be given back in `LegDone`.
+        /// ID of the I/O, to be returned in `LegDone`.
         io: IoId,
-        /// What to do.
+        /// The operation.
         op: Op,
         /// First block.
         lba: u64,
         /// Number of blocks.
         blocks: u32,
-        /// Where the data lies.
+        /// Data buffer.
         payload: Payload,
     },
-    /// Read or write a leg's meta area, on the session that carries its data.
+    /// Read or write a leg's metadata area, on the same session as its data.
     MetaIo {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Number of the I/O, to be given back in `LegDone` or `MetaRead`.
+        /// ID of the I/O, to be returned in `LegDone` or `MetaRead`.
         io: IoId,
-        /// What to do.
+        /// The operation.
         op: MetaOp,
     },
-    /// Ask for hashes of a leg's blocks, all under one key that hosts do not know.
+    /// Request hashes of a leg's blocks, using a key that is unknown to hosts.
     HashIo {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Number of the I/O, to be given back in `LegDone` or `Hashes`.
+        /// ID of the I/O, to be returned in `LegDone` or `Hashes`.
         io: IoId,
         /// First block.
         lba: u64,
         /// Number of blocks.
         blocks: u32,
     },
-    /// Read blocks of a leg and tell their checksums.
+    /// Read blocks from a leg and report their checksums.
     SumIo {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// Number of the I/O, to be given back in `LegDone` or `Sums`.
+        /// ID of the I/O, to be returned in `LegDone` or `Sums`.
         io: IoId,
         /// First block.
         lba: u64,
         /// Number of blocks.
         blocks: u32,
     },
-    /// Answer the host.
+    /// Complete a host command.
     HostDone {
-        /// Which command.
+        /// ID of the command.
         id: HostId,
-        /// How it ended.
+        /// The result.
         result: HostResult,
     },
-    /// Ask the arbiter to replace the record of version `expect` by `next`.
+    /// Request that the membership store replace the record of version `expect` with `next`.
     Swap {
-        /// Number of the swap, to be given back in `SwapAnswer`.
+        /// ID of the membership update, to be returned in `SwapAnswer`.
         swap: SwapId,
-        /// What the record must be now.
+        /// Expected version of the stored record.
         expect: ConfigVersion,
-        /// What it becomes.
+        /// The new record.
         next: Box<Config>,
-        /// Why.
+        /// Reason for the update.
         reason: SwapReason,
     },
-    /// All members are equal, flushed and still: they are to take the snapshot now.
+    /// Take the snapshot now. All in-sync replicas are identical, flushed and quiesced.
     SnapshotHeld {
-        /// Which.
+        /// ID of the snapshot.
         id: SnapshotId,
-        /// Who is to take it.
+        /// Replicas that must take the snapshot.
         members: Vec<ReplicaId>,
     },
     /// How a snapshot ended.
     SnapshotDone {
-        /// Which.
+        /// ID of the snapshot.
         id: SnapshotId,
-        /// The version of the tree that has it.
+        /// Tree version that includes the snapshot, or the error.
         result: Result<TreeVersion, SnapshotError>,
     },
-    /// Nobody joins any more: the members are to make the new head from the snapshot, beside the one that they serve.
+    /// Create the new head from the snapshot, alongside the current head. No replica joins until the revert ends.
     RevertReady {
-        /// Its name.
+        /// ID of the new head.
         id: HeadId,
-        /// Who is to make it.
+        /// Replicas that must create the head.
         members: Vec<ReplicaId>,
     },
-    /// How a revert ended. On success `Stopped` follows: the volume is opened anew, with the new head.
+    /// Result of a revert. On success, `Stopped` follows, and the volume must be reopened with the new head.
     RevertDone {
-        /// Which.
+        /// ID of the new head.
         id: HeadId,
-        /// The version of the tree that has it.
+        /// Tree version that includes the new head, or the error.
         result: Result<TreeVersion, RevertError>,
     },
-    /// How an expansion ended. On success hosts may see the size: the record has it, and every member carries it (rule 20).
+    /// Result of an expansion. On success, the record and every in-sync replica have the new size, and it may be
+    /// published to hosts (rule 20).
     ExpandDone {
-        /// Blocks that it was to have.
+        /// Requested size in blocks.
         num_blocks: u64,
-        /// Why it has not.
+        /// Result of the expansion.
         result: Result<(), ExpandError>,
     },
     /// Send `Tick` at this time. Replaces the previous request.
     WakeAt {
-        /// When.
+        /// The deadline.
         at: Nanos,
     },
-    /// End this connection with all that is in flight on it, and connect again. No `LegLost` need follow.
+    /// Close this connection, abort its in-flight I/O, and reconnect. No `LegLost` is required.
     LegReset {
-        /// Which.
+        /// The leg.
         leg: LegId,
     },
-    /// End this connection; do not reconnect by itself.
+    /// Close this connection and do not reconnect.
     LegDrop {
-        /// Which.
+        /// The leg.
         leg: LegId,
-        /// Why.
+        /// The reason.
         reason: DropReason,
     },
-    /// How far a rebuild is.
+    /// Progress of a rebuild.
     Progress {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
         /// Blocks copied.
         copied: u64,
-        /// Blocks in all.
+        /// Total number of blocks.
         total: u64,
     },
-    /// Something worth telling.
+    /// An event to report.
     Event(Event),
-    /// This core answers nothing with success ever again; all host commands were failed with `PathGone`.
+    /// The mirror has stopped permanently. All host commands have failed with `PathGone`.
     Stopped {
-        /// Why.
+        /// The reason.
         reason: StopReason,
     },
-    /// Closed in order: everything is flushed, and the record says "clean", or, when regions are still inherited, their
-    /// bits say which.
+    /// The mirror has closed cleanly, and all data is flushed. Either the record is marked clean, or the write-intent
+    /// bitmap identifies the remaining dirty regions.
     Closed,
 }

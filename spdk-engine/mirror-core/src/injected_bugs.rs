@@ -11,8 +11,8 @@ macro_rules! injected {
     }};
 }
 
-/// An enumeration of rules that can be broken on purpose, with the list of all of them. Not behind the feature: the
-/// models around the core break rules of their own without it.
+/// Defines an enum of injectable bugs with a list of all its variants. The macro is not feature-gated, because the
+/// simulator's models use it for their own bugs.
 #[macro_export]
 macro_rules! planted_bugs {
     ($(#[$doc:meta])* pub enum $name:ident { $($(#[$what:meta])* $bug:ident,)* }) => {
@@ -21,7 +21,7 @@ macro_rules! planted_bugs {
         pub enum $name { $($(#[$what])* $bug,)* }
 
         impl $name {
-            /// All of them.
+            /// All variants.
             pub const ALL: &[Self] = &[$(Self::$bug,)*];
         }
     };
@@ -29,85 +29,86 @@ macro_rules! planted_bugs {
 
 #[cfg(feature = "planted-bugs")]
 planted_bugs! {
-/// Rules that can be broken on purpose, to show that the simulator notices.
+/// Deliberate rule violations that the simulator must detect.
 pub enum PlantedBug {
-    /// A write is acknowledged when one member has it.
+    /// A write is acknowledged when one replica has it.
     Rule01AckFirst,
-    /// A member that may have lost acknowledged writes is a source like any other when the volume is opened.
+    /// At open, a replica that may have lost acknowledged writes is used as a source.
     Rule01AnySource,
-    /// A member that comes back without what it had not flushed stays.
+    /// A replica that reconnects after losing unflushed writes stays in sync.
     Rule01CacheLossIgnored,
     /// Overlapping writes run at the same time.
     Rule02NoOverlapOrder,
     /// Reads do not wait for unacknowledged writes, nor writes for reads.
     Rule03ReadsDoNotWait,
-    /// Acknowledgements do not wait for the swap that removes a failed member.
+    /// Acknowledgements do not wait for the membership update that removes a failed replica.
     Rule06AckBeforeSwap,
-    /// Strict mode lets members leave although too few would stay.
+    /// Strict mode lets `S` shrink below `minInSync`.
     Rule06StrictShrinks,
-    /// A last member whose meta area fails acknowledges without carrying the record.
+    /// Writes are acknowledged although the last in-sync replica failed to store the record.
     Rule06BrokenNeedNotCarry,
-    /// A swap of unknown outcome is taken for committed.
+    /// A membership update with an unknown outcome is assumed to be committed.
     Rule07AssumeCommitted,
-    /// What differs is copied after the range was let go.
+    /// Differing blocks are copied after the range lock is released.
     Rule10CopiedUnlocked,
-    /// `k` stays as it is when a set changes.
+    /// `k` does not increase when a set changes.
     Rule08SameNumber,
-    /// Stamps are configuration numbers: two engines may give the same one, and a joiner that leaves does not raise it.
+    /// Region generations are configuration numbers, so two engines may assign the same one, and dropping a rebuild
+    /// target does not advance it.
     Rule08StampsByNumber,
-    /// A joiner does not take over its source's bits.
+    /// A rebuild target does not take over its source's bitmap.
     Rule09JoinWithoutBits,
-    /// A joiner does not take over its source's stamps.
+    /// A rebuild target does not take over its source's region generations.
     Rule09JoinWithoutStamps,
-    /// Regions that may differ keep their stamps when the record changes.
+    /// Regions that may differ keep their generations when the record changes.
     Rule09DirtyNotStamped,
-    /// A joiner gets no writes before it is a member.
+    /// A rebuild target receives no writes until it is in sync.
     Rule10JoinWithoutMirroring,
-    /// An engine that lost all members ejects all but one.
+    /// An engine that lost all in-sync replicas ejects all but one.
     Rule12EjectAlthoughSuspect,
-    /// Each loss is judged by itself, so that one after the other takes `S` down.
+    /// Each loss is evaluated in isolation, so consecutive losses deplete `S`.
     Rule12OneByOne,
-    /// A member that does not answer is ejected whether its peers do or not.
+    /// An unresponsive replica is ejected even if its peers are unresponsive too.
     Rule12HungAlone,
-    /// "Fenced" is taken for success.
+    /// A fencing error is treated as success.
     Rule13FencedCountsAsDone,
-    /// Members that were not promoted stay in `S` when the volume is opened.
+    /// Replicas that were not activated stay in `S` at open.
     Rule15OpenKeepsUnpromoted,
-    /// Reads are answered without any confirmation of the members.
+    /// Reads complete without a valid read lease.
     Rule16NoReadGate,
-    /// The new engine does not wait until the old one's lease is over.
+    /// The new engine does not wait for the old engine's lease to expire.
     Rule16NoWait,
-    /// Data goes out before the bit of its region is durable.
+    /// Data is sent before the bit of its region is durable.
     Rule18DataBeforeBits,
-    /// Inherited regions are read without being made equal.
+    /// Dirty regions are read without a resync.
     Rule18ReadInherited,
-    /// Live bits clear without a flush.
+    /// Bits of active regions are cleared without a flush.
     Rule18ClearBeforeFlush,
-    /// A live bit clears though a write to its region began since the flush did.
+    /// The bit of an active region is cleared although a write to it began after the flush started.
     Rule18ClearThoughWritten,
-    /// A snapshot is taken while regions are inherited.
+    /// A snapshot is taken while dirty regions exist.
     Rule19SnapshotWhileInherited,
     /// Hosts write while a snapshot is taken.
     Rule19SnapshotUnderWrites,
-    /// Members are not flushed before a snapshot.
+    /// Replicas are not flushed before a snapshot.
     Rule19SnapshotUnflushed,
-    /// A member that did not take a snapshot stays in `S`.
+    /// A replica that missed a snapshot stays in `S`.
     Rule19MissedStays,
     /// Hosts see a larger size before the record has it.
     Rule20PublishedBeforeSwap,
-    /// Hosts see a larger size before the members carry it.
+    /// Hosts see a larger size before the in-sync replicas have stored it.
     Rule20PublishedBeforeCarried,
-    /// A member without room for the larger size stays in `S`.
+    /// A replica that was not expanded stays in `S`.
     Rule20MemberTooSmall,
-    /// Regions keep their stamps when the volume was reverted.
+    /// Regions keep their generations after a revert.
     Rule09RevertKeepsStamps,
-    /// A member that has not prepared the head to which the volume is reverted stays in `S`.
+    /// A replica that has not prepared the new head of a revert stays in `S`.
     Rule19UnpreparedStays,
-    /// An engine goes on after the volume was reverted.
+    /// An engine continues to serve I/O after a revert.
     Rule19ServesOldHead,
-    /// The opener promotes replicas to the head that they have.
+    /// The opener activates replicas with whichever head they have.
     Rule19PromotesAnyHead,
-    /// Hosts are answered after a revert before every member carries it.
+    /// Host commands complete after a revert before every in-sync replica has stored it.
     Rule21ReadsBeforeCarried,
     /// The opener does not check for rollbacks after a clean close.
     Rule24CleanOpenUnchecked,
@@ -131,11 +132,11 @@ pub enum PlantedBug {
     Rule27NeverLeaves,
     /// A write fails for lack of space, and its range is left different on the replicas.
     Rule27NotResynchronized,
-    /// The bit of a region clears before its page of checksums is durable.
+    /// The bit of a region is cleared before its checksum page is durable.
     SumsClearedBeforeSaved,
-    /// A page of checksums counts although its region was changed since.
+    /// A checksum page is trusted although its region has changed since.
     SumsVoidPageBelieved,
-    /// What a member holds is answered although its checksum is another one.
+    /// Data is returned despite a checksum mismatch.
     SumsNotCompared,
 }
 }

@@ -100,8 +100,8 @@ pub use crate::opener::{
 };
 pub use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 
-/// Bytes of a block's hash.
+/// Size of a block hash in bytes.
 pub const HASH_BYTES: usize = 16;
 
-/// Most legs of one mirror. Volumes have 2 or 3 replicas; a few more while replicas are moved.
+/// Maximum number of legs per mirror. Volumes typically have 2 or 3 replicas, and a few more while replicas are moved.
 pub const LEGS_MAX: usize = 16;

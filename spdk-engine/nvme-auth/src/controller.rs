@@ -1,6 +1,6 @@
-//! The controller's end of one transaction: it takes what Authentication Send brings and gives what Authentication Receive asks for.
-//! Of what both ends allow it chooses the strongest hash, and the group that is nearest above 128 bits of strength.
-//! Anything out of turn fails the transaction for good.
+//! The controller's end of one transaction. It consumes the messages of Authentication Send and produces those of
+//! Authentication Receive. From the algorithms that both ends allow, it chooses the strongest hash, and the smallest
+//! group with at least 128 bits of strength. An out-of-order message fails the transaction permanently.
 
 use crate::group::{Exchange, Group};
 use crate::message::{self, Message};
@@ -12,7 +12,7 @@ pub struct Transaction {
     terms: Terms,
     id: u16,
     state: State,
-    /// What the host is to fetch next.
+    /// The next message for the host to fetch.
     outbox: Option<Message>,
     generated: Option<Psk>,
 }
@@ -25,19 +25,19 @@ enum State {
         challenge: Challenge,
         exchange: Exchange,
     },
-    /// The host has yet to say that it believes the controller.
+    /// The host has yet to confirm that it has authenticated the controller.
     Responded,
     Over(Result<(), Failure>),
 }
 
 impl Transaction {
-    /// One that waits for the host's first message.
+    /// Creates a transaction that waits for the host's first message.
     #[must_use]
     pub fn new(terms: Terms) -> Self {
         Self { terms, id: 0, state: State::New, outbox: None, generated: None }
     }
 
-    /// Takes a message of the host.
+    /// Processes a message from the host.
     pub fn take(&mut self, bytes: &[u8]) {
         if matches!(self.state, State::New) {
             self.id = message::transaction(bytes);
@@ -62,7 +62,7 @@ impl Transaction {
         matches!(self.state, State::Challenged { .. })
     }
 
-    /// The message that the host fetches.
+    /// Returns the next message for the host.
     pub fn give(&mut self) -> Vec<u8> {
         let message = self.outbox.take().unwrap_or_else(|| {
             self.state = State::Over(Err(Failure::Message));
@@ -71,7 +71,7 @@ impl Transaction {
         message.encode(self.id)
     }
 
-    /// How it has ended, once the host has been told all.
+    /// The result of the transaction, once the host has fetched every message.
     #[must_use]
     pub fn verdict(&self) -> Option<Result<(), Failure>> {
         match (&self.state, &self.outbox) {
@@ -80,13 +80,13 @@ impl Transaction {
         }
     }
 
-    /// The key of TLS that it has generated, if it has ended well.
+    /// The generated TLS pre-shared key, if the transaction succeeded and generated one.
     #[must_use]
     pub fn generated(&self) -> Option<Psk> {
         self.generated.clone().filter(|_| self.verdict() == Some(Ok(())))
     }
 
-    /// What it goes by.
+    /// The parameters of the transaction.
     #[must_use]
     pub fn terms(&self) -> &Terms {
         &self.terms

@@ -7,10 +7,11 @@ use zeroize::Zeroizing;
 
 use crate::{Failure, random};
 
-/// Above the 400 bits that the RFC asks for with the largest group.
+/// Exceeds the 400 bits that the RFC recommends for the largest group.
 const EXPONENT_BYTES: usize = 56;
 
-/// How all five primes begin: 64 ones, then the digits of e. Each ends with 32 bits of its own and 64 ones.
+/// The common prefix of all five primes: 64 one bits, then the digits of e. Each prime ends with 32 bits of its own and
+/// 64 one bits.
 const DIGITS: &str = "\
     FFFFFFFFFFFFFFFFADF85458A2BB4A9AAFDC5620273D3CF1D8B9C583CE2D3695A9E13641146433FBCC939DCE249B3EF97D2FE363630C75D8\
     F681B202AEC4617AD3DF1ED5D5FD65612433F51F5F066ED0856365553DED1AF3B557135E7F57C935984F0C70E0E68B77E2A689DAF3EFE872\
@@ -32,7 +33,7 @@ const DIGITS: &str = "\
     DED2FBABFBE58A30FAFABE1C5D71A87E2F741EF8C1FE86FEA6BBFDE530677F0D97D11D49F7A8443D0822E506A9F4614E011E2A94838FF88C\
     D68C8BB7";
 
-/// A group, by its number on the wire; the stronger, the greater.
+/// A DH group, numbered as on the wire. Stronger groups compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
@@ -46,12 +47,12 @@ pub enum Group {
 }
 
 impl Group {
-    /// All there are.
+    /// All groups.
     pub const ALL: [Self; 6] =
         [Self::Null, Self::Ffdhe2048, Self::Ffdhe3072, Self::Ffdhe4096, Self::Ffdhe6144, Self::Ffdhe8192];
 
-    /// The cheapest of 3072 bits or more, else the strongest. Every queue has an exchange of its own, also while I/O waits for a
-    /// host to connect again, and the largest group costs ten times as much.
+    /// The cheapest group of at least 3072 bits, or else the strongest. Every queue has its own exchange, even while
+    /// I/O waits for a host to reconnect, and the largest group costs ten times as much.
     pub(crate) fn best(groups: impl Iterator<Item = Self>) -> Option<Self> {
         let (enough, weaker): (Vec<_>, Vec<_>) = groups.partition(|group| *group >= Self::Ffdhe3072);
         enough.into_iter().min().or(weaker.into_iter().max())
@@ -86,7 +87,7 @@ impl Exchange {
         self.raise(&[2])
     }
 
-    /// The shared value. 0, 1 and p - 1 are refused: everybody knows their powers.
+    /// Computes the shared secret. 0, 1 and p - 1 are rejected, because their powers are predictable.
     pub(crate) fn shared(&self, theirs: &[u8]) -> Result<Zeroizing<Vec<u8>>, Failure> {
         let (mut low, mut high) = (vec![0; self.prime.len()], self.prime.clone());
         if let Some((low, high)) = low.last_mut().zip(high.last_mut()) {

@@ -1,4 +1,5 @@
-//! The host's end of one transaction: [`negotiate`], [`reply`], [`Replied::conclude`]; each gives what is to be sent next.
+//! The host's end of one transaction: [`negotiate`], [`reply`] and [`Replied::conclude`]. Each returns the next message
+//! to send.
 
 use crate::group::Exchange;
 use crate::message::Message;
@@ -13,10 +14,10 @@ pub fn negotiate(terms: &Terms, id: u16) -> Vec<u8> {
     Message::Negotiate { concatenation: terms.concatenation, hashes, groups }.encode(id)
 }
 
-/// Answers the controller's challenge.
+/// Responds to the controller's challenge.
 ///
 /// # Errors
-/// The controller's refusal, or what is wrong with its message: also a hash or group that was not offered.
+/// If the controller reports a failure, or its message is invalid or selects a hash or group that was not offered.
 pub fn reply(terms: Terms, id: u16, received: &[u8]) -> Result<(Replied, Vec<u8>), Failure> {
     let Message::Challenge { hash, group, challenge: theirs, public } = Message::parse(received, id)? else {
         return Err(Failure::Message);
@@ -42,13 +43,13 @@ pub fn reply(terms: Terms, id: u16, received: &[u8]) -> Result<(Replied, Vec<u8>
     ))
 }
 
-/// Tells the controller why the host gives up.
+/// The message that reports to the controller why the host aborts.
 #[must_use]
 pub fn give_up(id: u16, why: Failure) -> Vec<u8> {
     Message::Failure2(why).encode(id)
 }
 
-/// A transaction that waits for the controller's verdict.
+/// A transaction that waits for the controller's result.
 #[derive(Debug)]
 pub struct Replied {
     terms: Terms,
@@ -57,20 +58,20 @@ pub struct Replied {
     generated: Option<Psk>,
 }
 
-/// A transaction that has ended well.
+/// A transaction that has succeeded.
 #[derive(Debug)]
 pub struct Concluded {
     /// The last message, if the controller was challenged.
     pub last: Option<Vec<u8>>,
-    /// The key of TLS, if one was asked for.
+    /// The TLS pre-shared key, if one was requested.
     pub generated: Option<Psk>,
 }
 
 impl Replied {
-    /// Takes the verdict.
+    /// Processes the controller's result.
     ///
     /// # Errors
-    /// The controller's refusal, or that it has not proven itself.
+    /// If the controller reports a failure, or fails to authenticate itself.
     pub fn conclude(self, received: &[u8]) -> Result<Concluded, Failure> {
         let id = self.agreement.transaction;
         let Message::Success1 { response, .. } = Message::parse(received, id)? else { return Err(Failure::Message) };

@@ -1,18 +1,18 @@
-//! DH-HMAC-CHAP, the in-band authentication of NVMe over Fabrics (Base 2.0, 8.13.5): both ends, messages in, messages out.
+//! DH-HMAC-CHAP, the in-band authentication of NVMe over Fabrics (Base 2.0, 8.13.5). Both ends are sans-I/O.
 //!
 //! ```text
 //! host ── Negotiate ──▶ ◀── Challenge ── Reply ──▶ ◀── Success1 ── Success2 ──▶ controller
 //!                                                                 (only if the host has challenged too)
 //! ```
 //!
-//! *Invariants.* Every transaction has fresh challenges, so that nothing recorded is of use again. Responses are compared, and powers
-//! computed, in constant time. Secrets are wiped when dropped and never printed. No input panics.
+//! *Invariants.* Every transaction has fresh challenges, so recorded messages cannot be replayed. Response comparison
+//! and exponentiation run in constant time. Secrets are wiped when dropped and never printed. No input causes a panic.
 //!
-//! *Cost.* A step with the largest group takes tens of milliseconds: not for a reactor.
+//! *Cost.* A step with the largest group takes tens of milliseconds, so do not run it on a reactor.
 //!
-//! *When things fail.* The first [`Failure`] ends a transaction.
+//! *Failures.* The first [`Failure`] ends a transaction.
 //!
-//! The keys of TLS are in [`psk`]. A transaction can generate one: see [`Concatenation`].
+//! TLS pre-shared keys are in [`psk`]. A transaction can generate one; see [`Concatenation`].
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -35,10 +35,10 @@ pub use key::{Key, RandomError};
 use psk::Psk;
 pub use secret::{Secret, SecretError};
 
-/// Bytes that hold any message.
+/// Maximum size of a message in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 4096;
 
-/// A hash function, by its number on the wire; the stronger, the greater.
+/// A hash function, numbered as on the wire. Stronger hashes compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[allow(missing_docs)]
@@ -49,7 +49,7 @@ pub enum Hash {
 }
 
 impl Hash {
-    /// All there are.
+    /// All hash functions.
     pub const ALL: [Self; 3] = [Self::Sha256, Self::Sha384, Self::Sha512];
 
     fn hmac(self) -> hmac::Algorithm {
@@ -65,7 +65,7 @@ impl Hash {
     }
 }
 
-/// What one end is willing to use; everything by default.
+/// The algorithms that one end allows. Defaults to all.
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub struct Algorithms {
@@ -79,38 +79,39 @@ impl Default for Algorithms {
     }
 }
 
-/// Whether a transaction generates a key of TLS (secure channel concatenation, Base 2.1, 8.3.4.3), by its number on the wire. The number is
-/// signed in both responses, so that nobody between the ends can take the wish for encryption away.
+/// Whether a transaction generates a TLS pre-shared key (secure channel concatenation, Base 2.1, 8.3.4.3), numbered as
+/// on the wire. Both responses sign the number, so an attacker cannot strip the request for encryption.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Concatenation {
-    /// It does not.
+    /// No key is generated.
     #[default]
     None = 0,
-    /// On a plain admin queue, for the connections that follow it.
+    /// Generates a key on an unencrypted admin queue, for subsequent connections.
     New = 2,
-    /// On an admin queue that a generated key encrypts.
+    /// Replaces the key on an admin queue that is encrypted with a generated key.
     Replace = 3,
 }
 
-/// Between whom a transaction is, and by what.
+/// The names, secrets and algorithms of a transaction.
 #[derive(Debug, Clone)]
 pub struct Terms {
-    /// The host's name, as in its Connect.
+    /// The host NQN, as in its Connect.
     pub hostnqn: String,
-    /// The subsystem's name.
+    /// The subsystem NQN.
     pub subnqn: String,
-    /// What the host proves to know.
+    /// The secret with which the host authenticates.
     pub host_secret: Secret,
-    /// What the controller proves to know. A host that has it insists.
+    /// The secret with which the controller authenticates. A host that has it requires bidirectional authentication.
     pub controller_secret: Option<Secret>,
-    /// Of this end.
+    /// The algorithms that this end allows.
     pub algorithms: Algorithms,
-    /// What a host asks for. A controller takes this, or none.
+    /// For a host, the mode that it requests. A controller accepts this mode, or no concatenation.
     pub concatenation: Concatenation,
 }
 
 impl Terms {
-    /// The hashes that are of use, the best first. TLS has no suite for SHA-512, and only that for SHA-256 is mandatory.
+    /// The usable hashes, in order of preference. TLS has no cipher suite for SHA-512, and only the SHA-256 suite is
+    /// mandatory.
     fn hashes(&self) -> impl Iterator<Item = Hash> {
         let best: &[Hash] = match self.concatenation {
             Concatenation::None => &[Hash::Sha512, Hash::Sha384, Hash::Sha256],
@@ -119,14 +120,14 @@ impl Terms {
         best.iter().copied().filter(|hash| self.algorithms.hashes.contains(hash))
     }
 
-    /// The groups that are of use. A key that is made without an exchange would be no secret.
+    /// The usable groups. A key that is generated without a key exchange would not be secret.
     fn groups(&self) -> impl Iterator<Item = Group> {
         let is_of_use = |group: &Group| self.concatenation == Concatenation::None || *group != Group::Null;
         self.algorithms.groups.iter().copied().filter(is_of_use)
     }
 }
 
-/// Why a transaction has failed, by the number that explains it on the wire.
+/// The reason that a transaction failed, numbered as the failure explanation code on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum Failure {
@@ -134,7 +135,7 @@ pub enum Failure {
     Failed = 1,
     #[error("DH-HMAC-CHAP is not offered")]
     Protocol = 2,
-    #[error("the secure channel that is asked for cannot follow on this queue")]
+    #[error("the requested secure channel is not possible on this queue")]
     Concatenation = 3,
     #[error("no hash function in common")]
     Hash = 4,
@@ -146,7 +147,7 @@ pub enum Failure {
     Message = 7,
 }
 
-/// A question to the other end.
+/// A challenge to the other end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Challenge {
     value: Vec<u8>,
@@ -154,7 +155,7 @@ struct Challenge {
 }
 
 impl Challenge {
-    /// Sequence number 0 says that it is only for a generated key.
+    /// Sequence number 0 means that the challenge is used only for key generation.
     fn wants_response(&self) -> bool {
         self.sequence != 0
     }
@@ -176,12 +177,12 @@ enum Prover {
     Controller,
 }
 
-/// What both ends know after the key exchange.
+/// The state that both ends share after the key exchange.
 #[derive(Debug)]
 struct Agreement {
     transaction: u16,
     hash: Hash,
-    /// Augments challenges; none with the null group.
+    /// The session key that augments challenges. `None` with the null group.
     session: Option<hmac::Key>,
 }
 
@@ -201,7 +202,8 @@ impl Agreement {
         hmac::verify(&key, &text, response).map_err(|_| Failure::Failed)
     }
 
-    /// The key of TLS, if one is to follow, from the controller's challenge and the host's (Base 2.1, 8.3.4.5.9).
+    /// Derives the TLS pre-shared key, if requested, from the controller's and the host's challenges (Base 2.1,
+    /// 8.3.4.5.9).
     fn generate(&self, terms: &Terms, first: &Challenge, second: Option<&Challenge>) -> Result<Option<Psk>, Failure> {
         if terms.concatenation == Concatenation::None {
             return Ok(None);

@@ -2,10 +2,10 @@
 
 use crate::{Challenge, Concatenation, Failure};
 
-/// Types of messages; the second is also the protocol's number.
+/// Message types. The second is also the protocol identifier.
 const COMMON: u8 = 0;
 const CHAP: u8 = 1;
-/// Room of each of the two lists of a protocol descriptor.
+/// Capacity of each of the two lists in a protocol descriptor.
 const LIST: usize = 30;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,19 +31,19 @@ pub(crate) enum Message {
         response: Option<Vec<u8>>,
     },
     Success2,
-    /// Of the controller.
+    /// Sent by the controller.
     Failure1(Failure),
-    /// Of the host.
+    /// Sent by the host.
     Failure2(Failure),
 }
 
-/// The transaction that a message names; 0 if it is too short to.
+/// The transaction ID of a message, or 0 if the message is too short.
 pub(crate) fn transaction(bytes: &[u8]) -> u16 {
     bytes.first_chunk().map_or(0, |&[_, _, _, _, low, high]| u16::from_le_bytes([low, high]))
 }
 
 impl Message {
-    /// Reads a message of the transaction `of`. One that tells of a failure is that failure.
+    /// Parses a message of the transaction `of`. A failure message is returned as an error.
     pub(crate) fn parse(bytes: &[u8], of: u16) -> Result<Self, Failure> {
         let (&[kind, id, _, _, _, _, first, second], rest) = bytes.split_first_chunk().ok_or(Failure::Payload)?;
         match (kind, id) {

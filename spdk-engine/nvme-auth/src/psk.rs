@@ -1,16 +1,17 @@
-//! Pre-shared keys of TLS 1.3 for NVMe/TCP (TCP transport 1.1, 3.6.1): from the text that `nvme gen-tls-key` prints to the identities
-//! and keys of a handshake.
+//! TLS 1.3 pre-shared keys for NVMe/TCP (TCP transport 1.1, 3.6.1). Derives the identities and keys of a handshake from
+//! the text that `nvme gen-tls-key` prints.
 //!
 //! ```text
-//! configured key ── host's name ──▶ retained key ── identity ──▶ key of TLS
+//! configured key ── host NQN ──▶ retained key ── identity ──▶ TLS key
 //! identity:  NVMe0R<hash> <host> <subsystem>   or   NVMe1R<hash> <host> <subsystem> <digest of the retained key>
 //!
-//! generated key ── identity ──▶ key of TLS
+//! generated key ── identity ──▶ TLS key
 //! identity:  NVMe1G<hash> <host> <subsystem> <digest of the generated key>
 //! ```
 //!
-//! Both steps are HKDF, in one of two dialects: that of the specification, which SPDK and libnvme from 1.16 speak, and that of older
-//! libnvme (Debian 13 has it), which encodes the label differently. An identity need not tell which: see [`Psk::candidates`].
+//! Both steps use HKDF, in one of two dialects. SPDK and libnvme 1.16 or later follow the specification. Older libnvme,
+//! as in Debian 13, encodes the label differently. An identity does not always reveal the dialect; see
+//! [`Psk::candidates`].
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,7 +24,7 @@ use crate::secret::{SecretError, checked};
 /// A configured key, or one that DH-HMAC-CHAP has generated.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Psk {
-    /// As many as the hash has.
+    /// The key, which is as long as the hash output.
     bytes: Zeroizing<Vec<u8>>,
     hash: Hash,
     origin: Origin,
@@ -31,14 +32,14 @@ pub struct Psk {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// Configured, and retained as it is.
+    /// Configured, and used as the retained key unchanged.
     Retained,
-    /// Configured, and bound to the host's name before use.
+    /// Configured, and bound to the host NQN before use.
     ToBind,
     Generated,
 }
 
-/// Why a text is no key. No error repeats any part of it.
+/// The reason that a text is not a valid key. No error includes any part of the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum PskError {
@@ -50,11 +51,11 @@ pub enum PskError {
     Checksum,
 }
 
-/// What one handshake is made with.
+/// The identity and key for one handshake.
 #[allow(missing_docs)]
 pub struct TlsKey {
     pub identity: String,
-    /// That of the cipher suite: SHA-256 or SHA-384.
+    /// The hash of the cipher suite: SHA-256 or SHA-384.
     pub hash: Hash,
     pub bytes: Zeroizing<Vec<u8>>,
 }
@@ -107,14 +108,15 @@ impl Psk {
         Self { bytes: bytes.to_vec().into(), hash, origin: Origin::Generated }
     }
 
-    /// What a host offers: an identity of version 0, which every target takes, unless the names are too long for one or the key is a
-    /// generated one. None for a host's name of more than 255 bytes.
+    /// The key that a host offers. It has a version 0 identity, which every target accepts, unless the names are too
+    /// long for that or the key was generated. Returns `None` if the host NQN is longer than 255 bytes.
     #[must_use]
     pub fn offer(&self, hostnqn: &str, subnqn: &str) -> Option<TlsKey> {
         [0, 1].into_iter().find_map(|version| self.derive(hostnqn, subnqn, version, Dialect::Specified))
     }
 
-    /// The keys that a host with this configured key may mean by `identity`: at most two, and only its handshake can tell which.
+    /// The keys that a host with this configured key may be using for `identity`. There are at most two, and only the
+    /// handshake can distinguish them.
     #[must_use]
     pub fn candidates(&self, identity: &[u8]) -> Vec<TlsKey> {
         let Some((hostnqn, subnqn)) = names(identity) else { return Vec::new() };
@@ -144,7 +146,8 @@ impl Psk {
         Some(TlsKey { identity, hash: self.hash, bytes: self.hkdf(&retained, "nvme-tls-psk", &context, dialect)? })
     }
 
-    /// HKDF-Extract without a salt, then HKDF-Expand-Label (RFC 8446, 7.1) to one block; none when the context is too long for it.
+    /// HKDF-Extract without a salt, then HKDF-Expand-Label (RFC 8446, 7.1) to one block. Returns `None` if the context
+    /// is too long.
     fn hkdf(&self, key: &[u8], label: &str, context: &str, dialect: Dialect) -> Option<Zeroizing<Vec<u8>>> {
         let (length, label) = (self.hash.bytes() as u8, format!("tls13 {label}"));
         let info = match dialect {

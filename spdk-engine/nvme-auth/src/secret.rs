@@ -1,4 +1,4 @@
-//! Secrets as `nvme gen-dhchap-key` prints them (Base 2.0, 8.13.5.8). No error repeats any part of one.
+//! Secrets in the format of `nvme gen-dhchap-key` (Base 2.0, 8.13.5.8). No error includes any part of a secret.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,11 +12,11 @@ use crate::Hash;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
     bytes: Zeroizing<Vec<u8>>,
-    /// By which it is bound to its owner's name.
+    /// The hash that binds the secret to its owner's NQN.
     transform: Option<Hash>,
 }
 
-/// Why a text is no secret.
+/// The reason that a text is not a valid secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum SecretError {
@@ -56,7 +56,7 @@ impl Secret {
     }
 }
 
-/// The bytes in the base64 of a secret and its CRC-32.
+/// Decodes the base64 of a secret and its CRC-32, and checks the length and the checksum.
 pub(crate) fn checked(encoded: &[u8], lengths: &[usize]) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let decoded = Zeroizing::new(STANDARD.decode(encoded).map_err(|_| SecretError::Form)?);
     let (bytes, crc) = decoded.split_last_chunk().ok_or(SecretError::Length(0))?;

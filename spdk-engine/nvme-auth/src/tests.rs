@@ -1,4 +1,5 @@
-//! Both ends against each other, and against somebody between them. That they agree with Linux is shown in the guest.
+//! Tests of both ends against each other, and against an attacker between them. The guest tests cover interoperability
+//! with Linux.
 
 use proptest::prelude::*;
 
@@ -25,13 +26,14 @@ fn terms(host: usize, controller: Option<usize>) -> Terms {
     }
 }
 
-/// What the host makes of a transaction, and whether the controller lets it in. `wire` has each message, by its number.
+/// Returns the host's result, and whether the controller admits it. `wire` can modify each message, identified by its
+/// number.
 fn run(host: Terms, controller: Terms, wire: impl FnMut(usize, Vec<u8>) -> Vec<u8>) -> (Result<(), Failure>, bool) {
     let mut controller = Transaction::new(controller);
     (converse(host, &mut controller, wire).map(drop), controller.verdict() == Some(Ok(())))
 }
 
-/// The key that the host has in the end.
+/// Runs a transaction and returns the key that the host ends up with.
 fn converse(
     host: Terms,
     controller: &mut Transaction,

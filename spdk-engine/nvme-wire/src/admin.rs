@@ -1,7 +1,7 @@
-//! Admin commands (Base 2.0, 5), typed.
+//! Typed admin commands (Base 2.0, 5).
 //!
-//! The dwords are taken apart here and put together again by [`AdminCommand::to_sqe`]; whether a feature, a log page
-//! or an Identify CNS exists is the controller's to answer.
+//! This module parses the command dwords, and [`AdminCommand::to_sqe`] encodes them. The controller decides whether a
+//! feature, log page or Identify CNS is supported.
 
 use crate::Status;
 use crate::command::{Sgl, Sqe, flag, opcode::admin};
@@ -9,7 +9,7 @@ use crate::command::{Sgl, Sqe, flag, opcode::admin};
 /// The namespace identifier that stands for all namespaces.
 pub const NSID_ALL: u32 = 0xFFFF_FFFF;
 
-/// Identify (Base 2.0, 5.17). Answers are 4096 bytes.
+/// Identify (Base 2.0, 5.17). The returned data is 4096 bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Identify {
     /// Controller or Namespace Structure, see [`cns`].
@@ -53,11 +53,11 @@ pub struct GetLogPage {
     pub lsp: u8,
     /// Retain Asynchronous Event.
     pub retain_event: bool,
-    /// Bytes asked for, a multiple of 4 from 4 to 16 GiB.
+    /// Requested length in bytes, a multiple of 4 from 4 to 16 GiB.
     pub bytes: u64,
     /// Log specific identifier.
     pub lsi: u16,
-    /// First byte asked for, or an index when `index_offset`.
+    /// Byte offset, or an index if `index_offset` is set.
     pub offset: u64,
     /// Offset Type: `offset` is an index.
     pub index_offset: bool,

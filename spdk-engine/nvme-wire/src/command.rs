@@ -44,7 +44,7 @@ pub mod opcode {
     pub const FABRICS: u8 = 0x7F;
 }
 
-/// Which way data moves.
+/// Direction of a data transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     /// No data.
@@ -72,7 +72,7 @@ impl Direction {
 /// Fused operation, flags bits 1:0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fuse {
-    /// A command of its own.
+    /// Not fused.
     Normal,
     /// First of a pair.
     First,
@@ -162,7 +162,7 @@ impl Sqe {
         self.nsid.get() as u8
     }
 
-    /// Which way this command moves data: by its Fabrics command type or by its opcode.
+    /// The data transfer direction, from the Fabrics command type or the opcode.
     pub fn direction(&self) -> Direction {
         if self.opcode == opcode::FABRICS { Direction::of(self.fctype()) } else { Direction::of(self.opcode) }
     }

@@ -23,7 +23,7 @@ impl DataDigest {
         Self(crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi))
     }
 
-    /// Takes in the next piece.
+    /// Adds the next piece of data.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }

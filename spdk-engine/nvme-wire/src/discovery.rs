@@ -1,7 +1,7 @@
-//! Discovery log page, LID 70h (Base 2.0, 5.16.1.23): a header and one entry per way to reach a subsystem.
+//! Discovery log page, LID 70h (Base 2.0, 5.16.1.23): a header and one entry per path to a subsystem.
 //!
-//! TRSVCID and TRADDR are padded with spaces, SUBNQN with NUL. Readers accept either padding. The extended form, asked
-//! for by [`LSP_EXTENDED`], adds attributes to each entry and the page's length to the header.
+//! TRSVCID and TRADDR are padded with spaces, and SUBNQN with NUL. Readers accept either padding. The extended form,
+//! requested with [`LSP_EXTENDED`], adds attributes to each entry and the page length to the header.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,7 +36,7 @@ layout! {
         0 trtype: u8,
         /// Address family, see [`adrfam`].
         1 adrfam: u8,
-        /// What is reached, see [`subtype`].
+        /// Subsystem type, see [`subtype`].
         2 subtype: u8,
         /// Secure channel: 1 required, 2 not required; bit 2 submission queue flow control may be disabled.
         3 treq: u8,

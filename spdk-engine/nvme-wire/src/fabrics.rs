@@ -73,7 +73,7 @@ layout! {
     }
 }
 
-/// A parameter of a Connect that was not acceptable, by where it is.
+/// Location of an invalid Connect parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid Connect parameter at byte {offset} of the {}", if *.in_data { "data" } else { "command" })]
 pub struct ConnectError {
@@ -117,7 +117,7 @@ impl ConnectError {
         Self { in_data: dw0 >> 16 & 1 != 0, offset: dw0 as u16 }
     }
 
-    /// The completion that refuses the Connect `cid`.
+    /// The completion that rejects the Connect command `cid`.
     pub fn completion(self, cid: u16) -> Cqe {
         Cqe::new(cid, 0, Status::CONNECT_INVALID_PARAMETERS).with_dw0(self.dw0())
     }

@@ -73,12 +73,12 @@ impl AsyncEventConfig {
     /// The discovery log page changed.
     pub const DISCOVERY_CHANGE: Self = Self(1 << 31);
 
-    /// What an SPDK target enables at first.
+    /// The initial configuration of an SPDK target.
     pub const fn target_default(ana: bool) -> Self {
         if ana { Self::NAMESPACE_ATTRIBUTE.with(Self::ANA_CHANGE) } else { Self::NAMESPACE_ATTRIBUTE }
     }
 
-    /// Both together.
+    /// The union of both sets.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -90,7 +90,7 @@ impl AsyncEventConfig {
     }
 }
 
-/// An asynchronous event, as Dword 0 of the request's completion tells it (5.2.1).
+/// An asynchronous event, as reported in Dword 0 of the request's completion (5.2.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AsyncEvent {
     /// Error status: what went wrong.
@@ -113,7 +113,7 @@ pub enum AsyncEvent {
         kind: u8,
         /// Event information.
         info: u8,
-        /// Log page that has more.
+        /// Associated log page.
         log: u8,
     },
 }
@@ -154,7 +154,7 @@ impl AsyncEvent {
         u32::from_le_bytes([kind, info, log, 0])
     }
 
-    /// The log page that has more, and whose reading makes the event reportable again.
+    /// The associated log page. Reading it unmasks the event.
     pub const fn log_page(self) -> u8 {
         self.dw0().to_le_bytes()[2]
     }
@@ -215,7 +215,7 @@ pub const fn round_keep_alive(kato_ms: u32, granularity_ms: u32) -> u32 {
     }
     match kato_ms.checked_next_multiple_of(granularity_ms) {
         Some(rounded) => rounded,
-        // The next multiple does not fit: the largest one that does.
+        // Rounding up would overflow, so round down.
         None => kato_ms - kato_ms % granularity_ms,
     }
 }

@@ -1,11 +1,11 @@
-//! Hash Blocks: a vendor-specific I/O command by which a mirror asks a replica what its blocks hold, without their data.
+//! Hash Blocks: a vendor-specific I/O command with which a mirror compares replicas without transferring their data.
 //!
-//! *What it is.* A command of the controller-to-host direction. Its data is one hash for each [`HASH_UNIT`] bytes of the
-//! range: the first [`HASH_SIZE`] bytes of keyed BLAKE3 over them, in order; the last piece of a namespace may be shorter. The
-//! key of 32 bytes is derived from the 16 in the command (`derive_key` with [`KEY_CONTEXT`]), which the asker draws at
-//! random and shows to nobody who writes data: whoever cannot know it cannot make blocks that differ and hash the same.
+//! The command transfers data from controller to host: one hash for each [`HASH_UNIT`] bytes of the range, in order.
+//! Each hash is the first [`HASH_SIZE`] bytes of keyed BLAKE3. The last unit of a namespace may be shorter. The 32-byte
+//! key is derived from the 16 bytes in the command (`derive_key` with [`KEY_CONTEXT`]). The initiator generates these
+//! at random and never reveals them to writers of the data, who therefore cannot construct collisions.
 //!
-//! | Dword | Holds |
+//! | Dword | Contents |
 //! |---|---|
 //! | 2, 3 | key, bytes 0 to 7 |
 //! | 10, 11 | first logical block; a multiple of [`HASH_UNIT`] bytes |
@@ -13,13 +13,14 @@
 //! | 13 | zero |
 //! | 14, 15 | key, bytes 8 to 15 |
 //!
-//! A namespace that takes it says so in the vendor-specific bytes of Identify Namespace: [`ANNOUNCED`] at byte 384, and most
-//! bytes of one command's range as 32 bits at byte 392. A target of another make leaves these zero.
+//! A namespace advertises support in the vendor-specific bytes of Identify Namespace: [`ANNOUNCED`] at byte 384, and
+//! the maximum range per command in bytes (32 bits) at byte 392. Other targets leave these zero.
 //!
-//! *Holes.* Such a namespace also takes a hint in Write Zeroes, whose 16-bit length would otherwise cost a command for every few
-//! MiB of an empty range. Command Dword 2, which is unused without protection information, holds a number of blocks that follow the
-//! command's range. Dword 0 of a successful completion reports how many of them, from the first on, are unallocated and read as
-//! zeroes. Zero is always a valid result, and it is what a target that ignores the hint returns.
+//! *Holes.* Such a namespace also accepts a hint in Write Zeroes, whose 16-bit length would otherwise cost a command
+//! for every few MiB of an empty range. Command Dword 2, which is unused without protection information, holds a number
+//! of blocks that follow the command's range. Dword 0 of a successful completion reports how many of them, from the
+//! first on, are unallocated and read as zeroes. Zero is always a valid result, and it is what a target that ignores
+//! the hint returns.
 
 use crate::{Sgl, Sqe, Status};
 
@@ -31,9 +32,9 @@ pub const HASH_UNIT: u32 = 4096;
 pub const HASH_SIZE: usize = 16;
 /// Bytes of a key in a command.
 pub const KEY_SIZE: usize = 16;
-/// What the key is derived for.
+/// Context string for the key derivation.
 pub const KEY_CONTEXT: &str = "Addax 2026-12 Hash Blocks command, keyed block hashes";
-/// What a namespace that takes the command says: the name of its first version.
+/// Signature with which a namespace advertises version 1 of the command.
 pub const ANNOUNCED: [u8; 8] = *b"ADXHASH1";
 
 /// A Hash Blocks command.
@@ -43,17 +44,17 @@ pub struct HashBlocks {
     pub slba: u64,
     /// Logical blocks, 1 to 65536.
     pub blocks: u32,
-    /// Drawn by the asker.
+    /// Random key material chosen by the initiator.
     pub key: [u8; KEY_SIZE],
 }
 
-/// How many hashes a range of so many bytes has.
+/// Number of hashes for a range of `bytes` bytes.
 #[must_use]
 pub const fn hashes(bytes: u64) -> u64 {
     bytes.div_ceil(HASH_UNIT as u64)
 }
 
-/// Most bytes of one command's range, by what a namespace says; 0 when it does not take the command.
+/// Maximum range per command in bytes, as advertised by the namespace; 0 if the command is unsupported.
 #[must_use]
 pub fn limit(data: &crate::namespace::NamespaceData) -> u32 {
     if data.vendor_hash == ANNOUNCED { data.vendor_hash_bytes } else { 0 }
@@ -96,11 +97,11 @@ impl HashBlocks {
         sqe
     }
 
-    /// Checks the range against a namespace; gives its bytes.
+    /// Checks the range against a namespace and returns its length in bytes.
     ///
     /// # Errors
-    /// [`Status::LBA_OUT_OF_RANGE`] beyond the end; [`Status::INVALID_FIELD`] for a range that does not begin where a hash
-    /// does, is longer than `bytes_max`, or ends within a hash and not with the namespace.
+    /// [`Status::LBA_OUT_OF_RANGE`] if it exceeds the namespace. [`Status::INVALID_FIELD`] if it is longer than
+    /// `bytes_max` or is not aligned to hash units (except at the end of the namespace).
     pub fn check(&self, num_blocks: u64, block_size: u32, bytes_max: u32) -> Result<u64, Status> {
         let end = self.slba.checked_add(u64::from(self.blocks)).filter(|end| *end <= num_blocks);
         let end = end.ok_or(Status::LBA_OUT_OF_RANGE)?;

@@ -1,14 +1,13 @@
-//! Identify Controller (Base 2.0, 5.17.2.1) and the other answers about a controller.
+//! Identify Controller (Base 2.0, 5.17.2.1) and related data structures.
 //!
-//! [`ControllerData`] is the structure field by field, for the initiator to read and for anyone to adjust.
-//! [`IoController`] and [`DiscoveryController`] build one from what a target knows, with the values an SPDK target
-//! gives. Namespaces are in [`crate::namespace`].
+//! [`ControllerData`] is the raw structure. [`IoController`] and [`DiscoveryController`] build one from a target's
+//! configuration, with the values that an SPDK target reports. Namespaces are in [`crate::namespace`].
 
 use crate::{Nqn, NulPadded, SpacePadded, TextTooLong, property};
 
-/// Bytes of every Identify answer.
+/// Size of every Identify data structure in bytes.
 pub const IDENTIFY_SIZE: usize = 4096;
-/// Bytes the power-of-two limits of this structure count in: the smallest page, CAP.MPSMIN, of 4096 bytes.
+/// Unit of the power-of-two limits in this structure: the minimum page size (CAP.MPSMIN), in bytes.
 pub const PAGE_SIZE: u32 = 4096;
 
 layout! {
@@ -30,7 +29,7 @@ layout! {
         73 ieee: [u8; 3],
         /// Multi-path capabilities, see [`cmic`].
         76 cmic: u8,
-        /// Most data per command, as log2 of pages; 0 for no limit. See [`ControllerData::max_transfer`].
+        /// Maximum data transfer size, as log2 of pages; 0 for no limit. See [`ControllerData::max_transfer`].
         77 mdts: u8,
         /// Controller.
         78 cntlid: u16,
@@ -82,7 +81,7 @@ layout! {
         512 sqes: u8,
         /// Completion entry sizes, likewise.
         513 cqes: u8,
-        /// Most outstanding commands of a queue.
+        /// Maximum outstanding commands per queue.
         514 maxcmd: u16,
         /// Highest namespace identifier.
         516 nn: u32,
@@ -104,7 +103,7 @@ layout! {
         534 ocfs: u16,
         /// SGL support, see [`sgls`].
         536 sgls: u32,
-        /// Most allowed namespaces; 0 when it is NN.
+        /// Maximum number of allowed namespaces; 0 if it equals NN.
         540 mnan: u32,
         /// Subsystem; read it by [`Nqn::from_field`].
         768 subnqn: NulPadded<256>,
@@ -116,7 +115,7 @@ layout! {
         1800 icdoff: u16,
         /// Fabrics controller attributes: bit 0 static controller model.
         1802 fcatt: u8,
-        /// Most SGL data blocks per descriptor; 0 for no limit.
+        /// Maximum SGL data block descriptors; 0 for no limit.
         1803 msdbd: u8,
         /// Optional Fabrics commands: bit 0 Disconnect.
         1804 ofcs: u16,
@@ -179,7 +178,7 @@ pub mod oncs {
     pub const TIMESTAMP: u16 = 1 << 6;
     pub const VERIFY: u16 = 1 << 7;
     pub const COPY: u16 = 1 << 8;
-    /// What an SPDK target offers when all its namespaces can: 12Dh.
+    /// The commands that an SPDK target offers if all its namespaces support them: 12Dh.
     pub const TARGET_DEFAULT: u16 = COMPARE | DATASET_MANAGEMENT | WRITE_ZEROES | RESERVATIONS | COPY;
 }
 
@@ -212,7 +211,7 @@ pub mod cntrltype {
 }
 
 impl ControllerData {
-    /// Most data of one command in bytes; `None` for no limit. Pages are of 4096 bytes.
+    /// Maximum data per command in bytes; `None` for no limit. Assumes 4096-byte pages.
     pub fn max_transfer(&self) -> Option<u64> {
         match self.mdts {
             0 => None,
@@ -220,7 +219,7 @@ impl ControllerData {
         }
     }
 
-    /// Most in-capsule data of a command on an I/O queue in bytes: what IOCCSZ leaves beside the entry.
+    /// Maximum in-capsule data on an I/O queue in bytes: IOCCSZ minus the submission entry.
     pub fn in_capsule_data(&self) -> u32 {
         self.ioccsz.saturating_mul(16).saturating_sub(64)
     }
@@ -236,8 +235,8 @@ impl ControllerData {
     }
 }
 
-/// What an I/O controller says of itself. `Default` has the limits and the identity of an SPDK target with its default
-/// options; serial number, subsystem and controller are for the caller to fill in.
+/// Builder for the Identify data of an I/O controller. `Default` has the limits and identity of an SPDK target with
+/// default options; the caller sets the serial number, subsystem and controller ID.
 #[derive(Debug, Clone)]
 pub struct IoController<'a> {
     /// Serial number, at most 20 bytes.
@@ -254,11 +253,11 @@ pub struct IoController<'a> {
     pub ieee: [u8; 3],
     /// Controller.
     pub cntlid: u16,
-    /// Most data of one command in bytes, a power of two of at least 4096.
+    /// Maximum data per command in bytes, a power of two of at least 4096.
     pub max_io_size: u32,
     /// In-capsule data of an I/O command in bytes.
     pub in_capsule_data: u32,
-    /// Most outstanding commands of a queue.
+    /// Maximum outstanding commands per queue.
     pub queue_depth: u16,
     /// Namespaces, and so ANA groups.
     pub max_namespaces: u32,
@@ -355,16 +354,16 @@ impl IoController<'_> {
     }
 }
 
-/// What a discovery controller says of itself.
+/// Builder for the Identify data of a discovery controller.
 #[derive(Debug, Clone)]
 pub struct DiscoveryController<'a> {
     /// Firmware revision, at most 8 bytes.
     pub firmware: &'a str,
     /// Controller.
     pub cntlid: u16,
-    /// Most data of one command in bytes, a power of two of at least 4096.
+    /// Maximum data per command in bytes, a power of two of at least 4096.
     pub max_io_size: u32,
-    /// Most outstanding commands of the queue.
+    /// Maximum outstanding commands on the queue.
     pub queue_depth: u16,
 }
 

@@ -29,13 +29,13 @@ pub struct TextTooLong {
     pub allowed: usize,
 }
 
-/// A fixed-size text field of `N` bytes, filled up with the byte `PAD`.
+/// A fixed-size text field of `N` bytes, padded with the byte `PAD`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Text<const N: usize, const PAD: u8>([u8; N]);
 
-/// A text field filled up with spaces, such as a serial number.
+/// A space-padded text field, such as a serial number.
 pub type SpacePadded<const N: usize> = Text<N, b' '>;
-/// A text field filled up with NUL bytes, such as an NQN.
+/// A NUL-padded text field, such as an NQN.
 pub type NulPadded<const N: usize> = Text<N, 0>;
 
 impl<const N: usize, const PAD: u8> Text<N, PAD> {
@@ -148,7 +148,7 @@ impl<const N: usize, const PAD: u8> Field for Text<N, PAD> {
     }
 }
 
-/// Whether fields given as (offset, size) are in ascending order, apart, and inside `total` bytes.
+/// Whether the fields, given as (offset, size), are ascending, disjoint and within `total` bytes.
 pub const fn fields_fit(fields: &[(usize, usize)], total: usize) -> bool {
     let mut end = 0;
     let mut i = 0;

@@ -1,19 +1,19 @@
-//! One end of an NVMe/TCP connection: what was agreed on, and the header checks and framing that follow from it.
+//! One end of an NVMe/TCP connection: the negotiated parameters, and the header checks and framing that depend on them.
 //!
-//! A [`Link`] is a small value without I/O. It starts knowing only its [`Role`]; the initialisation PDUs turn it ready
-//! ([`Link::accept`] at the controller, [`Link::established`] at the host). [`Link::decode`] reads a header from bytes
-//! as they come in and [`Link::encode`] writes one; [`HeaderDecoder`] gathers a header that arrives in pieces.
+//! A [`Link`] is a small value without I/O. It starts with only its [`Role`] and becomes ready through the
+//! initialization PDUs ([`Link::accept`] at the controller, [`Link::established`] at the host). [`Link::decode`] parses
+//! a header and [`Link::encode`] writes one. [`HeaderDecoder`] buffers a header that arrives in fragments.
 //!
 //! # Checks
-//! In this order, as an SPDK target does them; each failure is the [`TermError`] to send back:
-//! 1. a type that may not come now: FES 2; an unknown type, or one the peer never sends: FES 1, offset 0;
-//! 2. HLEN other than the type's: FES 1, offset 2;
-//! 3. PDO not at the agreed alignment (only when one was agreed on, and for PDUs with data): FES 1, offset 3;
-//! 4. PLEN impossible for the type: FES 1, offset 4;
-//! 5. header digest wrong: FES 3;
-//! 6. PFV, HPDA or CPDA, MAXH2CDATA: FES 1, offsets 8, 10, 12; DATAL other than the data in the PDU: FES 1, offset 16.
+//! The checks run in the same order as in an SPDK target. Each failure yields the [`TermError`] to send:
+//! 1. a type that is out of sequence: FES 2; an unknown type, or one that the peer's role never sends: FES 1, offset 0;
+//! 2. HLEN does not match the type: FES 1, offset 2;
+//! 3. PDO violates the negotiated alignment (only if there is one, and for PDUs with data): FES 1, offset 3;
+//! 4. PLEN is invalid for the type: FES 1, offset 4;
+//! 5. header digest mismatch: FES 3;
+//! 6. PFV, HPDA or CPDA, MAXH2CDATA: FES 1, offsets 8, 10, 12; DATAL does not match the data in the PDU: FES 1, offset 16.
 //!
-//! A PDO smaller than the header is read as the end of the header.
+//! A PDO smaller than the header is treated as the end of the header.
 
 use crate::command::{Cqe, Sqe};
 use zerocopy::IntoBytes;
@@ -32,7 +32,7 @@ pub enum Role {
     Host,
 }
 
-/// What the two ends agreed on, as seen from one of them.
+/// The negotiated parameters of a connection, as seen from one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
     role: Role,
@@ -106,13 +106,13 @@ impl Link {
         self.data_digest
     }
 
-    /// Most data in one H2CData PDU, in bytes; 0 before initialisation.
+    /// Maximum data per H2CData PDU in bytes; 0 before initialization.
     pub const fn max_h2c_data(&self) -> u32 {
         self.max_h2c_data
     }
 
-    /// Controller: takes the host's ICReq as it asks and becomes ready. The answer echoes the host's alignment and
-    /// digests; it must be encoded and sent before anything else. `max_h2c_data` is in bytes.
+    /// Controller: accepts the host's ICReq and becomes ready. The response echoes the host's alignment and digests,
+    /// and must be sent before anything else. `max_h2c_data` is in bytes.
     pub fn accept(&mut self, request: &IcReq, max_h2c_data: u32) -> IcResp {
         let alignment = request.hpda.min(MAX_DATA_ALIGNMENT);
         self.ready = true;
@@ -130,11 +130,11 @@ impl Link {
         }
     }
 
-    /// Host: takes the controller's answer to `request` and becomes ready.
+    /// Host: processes the controller's response to `request` and becomes ready.
     ///
     /// # Errors
-    /// FES 1 with the offset of DGST when the controller turned on a digest that was not asked for. That it left one
-    /// out which was asked for is for the caller to judge, from [`Link::header_digest`] and [`Link::data_digest`].
+    /// FES 1 with the offset of DGST if the controller enabled a digest that was not requested. To detect a requested
+    /// digest that was not enabled, check [`Link::header_digest`] and [`Link::data_digest`].
     pub fn established(&mut self, request: &IcReq, response: &IcResp) -> Result<(), TermError> {
         if response.header_digest && !request.header_digest || response.data_digest && !request.data_digest {
             return Err(TermError::field(11));
@@ -179,7 +179,7 @@ impl Link {
         self.place_data(header, &mut layout).ok_or(TermError::field(4)).map(|()| layout)
     }
 
-    /// Fills in where the data is; `None` when PLEN cannot be.
+    /// Computes the position of the data. Returns `None` if PLEN is invalid.
     fn place_data(&self, header: &CommonHeader, layout: &mut Layout) -> Option<()> {
         let plen = header.plen;
         match layout.pdu_type {
@@ -201,7 +201,7 @@ impl Link {
         (layout.data_len > 0).then_some(())
     }
 
-    /// Check 1: the type, if it may come now.
+    /// Check 1: returns the type if it is valid in the current state.
     fn expected_type(&self, raw: u8) -> Result<PduType, TermError> {
         let kind = PduType::from_raw(raw);
         let opening = match self.role {
@@ -216,7 +216,7 @@ impl Link {
                     Ok(kind)
                 }
             }
-            // A host may be told to go away instead of being welcomed.
+            // A host may receive a termination request instead of an ICResp.
             Some(PduType::C2hTermReq) if self.role == Role::Host => Ok(PduType::C2hTermReq),
             _ if !self.ready => Err(TermError::sequence()),
             Some(kind) if self.receives(kind) => Ok(kind),
@@ -265,8 +265,8 @@ impl Link {
         Ok(Decoded::Header(pdu, layout))
     }
 
-    /// Controller: what [`Self::decode`] finds in the commonest case, a whole command header on a connection without
-    /// digests and alignment; `None` in every other case.
+    /// Controller: fast path of [`Self::decode`] for a complete command header on a connection without digests or
+    /// alignment. Returns `None` in all other cases.
     pub fn decode_command(&self, bytes: &[u8]) -> Option<(Sqe, Layout)> {
         let plain = self.ready && !self.header_digest && !self.data_digest && self.rx_alignment == 0;
         if !plain || !matches!(self.role, Role::Controller) {
@@ -289,16 +289,15 @@ impl Link {
             data_digest: false,
             plen: common.plen,
         };
-        // No data behind its padding is a mistake, for the full check to name.
+        // Padding without data is an error, which the full check reports.
         if layout.data_len == 0 && common.plen > size {
             return None;
         }
         Some((Sqe::parse(&header[COMMON_HEADER_SIZE..])?, layout))
     }
 
-    /// Writes the header of `pdu` with room for `data_len` bytes of data: digest and padding included, the data and
-    /// its digest to be sent after it by the caller. Whether a data digest goes after the data says
-    /// [`Link::data_digest`]. `data_len` is ignored for types that carry none.
+    /// Encodes the header of `pdu`, including its digest and padding, for `data_len` bytes of data. The caller then
+    /// sends the data and, if [`Link::data_digest`] is set, its digest. `data_len` is ignored for types without data.
     pub fn encode(&self, pdu: &Pdu, data_len: u32) -> EncodedHeader {
         let kind = pdu.pdu_type();
         let hlen = kind.header_size();
@@ -335,7 +334,7 @@ impl Link {
         out
     }
 
-    /// Controller: what [`Self::encode`] gives for a response capsule, on a connection without header digests.
+    /// Controller: fast path of [`Self::encode`] for a response capsule on a connection without header digests.
     pub fn encode_response(&self, cqe: &Cqe) -> Option<[u8; SHORT_SIZE]> {
         if self.header_digest {
             return None;
@@ -345,7 +344,7 @@ impl Link {
         Some(out)
     }
 
-    /// Controller: what [`Self::encode`] gives for data to the host, on a connection without digests and alignment.
+    /// Controller: fast path of [`Self::encode`] for C2HData on a connection without digests or alignment.
     pub fn encode_c2h_data(&self, data: &C2hData) -> Option<[u8; SHORT_SIZE]> {
         if self.header_digest || self.data_digest || self.tx_alignment != 0 || data.datal == 0 {
             return None;
@@ -396,7 +395,7 @@ pub struct EncodedHeader {
 }
 
 impl EncodedHeader {
-    /// Most bytes there can be: a whole termination request.
+    /// Maximum length: a complete termination request.
     pub const CAPACITY: usize = MAX_TERM_SIZE;
 
     /// The bytes to send.
@@ -404,8 +403,8 @@ impl EncodedHeader {
         &self.bytes[..self.len]
     }
 
-    /// Writes the bytes to the start of `out` and says how many there are; `None`, and `out` untouched, when it is too
-    /// small.
+    /// Copies the bytes to the start of `out` and returns their number. Returns `None`, leaving `out` unchanged, if it
+    /// is too small.
     pub fn write_to(&self, out: &mut [u8]) -> Option<usize> {
         out.get_mut(..self.len)?.copy_from_slice(self.as_bytes());
         Some(self.len)
@@ -426,8 +425,8 @@ impl std::fmt::Debug for EncodedHeader {
     }
 }
 
-/// Gathers a header that arrives in pieces. After a header was returned, the next piece starts a new one; data and
-/// padding are the caller's to take from the stream in between.
+/// Buffers a header that arrives in fragments. After a header is returned, the next input starts a new one; the caller
+/// must consume the data and padding in between.
 #[derive(Debug, Clone)]
 pub struct HeaderDecoder {
     bytes: [u8; MAX_HEADER_SIZE + DIGEST_SIZE],

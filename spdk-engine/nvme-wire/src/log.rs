@@ -22,11 +22,10 @@ pub mod lid {
     pub const RESERVATION: u8 = 0x80;
 }
 
-/// Copies the part of `page` from `offset` on into `out` and fills the rest of `out` with zeroes; says how many bytes
-/// were copied.
+/// Copies `page` from `offset` on into `out` and zero-fills the rest of `out`. Returns the number of bytes copied.
 ///
 /// # Errors
-/// [`Status::INVALID_FIELD`] for an offset that is not a multiple of 4 or lies past the end of the page.
+/// [`Status::INVALID_FIELD`] if the offset is not a multiple of 4 or is past the end of the page.
 pub fn window(page: &[u8], offset: u64, out: &mut [u8]) -> Result<usize, Status> {
     if !offset.is_multiple_of(4) {
         return Err(Status::INVALID_FIELD);
@@ -116,7 +115,7 @@ layout! {
         96 busy_minutes: u128,
         /// Power cycles.
         112 power_cycles: u128,
-        /// Hours of power.
+        /// Power-on hours.
         128 power_on_hours: u128,
         /// Unsafe shutdowns.
         144 unsafe_shutdowns: u128,

@@ -1,7 +1,7 @@
-//! Identify Namespace and the other answers about namespaces (NVM 1.0, 4.1.5.1; Base 2.0, 5.17.2.2 to 5.17.2.8).
+//! Identify Namespace and related data structures (NVM 1.0, 4.1.5.1; Base 2.0, 5.17.2.2 to 5.17.2.8).
 //!
-//! [`NamespaceData`] is the structure field by field. [`Namespace`] builds one from what a target knows, with the
-//! values an SPDK target gives.
+//! [`NamespaceData`] is the raw structure. [`Namespace`] builds one from a target's configuration, with the values that
+//! an SPDK target reports.
 
 use uuid::Uuid;
 
@@ -75,11 +75,11 @@ layout! {
         70 npda: u16,
         /// Optimal write size in blocks, 0's based.
         72 nows: u16,
-        /// Most blocks of one Copy source range.
+        /// Maximum blocks per Copy source range.
         74 mssrl: u16,
-        /// Most blocks of one Copy.
+        /// Maximum blocks per Copy command.
         76 mcl: u32,
-        /// Most source ranges of one Copy, 0's based.
+        /// Maximum source ranges per Copy command, 0's based.
         80 msrc: u8,
         /// ANA group; 0 without ANA.
         92 anagrpid: u32,
@@ -95,9 +95,9 @@ layout! {
         120 eui64: [u8; 8],
         /// LBA formats.
         128 lbaf: [LbaFormat; 64],
-        /// Vendor specific: [`crate::hash::ANNOUNCED`] when it takes Hash Blocks.
+        /// Vendor specific: [`crate::hash::ANNOUNCED`] if Hash Blocks is supported.
         384 vendor_hash: [u8; 8],
-        /// Vendor specific: most bytes of the range of one such command.
+        /// Vendor specific: maximum range per Hash Blocks command in bytes.
         392 vendor_hash_bytes: u32,
     }
 }
@@ -106,9 +106,9 @@ layout! {
 pub mod nsfeat {
     /// Thin provisioned.
     pub const THIN: u8 = 1 << 0;
-    /// The atomic fields of this structure hold, not the controller's.
+    /// The atomic fields of this structure override the controller's.
     pub const ATOMIC: u8 = 1 << 1;
-    /// The optimal performance fields hold.
+    /// The optimal performance fields are valid.
     pub const OPTIMAL_PERFORMANCE: u8 = 1 << 4;
 }
 
@@ -147,7 +147,7 @@ impl NamespaceData {
     }
 }
 
-/// What a namespace says of itself. `Default` is an empty shared namespace of 512-byte blocks.
+/// Builder for Identify Namespace data. `Default` is an empty shared namespace with 512-byte blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Namespace {
     /// Size in blocks.
@@ -166,9 +166,9 @@ pub struct Namespace {
     pub optimal_write_blocks: u32,
     /// Atomic compare and write unit in blocks, from 1.
     pub acwu: u32,
-    /// Most data of one command in bytes.
+    /// Maximum data per command in bytes.
     pub max_io_size: u32,
-    /// Most blocks of one Copy; 0 for 65535.
+    /// Maximum blocks per Copy command; 0 for 65535.
     pub max_copy: u16,
     /// Globally unique identifier.
     pub nguid: [u8; 16],
@@ -353,7 +353,7 @@ impl NamespaceIds {
     }
 }
 
-/// Most namespaces in one list.
+/// Maximum number of namespaces in one list.
 pub const MAX_LISTED_NAMESPACES: usize = IDENTIFY_SIZE / 4;
 
 /// The namespace list of CNS 02h, CNS 07h and of the changed-namespaces log page (Base 2.0, 4.4): the first 1024 of

@@ -59,10 +59,10 @@ pub enum NqnError {
 pub struct Nqn(Arc<str>);
 
 impl Nqn {
-    /// Checks `text` and takes a copy.
+    /// Validates and copies `text`.
     ///
     /// # Errors
-    /// What is wrong with it, and what is allowed.
+    /// Describes the violation and the allowed form.
     pub fn new(text: &str) -> Result<Self, NqnError> {
         check(text).map(|()| Self(text.into()))
     }

@@ -1,11 +1,11 @@
 //! NVMe/TCP Protocol Data Units (TCP Transport 1.0, 3.6).
 //!
-//! [`Pdu`] is the typed header of any PDU; the data that may follow is never part of it. Headers are decoded and
-//! checked by a [`Link`](crate::link::Link), which knows what the two ends agreed on, and written by
-//! [`Link::encode`](crate::link::Link::encode). Nothing here allocates.
+//! [`Pdu`] is the typed header of any PDU, without its data. A [`Link`](crate::link::Link) decodes and checks headers
+//! against the negotiated parameters, and [`Link::encode`](crate::link::Link::encode) writes them. This module does not
+//! allocate.
 //!
-//! When a peer breaks the protocol, the answer is a [`TermError`]: the fatal error status and information that go
-//! into a termination request, after which the connection is given up.
+//! A protocol violation by the peer yields a [`TermError`]: the fatal error status and information for a termination
+//! request, after which the connection is closed.
 
 use std::fmt;
 
@@ -209,12 +209,12 @@ impl TermError {
         Self { fes, fei }
     }
 
-    /// A header field at byte `offset` has a value it must not have.
+    /// The header field at byte `offset` is invalid.
     pub const fn field(offset: u32) -> Self {
         Self::new(Fes::InvalidHeaderField, offset)
     }
 
-    /// A PDU came when it must not.
+    /// A PDU arrived out of sequence.
     pub const fn sequence() -> Self {
         Self::new(Fes::SequenceError, 0)
     }
@@ -251,7 +251,7 @@ pub struct IcResp {
     pub header_digest: bool,
     /// Data digests are in use.
     pub data_digest: bool,
-    /// Most data in one H2CData PDU, in bytes; at least [`MIN_MAX_H2C_DATA`].
+    /// Maximum data per H2CData PDU in bytes; at least [`MIN_MAX_H2C_DATA`].
     pub maxh2cdata: u32,
 }
 

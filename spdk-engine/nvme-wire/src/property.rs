@@ -22,7 +22,7 @@ pub const NSSR_RESET: u32 = 0x4E56_4D65;
 /// Controller Capabilities (3.1.3.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
-    /// Most entries of a queue, 1 to 65536. The wire holds one less.
+    /// Maximum entries per queue, 1 to 65536. 0's based on the wire.
     pub max_queue_entries: u32,
     /// Queues must be contiguous (CQR), always so over Fabrics.
     pub contiguous_queues: bool,

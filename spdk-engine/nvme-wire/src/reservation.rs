@@ -1,6 +1,6 @@
 //! Reservations (Base 2.0, 7.2 to 7.5): the command dwords, the data of each command and the report.
 //!
-//! Keys and host identifiers are opaque. The rules of who may do what belong to the target.
+//! Keys and host identifiers are opaque. The target enforces the access rules.
 
 use crate::Status;
 

@@ -122,7 +122,7 @@ impl Status {
         self.is(Self::SUCCESS)
     }
 
-    /// Whether the error is of the path, so that another path may serve the command.
+    /// Whether this is a path error, so that the command may succeed on another path.
     pub const fn is_path_error(self) -> bool {
         self.sct() == 3
     }
@@ -162,8 +162,8 @@ macro_rules! statuses {
     };
 }
 
-// Command-specific codes mean different things to different commands. Those with two meanings have one constant each;
-// the name shown is that of the first, so it says both.
+// Command-specific codes depend on the command. A code with two meanings has one constant for each. The first
+// constant's name is the one displayed, so it mentions both.
 statuses! {
     0 0x00 SUCCESS "Successful Completion";
     0 0x01 INVALID_OPCODE "Invalid Command Opcode";

@@ -1,5 +1,5 @@
-//! Disk images written by SPDK, with what SPDK finds in them (see the README beside this crate). For tests only: what is
-//! missing or unreadable panics.
+//! Disk images written by SPDK, with SPDK's report on each (see this crate's README). For tests only: missing or
+//! unreadable data causes a panic.
 #![warn(missing_docs)]
 #![allow(clippy::unwrap_used)]
 

@@ -6,11 +6,11 @@ use serde::Deserialize;
 
 use crate::{Sparse, packed};
 
-/// How an image came about.
+/// How an image was produced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
-    /// By an orderly end.
+    /// By a clean shutdown.
     Clean,
     /// By a kill.
     Dirty,
@@ -18,7 +18,7 @@ pub enum Class {
     Crafted,
 }
 
-/// What SPDK did with an image.
+/// Result of loading an image in SPDK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SpdkLoad {
@@ -26,9 +26,9 @@ pub enum SpdkLoad {
     Loads,
     /// Found no store.
     Refuses,
-    /// Never came back.
+    /// Hung.
     Hangs,
-    /// Died.
+    /// Crashed.
     Crashes,
     /// Opened it, with errors in its log.
     #[serde(rename = "loads with errors")]
@@ -86,7 +86,7 @@ pub struct Lvol {
     pub unreadable_chunks: Vec<u64>,
 }
 
-/// The device below external clones.
+/// The backing device of external clones.
 #[derive(Clone, Debug, Deserialize)]
 #[allow(missing_docs)]
 pub struct External {
@@ -103,7 +103,7 @@ impl External {
     }
 }
 
-/// What SPDK finds once the half-made or half-deleted snapshot is taken out by hand.
+/// SPDK's report after the partially created or deleted snapshot was removed by hand.
 #[derive(Clone, Debug, Deserialize)]
 #[allow(missing_docs)]
 pub struct Finished {
@@ -152,8 +152,8 @@ impl Case {
         self.class == Class::Crafted && self.name != "crafted-base" && !self.name.starts_with("crafted-old-")
     }
 
-    /// What an implementation has to find: SPDK's findings, where SPDK crashes those by hand. None when SPDK refuses or
-    /// hangs.
+    /// The expected result: SPDK's report, or the report after manual repair if SPDK crashes. `None` if SPDK rejects
+    /// the image or hangs.
     pub fn expected(&self) -> Option<(&Store, &[Lvol])> {
         if let Some(finished) = &self.finished_by_hand {
             return Some((&finished.store, &finished.lvols));

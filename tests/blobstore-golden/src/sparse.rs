@@ -53,7 +53,7 @@ impl Sparse {
         }
     }
 
-    /// Makes it longer, or cuts it.
+    /// Extends or truncates the content.
     pub fn resize(&mut self, size: u64) {
         let end = size.min(self.size);
         let keep = end.next_multiple_of(PAGE as u64);

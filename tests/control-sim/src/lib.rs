@@ -1,8 +1,8 @@
-//! The control plane without a data plane: real managers among modelled agents, on any API server.
+//! The control plane without a data plane: real managers with simulated agents, on any API server.
 //!
-//! [`agent`] models what agents, engines and disks do, [`link`] is a manager's way to the API with faults to be chosen, and
-//! [`manager`] runs a real one so that it can be killed and paused. The controller suite (`tests/e2e/tests/controllers`) is made of
-//! these; the program of this crate is the benchmark (`make bench-control`).
+//! [`agent`] simulates agents, engines and disks. [`link`] connects a manager to the API server and injects faults.
+//! [`manager`] runs a real manager that tests can kill and pause. The controller suite (`tests/tests/controllers`) is
+//! built on these modules. The binary of this crate is the control-plane benchmark (`make bench-control`).
 
 pub mod agent;
 pub mod link;
@@ -11,7 +11,7 @@ pub mod pki;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A test that has failed under a lock must not fail those that come after it.
+/// Ignores poisoning, so that a test that panicked while holding the lock does not fail later tests.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! The way from managers to an API server, whichever that is: it notes what they write, and fails as it is told.
+//! A proxy between managers and any API server. It records the managers' writes and injects faults.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -13,34 +13,34 @@ use tower::BoxError;
 
 use crate::lock;
 
-/// The most faults in a row that a storm has for the writes of one path. Delays double: without a bound, the time that a storm costs
-/// would have no mean.
+/// Maximum number of consecutive faults for writes to one path. Retry delays double, so without this limit the expected
+/// delay would be unbounded.
 const FAULTS_IN_A_ROW: u32 = 4;
 
-/// What goes wrong.
+/// The kind of fault that a link injects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Weather {
-    /// Nothing.
+    /// No faults.
     #[default]
     Fine,
-    /// Nothing gets through.
+    /// All requests fail.
     Away,
-    /// About half of all writes get this status, and are not done.
+    /// About half of all writes are rejected with this HTTP status and are not applied.
     Refused(u16),
-    /// About half of all writes are done, and their answers lost.
+    /// About half of all writes are applied, but their responses are lost.
     LostAnswers,
-    /// Watches end after three pieces.
+    /// Watches end after three chunks.
     CutWatches,
 }
 
-/// See the module; clones are the same link.
+/// A fault-injecting proxy for the API server. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct Link(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     weather: Weather,
-    /// Ends the watches that are open.
+    /// Cancels the open watches.
     cut: CancellationToken,
     requests: u64,
     faults: u64,
@@ -49,7 +49,7 @@ struct State {
 }
 
 impl Link {
-    /// From now on.
+    /// Sets the fault mode for subsequent requests.
     pub fn set(&self, weather: Weather) {
         let mut state = lock(&self.0);
         state.weather = weather;
@@ -58,17 +58,17 @@ impl Link {
         }
     }
 
-    /// Every write that was tried since the last call, but those of leases.
+    /// Returns the writes attempted since the last call, except writes to leases.
     pub fn take_writes(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.0).writes)
     }
 
-    /// How many requests have met a fault since the last call.
+    /// Returns the number of faults injected since the last call.
     pub fn take_faults(&self) -> u64 {
         std::mem::take(&mut lock(&self.0).faults)
     }
 
-    /// A client that goes this way.
+    /// Returns a client that reaches `server` through this link.
     pub fn before(&self, server: Client) -> Client {
         let link = self.clone();
         Client::new(tower::service_fn(move |request| link.clone().send(server.clone(), request)), addax_api::NAMESPACE)

@@ -1,4 +1,4 @@
-//! A real manager on a thread of its own, which can be ended, killed and paused.
+//! A real manager on its own thread, which can be stopped, killed and paused.
 
 use std::sync::mpsc;
 
@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::link::Link;
 
-/// Dropped, it ends as by a loss of power.
+/// A running manager. Dropping it kills the manager abruptly, like a power loss.
 #[derive(Debug)]
 pub struct RunningManager {
     runtime: Runtime,
@@ -20,7 +20,7 @@ pub struct RunningManager {
 }
 
 impl RunningManager {
-    /// Starts one that reaches the API through the link.
+    /// Starts a manager that reaches the API server through `link`.
     pub fn start(api: Config, link: &Link, config: impl FnOnce(Client) -> ManagerConfig) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let client = runtime.block_on(async { Client::try_from(api).map(|client| link.before(client)) })?;
@@ -29,14 +29,14 @@ impl RunningManager {
         Ok(Self { runtime, shutdown, run })
     }
 
-    /// It does nothing at all until what is returned is dropped.
+    /// Suspends the manager until the returned sender is dropped.
     pub fn pause(&self) -> mpsc::Sender<()> {
         let (resume, wait) = mpsc::channel();
         self.runtime.spawn(async move { wait.recv() });
         resume
     }
 
-    /// Ends it in order.
+    /// Shuts the manager down gracefully.
     pub fn stop(self) -> Result<()> {
         self.shutdown.cancel();
         Ok(self.runtime.block_on(self.run)??)

@@ -1,10 +1,10 @@
-//! An authority and one certificate that both sides show.
+//! A test CA and one certificate that both client and server present.
 
 use addax_manager::TlsFiles;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use tonic::transport::{Certificate, Identity, ServerTlsConfig};
 
-/// Certificates of an authority of their own.
+/// Generates a new CA and a certificate signed by it.
 pub fn certificates() -> anyhow::Result<TlsFiles> {
     let mut params = CertificateParams::new(Vec::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -22,7 +22,7 @@ pub fn certificates() -> anyhow::Result<TlsFiles> {
     })
 }
 
-/// A server that wants clients of the authority.
+/// Returns a server configuration that requires client certificates signed by the CA.
 pub fn server(files: &TlsFiles) -> ServerTlsConfig {
     ServerTlsConfig::new()
         .identity(Identity::from_pem(&files.cert_pem, &files.key_pem))

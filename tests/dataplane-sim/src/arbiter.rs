@@ -1,4 +1,5 @@
-//! The volume's record: it changes only by compare-and-swap, and the way there may be slow, cut, or lose the answer.
+//! The simulated membership store. The record changes only by compare-and-swap. Requests may be delayed or fail in a
+//! partition, and responses may be lost.
 
 use std::cell::RefCell;
 
@@ -9,12 +10,12 @@ use mirror_sim::Rng;
 
 use crate::site::Site;
 
-/// The machine that the arbiter is on; it has no engine.
+/// The machine that hosts the membership store. It runs no engine.
 pub const ARBITER: usize = 0;
-/// After how long an asker gives up.
+/// Timeout of a request.
 const DEADLINE_NS: Nanos = 2 * NANOS_PER_S;
 
-/// See the module.
+/// The membership store of one volume.
 pub struct Arbiter {
     record: RefCell<Config>,
     rng: RefCell<Rng>,
@@ -26,7 +27,7 @@ impl Arbiter {
         Self { record: RefCell::new(record), rng: RefCell::new(Rng::new(seed)) }
     }
 
-    /// The record as it is.
+    /// Returns the current record without going through the network.
     #[must_use]
     pub fn record(&self) -> Config {
         self.record.borrow().clone()
@@ -37,8 +38,10 @@ impl Arbiter {
         core.sleep(takes).await;
     }
 
+    /// Reads the record over the network.
+    ///
     /// # Errors
-    /// When it cannot be reached.
+    /// Fails if the membership store is unreachable.
     pub async fn read(&self, core: &Core, site: &Site, from: usize) -> Result<Config, RecordError> {
         self.travel(core).await;
         if !site.cable.joined(from, ARBITER) {
@@ -50,7 +53,8 @@ impl Arbiter {
         Ok(record)
     }
 
-    /// Merges an engine's checkpoints into the record, if the engine reaches the arbiter and still owns the record.
+    /// Merges an engine's checkpoints into the record, if the engine reaches the membership store and still owns the
+    /// record.
     pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) {
         let mut record = self.record.borrow_mut();
         if site.cable.joined(from, ARBITER) && record.engine_incarnation == of.engine_incarnation {
@@ -58,7 +62,7 @@ impl Arbiter {
         }
     }
 
-    /// Replaces the record if it is still the one expected.
+    /// Replaces the record if it still has the expected version.
     pub async fn swap(
         &self,
         core: &Core,

@@ -1,11 +1,12 @@
-//! The disk of a simulated machine, with a cache that loses what was not flushed.
+//! The disk of a simulated machine, with a volatile cache.
 //!
-//! *What it is.* A [`Platter`] outlives processes and power. [`SimDisk`] is the device by which one process uses it.
+//! *What it is.* A [`Platter`] holds the contents, and survives process restarts and power losses. [`SimDisk`] is the
+//! bdev through which one process accesses it.
 //!
-//! *When power is lost,* every block that was written since the last flush holds any of what it held since then, each block
-//! for itself: writes are lost, torn between blocks, and reordered. A block is written as a whole.
+//! *Power loss.* Each block that was written since the last flush independently takes any of the values that it had
+//! since then. Writes may therefore be lost, torn between blocks, and reordered. A single block is written atomically.
 //!
-//! *When things fail.* A disk may hang: what it is given is answered when that is over.
+//! *Failures.* A disk may hang. I/O that is submitted meanwhile completes when the hang ends.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -21,9 +22,9 @@ use nvme_wire::Status;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// Bytes of a block, which power never splits.
+/// Block size in bytes. A power loss never tears a block.
 pub const BLOCK_BYTES: usize = 4096;
-/// What an I/O takes at least and at most.
+/// Minimum and maximum I/O latency.
 const LATENCY_NS: (Nanos, Nanos) = (15_000, 120_000);
 
 type Block = Option<Arc<[u8]>>;
@@ -31,16 +32,16 @@ type Block = Option<Arc<[u8]>>;
 #[derive(Debug)]
 struct Medium {
     blocks: BTreeMap<u64, Arc<[u8]>>,
-    /// What blocks held since they were last certain to be kept: the oldest first, with the number of the write.
+    /// Per block: its values since it was last durable, oldest first, each with the sequence number of the write.
     unflushed: BTreeMap<u64, Vec<(u64, Block)>>,
     writes: u64,
     rng: Rng,
     hangs_until: Nanos,
-    /// It says that it has flushed, and has not.
+    /// The disk acknowledges flushes without performing them.
     lies: bool,
 }
 
-/// What a disk holds; see the module.
+/// The contents of a simulated disk.
 #[derive(Debug, Clone)]
 pub struct Platter(Arc<Mutex<Medium>>);
 
@@ -56,7 +57,7 @@ impl Medium {
         };
     }
 
-    /// Writes up to this one are kept for certain, of all blocks or of some.
+    /// Makes the writes up to sequence number `upto` durable for the blocks in `range`.
     fn keep(&mut self, upto: u64, range: std::ops::Range<u64>) {
         if self.lies {
             return;
@@ -70,7 +71,7 @@ impl Medium {
 }
 
 impl Platter {
-    /// An empty disk, whose times and losses are drawn by `seed`.
+    /// Creates an empty disk whose latencies and losses are generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Medium {
@@ -87,7 +88,7 @@ impl Platter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The machine loses power.
+    /// Simulates a power loss.
     pub fn lose_power(&self) {
         let mut medium = self.lock();
         let Medium { blocks, unflushed, rng, .. } = &mut *medium;
@@ -100,18 +101,18 @@ impl Platter {
         }
     }
 
-    /// From now on flushes do nothing.
+    /// Makes the disk ignore all further flushes.
     pub fn lie(&self) {
         self.lock().lies = true;
     }
 
-    /// Nothing is answered until then.
+    /// Delays all I/O until `at`.
     pub fn hang_until(&self, at: Nanos) {
         self.lock().hangs_until = at;
     }
 }
 
-/// A process's device on a platter.
+/// The bdev through which a process accesses a [`Platter`].
 #[derive(Debug)]
 pub struct SimDisk {
     info: BdevInfo,
@@ -119,7 +120,7 @@ pub struct SimDisk {
 }
 
 impl SimDisk {
-    /// A device of so many blocks.
+    /// Creates a device with `num_blocks` blocks.
     #[must_use]
     pub fn new(name: &str, uuid: Uuid, num_blocks: u64, platter: Platter) -> Self {
         let io_types = IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE };

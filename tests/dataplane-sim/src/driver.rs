@@ -1,6 +1,6 @@
-//! The driver seam of a simulated machine: its clock is the simulator's, its sockets are the [`Cable`]'s.
+//! The reactor driver of a simulated machine. It uses the simulator's clock and the sockets of the [`Cable`].
 //!
-//! Its disks are devices of their own ([`crate::disk`]), so that no disk operation comes here.
+//! Simulated disks are separate bdevs ([`crate::disk`]), so no disk operation reaches this driver.
 
 use std::os::fd::RawFd;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use addax_engine::reactor::driver::{self, Event, Nanos, Waker};
 
 use crate::net::Cable;
 
-/// See the module.
+/// The reactor driver of one simulated machine.
 #[derive(Debug)]
 pub struct Driver {
     cable: Cable,
@@ -20,7 +20,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// The driver of a machine on this network.
+    /// Creates a driver on the given network.
     #[must_use]
     pub fn new(cable: &Cable) -> Self {
         Self { cable: cable.clone(), watched: Vec::new(), once: Vec::new(), writers: Vec::new() }

@@ -1,11 +1,12 @@
-//! Hosts that write and read through the product's own initiator, and judge every read.
+//! Simulated hosts that read and write through the product's own initiator, and verify every read.
 //!
-//! *What it is.* Two machines whose engines attach the volume in turns, and clients on them. A block holds one number, over and over;
-//! every write has a number of its own. Two writes of one block are never under way together: an initiator may send a write
-//! again whose answer was lost, and nobody may have written between the two.
+//! *What it is.* Two machines whose engines attach the volume alternately, with clients on each. A block contains one
+//! number, repeated, and every write uses a unique number. Two writes to one block are never in flight together,
+//! because an initiator may resend a write whose response was lost, and no other write may come between the two
+//! attempts.
 //!
-//! *When things fail.* A write that ends with an error may have happened or not. When the volume is served elsewhere, somebody
-//! goes on to read from the old engine for a moment; then that path is given up, and whatever was under way with it.
+//! *Failures.* A failed write may or may not have taken effect. When the volume moves to another engine, a few readers
+//! briefly keep reading from the old one. That path is then detached, and its in-flight commands are abandoned.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -27,20 +28,20 @@ use crate::net::address;
 use crate::site::{CallError, Site};
 use crate::volume::{NQN, PORT, Serving};
 
-/// How long a host goes on with an engine that was replaced.
+/// Time for which a host keeps reading from a superseded engine.
 const LINGERS_NS: Nanos = 400 * NANOS_PER_MS;
-/// Most blocks of one command.
+/// Maximum number of blocks per command.
 const BLOCKS_MAX: u64 = 4;
 
-/// See the module.
+/// The simulated hosts of a run.
 pub struct Hosts {
-    /// They take turns: an initiator has one path to a volume at a time.
+    /// The host machines. They alternate, because an initiator has only one path to a volume at a time.
     machines: [usize; 2],
-    /// Blocks of the volume, and every so many of them are used.
+    /// Size of the volume in blocks. Commands use only a few blocks of every 64.
     blocks: u64,
     history: RefCell<History>,
     stamp: Cell<u64>,
-    /// The number of the path in use, which is also its turn, and the volume there.
+    /// Number of the current path, which also selects the host machine, and the volume's bdev on that path.
     path: RefCell<Option<(u64, Arc<Entry>)>>,
     paths: Cell<u64>,
     active: Cell<usize>,
@@ -55,7 +56,7 @@ fn buffer(bytes: &[u8]) -> Bufs {
     Bufs::from_iter([Buf::copy_of(bytes).into_slice()])
 }
 
-/// All bytes of a device; none when it cannot be read.
+/// Reads a whole device. Returns `None` if a read fails.
 pub async fn read_whole(core: &Core, entry: &Arc<Entry>, bytes: u64) -> Option<Vec<u8>> {
     const PART: u64 = 32;
     let chan = entry.open(core).ok()?;
@@ -105,23 +106,24 @@ impl Hosts {
         self.machines[usize::from(path % 2 == 1)]
     }
 
-    /// The machine whose clients have the volume now.
+    /// Returns the machine whose clients currently use the volume.
     #[must_use]
     pub fn machine_in_use(&self) -> usize {
         self.machine(self.paths.get())
     }
 
-    /// Gives a path up, with all that is under way there.
+    /// Detaches a path and abandons its in-flight commands.
     async fn leave(&self, core: &Core, site: &Site, path: u64) {
         let name = json!({ "name": format!("v{path}") });
-        // It may have been given up before.
+        // The path may already be detached.
         let _ = site.call(core, self.machine(path), "bdev_nvme_detach_controller", name).await;
     }
 
-    /// Takes the path to this engine, and leaves the one that there was: a little later, where nobody has to have left before.
+    /// Attaches a path to this engine. The previous path is detached shortly afterwards, or beforehand if the engine
+    /// requires hosts to detach.
     ///
     /// # Errors
-    /// When the initiator refuses.
+    /// Fails if the initiator cannot attach the volume.
     pub async fn attach(self: &Rc<Self>, core: &Core, site: &Rc<Site>, serving: &Serving) -> Result<(), CallError> {
         let left = self.paths.get();
         let path = left + 1;
@@ -139,7 +141,7 @@ impl Hosts {
             self.history.borrow_mut().restart_after_power_loss(self.blocks);
             site.call(core, serving.machine, "addax_mirror_hosts_detached", json!({ "name": "v.v" })).await?;
         }
-        // This machine's turn before; long over, unless engines follow one another fast.
+        // Detach this machine's previous path. It is usually gone already, unless failovers happen in quick succession.
         self.leave(core, site, path.saturating_sub(2)).await;
         let (name, machine) = (format!("v{path}"), self.machine(path));
         let params = json!({ "name": name, "trtype": "TCP", "adrfam": "ipv4",
@@ -164,7 +166,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Reads from an engine that was replaced, until that path is gone. Whatever it says has to be true.
+    /// Reads from a superseded engine until its path is gone. Every successful read must return current data.
     async fn linger(self: Rc<Self>, core: Core, old: Arc<Entry>, place: u64) {
         let Ok(chan) = old.open(&core) else { return };
         self.active.set(self.active.get() + 1);
@@ -176,7 +178,7 @@ impl Hosts {
         self.active.set(self.active.get() - 1);
     }
 
-    /// Ends all clients.
+    /// Stops all clients.
     pub fn stop(&self) {
         self.stopped.set(true);
     }
@@ -190,7 +192,7 @@ impl Hosts {
         !self.stopped.get() && self.path.borrow().as_ref().is_some_and(|(now, _)| *now == path)
     }
 
-    /// One client, on one of the machines.
+    /// Runs one client on `machine`.
     pub async fn client(self: Rc<Self>, machine: usize, core: Core, mut rng: Rng) {
         while !self.stopped.get() {
             let path = self.path.borrow().clone().filter(|(path, _)| self.machine(*path) == machine);
@@ -209,7 +211,7 @@ impl Hosts {
     }
 
     async fn command(&self, core: &Core, chan: &Chan, rng: &mut Rng) {
-        // A few places in every region, so that commands meet.
+        // Use only a few blocks of each region, so that commands often overlap.
         let (place, count) = (rng.range(0, self.blocks / 64) * 64 + rng.range(0, 8), rng.range(1, BLOCKS_MAX + 1));
         let range = place..place + count;
         self.commands.set(self.commands.get() + 1);
@@ -247,7 +249,7 @@ impl Hosts {
         self.writing.borrow_mut().retain(|block| !range.contains(block));
     }
 
-    /// Whether it was answered.
+    /// Reads and verifies a range. Returns whether the read succeeded.
     async fn read(&self, core: &Core, chan: &Chan, range: std::ops::Range<u64>) -> bool {
         let (start, count) = (self.now(), range.end - range.start);
         let bufs = buffer(&vec![0xEE; count as usize * BLOCK_BYTES]);
@@ -271,10 +273,10 @@ impl Hosts {
         true
     }
 
-    /// Reads every block once more, and judges all that was ever seen.
+    /// Reads every block once more, and checks the whole history.
     ///
     /// # Errors
-    /// What was wrong.
+    /// Returns the first violation.
     pub async fn judge(&self, core: &Core) -> Result<(), String> {
         let entry = self.path.borrow().as_ref().map(|(_, entry)| Arc::clone(entry)).ok_or("hosts have no path")?;
         let chan = entry.open(core).map_err(|e| e.to_string())?;

@@ -1,21 +1,21 @@
-//! `dataplane-sim`: runs seeds, one process for all.
+//! `engine-fleet`: runs a range of seeds in one process.
 
 use std::ops::Range;
 use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Runs whole engines on simulated machines whose disks, network and power fail
+/// Run complete engines on simulated machines with disk, network and power faults
 #[derive(Parser, Debug)]
 #[command(after_help = "Example: dataplane-sim --seeds 0..100")]
 struct Args {
-    /// Seeds: a range `A..B` (without B) or one number.
+    /// Seeds to run: a single number, or a range `A..B` that excludes B.
     #[arg(long, default_value = "0..20", value_parser = parse_seeds)]
     seeds: Range<u64>,
-    /// Print one line per event: time in milliseconds, what.
+    /// Print one line per event: time in milliseconds and description.
     #[arg(long)]
     trace: bool,
-    /// Break a promise of the surroundings on purpose.
+    /// Guarantee of the simulated environment to violate on purpose.
     #[arg(long)]
     broken: Option<dataplane_sim::Broken>,
 }

@@ -1,13 +1,14 @@
-//! The network between simulated machines: byte streams that are delayed, split, held back by cuts and reset.
+//! The network between simulated machines: byte streams that are delayed, split, stalled by partitions, and reset.
 //!
-//! *What it is.* [`Cable`] is all of it; [`Cable::net`] is one machine's side, the seam that its engine gets. Machine `n` has
-//! the address `10.0.0.n`.
+//! *What it is.* [`Cable`] is the whole network. [`Cable::net`] returns the network interface for one machine's engine.
+//! Machine `n` has the address `10.0.0.n`.
 //!
-//! *Invariants.* A connection delivers what was sent, in order and once, or ends. Nothing arrives before its time, nor while the
-//! two machines are cut apart: it arrives when they are joined again, as TCP would send it once more.
+//! *Invariants.* A connection delivers data in order and exactly once, or is closed. No data arrives before its delay
+//! has elapsed, or while the two machines are partitioned. It arrives when the partition ends, as with TCP
+//! retransmission.
 //!
-//! *When things fail.* A process that ends resets its connections. A machine without power says nothing: its peers hear
-//! of it when it is back, if they have not given up by then.
+//! *Failures.* When a process exits, its connections are reset. A machine without power sends nothing. Its peers
+//! receive a reset when it is back, unless they have timed out by then.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -20,15 +21,15 @@ use addax_engine::reactor::net::{self, Piece};
 use addax_hugepages::Memory;
 use mirror_sim::Rng;
 
-/// Most bytes on the way in one direction: what socket buffers hold.
+/// Maximum number of bytes in flight per direction, which models the socket buffers.
 const WINDOW_BYTES: usize = 512 << 10;
-/// What a message takes at least and at most.
+/// Minimum and maximum message latency.
 const LATENCY_NS: (Nanos, Nanos) = (20_000, 150_000);
 
 /// Address of a machine.
 #[must_use]
 pub fn address(machine: usize, port: u16) -> SocketAddr {
-    // There are a handful of machines.
+    // The number of machines fits in one byte.
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, machine as u8)), port)
 }
 
@@ -43,19 +44,19 @@ fn machine_of(address: SocketAddr) -> usize {
 struct End {
     machine: usize,
     other_machine: usize,
-    /// The other end; none once it is closed.
+    /// The peer's socket, or `None` once it is closed.
     other: Option<RawFd>,
     inbox: VecDeque<(Nanos, Vec<u8>)>,
-    /// Bytes taken of the first of them.
+    /// Bytes already consumed from the first entry of `inbox`.
     taken: usize,
-    /// Bytes in all of them.
+    /// Total unread bytes in `inbox`.
     waiting: usize,
-    /// When the handshake is over.
+    /// Time at which the handshake completes.
     ready_at: Nanos,
     refused: bool,
-    /// When the end of the stream arrives.
+    /// Arrival time of the end of the stream.
     ends_at: Option<Nanos>,
-    /// When a reset arrives.
+    /// Arrival time of a reset.
     reset_at: Option<Nanos>,
     local: SocketAddr,
     remote: SocketAddr,
@@ -75,12 +76,12 @@ struct Inner {
     next_fd: RawFd,
     ends: BTreeMap<RawFd, End>,
     listeners: BTreeMap<RawFd, Listening>,
-    /// Pairs of machines that do not hear each other; the smaller one first.
+    /// Pairs of partitioned machines, lower number first.
     cuts: BTreeSet<(usize, usize)>,
     dark: BTreeSet<usize>,
 }
 
-/// The whole network; see the module.
+/// The simulated network. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Cable(Arc<Mutex<Inner>>);
 
@@ -127,7 +128,7 @@ impl Inner {
         })
     }
 
-    /// Ends one end; the other hears of it, at once or never.
+    /// Closes a socket, and notifies its peer unless `silent` is set.
     fn close(&mut self, fd: RawFd, silent: bool, reset: bool) {
         let Some(end) = self.ends.remove(&fd) else { return };
         let at = self.now + self.latency();
@@ -141,7 +142,7 @@ impl Inner {
 }
 
 impl Cable {
-    /// A network whose delays are drawn by `seed`.
+    /// Creates a network whose delays are generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Inner {
@@ -159,13 +160,13 @@ impl Cable {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The seam for the engine of a machine.
+    /// Returns the network interface for a machine's engine.
     #[must_use]
     pub fn net(&self, machine: usize) -> Net {
         Net { cable: self.clone(), machine }
     }
 
-    /// The time now.
+    /// Returns the current simulated time.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.lock().now
@@ -175,7 +176,7 @@ impl Cable {
         self.lock().now = now;
     }
 
-    /// When something arrives next.
+    /// Returns the time of the next network event.
     #[must_use]
     pub fn next_arrival(&self) -> Option<Nanos> {
         let inner = self.lock();
@@ -186,7 +187,7 @@ impl Cable {
         ends.chain(callers).filter(|at| *at > inner.now).min()
     }
 
-    /// Cuts two machines apart, or joins them again.
+    /// Starts or ends a partition between two machines.
     pub fn cut(&self, a: usize, b: usize, apart: bool) {
         let mut inner = self.lock();
         if apart {
@@ -196,7 +197,7 @@ impl Cable {
         }
     }
 
-    /// Whether two machines hear each other.
+    /// Returns whether two machines can reach each other.
     #[must_use]
     pub fn joined(&self, a: usize, b: usize) -> bool {
         let inner = self.lock();
@@ -212,7 +213,7 @@ impl Cable {
         }
     }
 
-    /// The engine of a machine has ended, or the machine has lost power.
+    /// Closes a machine's sockets because its engine has exited or, with `power`, because it has lost power.
     pub fn ended(&self, machine: usize, power: bool) {
         let mut inner = self.lock();
         inner.listeners.retain(|_, listener| listener.machine != machine);
@@ -223,7 +224,7 @@ impl Cable {
         }
     }
 
-    /// A machine has power again: whoever still talks to what it was is told that there is no such connection.
+    /// Restores power to a machine. Peers with connections from before the power loss receive a reset.
     pub fn lit(&self, machine: usize) {
         let mut inner = self.lock();
         if !inner.dark.remove(&machine) {
@@ -246,7 +247,7 @@ impl Cable {
     }
 }
 
-/// One machine's side.
+/// The network interface of one machine.
 #[derive(Debug, Clone)]
 pub struct Net {
     cable: Cable,
@@ -293,7 +294,7 @@ impl net::Net for Net {
         if found {
             inner.ends.insert(theirs, end(there, self.machine, Some(fd), arrives, to, local));
         }
-        // Nobody answers at all where there is no way.
+        // A connection attempt to an unreachable machine gets no response at all.
         let ready_at = if silent { Nanos::MAX } else { answered };
         let mut ours = end(self.machine, there, found.then_some(theirs), ready_at, local, to);
         ours.refused = !found;
@@ -400,7 +401,7 @@ impl net::Stream for Stream {
                 Piece::Memory(memory) => memory.for_each_chunk(|part| bytes.extend_from_slice(part)),
             }
         }
-        // Now and then a socket takes only a part.
+        // Occasionally simulate a short write.
         let most =
             if inner.rng.permille(30) { inner.rng.range(1, bytes.len() as u64 + 1) as usize } else { bytes.len() };
         bytes.truncate(most.min(room));
@@ -409,7 +410,7 @@ impl net::Stream for Stream {
         }
         let count = bytes.len();
         let at = inner.now + inner.latency();
-        // Without power at the other end it is sent, and lost.
+        // If the peer has lost power, the data is sent and lost.
         if let Some(other) = other.and_then(|other| inner.ends.get_mut(&other)) {
             let at = other.inbox.back().map_or(at, |(last, _)| at.max(*last));
             other.waiting += count;

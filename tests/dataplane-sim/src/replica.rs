@@ -1,7 +1,8 @@
-//! What the agent of a replica's machine does: stores, volumes, the export, and who is let in (rules 13 and 14).
+//! The simulated agent of a replica's machine: it manages the lvstore, the lvols, the NVMe-oF export and host admission
+//! (rules 13 and 14).
 //!
-//! *Invariants.* The epoch is durable before anybody is let in. Older sessions have ended before a new one may begin. After a
-//! restart of the engine nobody is let in until a promote.
+//! *Invariants.* The epoch is durable before any engine is admitted. Older sessions end before a new one may begin.
+//! After the data-plane process restarts, no engine is admitted until the replica is fenced again.
 
 use std::cell::{Cell, RefCell};
 
@@ -16,23 +17,23 @@ use crate::disk::{BLOCK_BYTES, SimDisk};
 use crate::net::address;
 use crate::site::{CallError, Site};
 
-/// Bytes of a replica's disk.
+/// Size of a replica's disk in bytes.
 const DISK_BYTES: u64 = 64 << 20;
-/// MiB of the meta area.
+/// Size of the metadata area in MiB.
 const META_MIB: u64 = 1;
 const PORT: u16 = 4420;
-/// How long ending old sessions may take.
+/// Timeout for draining old sessions.
 const DRAIN_MS: u64 = 10_000;
-/// After how long a machine that does not answer is given up.
+/// Timeout of a request to an unreachable machine.
 const UNREACHED_NS: Nanos = 500 * NANOS_PER_MS;
 
-/// Name of the replica on a machine.
+/// Returns the name of the replica on a machine.
 #[must_use]
 pub fn name(machine: usize) -> String {
     format!("r{machine}")
 }
 
-/// The machine of a replica.
+/// Returns the machine that hosts a replica.
 #[must_use]
 pub fn machine_of(replica: &str) -> Option<usize> {
     replica.strip_prefix('r')?.parse().ok()
@@ -42,7 +43,7 @@ fn nqn(machine: usize) -> String {
     format!("nqn.2026-11.io.addax:replica:{}", name(machine))
 }
 
-/// The host name of an engine.
+/// Returns the host NQN of an engine.
 fn host_nqn(epoch: u64, instance: &str) -> String {
     format!("nqn.2026-11.io.addax:engine:v:{epoch}:{instance}")
 }
@@ -51,9 +52,9 @@ fn host_nqn(epoch: u64, instance: &str) -> String {
 pub struct Replica {
     machine: usize,
     mib: u64,
-    /// The run of the engine that exports it now.
+    /// Incarnation ID of the process that currently exports the replica.
     exported: Cell<u64>,
-    /// What is durable: the epoch and the engine that it was promoted to.
+    /// Durable state: the epoch and engine instance that last fenced the replica.
     promoted: RefCell<(u64, String)>,
     formatted: Cell<bool>,
     one_at_a_time: Mutex<()>,
@@ -61,7 +62,8 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// The replica of a volume of so many MiB; one that does not tell of power is the same after it was lost.
+    /// Creates the agent for a replica of `mib` MiB. Without `tells_of_power`, its boot ID does not change after a
+    /// power loss.
     #[must_use]
     pub fn new(machine: usize, mib: u64, tells_of_power: bool) -> Self {
         let promoted = RefCell::new((0, String::new()));
@@ -77,7 +79,7 @@ impl Replica {
         }
     }
 
-    /// Whether its disk was made.
+    /// Returns whether the disk has been formatted.
     #[must_use]
     pub fn is_formatted(&self) -> bool {
         self.formatted.get()
@@ -87,7 +89,7 @@ impl Replica {
         site.call(core, self.machine, method, params).await
     }
 
-    /// Looks after the engine: one that has started gets its disk, and exports what is on it.
+    /// Supervises the data-plane process: after each start, registers the disk and exports the replica.
     pub async fn tend(&self, core: &Core, site: &Site) {
         loop {
             if let Some(process) = site.process(self.machine).filter(|p| p.run != self.exported.get()) {
@@ -122,7 +124,7 @@ impl Replica {
         };
         let listen = json!({ "trtype": "TCP", "adrfam": "IPv4",
             "traddr": address(self.machine, PORT).ip().to_string(), "trsvcid": PORT.to_string() });
-        // An attempt that failed half-way is cleared first.
+        // Remove the leftovers of a partially failed attempt first.
         let _ = self.call(core, site, "nvmf_delete_subsystem", json!({ "nqn": nqn(self.machine) })).await;
         let _ = self.call(core, site, "nvmf_create_transport", json!({ "trtype": "TCP" })).await;
         self.call(core, site, "nvmf_create_subsystem", subsystem).await?;
@@ -143,16 +145,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Changes whenever what was not flushed may be gone.
+    /// Returns the boot ID, which changes whenever unflushed data may have been lost.
     #[must_use]
     pub fn instance(&self, site: &Site) -> String {
         format!("boot{}", if self.tells_of_power { site.boot(self.machine) } else { 1 })
     }
 
-    /// Lets an engine in, and nobody else.
+    /// Fences all other engines and admits this one.
     ///
     /// # Errors
-    /// When a newer engine was let in, or nobody answers.
+    /// Fails if a newer engine was admitted, or the replica is unreachable.
     pub async fn promote(
         &self,
         core: &Core,
@@ -190,7 +192,7 @@ impl Replica {
         Ok(())
     }
 
-    /// What an engine attaches.
+    /// Returns the parameters with which an engine attaches the replica.
     #[must_use]
     pub fn attach_params(&self, epoch: u64, instance: &str) -> Value {
         json!({ "name": controller(self.machine, epoch), "trtype": "TCP", "adrfam": "ipv4",
@@ -199,10 +201,10 @@ impl Replica {
             "reconnect_delay_sec": 1, "fast_io_fail_timeout_sec": 0, "addax_no_replay": true })
     }
 
-    /// All bytes of its data, as its own engine reads them.
+    /// Reads all of the replica's data through its local data-plane process.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the data cannot be read.
     pub async fn contents(&self, core: &Core, site: &Site) -> Result<Vec<u8>, CallError> {
         let process = site.process(self.machine).ok_or(CallError::Away)?;
         let refused = |what: &str| CallError::Refused(format!("{}: {what}", name(self.machine)));
@@ -219,7 +221,7 @@ impl Replica {
     }
 }
 
-/// Name of an engine's controller to a replica.
+/// Returns the name of an engine's NVMe controller for a replica.
 #[must_use]
 pub fn controller(machine: usize, epoch: u64) -> String {
     format!("m.{}.{epoch}", name(machine))

@@ -1,10 +1,11 @@
-//! One run: a volume of three replicas, hosts, and faults drawn by the seed.
+//! One run: a volume with three replicas, hosts, and faults generated from the seed.
 //!
-//! *Machines.* 0 is the arbiter's, 1 to 3 have a replica each and may serve the volume, 4 and 5 are the hosts'.
+//! *Machines.* Machine 0 hosts the membership store. Machines 1 to 3 have one replica each and may serve the volume.
+//! Machines 4 and 5 are the hosts.
 //!
-//! *What is checked.* What hosts read has one order with what they wrote, whatever failed. When nothing fails any more, all
-//! replicas are in sync again within [`HEAL_NS`], the volume closes in order, and all disks hold the same, byte by byte. No
-//! replica is reported as rolled back, and hosts are refused only when every in-sync replica has lost power.
+//! *Checks.* The hosts' reads and writes are linearizable under all faults. After the last fault, all replicas are in
+//! sync again within [`HEAL_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
+//! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost power.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,33 +28,33 @@ const HOSTS: [usize; 2] = [4, 5];
 const MACHINES: usize = 6;
 const CLIENTS: u64 = 6;
 const MIB: u64 = 8;
-/// How long things fail.
+/// Duration of the fault phase.
 const FAULTS_NS: Nanos = 10 * NANOS_PER_S;
 
-/// What a run did.
+/// Statistics of a run.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Outcome {
     pub commands: u64,
     pub errors: u64,
     pub openings: u64,
     pub faults: u64,
-    /// Simulated time.
+    /// Simulated duration of the run.
     pub took_ns: Nanos,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Fault {
-    /// An engine is killed and started again.
+    /// An engine is killed and restarted.
     Kill(usize),
-    /// A machine has no power for a while.
+    /// A machine loses power for a while.
     Darken(usize),
-    /// Two machines do not hear each other.
+    /// Two machines are partitioned.
     Cut(usize, usize),
-    /// All connections of two machines are reset.
+    /// All connections between two machines are reset.
     Reset(usize, usize),
-    /// A disk does not answer.
+    /// A disk does not respond.
     Hang(usize),
-    /// The volume is opened elsewhere, whether its engine lives or not.
+    /// The volume is opened on the given machine, whether or not its engine is still running.
     Move(usize),
 }
 
@@ -75,7 +76,7 @@ struct Run {
     volume: Rc<Volume>,
     hosts: Rc<Hosts>,
     serving: RefCell<Option<Serving>>,
-    /// Where the volume is to be served now.
+    /// The machine that should serve the volume.
     wanted: Cell<usize>,
     moves: Cell<bool>,
     faults_over: Cell<bool>,
@@ -102,19 +103,19 @@ fn record(trouble: impl Fn(mirror_core::ConfigError) -> String) -> Result<Config
     })
 }
 
-/// A promise that the surroundings break on purpose, to show that runs find it.
+/// A guarantee that the environment violates on purpose, to show that the checks detect it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Broken {
-    /// Disks say that they have flushed, and have not.
+    /// Disks acknowledge flushes without performing them.
     Flush,
-    /// Replicas do not say that their machine lost power (rule 1).
+    /// Replicas do not report that their machine lost power (acknowledgement, rule 1).
     Power,
 }
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
-/// What went wrong.
+/// Returns a description of the violation.
 pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, String> {
     let mut fleet = Fleet::new(MACHINES, seed, trace);
     let (core, site) = (fleet.agents().clone(), Rc::clone(fleet.site()));
@@ -169,7 +170,7 @@ impl Run {
         self.outcome.set(outcome);
     }
 
-    /// Sees to it that somebody serves the volume.
+    /// Ensures that an engine serves the volume.
     async fn manage(self: Rc<Self>) {
         while !self.volume.replicas.values().all(Replica::is_formatted) {
             self.core.sleep(10 * NANOS_PER_MS).await;
@@ -235,7 +236,7 @@ impl Run {
         let until = self.core.now() + FAULTS_NS;
         while self.core.now() < until {
             self.core.sleep(rng.range(50 * NANOS_PER_MS, 2 * NANOS_PER_S)).await;
-            // Half of what fails is over before anybody gives up waiting.
+            // About half of the faults end before any timeout expires.
             let most = if rng.permille(500) { 3 * NANOS_PER_S } else { NANOS_PER_S / 2 };
             let (fault, lasts) = (draw(&mut rng), rng.range(10 * NANOS_PER_MS, most));
             self.core.spawn(Rc::clone(self).strike(fault, lasts));
@@ -262,7 +263,7 @@ impl Run {
                 self.core.sleep(lasts).await;
                 self.site.order(machine, Order::Start);
             }
-            // The hosts' own way to the arbiter is nothing; a machine hears itself.
+            // A machine cannot be partitioned from itself.
             Fault::Cut(one, other) if one != other => {
                 self.site.cable.cut(one, other, true);
                 self.core.sleep(lasts).await;
@@ -310,7 +311,7 @@ impl Run {
         answered.await.map_err(|_| "the hosts' engine has ended")?
     }
 
-    /// Closes the volume and compares the disks.
+    /// Closes the volume and compares the replicas.
     async fn equal(&self) -> Result<(), String> {
         let serving = self.serving.borrow().clone().ok_or("nobody serves the volume")?;
         self.volume.close(&serving).await.map_err(|error| format!("not closed: {error:?}"))?;

@@ -1,10 +1,10 @@
-//! The machines: each has a disk, perhaps power, and perhaps an engine that runs.
+//! The simulated machines. Each has a disk, may be powered on, and may run an engine.
 //!
-//! *What it is.* A [`Site`] is what agents see and do: whose engine runs, calls to it, and orders that end or start one. The
-//! [`Fleet`] turns all engines, carries the orders out between two turns, and moves the clock on when nobody has anything left
-//! to do at this moment.
+//! *What it is.* A [`Site`] is the agents' interface to the machines: it shows which engines run, calls their RPC
+//! methods, and queues orders to start or kill them. The [`Fleet`] polls all engines, executes the orders between poll
+//! iterations, and advances the clock when all engines are idle.
 //!
-//! *Invariants.* One thread; nothing sleeps; the clock moves only from one event to the next.
+//! *Invariants.* There is one thread, and it never sleeps. The clock jumps from one event to the next.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,47 +26,47 @@ use crate::disk::Platter;
 use crate::driver::Driver;
 use crate::net::Cable;
 
-/// Longest wait for the answer to a call.
+/// Timeout of an RPC call.
 const CALL_NS: Nanos = 20 * NANOS_PER_S;
-/// Turns without the clock moving after which an engine counts as stuck.
+/// Number of poll iterations without the clock advancing after which an engine is considered stuck.
 const TURNS_MAX: u32 = 1_000_000;
 
-/// Why a call has no answer, or a bad one.
+/// Error of an RPC call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallError {
-    /// The engine does not run, or did not answer in time.
+    /// The engine is not running, or did not respond in time.
     Away,
-    /// What it said.
+    /// The engine returned this error.
     Refused(String),
 }
 
-/// An engine that runs.
+/// A running data-plane process.
 #[derive(Clone)]
 pub struct Process {
     pub app: App,
     methods: Rc<Methods>,
-    /// Tells it from the machine's earlier ones.
+    /// Incarnation ID, which distinguishes the process from earlier ones on the machine.
     pub run: u64,
 }
 
-/// What is to happen to a machine between two turns.
+/// An action that is applied to a machine between two poll iterations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     Start,
-    /// Its engine is killed.
+    /// Kills the machine's engine.
     Kill,
-    /// It loses power.
+    /// Cuts the machine's power.
     Darken,
 }
 
 struct Machine {
     platter: Platter,
-    /// Times that it got power.
+    /// Number of times that the machine has booted.
     boot: Cell<u64>,
     process: RefCell<Option<Process>>,
 }
 
-/// See the module.
+/// The agents' interface to the simulated machines.
 pub struct Site {
     pub cable: Cable,
     machines: Vec<Machine>,
@@ -76,19 +76,19 @@ pub struct Site {
 }
 
 impl Site {
-    /// The engine of a machine, if one runs.
+    /// Returns the machine's data-plane process, if it is running.
     #[must_use]
     pub fn process(&self, machine: usize) -> Option<Process> {
         self.machines[machine].process.borrow().clone()
     }
 
-    /// What a machine's disk holds.
+    /// Returns the contents of a machine's disk.
     #[must_use]
     pub fn platter(&self, machine: usize) -> &Platter {
         &self.machines[machine].platter
     }
 
-    /// How often it got power.
+    /// Returns the number of times that a machine has booted.
     #[must_use]
     pub fn boot(&self, machine: usize) -> u64 {
         self.machines[machine].boot.get()
@@ -98,7 +98,7 @@ impl Site {
         self.orders.borrow_mut().push((machine, order));
     }
 
-    /// One line per event.
+    /// Prints an event if tracing is enabled.
     pub fn tell(&self, text: impl FnOnce() -> String) {
         if self.trace {
             let now = self.cable.now();
@@ -106,10 +106,10 @@ impl Site {
         }
     }
 
-    /// Calls a method of a machine's engine.
+    /// Calls an RPC method of a machine's engine.
     ///
     /// # Errors
-    /// That there is no answer, or what is wrong.
+    /// Fails if the engine does not respond or returns an error.
     pub async fn call(&self, from: &Core, machine: usize, method: &str, params: Value) -> Result<Value, CallError> {
         let process = self.process(machine).ok_or(CallError::Away)?;
         let found = process.methods.table.get(method).ok_or_else(|| CallError::Refused(format!("no {method}")))?;
@@ -125,7 +125,7 @@ impl Site {
     }
 }
 
-/// All machines, and the one on which agents and operators think.
+/// The reactors of all machines, and the reactor that runs the agents and operators.
 pub struct Fleet {
     site: Rc<Site>,
     reactors: Vec<Option<Reactor>>,
@@ -155,7 +155,7 @@ fn methods() -> Methods {
 }
 
 impl Fleet {
-    /// So many machines, all without power.
+    /// Creates `machines` machines, all powered off.
     #[must_use]
     pub fn new(machines: usize, seed: u64, trace: bool) -> Self {
         let cable = Cable::new(seed);
@@ -175,7 +175,7 @@ impl Fleet {
         &self.site
     }
 
-    /// Where agents, operators and whoever judges them run.
+    /// Returns the reactor that runs the agents, operators and checks.
     #[must_use]
     pub fn agents(&self) -> &Core {
         self.agents.core()
@@ -222,7 +222,7 @@ impl Fleet {
         }
     }
 
-    /// Ends everything.
+    /// Executes the pending orders and shuts down the agents' reactor.
     pub fn close(mut self) {
         for (machine, order) in self.site.orders.take() {
             self.carry_out(machine, order);
@@ -230,10 +230,10 @@ impl Fleet {
         self.agents.dismantle();
     }
 
-    /// Runs until `done`.
+    /// Runs until `done` returns true.
     ///
     /// # Errors
-    /// When that has not come by `limit`, or an engine does not come to rest.
+    /// Fails if that has not happened by `limit`, or if an engine never becomes idle.
     pub fn run(&mut self, limit: Nanos, done: impl Fn() -> bool) -> Result<(), String> {
         loop {
             let mut due: Option<Nanos> = None;

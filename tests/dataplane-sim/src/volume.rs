@@ -1,10 +1,10 @@
-//! What the agent of an engine's machine does: it opens the volume with the product's own [`Opener`], carries swaps to the arbiter,
-//! and brings replicas back.
+//! The simulated agent of an engine's machine. It opens the volume with the product's own [`Opener`], forwards
+//! membership updates to the membership store, and reconnects or rebuilds replicas.
 //!
-//! *Invariants.* A replica counts as promoted only when it is connected, too. An engine that was replaced is not told: it has
-//! to find out by itself.
+//! *Invariants.* A replica counts as fenced only once it is also connected. A superseded engine is not notified and
+//! must detect that itself.
 //!
-//! *When things fail.* An opening that fails is tried again, by whoever the operator wants then.
+//! *Failures.* A failed open is retried on the machine that the operator selects at that time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -30,9 +30,9 @@ use crate::net::address;
 use crate::replica::{Replica, controller, machine_of, name};
 use crate::site::{CallError, Site};
 
-/// Where hosts find the volume.
+/// Port on which the volume is exported to hosts.
 pub const PORT: u16 = 4421;
-/// The name of the volume for hosts.
+/// Subsystem NQN of the volume.
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:v";
 const MIRROR: &str = "v.v";
 
@@ -43,22 +43,23 @@ pub struct Serving {
     pub epoch: u64,
     pub instance: String,
     run: u64,
-    /// Hosts that were there before must have left first.
+    /// Previously attached hosts must detach first.
     pub hosts_must_detach: bool,
-    /// The machines of the in-sync replicas with which it opened.
+    /// Machines of the replicas that were in sync when the engine opened the volume.
     pub members: Vec<usize>,
 }
 
-/// The agents' part in the volume; see the module.
+/// The engine-side agents of the volume.
 pub struct Volume {
     pub core: Core,
     pub site: Rc<Site>,
     pub arbiter: Arbiter,
     pub replicas: BTreeMap<usize, Replica>,
     openings: Cell<u64>,
-    /// The run of each replica's engine when it was promoted.
+    /// Incarnation ID of each replica's process when the replica was fenced.
     runs: RefCell<BTreeMap<usize, u64>>,
-    /// A rollback that an opener or a mirror has reported; no disk is ever restored here.
+    /// A rollback that an opener or a mirror has reported. This is always a false alarm, because no disk is ever
+    /// restored here.
     pub false_alarm: RefCell<Option<String>>,
 }
 
@@ -89,10 +90,10 @@ impl Volume {
         self.site.call(&self.core, machine, method, params).await
     }
 
-    /// Opens the volume on a machine's engine, on top of whoever serves it now.
+    /// Opens the volume on a machine, superseding any engine that currently serves it.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason why the open failed.
     pub async fn open(&self, machine: usize) -> Result<Serving, String> {
         self.openings.set(self.openings.get() + 1);
         let instance = format!("e{}-{}", machine, self.openings.get());
@@ -113,9 +114,9 @@ impl Volume {
         Ok(serving)
     }
 
-    /// Removes what earlier engines of the volume left in the process.
+    /// Removes the objects that earlier engines of the volume left in the process.
     async fn sweep(&self, machine: usize) -> Result<(), CallError> {
-        // The mirror first: I/O of hosts that hangs in it would keep their sessions from ending.
+        // Delete the mirror first, because host I/O that is stuck in it would keep the hosts' sessions from ending.
         let _ = self.call(machine, "addax_mirror_delete", json!({ "name": MIRROR })).await;
         let _ = self.call(machine, "nvmf_delete_subsystem", json!({ "nqn": NQN })).await;
         let controllers = self.call(machine, "bdev_nvme_get_controllers", json!({})).await?;
@@ -238,7 +239,7 @@ impl Volume {
             "outdated": meta.is_some_and(|meta| meta.outdated), "flushed": params.flushed,
             "hosts_must_detach": params.hosts_must_detach, "options": { "checksums": true } });
         self.call(serving.machine, "addax_mirror_create", request).await?;
-        // Each engine numbers its controllers apart from those before it.
+        // Each engine uses a different range of controller IDs from its predecessors.
         let first = 1 + (serving.epoch % 60) * 1000;
         let subsystem = json!({ "nqn": NQN, "serial_number": "V", "allow_any_host": true, "max_namespaces": 1,
             "ana_reporting": true, "min_cntlid": first, "max_cntlid": first + 999 });
@@ -254,7 +255,7 @@ impl Volume {
         Ok(())
     }
 
-    /// The mirror of an engine that still runs as the process that it was made in.
+    /// Returns the state of an engine's mirror, if it is still running in its original process.
     pub async fn state(&self, serving: &Serving) -> Option<Value> {
         let same = self.site.process(serving.machine).is_some_and(|p| p.run == serving.run);
         if !same {
@@ -269,7 +270,7 @@ impl Volume {
         (ours && mirror["state"] != json!("stopped")).then_some(mirror)
     }
 
-    /// Carries the engine's swaps to the arbiter, as long as it serves.
+    /// Forwards the engine's membership updates to the membership store for as long as the engine serves.
     pub async fn serve_swaps(&self, serving: Serving) {
         let mut answered = None;
         while let Some(mirror) = self.state(&serving).await {
@@ -307,7 +308,7 @@ impl Volume {
         answered.map(drop).map_err(|e| words(&e))
     }
 
-    /// Brings replicas back and records checkpoints, as long as the engine serves.
+    /// Reconnects or rebuilds replicas and records checkpoints for as long as the engine serves.
     pub async fn mend(&self, serving: Serving) {
         while let Some(mirror) = self.state(&serving).await {
             if let Ok(record) = parse(&mirror["config"]) {
@@ -343,25 +344,27 @@ impl Volume {
         if leg["state"] != json!("lost") || run.is_none() || run == self.runs.borrow().get(&there).copied() {
             return Ok(());
         }
-        // Its engine was started anew and lets nobody in. What the mirror is to know comes before the promote (rule 1).
+        // The replica's process has restarted and admits no engine. The mirror must learn the new boot ID before the
+        // replica is fenced (rule 1).
         let instance = replica.instance(&self.site);
         let told = json!({ "name": MIRROR, "replica": name(there), "boot_id": instance });
         self.call(serving.machine, "addax_mirror_set_boot_id", told).await.map_err(|e| words(&e))?;
         replica.promote(&self.core, &self.site, who).await.map_err(|e| e.to_string())?;
         self.runs.borrow_mut().extend(run.map(|run| (there, run)));
-        // Refused until now, it would wait for its whole delay, which is longer than the mirror's grace.
+        // The controller's reconnects were rejected until now. Without a reset it would wait for its full reconnect
+        // delay, which exceeds the mirror's grace window.
         let connection = json!({ "name": controller(there, serving.epoch) });
         self.call(serving.machine, "bdev_nvme_reset_controller", connection).await.map(drop).map_err(|e| words(&e))
     }
 
-    /// Closes the volume in order.
+    /// Closes the volume cleanly.
     ///
     /// # Errors
-    /// When the engine does not.
+    /// Fails if the engine does not close it.
     pub async fn close(&self, serving: &Serving) -> Result<(), CallError> {
         self.call(serving.machine, "addax_mirror_close", json!({ "name": MIRROR })).await.map(drop)
     }
 }
 
-/// Longest time for everything to be well again once nothing fails any more.
+/// Time after the last fault within which the volume must have recovered.
 pub const HEAL_NS: Nanos = 120 * NANOS_PER_S;

@@ -1,6 +1,7 @@
 //! Attacks on the NVMe/TCP target of an engine, for `tests/engine/attacks.rs` and `make bench SUITE=attack`.
 //!
-//! An [`Attacker`] strikes once at a time, and fails when the target gives it what it must not. All it holds goes when it is dropped.
+//! An [`Attacker`] makes one attempt at a time, and fails if the target grants something that it must deny. Dropping it
+//! closes all its connections.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -23,9 +24,9 @@ use crate::spdk::free_port;
 
 /// The subsystem; [`HOST_NQN`] is its legitimate host.
 pub const NQN: &str = "nqn.2026-11.io.addax:volume:attacked";
-/// On the list, and hostile.
+/// An allowed host that is hostile.
 const INSIDER: &str = "nqn.2026-11.io.addax:host:insider";
-/// On the list with a key, which attackers do not have.
+/// An allowed host with a key that the attackers do not have.
 const KEYED: &str = "nqn.2026-11.io.addax:host:keyed";
 const STRANGER: &str = "nqn.2026-11.io.addax:host:stranger";
 const KEY: &str = "DHHC-1:00:YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWF3F7HK:";
@@ -36,26 +37,26 @@ const TERMINATION: u8 = 3;
 /// A kind of attack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attack {
-    /// Connects under a name that is not on the list.
+    /// Connects with a host NQN that is not allowed.
     WrongHost,
-    /// Sends what a host has sent in a proof with the largest DH group.
+    /// Replays a host's authentication messages that use the largest DH group.
     Replay,
-    /// Keeps 1000 connections that have sent one byte; a strike replaces the oldest.
+    /// Holds 1000 connections that have sent one byte. Each attempt replaces the oldest.
     HalfOpen,
-    /// Keeps 200 connections; a strike sends one more byte of an ICReq on one of them.
+    /// Holds 200 connections. Each attempt sends one more byte of an ICReq on one of them.
     SlowLoris,
-    /// Announces gigabytes in one of four fields, and sends on.
+    /// Announces gigabytes in one of four length fields, and keeps sending.
     Oversized,
-    /// As a host on the list: keeps 32 queues full of writes whose data never comes, and sends data that nobody has asked for.
+    /// As an allowed host, fills 32 queues with writes whose data is never sent, and sends unsolicited data.
     R2tAbuse,
-    /// Connects, sends an ICReq and hangs up.
+    /// Connects, sends an ICReq and disconnects.
     ConnectStorm,
-    /// Makes a discovery controller, reads its log and hangs up.
+    /// Creates a discovery controller, reads its log and disconnects.
     DiscoveryStorm,
 }
 
 impl Attack {
-    /// All, with the strikes per second of the benchmark.
+    /// All attacks, with their attempts per second in the benchmark.
     pub const ALL: [(Self, u32); 8] = [
         (Self::WrongHost, 500),
         (Self::Replay, 20),
@@ -68,22 +69,22 @@ impl Attack {
     ];
 }
 
-/// An engine with one namespace, and what an eavesdropper has heard there.
+/// An engine with one namespace, and an authentication exchange captured from it.
 #[derive(Debug)]
 pub struct Victim {
     /// The process.
     pub engine: Engine,
-    /// Where it listens.
+    /// Its listen address.
     pub address: SocketAddr,
-    /// Negotiate and Reply of a proof that was accepted.
+    /// The Negotiate and Reply messages of a successful authentication.
     recorded: [Vec<u8>; 2],
 }
 
 impl Victim {
-    /// Starts it.
+    /// Starts and configures the engine.
     ///
     /// # Errors
-    /// When the engine refuses its set-up or the right key.
+    /// The engine rejects its configuration or the correct key.
     pub fn start() -> Result<Self> {
         let engine = Engine::start(&["-m", "0x1"])?;
         engine.rpc("bdev_malloc_create", json!({"name": "M", "num_blocks": 4096, "block_size": 4096}))?;
@@ -99,10 +100,10 @@ impl Victim {
         Ok(Self { recorded: prove(address)?, engine, address })
     }
 
-    /// Connections that it has: without a controller, of admin queues, of I/O queues.
+    /// Counts the target's connections: unassociated, admin and I/O.
     ///
     /// # Errors
-    /// When the engine does not answer.
+    /// The engine does not respond.
     pub fn connections(&self) -> Result<[u64; 3]> {
         let group = &self.engine.rpc("nvmf_get_stats", Value::Null)?["poll_groups"][0];
         let count = |kind| group[format!("current_{kind}_qpairs")].as_u64().context("no count of queues");
@@ -110,7 +111,7 @@ impl Victim {
     }
 }
 
-/// Sends a message of a proof and gives the answer.
+/// Sends an authentication message and returns the response.
 fn converse(queue: &mut Queue, message: &[u8]) -> Result<Vec<u8>> {
     let (len, mut answer) = (u32::try_from(message.len())?, vec![0; MESSAGE_BYTES_MAX]);
     queue.exchange(
@@ -127,7 +128,7 @@ fn converse(queue: &mut Queue, message: &[u8]) -> Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// The keyed host proves itself; what it has sent.
+/// Authenticates as the host with the key and returns the messages that it sent.
 fn prove(address: SocketAddr) -> Result<[Vec<u8>; 2]> {
     let terms = Terms {
         hostnqn: KEYED.into(),
@@ -150,25 +151,25 @@ fn is_refused<T>(outcome: Result<T>, status: Status) -> bool {
     outcome.err().and_then(|error| error.downcast::<Refused>().ok()).is_some_and(|refused| refused.0.is(status))
 }
 
-/// One attack under way.
+/// An attack in progress.
 #[derive(Debug)]
 pub struct Attacker<'a> {
     attack: Attack,
     victim: &'a Victim,
-    /// Strikes so far.
+    /// Number of attempts so far.
     pub strikes: usize,
-    /// Connections that it meant to keep, and the target has closed.
+    /// Number of held connections that the target has closed.
     pub dropped: usize,
-    /// Connections that it keeps, oldest first, each with what it has got that far: bytes sent, or transfers asked for.
+    /// Held connections, oldest first, each with its number of bytes sent or R2Ts received.
     held: VecDeque<(TcpStream, usize)>,
     controller: Option<(Queue, u16)>,
 }
 
 impl<'a> Attacker<'a> {
-    /// Opens the connections that the attack begins with.
+    /// Opens the attack's initial connections.
     ///
     /// # Errors
-    /// When the target does not listen.
+    /// The target is not listening.
     pub fn new(victim: &'a Victim, attack: Attack) -> Result<Self> {
         let mut attacker = Self { attack, victim, strikes: 0, dropped: 0, held: VecDeque::new(), controller: None };
         match attack {
@@ -179,15 +180,15 @@ impl<'a> Attacker<'a> {
         Ok(attacker)
     }
 
-    /// Transfers that the target has asked for on the connections that it keeps.
+    /// Number of outstanding R2Ts on the held connections.
     pub fn owed(&self) -> usize {
         self.held.iter().map(|(_, asked)| asked).sum()
     }
 
-    /// One more strike.
+    /// Makes one attempt.
     ///
     /// # Errors
-    /// When the target does not refuse it as it must, or is gone.
+    /// The target does not reject it correctly, or is unreachable.
     pub fn strike(&mut self) -> Result<()> {
         self.strikes += 1;
         let port = self.victim.address.port();
@@ -213,7 +214,7 @@ impl<'a> Attacker<'a> {
             Attack::Oversized => self.announce_too_much()?,
             Attack::R2tAbuse => self.abuse_r2t()?,
             Attack::ConnectStorm => {
-                // The target may hang up first.
+                // The target may disconnect first.
                 let _ = TcpStream::connect(self.victim.address)?.write_all(&ic_req());
             }
             Attack::DiscoveryStorm => {
@@ -232,7 +233,7 @@ impl<'a> Attacker<'a> {
     fn hold_new(&mut self) -> Result<()> {
         let mut stream = TcpStream::connect(self.victim.address)?;
         stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true))?;
-        // One that the target has no room for is closed, which the next strike at it finds.
+        // The target closes connections beyond its limit. The next attempt on the connection detects that.
         let _ = stream.write_all(&ic_req()[..1]);
         self.held.push_back((stream, 1));
         Ok(())
@@ -244,7 +245,7 @@ impl<'a> Attacker<'a> {
             self.dropped += 1;
             return self.hold_new();
         }
-        // All but the last byte; a close is found next time.
+        // Never send the last byte. A closed connection is detected next time.
         let more = stream.write(ic_req()[..127].get(sent..=sent).unwrap_or_default()).unwrap_or(0);
         self.held.push_back((stream, sent + more));
         Ok(())
@@ -284,14 +285,14 @@ impl<'a> Attacker<'a> {
         for cid in 0..30 {
             queue.send(&Pdu::CapsuleCmd(write.to_sqe(cid, 1, Sgl::transport(LARGE_BYTES))), &[])?;
         }
-        // Its answer follows the R2Ts that there are.
+        // The completion of the flush arrives after all R2Ts that the target will send.
         queue.send(&Pdu::CapsuleCmd(IoCommand::Flush.to_sqe(30, 1, Sgl::NONE)), &[])?;
         let mut asked = 0;
         while matches!(queue.receive()?.0, Pdu::R2t(_)) {
             asked += 1;
         }
         if self.strikes.is_multiple_of(2) {
-            // By a tag that was not given, or beyond the end.
+            // Use an unassigned transfer tag, or an offset beyond the end.
             let (ttag, datao) = if self.strikes.is_multiple_of(4) { (999, 0) } else { (1, LARGE_BYTES) };
             queue.send(&Pdu::H2cData(H2cData { cid: 0, ttag, datao, datal: 512, last: true }), &[0; 512])?;
             while !matches!(queue.receive()?.0, Pdu::C2hTermReq(_)) {}

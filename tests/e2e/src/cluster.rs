@@ -1,14 +1,14 @@
-//! A local cluster as a user runs it: `addax up` in a folder of its own, verbs by the command line, `addax-perf` as the
-//! host, and signals to everything or to one node.
+//! A local cluster as a user runs it: `addax up` in a temporary directory, CLI commands, `addax-perf` as the host, and
+//! signals to all processes or to one node.
 //!
-//! Started by [`LocalCluster::apart`], its nodes have network namespaces of their own ([`crate::netns`]) and reach the API
-//! server through doors ([`crate::door`]), so that tests can cut the network and hold what goes to the arbiter.
+//! With [`LocalCluster::apart`], each node has its own network namespace ([`crate::netns`]) and reaches the API server
+//! through a proxy ([`crate::door`]). Tests can then partition the network and delay membership updates.
 //!
-//! *Invariants.* One cluster at a time on a machine, by a lock in the folder for temporary files: all of them use the same
-//! loopback addresses, and while one is down another must not take its ports. Dropped, it leaves no process and no file
-//! behind, also when the test has failed.
+//! *Invariants.* A lock in the temporary directory allows one cluster at a time per machine: all clusters use the same
+//! loopback addresses, and another cluster must not take the ports of one that is down. Dropping the cluster removes
+//! all its processes and files, even if the test failed.
 //!
-//! *When things fail.* Errors carry the output of the command, and [`LocalCluster::logs`] the end of every log.
+//! *Failures.* Errors include the output of the command. [`LocalCluster::logs`] returns the end of every log.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -32,38 +32,38 @@ use crate::programs::{built, program};
 use crate::steps::Steps;
 pub use crate::verify::{Done, Load, Target};
 
-/// NQN of the host that the tests are.
+/// Host NQN of the tests.
 pub const HOST: &str = "nqn.2026-11.io.addax:host:e2e";
 
-/// How long anything may take that a test waits for.
+/// Timeout for anything that a test waits for.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Port of the API server of a cluster with a network of its own.
+/// API server port of a cluster with an isolated network.
 const API_PORT: u16 = 7443;
 
-/// Bytes of the disks of a cluster with a network of its own.
+/// Disk size in bytes of a cluster with an isolated network.
 const DISK_BYTES: u64 = 1 << 30;
 
-/// A local cluster in a temporary folder.
+/// A local cluster in a temporary directory.
 #[derive(Debug)]
 pub struct LocalCluster {
     folder: TempDir,
     nodes: u32,
     port: u16,
-    /// More arguments of `addax up`.
+    /// Additional arguments of `addax up`.
     up: Vec<String>,
-    /// By node, the way to the API server; none without a network of its own.
+    /// The API server proxy of each node. Empty without an isolated network.
     doors: BTreeMap<String, Door>,
     net: Option<Net>,
     steps: Option<Steps>,
-    /// Locked; the lock goes with the file.
+    /// The cluster lock, released when the file is closed.
     _turn: File,
 }
 
-/// Waits for the turn of this caller among all that start nodes on this machine; it lasts until the file is dropped.
+/// Acquires the machine-wide lock for starting nodes. It is held until the file is dropped.
 ///
 /// # Errors
-/// When the lock cannot be made.
+/// The lock file cannot be created or locked.
 pub fn turn() -> Result<File> {
     let path = std::env::temp_dir().join("addax-e2e.lock");
     // Another user may own the file, and read access is enough to lock it.
@@ -73,10 +73,10 @@ pub fn turn() -> Result<File> {
 }
 
 impl LocalCluster {
-    /// Starts a cluster of so many nodes and waits until they are ready.
+    /// Starts a cluster of `nodes` nodes and waits until they are ready.
     ///
     /// # Errors
-    /// When a program is not built or `addax up` fails.
+    /// A binary is not built or `addax up` fails.
     pub fn up(nodes: u32) -> Result<Self> {
         Self::up_with(nodes, &[])
     }
@@ -91,7 +91,7 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// As [`Self::up`], with agents whose steps can be followed.
+    /// As [`Self::up`], with agents that report their steps.
     ///
     /// # Errors
     /// As [`Self::up`].
@@ -109,23 +109,23 @@ impl LocalCluster {
     /// When its lock or its directory cannot be created.
     pub fn plan(nodes: u32, more: &[&str]) -> Result<Self> {
         let turn = turn()?;
-        // Below the range from which the kernel takes ports of its own, and another one for every test program.
+        // Below the ephemeral port range, and different for each test binary.
         let port = 12_000 + u16::try_from(std::process::id() % 10_000)?;
         let folder = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;
         let up = more.iter().map(|arg| (*arg).to_owned()).collect();
         Ok(Self { folder, nodes, port, up, doors: BTreeMap::new(), net: None, steps: None, _turn: turn })
     }
 
-    /// As [`Self::up`], with a network of its own. Needs root.
+    /// As [`Self::up`], with an isolated network. Needs root.
     ///
     /// # Errors
-    /// As [`Self::up`], or when the network cannot be made.
+    /// As [`Self::up`], or the network cannot be created.
     pub fn apart(nodes: u32) -> Result<Self> {
         let net = Net::new(nodes)?;
         let mut cluster = Self::plan(nodes, &[])?;
         cluster.lay_out()?;
         let hub = net.namespace(HUB);
-        // Everything is first started in one place, which makes certificates and objects, and then each node in its own.
+        // First start everything in one namespace to create certificates and objects. Then start each node in its own.
         let places: Vec<String> = (1..=nodes).map(|number| format!("node-{number}")).collect();
         let with_all = |verb: &str| -> Result<()> {
             places.iter().try_for_each(|place| {
@@ -136,7 +136,7 @@ impl LocalCluster {
         with_all("add")?;
         cluster.net = Some(net);
         cluster.up_again()?;
-        // In good order: a manager that was killed is waited for by the next one of its node.
+        // Stop gracefully: after a kill, the node's next manager would have to wait for the previous one.
         cluster.cli(&["down"])?;
         with_all("delete")?;
         cluster.start("apiserver", None)?;
@@ -152,7 +152,7 @@ impl LocalCluster {
         Ok(cluster)
     }
 
-    /// Plans a cluster by addresses that are not those of this machine.
+    /// Writes a cluster plan with the addresses of the isolated network.
     fn lay_out(&self) -> Result<()> {
         let node = |number: u32| -> Result<Value> {
             let name = format!("node-{number}");
@@ -165,28 +165,28 @@ impl LocalCluster {
         Ok(fs::write(self.dir().join("cluster.json"), plan.to_string())?)
     }
 
-    /// The cluster's own network.
+    /// The cluster's isolated network.
     ///
     /// # Errors
-    /// When it has none.
+    /// The cluster has none.
     pub fn net(&self) -> Result<&Net> {
         self.net.as_ref().context("the cluster has no network of its own")
     }
 
-    /// A node's way to the API server.
+    /// A node's proxy to the API server.
     ///
     /// # Errors
-    /// When the cluster has no network of its own.
+    /// The cluster has no isolated network.
     pub fn door(&self, node: &str) -> Result<&Door> {
         self.doors.get(node).with_context(|| format!("no door for {node}"))
     }
 
-    /// `addax up` once more: starts what is missing.
+    /// Runs `addax up` again, which starts any missing processes.
     ///
     /// # Errors
-    /// With what it printed.
+    /// The command fails. The error includes its output.
     pub fn up_again(&self) -> Result<()> {
-        // What is missing is started where it belongs.
+        // Start missing processes in their nodes' namespaces.
         for number in (1..=self.nodes).filter(|_| !self.doors.is_empty()) {
             self.start_node(&format!("node-{number}"))?;
         }
@@ -196,15 +196,15 @@ impl LocalCluster {
         self.cli(&args).map(drop)
     }
 
-    /// The cluster's folder.
+    /// The cluster's directory.
     pub fn dir(&self) -> PathBuf {
         self.folder.path().join("c")
     }
 
-    /// The `addax` program, for this cluster.
+    /// An `addax` command for this cluster.
     ///
     /// # Errors
-    /// When it is not built.
+    /// The binary is not built.
     pub fn command(&self, args: &[&str]) -> Result<Command> {
         self.command_at(HUB, args)
     }
@@ -218,10 +218,10 @@ impl LocalCluster {
         Ok(command)
     }
 
-    /// Runs a verb and gives back what it printed.
+    /// Runs a subcommand and returns its output.
     ///
     /// # Errors
-    /// When it exits with another code than 0; with what it printed.
+    /// It exits with a non-zero code. The error includes its output.
     pub fn cli(&self, args: &[&str]) -> Result<String> {
         let Output { status, stdout, stderr } = self.command(args)?.output()?;
         let (out, err) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
@@ -229,16 +229,16 @@ impl LocalCluster {
         Ok(out.into_owned())
     }
 
-    /// Runs a verb with `-o json`.
+    /// Runs a subcommand with `-o json`.
     ///
     /// # Errors
-    /// As [`Self::cli`], or when the output is not JSON.
+    /// As [`Self::cli`], or the output is not JSON.
     pub fn json(&self, args: &[&str]) -> Result<Value> {
         let text = self.cli(&[args, &["-o", "json"]].concat())?;
         serde_json::from_str(&text).with_context(|| format!("addax {}: not JSON:\n{text}", args.join(" ")))
     }
 
-    /// Declares a volume of so many MiB with three copies.
+    /// Creates a volume of `mib` MiB with three replicas.
     ///
     /// # Errors
     /// As [`Self::cli`].
@@ -274,7 +274,7 @@ impl LocalCluster {
         Ok(self.json(&["volume", "show", name])?[0].take())
     }
 
-    /// The epoch of the volume's record.
+    /// The epoch of the volume's membership record.
     ///
     /// # Errors
     /// As [`Self::json`].
@@ -282,10 +282,10 @@ impl LocalCluster {
         self.volume(volume)?["status"]["config"]["epoch"].as_u64().context("the volume has no record")
     }
 
-    /// Waits until the volume is as wanted, and gives it back.
+    /// Waits until the volume satisfies a condition, and returns it.
     ///
     /// # Errors
-    /// When that takes too long; with the volume as it is.
+    /// The wait times out. The error includes the volume.
     pub fn wait(&self, volume: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -298,7 +298,7 @@ impl LocalCluster {
         }
     }
 
-    /// Waits until the record counts so many copies in sync and the volume is attached and healthy.
+    /// Waits until the volume is attached and healthy, with the given number of in-sync replicas.
     ///
     /// # Errors
     /// As [`Self::wait`].
@@ -310,7 +310,7 @@ impl LocalCluster {
         })
     }
 
-    /// All processes of the cluster: whose arguments or whose working directory name its folder.
+    /// All processes whose arguments or working directory refer to the cluster's directory.
     pub fn processes(&self) -> Vec<Pid> {
         processes_of(&self.dir())
     }
@@ -339,10 +339,10 @@ impl LocalCluster {
         }
     }
 
-    /// SIGKILL to every process of the cluster, in the order given by `shuffle`; returns when none is left.
+    /// Sends SIGKILL to every process of the cluster, in the order given by `shuffle`, and waits until none is left.
     ///
     /// # Errors
-    /// When processes do not end.
+    /// Some processes do not exit.
     pub fn kill_all(&self, mut shuffle: impl FnMut(&mut Vec<Pid>)) -> Result<()> {
         end_all(|| {
             let mut found = self.processes();
@@ -351,26 +351,26 @@ impl LocalCluster {
         })
     }
 
-    /// SIGKILL to every process of a node; returns when none is left.
+    /// Sends SIGKILL to every process of a node and waits until none is left.
     ///
     /// # Errors
-    /// When processes do not end.
+    /// Some processes do not exit.
     pub fn kill_node(&self, node: &str) -> Result<()> {
         end_all(|| self.node_processes(node))
     }
 
-    /// Sends a signal to processes, in their order.
+    /// Sends a signal to processes, in the given order.
     ///
     /// # Errors
-    /// When one has ended.
+    /// A process has already exited.
     pub fn signal(pids: &[Pid], signal: Signal) -> Result<()> {
         pids.iter().try_for_each(|pid| kill(*pid, signal).with_context(|| format!("{signal} to {pid}")))
     }
 
-    /// Waits until the API server answers.
+    /// Waits until the API server responds.
     ///
     /// # Errors
-    /// With what the last try printed.
+    /// The wait times out. The error includes the output of the last attempt.
     pub fn wait_api(&self) -> Result<()> {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -390,26 +390,27 @@ impl LocalCluster {
         rpc_at(&self.dir().join("run").join(format!("{node}.sock")), method, params)
     }
 
-    /// Whether all copies are equal; the volume must be detached, and the only one.
+    /// Whether all replicas have the same data. The volume must be detached and the only one in the cluster.
     ///
     /// # Errors
-    /// When they cannot be read, or are not as many as asked for.
+    /// The replicas cannot be read, or their number is not the expected one.
     pub fn equal_images(&self, copies: usize) -> Result<bool> {
         let all = self.images("", &[])?;
         ensure!(all.len() == copies, "{} copies instead of {copies}", all.len());
         Ok(all.windows(2).all(|pair| pair[0].1 == pair[1].1))
     }
 
-    /// The copies of a volume, by name, on the first disks of all nodes and on more files. An empty name is any volume.
+    /// The names and data of a volume's replicas on the first disk of each node and in the files `more`. An empty name
+    /// matches any volume.
     ///
     /// # Errors
-    /// When a disk cannot be read.
+    /// A disk cannot be read.
     pub fn images(&self, volume: &str, more: &[PathBuf]) -> Result<Vec<(String, Vec<u8>)>> {
         let disks = (1..=self.nodes).map(|node| self.disk_file(&format!("node-{node}")));
         let prefix = if volume.is_empty() { String::new() } else { format!("{volume}-r-") };
         let mut all = Vec::new();
         for disk in disks.chain(more.iter().cloned()) {
-            // Beside each copy there is what its engine keeps about it, which differs, and its snapshots.
+            // Skip each replica's metadata area, which differs between replicas, and its snapshots.
             let other = ["-snap-", "-part-"];
             let is_else = |name: &String| name.ends_with("-meta") || other.iter().any(|infix| name.contains(infix));
             let is_copy = |name: &String| name.starts_with(&prefix) && !is_else(name);
@@ -433,10 +434,10 @@ impl LocalCluster {
         self.dir().join("nodes").join(node).join("disks/disk-1")
     }
 
-    /// Starts a single program of the cluster: `apiserver`, or `agent` or `manager` of a node.
+    /// Starts one process of the cluster: `apiserver`, or the `agent` or `manager` of a node.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// It cannot be started.
     pub fn start(&self, role: &str, node: Option<&str>) -> Result<()> {
         let name = node.map_or_else(|| role.to_owned(), |node| format!("{node}-{role}"));
         let log = self.dir().join("log").join(format!("{name}.log"));
@@ -444,14 +445,14 @@ impl LocalCluster {
         let mut args = vec![role];
         args.extend(node.iter().flat_map(|node| ["--node", node]));
         let child = self.command_at(node.unwrap_or(HUB), &args)?.stdout(log.try_clone()?).stderr(log).spawn()?;
-        // As `addax up` leaves it, so that the next `up` finds it running and `down` ends it.
+        // Write the PID file as `addax up` does, so that the next `up` finds the process and `down` stops it.
         let start = start_time(child.id()).with_context(|| format!("{name} has ended at once"))?;
         fs::write(self.dir().join("run").join(format!("{name}.pid")), format!("{} {start}\n", child.id()))?;
         std::thread::spawn(move || child.wait_with_output());
         Ok(())
     }
 
-    /// Starts the agent and the manager of a node, if they do not run.
+    /// Starts the agent and the manager of a node, unless they are running.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -460,7 +461,7 @@ impl LocalCluster {
         missing.try_for_each(|role| self.start(role, Some(node)))
     }
 
-    /// The processes of a node that are its `agent` or its `manager`.
+    /// The `agent` or `manager` processes of a node.
     pub fn processes_of_role(&self, node: &str, role: &str) -> Vec<Pid> {
         let has_role = |pid: &Pid| arguments(*pid).iter().any(|arg| arg == role);
         self.node_processes(node).into_iter().filter(has_role).collect()
@@ -486,7 +487,7 @@ impl Drop for LocalCluster {
         if std::thread::panicking() {
             eprintln!("{}", self.logs());
         }
-        // What is stopped cannot end.
+        // Stopped processes must be resumed before they can shut down.
         for pid in self.processes() {
             let _ = kill(pid, Signal::SIGCONT);
         }
@@ -497,12 +498,12 @@ impl Drop for LocalCluster {
     }
 }
 
-/// A small generator of numbers for tests: the same seed gives the same test.
+/// A small random number generator. The same seed reproduces the same test.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
-    /// Seeded by `$ADDAX_TEST_SEED`, else by the time; says the seed.
+    /// Seeds from `$ADDAX_TEST_SEED`, or else from the time, and prints the seed.
     pub fn seeded() -> Self {
         let given = std::env::var("ADDAX_TEST_SEED").ok().and_then(|text| text.parse().ok());
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
@@ -511,12 +512,12 @@ impl Random {
         Self::new(seed)
     }
 
-    /// Of a seed.
+    /// Creates a generator from a seed.
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The seed that gives what comes next.
+    /// The seed that reproduces the rest of the sequence.
     pub const fn seed(&self) -> u64 {
         self.0
     }
@@ -529,7 +530,7 @@ impl Random {
         (mixed ^ (mixed >> 31)) % end.max(1)
     }
 
-    /// Any order.
+    /// Shuffles the items.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, usize::try_from(self.below(last as u64 + 1)).unwrap_or(0));
@@ -537,12 +538,12 @@ impl Random {
     }
 }
 
-/// Time that a process has had on processors, in clock ticks.
+/// CPU time of a process, in clock ticks.
 pub fn cpu_ticks(pid: Pid) -> u64 {
     u32::try_from(pid.as_raw()).ok().and_then(procfs::cpu_ticks).unwrap_or(0)
 }
 
-/// What a process of a cluster is, in short: program, role, node.
+/// A short description of a cluster process: binary, role and node.
 pub fn program_name(pid: Pid) -> String {
     let args = arguments(pid);
     let short = |arg: &String| arg.rsplit('/').next().unwrap_or_default().to_owned();
@@ -551,7 +552,7 @@ pub fn program_name(pid: Pid) -> String {
     args.first().into_iter().chain(paths).map(short).collect::<Vec<_>>().join(" ")
 }
 
-/// Kills what `find` finds, until it finds nothing.
+/// Kills the processes that `find` returns, until it returns none.
 fn end_all(mut find: impl FnMut() -> Vec<Pid>) -> Result<()> {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -578,7 +579,7 @@ fn processes_of(dir: &Path) -> Vec<Pid> {
     .collect()
 }
 
-/// A process's arguments; none of one that has ended and was not waited for.
+/// A process's arguments. Empty for a zombie.
 pub fn arguments(pid: Pid) -> Vec<String> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split(|b| *b == 0).filter(|arg| !arg.is_empty()).map(|arg| String::from_utf8_lossy(arg).into_owned()).collect()

@@ -1,7 +1,7 @@
-//! What is on a disk, read from its file without any engine, by the project's own reader of the format.
+//! Reads a disk's content from its file with the project's own blobstore reader, without an engine.
 //!
-//! *When things fail.* Errors name the file. A data plane may have it open: metadata is on the disk when a write is
-//! acknowledged, so what is read then is what a crash at that moment would leave.
+//! *Failures.* Errors name the file. A data plane may have the file open. Metadata is on disk before a write is
+//! acknowledged, so the result is what a crash at that moment would leave.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -58,10 +58,10 @@ pub fn lvols(path: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     Ok(all)
 }
 
-/// Where a byte of an lvol lies in the file; `None` when the lvol has no cluster of its own there.
+/// The file offset of a byte of an lvol, or `None` if the lvol has no cluster allocated there.
 ///
 /// # Errors
-/// When there is no lvstore, or no such lvol.
+/// There is no lvstore, or no such lvol.
 pub fn place(path: &Path, lvol: &str, offset: u64) -> Result<Option<u64>> {
     let image = open(path)?;
     let found = image.find(lvol).with_context(|| format!("{}: no lvol {lvol}", path.display()))?;

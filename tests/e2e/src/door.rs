@@ -1,14 +1,14 @@
-//! The way from a node to the API server, under a test's control: requests can be kept back, answers too, and a single
-//! write can be caught and let go later, after whoever sent it has given up.
+//! A test-controlled proxy between a node and the API server. It can block all traffic, or intercept a single write or
+//! its response and release it after the client has timed out.
 //!
-//! *What it is.* [`Door`] listens at the API server's address in a node's network namespace and passes bytes to and from
-//! the API server, connection by connection, on threads of its own. What goes through is encrypted; a write is known by its
-//! length, as it alone carries a whole object. The small patches that record checkpoints are therefore never caught.
+//! *What it is.* [`Door`] listens on the API server's address in a node's network namespace and forwards each
+//! connection on its own threads. The traffic is encrypted, so a write is recognized by its length: only writes carry a
+//! whole object. The small patches that record checkpoints are therefore never intercepted.
 //!
-//! *Invariants.* Nothing is lost: what is held goes on when it is released, also when the client has closed its connection
-//! meanwhile, and the server then has a while to act on it.
+//! *Invariants.* No data is lost. Held data is forwarded on release even if the client has disconnected, and the server
+//! then gets some time to process it.
 //!
-//! *When things fail.* A connection that breaks on one side ends on the other. Dropped, the door ends all of them.
+//! *Failures.* If one side of a connection fails, the other side is closed. Dropping the proxy closes all connections.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
@@ -22,19 +22,19 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nix::sched::{CloneFlags, setns};
 
-/// What a request without an object has at most.
+/// Maximum size of a request without an object.
 const SMALL_REQUEST: u64 = 1024;
-/// How often a thread that waits looks whether it should end.
+/// Interval at which a waiting thread checks whether it should exit.
 const LOOK: Duration = Duration::from_millis(100);
-/// How long a server may act on a request whose client has gone.
+/// Time that the server gets to process a request whose client has disconnected.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// What of a write is caught.
+/// The part of a write to intercept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Catch {
-    /// The request: the server does not know of it yet.
+    /// The request: the server has not seen the write yet.
     Request,
-    /// The answer: the server has done it, and nobody knows.
+    /// The response: the server has applied the write, but the client does not know.
     Answer,
 }
 
@@ -58,24 +58,24 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while `holds`, or until the door ends.
+    /// Waits while `holds` is true, or until the proxy is dropped.
     fn wait_while<'a>(&self, state: MutexGuard<'a, State>, holds: impl Fn(&State) -> bool) -> MutexGuard<'a, State> {
         let waited = self.changed.wait_while(state, |state| !state.ended && holds(state));
         waited.unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// See the module.
+/// The proxy; see the module documentation.
 #[derive(Debug)]
 pub struct Door {
     shared: Arc<Shared>,
 }
 
 impl Door {
-    /// Opens a door at `address` in the namespace of `inside`, to the same address in the one of `outside`.
+    /// Listens on `address` in the namespace `inside` and forwards to the same address in `outside`.
     ///
     /// # Errors
-    /// When the address cannot be listened at.
+    /// The address cannot be bound.
     pub fn open(address: SocketAddr, inside: &Path, outside: &Path) -> Result<Self> {
         let listener = within(inside, || TcpListener::bind(address))?.with_context(|| address.to_string())?;
         listener.set_nonblocking(true)?;
@@ -85,28 +85,28 @@ impl Door {
         Ok(Self { shared })
     }
 
-    /// Nothing passes until [`Self::unlock`].
+    /// Blocks all traffic until [`Self::unlock`].
     pub fn shut(&self) {
         self.shared.lock().shut = true;
     }
 
-    /// All passes again.
+    /// Unblocks the traffic.
     pub fn unlock(&self) {
         self.shared.lock().shut = false;
         self.shared.changed.notify_all();
     }
 
-    /// Catches the next write; later ones pass.
+    /// Intercepts the next write. Later writes are forwarded.
     pub fn catch(&self, what: Catch) {
         let mut state = self.shared.lock();
         state.armed = Some(what);
         state.caught = 0;
     }
 
-    /// Waits until the write is caught.
+    /// Waits until a write is intercepted.
     ///
     /// # Errors
-    /// When none comes in time.
+    /// The wait times out.
     pub fn wait_caught(&self, patience: Duration) -> Result<()> {
         let until = Instant::now() + patience;
         while self.shared.lock().caught == 0 {
@@ -116,7 +116,7 @@ impl Door {
         Ok(())
     }
 
-    /// Lets go of what was caught, and catches no more.
+    /// Forwards the intercepted data and stops intercepting.
     pub fn release(&self) {
         let mut state = self.shared.lock();
         state.armed = None;
@@ -132,10 +132,10 @@ impl Drop for Door {
     }
 }
 
-/// Runs something on a thread in a network namespace; sockets made there stay there.
+/// Runs a closure on a thread in a network namespace. Sockets that it creates stay in that namespace.
 ///
 /// # Errors
-/// When the namespace cannot be entered.
+/// The namespace cannot be entered.
 pub fn within<T: Send>(namespace: &Path, run: impl FnOnce() -> T + Send) -> Result<T> {
     let entered = || {
         let file = File::open(namespace).with_context(|| namespace.display().to_string())?;
@@ -151,9 +151,9 @@ fn accept(listener: &TcpListener, address: SocketAddr, outside: &Path, shared: &
             thread::sleep(Duration::from_millis(5));
             continue;
         };
-        // When the server is not there, the client learns it by the end of its connection.
+        // If the server is unavailable, the client sees its connection close.
         if let Ok(Ok(server)) = within(outside, || TcpStream::connect(address)) {
-            // A pair that cannot be made is dropped, and with it both connections.
+            // On failure, both connections are dropped.
             let _ = join(&client, &server, shared);
         }
     }
@@ -175,7 +175,7 @@ fn join(client: &TcpStream, server: &TcpStream, shared: &Arc<Shared>) -> std::io
     Ok(())
 }
 
-/// What the two directions of a connection know of each other.
+/// State shared by the two directions of a connection.
 #[derive(Debug, Default)]
 struct Pair {
     /// Bytes that the server has sent.
@@ -184,7 +184,7 @@ struct Pair {
     server_ended: AtomicBool,
 }
 
-/// What a read gave: bytes, nothing yet, or the end.
+/// Waits for data and returns its length, or `None` when the connection or the proxy ends.
 fn read(from: &mut TcpStream, buffer: &mut [u8], shared: &Shared) -> Option<usize> {
     loop {
         match from.read(buffer) {
@@ -243,7 +243,7 @@ fn pump_answers(pair: &Pair, mut server: TcpStream, mut client: &TcpStream, shar
         }
         drop(state);
         pair.answered.fetch_add(count as u64, Ordering::AcqRel);
-        // A client that has gone does not keep the server from ending what it began.
+        // Ignore a disconnected client, so that the server can finish the request.
         let _ = client.write_all(&buffer[..count]);
     }
     pair.server_ended.store(true, Ordering::Release);

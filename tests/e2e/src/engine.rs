@@ -16,10 +16,10 @@ use tempfile::TempDir;
 
 use crate::programs::program;
 
-/// Bounds an exchange of plain bytes.
+/// Timeout for a raw exchange.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An engine in a folder of its own; killed when dropped.
+/// An engine in its own temporary directory. It is killed when dropped.
 #[derive(Debug)]
 pub struct Engine {
     folder: TempDir,
@@ -30,15 +30,15 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Starts an engine and waits until it answers.
+    /// Starts an engine and waits until it responds.
     ///
     /// # Errors
-    /// When it is not built or does not answer; with its log.
+    /// It is not built or does not respond. The error includes its log.
     pub fn start(args: &[&str]) -> Result<Self> {
         Self::begin(None, args)
     }
 
-    /// As [`Engine::start`], in a network namespace, by its file.
+    /// As [`Engine::start`], in the network namespace with the given file.
     ///
     /// # Errors
     /// As [`Engine::start`].
@@ -58,12 +58,12 @@ impl Engine {
         self.folder.path().join("rpc.sock")
     }
 
-    /// The folder that lives as long as it.
+    /// Its temporary directory.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// What it has printed.
+    /// Its output.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
@@ -73,23 +73,23 @@ impl Engine {
         self.process.as_mut().is_some_and(DataPlane::is_running)
     }
 
-    /// The process.
+    /// The process ID.
     ///
     /// # Errors
-    /// When it was ended.
+    /// The engine was stopped.
     pub fn pid(&self) -> Result<u32> {
         self.process.as_ref().map(DataPlane::pid).context("the engine was ended")
     }
 
-    /// Kills it where it stands.
+    /// Kills the engine with SIGKILL.
     ///
     /// # Errors
-    /// When the process cannot be waited for.
+    /// Waiting for the process fails.
     pub fn kill(&mut self) -> Result<()> {
         Ok(self.process.take().map_or(Ok(()), DataPlane::kill)?)
     }
 
-    /// Kills it if it runs, starts it anew and waits until it answers.
+    /// Kills the engine if it is running, restarts it and waits until it responds.
     ///
     /// # Errors
     /// As [`Engine::start`].
@@ -115,10 +115,10 @@ impl Engine {
         Ok(script)
     }
 
-    /// Ends it by SIGTERM and gives back whether it ended well.
+    /// Stops the engine with SIGTERM and returns whether it exited successfully.
     ///
     /// # Errors
-    /// When it does not end.
+    /// It does not exit.
     pub fn terminate(&mut self) -> Result<bool> {
         Ok(self.process.take().map_or(Ok(true), DataPlane::terminate)?)
     }
@@ -131,18 +131,18 @@ impl Engine {
         rpc_at(&self.socket(), method, params)
     }
 
-    /// Sends bytes, ends the writing side, and gives back all that comes.
+    /// Sends raw bytes, shuts down the write side, and returns the whole response.
     ///
     /// # Errors
-    /// When the socket fails.
+    /// The socket fails.
     pub fn raw(&self, bytes: &[u8]) -> Result<Vec<u8>> {
         raw_at(&self.socket(), bytes)
     }
 
-    /// Makes the thin volume `s/v` of so many MiB, on a file of 1 GiB with clusters of 1 MiB.
+    /// Creates the thin volume `s/v` of `mib` MiB, on a 1 GiB file with 1 MiB clusters.
     ///
     /// # Errors
-    /// The first refused call.
+    /// An RPC fails.
     pub fn thin_volume(&self, mib: u64) -> Result<()> {
         let disk = self.folder().join("disk");
         std::fs::File::create(&disk)?.set_len(1 << 30)?;
@@ -152,10 +152,10 @@ impl Engine {
         self.rpc("bdev_lvol_create", volume).map(drop)
     }
 
-    /// Puts a key into a file of its folder, and that into its keyring; the file.
+    /// Writes a key to a file in the engine's directory, adds it to the keyring, and returns the path.
     ///
     /// # Errors
-    /// When the file cannot be written, or the name is taken.
+    /// The file cannot be written, or the name is taken.
     pub fn add_key(&self, name: &str, key: &str) -> Result<PathBuf> {
         let path = self.folder().join(name);
         std::fs::write(&path, key)?;
@@ -163,18 +163,18 @@ impl Engine {
         self.rpc("keyring_file_add_key", json!({"name": name, "path": path})).map(|_| path)
     }
 
-    /// Exports a device as `nqn` on a port of 127.0.0.1, to any host; where.
+    /// Exports a device as `nqn` to any host on a port of 127.0.0.1, and returns the address.
     ///
     /// # Errors
-    /// The first refused call.
+    /// An RPC fails.
     pub fn export(&self, bdev: &str, nqn: &str, port: u16) -> Result<SocketAddr> {
         self.export_at(bdev, nqn, SocketAddr::from(([127, 0, 0, 1], port)))
     }
 
-    /// Exports a device as `nqn` at an address, to any host; where.
+    /// Exports a device as `nqn` to any host at an address, and returns the address.
     ///
     /// # Errors
-    /// The first refused call.
+    /// An RPC fails.
     pub fn export_at(&self, bdev: &str, nqn: &str, at: SocketAddr) -> Result<SocketAddr> {
         let transports = self.rpc("nvmf_get_transports", Value::Null)?;
         if transports.as_array().is_none_or(Vec::is_empty) {
@@ -192,7 +192,7 @@ impl Engine {
 /// Calls a method of the data plane at a socket.
 ///
 /// # Errors
-/// The data plane's error as `code message`, or what kept the call from being made.
+/// The data plane's error as `code message`, or a transport error.
 pub fn rpc_at(socket: &Path, method: &str, params: Value) -> Result<Value> {
     match rpc::call(socket, method, &params) {
         Err(RpcError::Method { code, message, .. }) => bail!("{code} {message}"),

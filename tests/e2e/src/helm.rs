@@ -8,11 +8,11 @@ use anyhow::{Context, Result, ensure};
 /// The repository's root.
 pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// Runs it with the words of `line`, in the namespace of Addax unless they name another, and gives back what it printed.
-/// Without a kubeconfig it finds no cluster, whatever the user has.
+/// Runs `helm` with the words of `line` and returns its output. The namespace defaults to that of Addax. Without
+/// `kubeconfig`, it has no cluster, regardless of the user's configuration.
 ///
 /// # Errors
-/// When it exits with another code than 0; with what it printed.
+/// It exits with a non-zero code. The error includes its output.
 pub fn helm(kubeconfig: Option<&Path>, line: &str) -> Result<String> {
     let mut command = Command::new("helm");
     command.current_dir(ROOT).env("KUBECONFIG", kubeconfig.unwrap_or(Path::new("/dev/null")));

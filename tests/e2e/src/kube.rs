@@ -1,9 +1,9 @@
-//! A real kube-apiserver on a real etcd, to hold the embedded API server and the controllers against.
+//! A real kube-apiserver on a real etcd, used as the reference for the embedded API server and to test the controllers.
 //!
-//! The programs are built from their Go modules (`realapi/` beside this crate's sources) on first use and kept in the
-//! cache folder under a name made from everything that the build reads. Both listen on loopback only, keep their
-//! data in a folder that goes with the handle, and are killed when it is dropped. Whoever holds the token in the
-//! kubeconfig may do everything. One that is started [as a cluster's](RealApi::start_strict) holds everybody else to their roles.
+//! The binaries are built from their Go modules (`realapi/` in this crate) on first use, and cached under a hash of all
+//! build inputs. Both processes listen on loopback only and keep their data in a temporary directory. Dropping the
+//! handle kills them and removes the directory. The token in the kubeconfig has full access. A server started in
+//! [strict mode](RealApi::start_strict) enforces RBAC for all other users.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -22,37 +22,38 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::guest::image::cached;
 
-/// The Go module that builds the programs.
+/// The Go module that builds the binaries.
 const MODULE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../realapi");
 /// Its files, in the order in which they are hashed.
 const MODULE_FILES: &[&str] =
     &["go.mod", "go.sum", "etcd/main.go", "kube-apiserver/main.go", "kube-controller-manager/main.go"];
 /// Arguments of `go build`. They are hashed too.
 const BUILD_ARGS: &[&str] = &["build", "-p", "2", "-mod=readonly", "-buildvcs=false", "-trimpath"];
-/// The module whose version the API server is to tell.
+/// The module whose version the API server reports.
 const KUBERNETES: &str = "k8s.io/kubernetes";
-/// Bounds the start, from the first process to the first `ok` of `/readyz`.
+/// Timeout from the start of the first process to the first `ok` from `/readyz`.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// Bounds one question for readiness.
+/// Timeout of one readiness probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often ports are picked anew when another program takes one between the pick and the use.
+/// Maximum number of start attempts. Another process may take a port between its selection and its use.
 const START_TRIES: u32 = 3;
-/// Where the definitions are.
+/// Directory of the CRDs.
 const DEFINITIONS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/crds");
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-/// The namespace that they are used in.
+/// The namespace of the custom resources.
 const NAMESPACE: &str = "addax-system";
-/// Bounds the wait for a new definition to be served.
+/// Timeout for a new CRD to be served.
 const ESTABLISHED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The user of the kubeconfig; `system:masters` is let past every check.
+/// The token of the kubeconfig's user, who is in `system:masters` and bypasses all authorization checks.
 const TOKEN: &str = "e2e";
-/// Most that an error shows of each log, in bytes.
+/// Maximum number of bytes of each log included in an error.
 const LOG_TAIL: usize = 4000;
 
-/// The folder with `etcd`, `kube-apiserver` and `kube-controller-manager`, built if they are not there. The first build takes minutes.
+/// The directory with `etcd`, `kube-apiserver` and `kube-controller-manager`, which are built if necessary. The first
+/// build takes minutes.
 ///
 /// # Errors
-/// When Go is not installed or the build fails; with what it printed.
+/// Go is not installed or the build fails. The error includes the output.
 pub fn programs() -> Result<PathBuf> {
     let mut hash = Sha256::new();
     for file in MODULE_FILES {
@@ -67,7 +68,7 @@ pub fn programs() -> Result<PathBuf> {
     let key: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     cached(&format!("realapi-{key}"), |folder| {
         fs::create_dir_all(folder)?;
-        // Nice, because the build keeps every core busy for minutes.
+        // Use `nice`, because the build keeps every CPU busy for minutes.
         let output = Command::new("nice")
             .arg("go")
             .args(BUILD_ARGS)
@@ -85,8 +86,8 @@ pub fn programs() -> Result<PathBuf> {
     })
 }
 
-/// Arguments of the linker: no symbols, and the version that `kubectl` wants to know, which a build from the module
-/// does not set by itself.
+/// Linker arguments that strip symbols and set the version. `kubectl` needs the version, and a module build does not
+/// set it.
 fn linker_args() -> Result<String> {
     let module = fs::read_to_string(Path::new(MODULE).join("go.mod"))?;
     let words = module.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -103,7 +104,7 @@ fn linker_args() -> Result<String> {
 /// A running kube-apiserver with its etcd.
 #[derive(Debug)]
 pub struct RealApi {
-    // Processes come first: they end before their folder goes.
+    // The processes are declared first, so that they are dropped before their directory.
     helpers: Vec<Process>,
     apiserver: Process,
     etcd: Process,
@@ -112,16 +113,16 @@ pub struct RealApi {
 }
 
 impl RealApi {
-    /// Starts both programs and waits until the API server says that it is ready.
+    /// Starts etcd and the API server, and waits until the API server is ready.
     ///
     /// # Errors
-    /// When the programs cannot be built, or do not come up in time; with their logs.
+    /// The binaries cannot be built or are not ready in time. The error includes their logs.
     pub async fn start() -> Result<Self> {
         Self::begin(false, None).await
     }
 
-    /// The same as a cluster has it: with roles, service accounts and their admission, and a record of
-    /// [refusals](Self::refusals). It listens at `address`, or on loopback.
+    /// Starts the server as in a real cluster: with RBAC, service accounts and their admission, and an audit log of
+    /// [denied requests](Self::refusals). It listens on `address`, or on loopback.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -136,7 +137,7 @@ impl RealApi {
             let mut api = Self::spawn(&programs, is_strict, address)?;
             match api.wait_until_ready().await {
                 Ok(()) => return Ok(api),
-                // A program that ended may have lost its port to another one.
+                // A process that exited may have lost its port to another process.
                 Err(_) if tries < START_TRIES && !api.runs() => tries += 1,
                 Err(error) => return Err(error),
             }
@@ -163,10 +164,10 @@ impl RealApi {
         self.start_these_controllers("garbagecollector,namespace,disruption,pv-protection")
     }
 
-    /// The same with a choice of controllers, as `--controllers` takes it.
+    /// Starts kube-controller-manager with the given value of `--controllers`.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// It cannot be started.
     pub fn start_these_controllers(&mut self, choice: &str) -> Result<()> {
         let args = [
             "--leader-elect=false",
@@ -178,10 +179,10 @@ impl RealApi {
         self.start_helper("kube-controller-manager", &programs()?, &args)
     }
 
-    /// Starts a program of `folder` with the kubeconfig. It ends with the server.
+    /// Starts a binary from `folder` with the kubeconfig. It is stopped with the server.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// It cannot be started.
     pub fn start_helper(&mut self, name: &'static str, folder: &Path, args: &[&str]) -> Result<()> {
         let mut command = Command::new(folder.join(name));
         command.arg("--kubeconfig").arg(self.kubeconfig()).args(args);
@@ -189,10 +190,10 @@ impl RealApi {
         Ok(())
     }
 
-    /// What service accounts have asked a strict server for, and their roles do not allow.
+    /// The requests from service accounts that a strict server has denied.
     ///
     /// # Errors
-    /// When it is not strict.
+    /// The server is not strict.
     pub fn refusals(&self) -> Result<Vec<String>> {
         let log = fs::read_to_string(self.folder.path().join("audit.log"))?;
         // The last line may be half written.
@@ -232,10 +233,10 @@ impl RealApi {
         &self.server
     }
 
-    /// A client of it, which tells of every refusal instead of trying again.
+    /// A client that returns every error instead of retrying.
     ///
     /// # Errors
-    /// When the server has not yet made its certificate.
+    /// The server has not created its certificate yet.
     pub async fn client(&self) -> Result<Client> {
         let kubeconfig = Kubeconfig::read_from(self.kubeconfig())?;
         let mut config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
@@ -243,7 +244,7 @@ impl RealApi {
         Ok(Client::try_from(config)?)
     }
 
-    /// The ends of what the programs have printed.
+    /// The end of each process's log.
     pub fn log(&self) -> String {
         [&self.etcd, &self.apiserver].map(|p| format!("{}:\n{}", p.name, p.log_tail())).join("\n")
     }
@@ -253,9 +254,9 @@ impl RealApi {
         self.etcd.runs() && self.apiserver.runs()
     }
 
-    /// A kubeconfig for whoever has this token; JSON, which is YAML too.
+    /// A kubeconfig with this token, as JSON, which is also valid YAML.
     pub fn kubeconfig_text(&self, token: &str) -> String {
-        // The server makes this file at its start: its own certificate, then the authority that signed it.
+        // The server writes this file at startup. It contains the server's certificate, then the CA certificate.
         let authority = self.folder.path().join("certificates/apiserver.crt");
         json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "e2e",
@@ -267,11 +268,10 @@ impl RealApi {
     }
 }
 
-/// Creates the namespace of Addax and every definition under `deploy/crds`, as the files have them, and waits until all
-/// are served.
+/// Creates the namespace of Addax and every CRD in `deploy/crds`, and waits until all are served.
 ///
 /// # Errors
-/// When the server refuses or warns of a definition, or does not serve it in time.
+/// The server rejects a CRD, warns about it, or does not serve it in time.
 pub async fn install_definitions(client: &Client) -> Result<()> {
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
     post(client, "/api/v1/namespaces", "application/json", namespace.to_string().into_bytes()).await?;
@@ -312,7 +312,7 @@ async fn wait_until_served(client: &Client, definition: &str) -> Result<()> {
         let holds = |kind: &str| conditions.iter().any(|c| c["type"] == kind && c["status"] == "True");
         ensure!(!holds("NonStructuralSchema"), "{definition}: {conditions:?}");
         let plural = definition.split('.').next().unwrap_or_default();
-        // The server starts to serve a kind a moment after it says that it does.
+        // The server starts serving a kind shortly after it reports the CRD as established.
         let established = holds("Established") && holds("NamesAccepted");
         if established && get(format!("/apis/addax.io/v1alpha1/namespaces/{NAMESPACE}/{plural}")).await.is_ok() {
             return Ok(());
@@ -331,7 +331,7 @@ fn spawn_etcd(program: &Path, folder: &Path, client: u16, peer: u16) -> Result<P
         .arg(folder.join("etcd"))
         .args(["--name", "e2e", "--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-        // Nothing here is to outlive the machine.
+        // The data does not need to survive a machine crash.
         .args(["--initial-cluster", &format!("e2e={peer}"), "--unsafe-no-fsync", "--log-level", "warn"]);
     Process::spawn("etcd", command, folder)
 }
@@ -358,7 +358,7 @@ fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, address: SocketAddr
             "--service-account-issuer=https://kubernetes.default.svc",
             "--endpoint-reconciler-type=none",
             "--service-cluster-ip-range=10.0.0.0/24",
-            // The controllers of Addax come as they will.
+            // Do not throttle the Addax controllers.
             "--enable-priority-and-fairness=false",
         ]);
     if is_strict {
@@ -377,13 +377,13 @@ fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, address: SocketAddr
             "--kubelet-preferred-address-types=InternalIP",
         ]);
     } else {
-        // No controller makes service accounts here.
+        // No controller creates service accounts here.
         command.args(["--authorization-mode=AlwaysAllow", "--disable-admission-plugins=ServiceAccount"]);
     }
     Process::spawn("kube-apiserver", command, folder)
 }
 
-/// Makes the key that signs service account tokens.
+/// Generates the key that signs service account tokens.
 fn make_key(path: &Path) -> Result<()> {
     let output = Command::new("openssl")
         // `genpkey` would write PKCS #8, in which the server finds no public key.
@@ -396,7 +396,7 @@ fn make_key(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Different TCP ports of loopback that nobody listens on now.
+/// Distinct loopback TCP ports that are currently free.
 fn free_ports<const N: usize>() -> Result<[u16; N]> {
     let mut ports = [0; N];
     let mut held = Vec::with_capacity(N);

@@ -1,4 +1,4 @@
-//! Plain `kubectl`, as a user of a cluster has it.
+//! Runs `kubectl` as a cluster user would.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ impl Kubectl {
         Ok(Self { kubeconfig: kubeconfig.to_owned(), home: tempfile::tempdir()? })
     }
 
-    /// Runs it with a manifest as its input and gives back what it printed.
+    /// Runs `kubectl` with a manifest on standard input and returns its output.
     ///
     /// # Errors
-    /// When it exits with another code than 0; with what it printed.
+    /// It exits with a non-zero code. The error includes its output.
     pub fn run(&self, args: &[&str], input: &str) -> Result<String> {
         match self.output(args, input)? {
             (true, out, _) => Ok(out),
@@ -33,10 +33,10 @@ impl Kubectl {
         }
     }
 
-    /// Runs it, and gives back the message with which it was refused.
+    /// Runs a command that must be rejected, and returns the error message.
     ///
     /// # Errors
-    /// When it was not refused.
+    /// The command succeeded.
     pub fn refused(&self, args: &[&str], input: &str) -> Result<String> {
         match self.output(args, input)? {
             (false, _, err) => Ok(err),
@@ -56,7 +56,7 @@ impl Kubectl {
             .stderr(Stdio::piped())
             .spawn()
             .context("cannot run kubectl, which this test needs; run `make setup`")?;
-        // One that fails early does not read its input.
+        // If `kubectl` fails early, it does not read its input.
         let _ = child.stdin.take().context("no input")?.write_all(input.as_bytes());
         let output = child.wait_with_output()?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -1,4 +1,4 @@
-//! Load on a volume, as `addax-perf run` makes it.
+//! Generates load on a volume with `addax-perf run`.
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
@@ -10,30 +10,30 @@ use serde_json::Value;
 
 use crate::programs::program;
 
-/// A load that runs until it is ended; killed when dropped.
+/// A running load generator. It is killed when dropped.
 #[derive(Debug)]
 pub struct Load {
     child: Option<Child>,
 }
 
-/// What a load has done.
+/// Results of a load.
 #[derive(Debug, Clone)]
 pub struct Done {
     /// I/Os that have succeeded.
     pub ios: u64,
-    /// I/Os that have failed for good.
+    /// I/Os that failed permanently.
     pub errors: u64,
-    /// Lost connections that came back.
+    /// Number of successful reconnects.
     pub reconnects: u64,
-    /// All that it has reported.
+    /// The complete report.
     pub report: Value,
 }
 
 impl Load {
-    /// Starts a load, with further arguments of `addax-perf run`.
+    /// Starts a load, with additional arguments for `addax-perf run`.
     ///
     /// # Errors
-    /// When the program is not built.
+    /// The binary is not built.
     pub fn start(target: SocketAddr, nqn: &str, args: &[&str]) -> Result<Self> {
         let mut command = Command::new(program("addax-perf")?);
         command.args(["run", "--quiet", "--no-pin", "--output", "json", "--nqn", nqn, "--target", &target.to_string()]);
@@ -46,7 +46,7 @@ impl Load {
         self.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
-    /// Ends it early, in good order.
+    /// Stops the load gracefully.
     ///
     /// # Errors
     /// As [`Self::finish`].
@@ -57,10 +57,10 @@ impl Load {
         self.finish()
     }
 
-    /// Waits for its end.
+    /// Waits for the load to finish.
     ///
     /// # Errors
-    /// When it has measured nothing; with what it printed.
+    /// It produced no results. The error includes its output.
     pub fn finish(mut self) -> Result<Done> {
         let output = self.child.take().context("the load has ended before")?.wait_with_output()?;
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

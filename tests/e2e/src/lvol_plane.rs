@@ -1,7 +1,7 @@
-//! One lvolstore in an image file, served by one data plane after the other: Addax's engine or a stock SPDK.
+//! One lvstore in an image file, served alternately by `addax-engine` and upstream SPDK.
 //!
-//! Both are driven by the same RPCs and read and written over NVMe/TCP, so that a program can begin on one, be ended in
-//! order or killed at any point, and go on on the other.
+//! Both are driven by the same RPCs and accessed over NVMe/TCP. An operation sequence can therefore start on one data
+//! plane, be interrupted by a clean shutdown or a kill at any point, and continue on the other.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,7 @@ use crate::engine::{Engine, rpc_at};
 use crate::nvme_tcp::Namespace;
 use crate::spdk::{BareTarget, free_port};
 
-/// The lvolstore's name.
+/// The lvstore's name.
 pub const STORE: &str = "store";
 /// The base device's name.
 const BASE: &str = "base";
@@ -31,12 +31,12 @@ const MIB: u64 = 1 << 20;
 pub enum Kind {
     /// Addax's engine.
     Addax,
-    /// A stock SPDK.
+    /// Upstream SPDK.
     Spdk,
 }
 
 impl Kind {
-    /// Where the two differ.
+    /// The model rules in which the two data planes differ.
     pub fn rules(self) -> Rules {
         let clone_unmap = match self {
             Self::Addax => CloneUnmap::Zeroes,
@@ -46,7 +46,7 @@ impl Kind {
     }
 }
 
-/// The files of a store, and what it is made of.
+/// The files and geometry of an lvstore.
 #[derive(Debug)]
 pub struct Disk {
     folder: tempfile::TempDir,
@@ -55,14 +55,14 @@ pub struct Disk {
     tree: PathBuf,
 }
 
-/// The UUIDs of the lvols, which the planes draw.
+/// The UUIDs that the data planes assigned to the lvols.
 pub type Uuids = BTreeMap<VolId, String>;
 
 impl Disk {
-    /// An empty image of `size_mib`, beside an external device of `external_mib` full of `external_tag`.
+    /// Creates an empty image of `size_mib`, and an external device of `external_mib` filled with `external_tag`.
     ///
     /// # Errors
-    /// When the files cannot be made.
+    /// The files cannot be created.
     pub fn new(tree: &Path, block_size: usize, size_mib: u64, external_mib: u64, external_tag: u32) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         fs::File::create(folder.path().join("image"))?.set_len(size_mib * MIB)?;
@@ -76,7 +76,7 @@ impl Disk {
         self.folder.path().join("image")
     }
 
-    /// Keeps the files beside the failed test's output; gives the folder.
+    /// Preserves the files of a failed test and returns their directory.
     pub fn keep(self) -> PathBuf {
         self.folder.keep()
     }
@@ -88,7 +88,7 @@ enum Process {
     Spdk(BareTarget),
 }
 
-/// A running data plane with the store opened.
+/// A running data plane with the lvstore loaded.
 #[derive(Debug)]
 pub struct Plane {
     process: Process,
@@ -99,10 +99,10 @@ pub struct Plane {
 }
 
 impl Plane {
-    /// Starts a data plane on the disk; the store, if there is one, is opened by its examination.
+    /// Starts a data plane on the disk. An existing lvstore is loaded by examine.
     ///
     /// # Errors
-    /// When it does not start, or refuses a device.
+    /// The data plane does not start, or rejects a device.
     pub fn open(kind: Kind, disk: &Disk) -> Result<Self> {
         let process = match kind {
             Kind::Addax => Process::Addax(Engine::start(&["-m", "0x1"])?),
@@ -115,7 +115,7 @@ impl Plane {
         let plane = Self { process, socket, port: free_port()?, block_size: disk.block_size, kind };
         let device = |name: &str, file: &str, uuid: Option<&str>| {
             let path = disk.folder.path().join(file);
-            // With unmap: without it SPDK shows old data in clusters that are used again.
+            // Enable unmap. Without it, SPDK exposes old data in reused clusters.
             let mut params = json!({"name": name, "filename": path, "block_size": disk.block_size, "fallocate": true});
             if let Some(uuid) = uuid {
                 params["uuid"] = json!(uuid);
@@ -135,19 +135,19 @@ impl Plane {
         Ok(plane)
     }
 
-    /// Makes the store.
+    /// Creates the lvstore.
     ///
     /// # Errors
-    /// When it is refused.
+    /// The RPC fails.
     pub fn format(&self) -> Result<()> {
         self.rpc("bdev_lvol_create_lvstore", json!({"bdev_name": BASE, "lvs_name": STORE, "cluster_sz": MIB}))?;
         Ok(())
     }
 
-    /// Ends the data plane in order.
+    /// Shuts the data plane down cleanly.
     ///
     /// # Errors
-    /// When it does not end well.
+    /// The shutdown fails.
     pub fn close(self) -> Result<()> {
         match self.process {
             Process::Addax(mut engine) => ensure!(engine.terminate()?, "the engine failed:\n{}", engine.log()),
@@ -156,12 +156,12 @@ impl Plane {
         Ok(())
     }
 
-    /// Kills the data plane where it stands.
+    /// Kills the data plane with SIGKILL.
     pub fn kill(self) {
         drop(self.process);
     }
 
-    /// What the data plane has printed.
+    /// The data plane's output.
     pub fn log(&self) -> String {
         match &self.process {
             Process::Addax(engine) => engine.log(),
@@ -172,15 +172,15 @@ impl Plane {
     /// Calls a method.
     ///
     /// # Errors
-    /// The data plane's.
+    /// The RPC fails.
     pub fn rpc(&self, method: &str, params: Value) -> Result<Value> {
         rpc_at(&self.socket, method, params).with_context(|| format!("{:?}: {method}", self.kind))
     }
 
-    /// Does what a call says; the UUID of a new lvol is entered in `uuids`.
+    /// Executes a model call. The UUID of a new lvol is added to `uuids`.
     ///
     /// # Errors
-    /// When the data plane refuses it.
+    /// The data plane rejects the call.
     pub fn call(&self, call: &Call, uuids: &mut Uuids) -> Result<()> {
         if let Some((vol, first, count, tag)) = call.blocks() {
             let uuid = uuid(uuids, vol)?;
@@ -258,7 +258,8 @@ impl Plane {
         result
     }
 
-    /// Compares names, sizes, parents and flags; gives the clusters that each lvol has of its own and the free ones.
+    /// Compares names, sizes, parents and flags with the model. Returns the allocated clusters of each lvol and the
+    /// number of free clusters.
     ///
     /// # Errors
     /// The first difference.

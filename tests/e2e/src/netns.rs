@@ -1,21 +1,21 @@
-//! A network of its own for a local cluster: every node, the API server and the host in a network namespace, so that packets
-//! between any two of them can be made to vanish, in one direction or in both.
+//! An isolated network for a local cluster. Each node, the API server and the host has its own network namespace, so
+//! that packets between any two can be dropped in one or both directions.
 //!
-//! | Place | Address | Runs there |
+//! | Place | Address | Processes |
 //! |---|---|---|
 //! | `node-N` | 10.91.0.N | a node's manager, agent and data plane |
 //! | `host` | 10.91.0.100 | hosts |
-//! | `shelf` | 10.91.0.101 | targets whose namespaces are disks of nodes |
-//! | `hub` | 10.91.0.254 | the bridge, the API server, verbs |
+//! | `shelf` | 10.91.0.101 | NVMe-oF targets that provide disks to nodes |
+//! | `hub` | 10.91.0.254 | the bridge, the API server, CLI commands |
 //!
-//! *How.* A veth pair leads from each place to a bridge in the hub. A cut is a routing rule of the *receiver* that sends
-//! what comes from an address into a black hole: no reset and no ICMP, so the sender learns nothing. The rules stand before
-//! the one for local addresses, which is moved back for it.
+//! *Method.* A veth pair connects each namespace to a bridge in the hub. A cut is a blackhole routing rule at the
+//! *receiver* for one source address. There is no reset and no ICMP error, so the sender is not notified. The rule for
+//! local addresses is moved to a lower priority, so that the cuts precede it.
 //!
-//! *Invariants.* Names carry this process's id. A helper process removes the namespaces when this process ends, however it
-//! ends, or when the value is dropped.
+//! *Invariants.* Namespace names include this process's ID. A helper process removes the namespaces when the value is
+//! dropped or this process exits for any reason.
 //!
-//! *When things fail.* Every error names the command and what it printed.
+//! *Failures.* Every error includes the command and its output.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -26,14 +26,14 @@ use std::sync::{Mutex, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 
-/// Where the bridge, the API server and verbs are.
+/// The namespace of the bridge, the API server and CLI commands.
 pub const HUB: &str = "hub";
-/// Where hosts are.
+/// The namespace of the hosts.
 pub const HOST_PLACE: &str = "host";
-/// Where targets are whose namespaces are disks of nodes.
+/// The namespace of the NVMe-oF targets that provide disks to nodes.
 pub const SHELF: &str = "shelf";
 
-/// Where a rule comes before every other one.
+/// Preference of the blackhole rules, which precede all other rules.
 const CUT_PREFERENCE: &str = "100";
 const LOCAL_PREFERENCE: &str = "200";
 
@@ -49,10 +49,10 @@ pub struct Net {
 }
 
 impl Net {
-    /// A network with places for so many nodes.
+    /// Creates a network for `nodes` nodes.
     ///
     /// # Errors
-    /// When the namespaces cannot be created or connected, for example without root.
+    /// The namespaces cannot be created or connected, for example without root.
     pub fn new(nodes: u32) -> Result<Self> {
         let prefix = format!("addax-e2e-{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let mut places: Vec<String> = (1..=nodes).map(|number| format!("node-{number}")).collect();
@@ -91,15 +91,15 @@ impl Net {
         format!("{}-{place}", self.prefix)
     }
 
-    /// The file by which it is entered.
+    /// The namespace file of a place, for `setns` and `nsenter`.
     pub fn file(&self, place: &str) -> PathBuf {
         Path::new("/run/netns").join(self.namespace(place))
     }
 
-    /// Makes what `from` sends to `to` vanish.
+    /// Drops all packets from `from` to `to`.
     ///
     /// # Errors
-    /// When the rule cannot be set.
+    /// The rule cannot be added.
     pub fn cut(&self, from: &str, to: &str) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         if cuts.insert((from.to_owned(), to.to_owned())) {
@@ -108,7 +108,7 @@ impl Net {
         Ok(())
     }
 
-    /// Makes what two places send each other vanish.
+    /// Drops all packets between two places, in both directions.
     ///
     /// # Errors
     /// As [`Self::cut`].
@@ -117,20 +117,20 @@ impl Net {
         self.cut(other, one)
     }
 
-    /// Lifts a cut.
+    /// Removes a cut.
     ///
     /// # Errors
-    /// When there is none or the rule cannot be removed.
+    /// There is no such cut, or the rule cannot be removed.
     pub fn lift(&self, from: &str, to: &str) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         ensure!(cuts.remove(&(from.to_owned(), to.to_owned())), "nothing is cut from {from} to {to}");
         self.rule("delete", from, to)
     }
 
-    /// Lifts all cuts.
+    /// Removes all cuts.
     ///
     /// # Errors
-    /// When a rule cannot be removed.
+    /// A rule cannot be removed.
     pub fn heal(&self) -> Result<()> {
         let mut cuts = self.cuts.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some((from, to)) = cuts.pop_first() {
@@ -139,20 +139,20 @@ impl Net {
         Ok(())
     }
 
-    /// Lets a place send so many Mbit/s only.
+    /// Limits the egress bandwidth of a place to `mbit` Mbit/s.
     ///
     /// # Errors
-    /// When that cannot be set.
+    /// The limit cannot be set.
     pub fn narrow(&self, place: &str, mbit: u32) -> Result<()> {
         let (there, rate) = (self.namespace(place), format!("{mbit}mbit"));
         let limit = ["tbf", "rate", &rate, "burst", "64k", "latency", "200ms"];
         tool("tc", &[&["-n", &there, "qdisc", "add", "dev", "eth0", "root"][..], &limit].concat())
     }
 
-    /// Lets it send as much as it can.
+    /// Removes the bandwidth limit.
     ///
     /// # Errors
-    /// When nothing was set.
+    /// No limit was set.
     pub fn widen(&self, place: &str) -> Result<()> {
         tool("tc", &["-n", &self.namespace(place), "qdisc", "delete", "dev", "eth0", "root"])
     }
@@ -178,7 +178,7 @@ pub fn address(place: &str) -> Result<Ipv4Addr> {
     Ok(Ipv4Addr::new(10, 91, 0, last))
 }
 
-/// A command that runs in a namespace, by its file; plain without one. The process keeps its pid.
+/// A command that runs in the network namespace with the given file, if any. The process keeps its PID.
 pub fn command_in(namespace: Option<&Path>, program: &Path) -> Command {
     let Some(file) = namespace else { return Command::new(program) };
     let mut command = Command::new("nsenter");
@@ -189,7 +189,7 @@ pub fn command_in(namespace: Option<&Path>, program: &Path) -> Command {
 /// Runs `ip`.
 ///
 /// # Errors
-/// With what it printed.
+/// The command fails. The error includes its output.
 pub fn ip(args: &[&str]) -> Result<()> {
     tool("ip", args)
 }
@@ -202,19 +202,19 @@ fn tool(name: &str, args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// A shell that waits for the end of this process, or for the drop of this value, and then runs a script.
+/// A shell that runs a cleanup script when this process exits or this value is dropped.
 #[derive(Debug)]
 pub struct Reaper {
     shell: Child,
 }
 
 impl Reaper {
-    /// Starts it, with variables of its environment.
+    /// Starts the shell with the given environment variables.
     ///
     /// # Errors
-    /// When there is no shell.
+    /// The shell cannot be started.
     pub fn start(script: &str, variables: &[(&str, &str)]) -> Result<Self> {
-        // A signal to the group of the test, as by Ctrl-C, must not end what cleans up after it.
+        // A signal to the test's process group, such as Ctrl-C, must not kill the cleanup.
         let script =
             format!("trap '' INT TERM HUP\nPATH=$PATH:/usr/sbin:/sbin\nread -r line\n{{ {script}\n}} 2>/dev/null");
         let mut shell = Command::new("sh");
@@ -231,7 +231,7 @@ impl Reaper {
 impl Drop for Reaper {
     fn drop(&mut self) {
         drop(self.shell.stdin.take());
-        // It does not fail, and what it could not remove is removed by nobody.
+        // Cleanup is best effort.
         let _ = self.shell.wait();
     }
 }
@@ -262,7 +262,7 @@ mod tests {
         one.write_all(b"a").unwrap();
         two.read_exact(&mut byte).unwrap();
 
-        // One way: what goes the other way arrives.
+        // The cut is one-way: packets in the other direction arrive.
         net.cut("node-1", "node-2").unwrap();
         one.write_all(b"b").unwrap();
         assert_eq!(two.read(&mut byte).unwrap_err().kind(), ErrorKind::WouldBlock, "it has arrived");

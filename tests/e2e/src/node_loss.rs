@@ -1,12 +1,13 @@
-//! Many volumes lose a node at the same moment: how soon they are safe again, and what that costs the API server. Measured on
-//! real processes, and reported.
+//! Measures how quickly many volumes recover when they lose a node at the same time, and the resulting load on the API
+//! server.
 //!
-//! *How.* A local cluster of three nodes; every volume has a copy on each, half of the engines run on the first node and half
-//! on the second, and all processes of the third are killed. A volume is safe when its record no longer names the lost copy:
-//! from then on its writes are acknowledged. Then the node comes back, and a volume is whole when all copies are in sync.
-//! Writes to the API are counted by its revision, those to the records by a watch.
+//! *Method.* A local cluster has three nodes, and every volume has a replica on each. The engines are split evenly
+//! between the first two nodes, and all processes of the third are killed. A volume is *safe* when its membership
+//! record no longer lists the lost replica, because its writes are then acknowledged again. The node is then restarted,
+//! and a volume is *whole* when all replicas are in sync. API writes are counted by revision, and membership updates by
+//! a watch.
 //!
-//! *When things fail.* A volume that is not safe, or not whole, in time is an error here that names it.
+//! *Failures.* If a volume is not safe or not whole in time, the error names it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -26,41 +27,41 @@ use crate::cluster::{HOST, LocalCluster, cpu_ticks, program_name};
 
 const COPIES: usize = 3;
 const LOST: &str = "node-3";
-/// Objects that are being made at the same time.
+/// Number of volumes created concurrently.
 const AT_ONCE: usize = 16;
-/// How long nothing may get nearer to what is waited for.
+/// Timeout for a wait that makes no progress.
 const STALL: Duration = Duration::from_secs(180);
-/// How long the cluster is left alone before and after, to see what it writes by itself.
+/// Idle time before and after the failure, in which the cluster's background writes are counted.
 const REST: Duration = Duration::from_secs(10);
 
-/// What was seen.
+/// Results of the measurement.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
     pub volumes: usize,
-    /// From the first object made to the last volume attached and whole.
+    /// Time from creating the first object until all volumes are attached and whole.
     pub attached: Duration,
-    /// Writes to the API per second while nothing happens.
+    /// API writes per second while idle.
     pub rest_writes: f64,
-    /// From the death of the node, by volume: until its record no longer names the lost copy.
+    /// For each volume, the time from the node's crash until its membership record no longer lists the lost replica.
     pub safe: Vec<Duration>,
-    /// Writes to records from the death until all was quiet, and the most within one second.
+    /// Membership updates from the crash until the cluster settled, and the maximum within one second.
     pub record_writes: usize,
     pub record_writes_peak: usize,
     /// All writes to the API in that time.
     pub all_writes: u64,
-    /// From the return of the node, by volume: until all copies are in sync.
+    /// For each volume, the time from the node's restart until all replicas are in sync.
     pub whole: Vec<Duration>,
-    /// Seconds of processor time of each program, from the death until the end.
+    /// CPU seconds of each component, from the crash until the end.
     pub processor: BTreeMap<String, f64>,
 }
 
-/// A volume as the watch tells it.
+/// A volume as observed by the watch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Seen {
     attached: bool,
     whole: bool,
     in_sync: usize,
-    /// Epoch and number of the record.
+    /// Epoch and number of the membership record.
     record: (u64, u64),
 }
 
@@ -80,12 +81,12 @@ impl Seen {
 struct Watch {
     volumes: Api<Volume>,
     seen: BTreeMap<String, Seen>,
-    /// When records were written.
+    /// Times of the membership updates.
     records: Vec<Instant>,
 }
 
 impl Watch {
-    /// Follows the volumes until all are so, or, without a condition, for a time. Gives back when each became so.
+    /// Watches until all volumes satisfy `holds`, or for `time` if it is set. Returns when each volume first did.
     async fn until(
         &mut self,
         what: &str,
@@ -135,10 +136,10 @@ impl Watch {
     }
 }
 
-/// Runs everything with so many volumes.
+/// Runs the measurement with the given number of volumes.
 ///
 /// # Errors
-/// When something cannot be measured, or a volume does not come through.
+/// A measurement fails, or a volume does not recover.
 pub fn measure(volumes: usize) -> Result<Outcome> {
     let cluster = LocalCluster::up_with(3, &["--disk-size", "64GiB"])?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -173,7 +174,7 @@ async fn run(cluster: &LocalCluster, total: usize) -> Result<Outcome> {
     let death = Instant::now();
     let safe = watch.until("safe", total, None, |seen| seen.attached && seen.in_sync == COPIES - 1).await?;
     outcome.safe = spans(death, safe);
-    // What comes after it belongs to it.
+    // Writes shortly afterwards also count toward the failure.
     watch.until("", total, Some(REST), |_| false).await?;
     outcome.all_writes = watch.revision().await? - rest;
     outcome.record_writes = watch.records.len();
@@ -203,7 +204,7 @@ async fn make(client: Client, number: usize) -> Result<()> {
     Ok(())
 }
 
-/// Clock ticks by what the programs are, of all nodes together.
+/// CPU time in clock ticks by component, summed over all nodes.
 fn processor_time(cluster: &LocalCluster) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for pid in cluster.processes() {
@@ -220,7 +221,7 @@ fn spans(since: Instant, at: Vec<Instant>) -> Vec<Duration> {
     spans
 }
 
-/// The most of them within one second.
+/// The maximum number of events within one second.
 fn peak(at: &[Instant]) -> usize {
     let within = |(first, from): (usize, &Instant)| {
         at[first..].iter().take_while(|other| other.saturating_duration_since(*from) < Duration::from_secs(1)).count()
@@ -228,20 +229,20 @@ fn peak(at: &[Instant]) -> usize {
     at.iter().enumerate().map(within).max().unwrap_or(0)
 }
 
-/// What a record may be written for each volume that loses a copy, at most: the loss, and one more.
+/// Maximum number of membership updates per volume that loses a replica: one for the loss, and one more.
 const WRITES_PER_VOLUME: usize = 2;
 
-/// Whether what happened was no storm.
+/// Checks that the node loss did not cause a storm of membership updates.
 ///
 /// # Errors
-/// With what was too much.
+/// There were too many updates.
 pub fn judge(outcome: &Outcome) -> Result<()> {
     let bound = outcome.volumes * WRITES_PER_VOLUME;
     ensure!(outcome.record_writes <= bound, "{} writes to records: more than {bound}", outcome.record_writes);
     Ok(())
 }
 
-/// A page of it.
+/// Formats the results as a Markdown table.
 #[must_use]
 pub fn report(outcome: &Outcome) -> String {
     let at = |spans: &[Duration], share: f64| {

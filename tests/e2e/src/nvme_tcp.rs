@@ -1,7 +1,7 @@
 //! A small blocking NVMe/TCP host: one I/O queue, one command at a time.
 //!
-//! For tests that compare what data planes hold; the product's initiator is in the engine. Every command has a deadline
-//! of [`TIMEOUT`]; an error of the connection loses it.
+//! It is for tests that compare the data of data planes; the product's initiator is in the engine. Every command times
+//! out after [`TIMEOUT`]. A connection is unusable after a connection error.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -17,9 +17,9 @@ use nvme_wire::property::{Configuration, offset};
 use nvme_wire::{Cqe, Decoded, IoCommand, Layout, Link, NulPadded, Pdu, Role, Sgl, Sqe, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The host that connects: targets with an allow-list must have it there.
+/// The host NQN. A target with a list of allowed hosts must include it.
 pub const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:7d3a2b5c-6c1f-4a44-9c3c-0a3f0f1f6f01";
-/// Bytes of one command at most.
+/// Maximum transfer size of one command, in bytes.
 const MOST: usize = 128 << 10;
 
 /// A namespace of a target.
@@ -32,7 +32,7 @@ pub struct Namespace {
     blocks: u64,
 }
 
-/// Why a command failed: the status the controller gave.
+/// The error status with which the controller completed a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("NVMe status type {}, code {:#x}", .0.sct(), .0.sc())]
 pub struct Refused(pub Status);
@@ -75,10 +75,10 @@ impl Namespace {
         self.blocks
     }
 
-    /// Reads.
+    /// Reads blocks.
     ///
     /// # Errors
-    /// [`Refused`], or what broke the connection.
+    /// [`Refused`], or a connection error.
     pub fn read(&mut self, first: u64, count: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(count)? * self.block_size];
         let mut at = first;
@@ -187,7 +187,7 @@ impl Queue {
         }
     }
 
-    /// Connects the queue; gives the controller's id.
+    /// Connects the queue and returns the controller ID.
     pub(crate) fn connect_as(&mut self, host: &str, nqn: &str, qid: u16, cntlid: u16) -> Result<u16> {
         let text = |text: &str| NulPadded::new(text).map_err(|_| anyhow::anyhow!("{text} is too long"));
         let data = ConnectData { hostid: [7; 16], cntlid, subnqn: text(nqn)?, hostnqn: text(host)? };
@@ -216,7 +216,7 @@ impl Queue {
         bail!("the controller does not become ready")
     }
 
-    /// Sends a command and its data, takes what comes back, and waits for its end.
+    /// Sends a command and its data, receives any response data, and waits for the completion.
     pub(crate) fn exchange(&mut self, sqe: Sqe, data: &[u8], answer: &mut [u8]) -> Result<Cqe> {
         self.send(&Pdu::CapsuleCmd(sqe), &[])?;
         self.completion(data, answer)

@@ -1,6 +1,7 @@
-//! Objects of any API server as JSON, by short paths such as `volumes/v`, for tests that wait for what controllers do.
+//! Accesses the objects of any API server as JSON, by short paths such as `volumes/v`, for tests that wait for
+//! controllers.
 //!
-//! *When things fail.* It panics, with the object as it is.
+//! *Failures.* Methods panic, and the message shows the current object.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,10 @@ use kube::{Client, Config};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-/// Longest wait for what must happen in the end.
+/// Timeout for an expected state.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Kubernetes' kinds: the word in paths, then API version, kind, plural and namespace.
+/// Additional kinds: the word used in paths, then API version, kind, plural and namespace.
 pub const FOREIGN: [[&str; 5]; 12] = [
     ["kubenodes", "v1", "Node", "nodes", ""],
     ["pods", "v1", "Pod", "pods", NAMESPACE],
@@ -34,7 +35,7 @@ pub const FOREIGN: [[&str; 5]; 12] = [
     ["previews", "addax.io/v1preview", "RecurringJob", "recurringjobs", NAMESPACE],
 ];
 
-/// Whether `found` has all that the pattern has; null stands for what is absent, and lists must be equal.
+/// Whether `found` contains all fields of the pattern. Null matches an absent field, and lists must be equal.
 pub fn matches(found: &Value, pattern: &Value) -> bool {
     match pattern {
         Value::Object(fields) => found.is_object() && fields.iter().all(|(name, field)| matches(&found[name], field)),
@@ -42,7 +43,7 @@ pub fn matches(found: &Value, pattern: &Value) -> bool {
     }
 }
 
-/// Waits until what is seen is as wanted.
+/// Polls `look` until its result satisfies `wanted`.
 #[track_caller]
 pub fn wait<T: std::fmt::Debug>(look: impl Fn() -> T, wanted: impl Fn(&T) -> bool) -> T {
     let began = Instant::now();
@@ -56,23 +57,23 @@ pub fn wait<T: std::fmt::Debug>(look: impl Fn() -> T, wanted: impl Fn(&T) -> boo
     }
 }
 
-/// A client that blocks.
+/// A blocking client.
 pub struct Objects {
-    /// The one beneath it.
+    /// The underlying client.
     pub client: Client,
-    /// How the server is reached.
+    /// The client configuration.
     pub config: Config,
-    /// Where it runs.
+    /// The runtime that drives the client.
     pub runtime: Runtime,
 }
 
 impl Objects {
-    /// Of the server that `config` names.
+    /// Creates a client for the server in `config`.
     pub fn new(runtime: Runtime, config: Config) -> anyhow::Result<Self> {
         Ok(Self { client: runtime.block_on(async { Client::try_from(config.clone()) })?, config, runtime })
     }
 
-    /// Of the server that a kubeconfig names.
+    /// Creates a client for the server in a kubeconfig.
     pub fn of(kubeconfig: &std::path::Path) -> anyhow::Result<Self> {
         let (runtime, kubeconfig) = (Runtime::new()?, kube::config::Kubeconfig::read_from(kubeconfig)?);
         let mut config = runtime.block_on(Config::from_custom_kubeconfig(kubeconfig, &Default::default()))?;
@@ -80,7 +81,8 @@ impl Objects {
         Self::new(runtime, config)
     }
 
-    /// One request. What is posted to `kind/name` gets its kind and its name. A refusal is its code and its message.
+    /// Sends one request. A body posted to `kind/name` gets that kind and name. An error is the status code and
+    /// message.
     pub fn send(&self, method: &str, path: &str, mut body: Value) -> Result<Value, (u16, String)> {
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         let (word, mut rest) = path.split_once('/').unwrap_or((path, ""));
@@ -114,14 +116,14 @@ impl Objects {
         }
     }
 
-    /// The object; null when there is none.
+    /// The object, or null if it does not exist.
     pub fn get(&self, path: &str) -> Value {
         let mut object = self.must("GET", path, Value::Null);
         object.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("managedFields"));
         object
     }
 
-    /// All of a kind that match.
+    /// All objects of a kind that match the pattern.
     pub fn list(&self, kind: &str, pattern: &Value) -> Vec<Value> {
         self.get(kind)["items"]
             .as_array()
@@ -132,7 +134,7 @@ impl Objects {
             .collect()
     }
 
-    /// Makes it.
+    /// Creates an object.
     #[track_caller]
     pub fn create(&self, path: &str, object: Value) -> Value {
         self.must("POST", path, object)
@@ -156,19 +158,19 @@ impl Objects {
         self.must("DELETE", path, json!({"gracePeriodSeconds": 0}));
     }
 
-    /// Waits until it [matches](matches()); for null, until it is gone.
+    /// Waits until the object [matches](matches()). With a null pattern, waits until it is deleted.
     #[track_caller]
     pub fn until(&self, path: &str, pattern: Value) -> Value {
         wait(|| Shown(self.get(path)), |found| matches(&found.0, &pattern)).0
     }
 
-    /// Waits until its status matches; that status.
+    /// Waits until the object's status matches, and returns the status.
     #[track_caller]
     pub fn status(&self, path: &str, pattern: Value) -> Value {
         self.until(path, json!({ "status": pattern }))["status"].take()
     }
 
-    /// Waits until it has a condition with that reason, whose message has these words.
+    /// Waits until the object has a condition with this type and reason whose message contains `words`.
     #[track_caller]
     pub fn says(&self, path: &str, type_: &str, reason: &str, words: &str) {
         let is_it = |found: &Value| {
@@ -180,14 +182,14 @@ impl Objects {
         );
     }
 
-    /// Waits until just so many of a kind match.
+    /// Waits until exactly `count` objects of a kind match.
     #[track_caller]
     pub fn count(&self, kind: &str, pattern: Value, count: usize) {
         wait(|| self.list(kind, &pattern).len(), |found| *found == count);
     }
 }
 
-/// JSON that is shown as such.
+/// A value whose `Debug` output is JSON.
 struct Shown(Value);
 
 impl std::fmt::Debug for Shown {

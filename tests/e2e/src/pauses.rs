@@ -1,11 +1,12 @@
-//! How long I/O stands still when something dies or hangs under a volume: measured, and reported beside the goal.
+//! Measures how long I/O pauses when a process of a volume crashes or hangs, and reports it against the goal.
 //!
-//! *How.* A local cluster with three copies. Where a replica dies, the host is `addax-perf` with one write at a time: the
-//! longest latency is the pause. Where the engine dies, the host is a Linux kernel with a mounted ext4, and the pause the
-//! longest time between two writes whose `fsync` returned (of 256 KiB, under emulation: tenths of a second in themselves).
-//! A snapshot is taken under `addax-perf`, too; the same time without one says how much of its pause is the machine's.
+//! *Method.* The volume has three replicas in a local cluster. For replica failures, the host is `addax-perf` at queue
+//! depth 1, and the pause is the maximum latency. For engine crashes, the host is a Linux kernel with a mounted ext4,
+//! and the pause is the longest time between two completed `fsync` calls (each 256 KiB write takes tenths of a second
+//! under emulation). Snapshots are also measured with `addax-perf`; a run of the same length without a snapshot shows
+//! the machine's own noise.
 //!
-//! *When things fail.* An I/O error of the host is an error here; a pause longer than its goal is not.
+//! *Failures.* A host I/O error is an error. A pause that exceeds its goal is not.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -19,25 +20,25 @@ use crate::guest::{Guest, HOST_ADDRESS, nvme};
 use crate::load::Load;
 
 const COPIES: usize = 3;
-/// The node of the engine, whose address the guest can reach, and that of the replica that suffers.
+/// The node of the engine, which the guest can reach, and the node of the replica that fails.
 const ENGINE_NODE: &str = "node-1";
 const REPLICA_NODE: &str = "node-3";
-/// Load before something happens.
+/// Duration of the load before the fault.
 const BEFORE: Duration = Duration::from_secs(2);
-/// Load after it: longer than any pause that is worth a figure.
+/// Duration of the load after the fault. It exceeds any pause worth measuring.
 const AFTER: Duration = Duration::from_secs(12);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Load around a snapshot.
+/// Duration of the load before and after a snapshot.
 const AROUND: Duration = Duration::from_millis(500);
-/// Snapshots for each run of the others: they take no time.
+/// Number of snapshots per run of the other scenarios. Snapshots are quick.
 const SNAPSHOTS: usize = 10;
 
-/// What was measured of one kind of accident.
+/// Measurements for one kind of event.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Figure {
-    /// What happened.
+    /// Description of the event.
     pub accident: &'static str,
-    /// The longest pause that is meant to be.
+    /// The maximum acceptable pause.
     pub goal: Duration,
     /// The pause of each run.
     pub pauses: Vec<Duration>,
@@ -55,10 +56,10 @@ impl Figure {
     }
 }
 
-/// Measures everything, so many times each.
+/// Measures each scenario `runs` times.
 ///
 /// # Errors
-/// When a host meets an I/O error, or something cannot be measured.
+/// A host sees an I/O error, or a measurement fails.
 pub fn measure(runs: usize) -> Result<Vec<Figure>> {
     let cluster = LocalCluster::up(3)?;
     cluster.create("pauses", 256)?;
@@ -81,7 +82,7 @@ pub fn measure(runs: usize) -> Result<Vec<Figure>> {
     Ok(all)
 }
 
-/// Measures snapshots alone, so many of them.
+/// Measures only snapshots, `count` times.
 ///
 /// # Errors
 /// As [`measure`].
@@ -93,7 +94,7 @@ pub fn measure_snapshots_alone(count: usize) -> Result<Vec<Figure>> {
     measure_snapshots(&cluster, &target, count)
 }
 
-/// The pause of a snapshot, and what the longest latency of the same load is without one.
+/// Measures the pause of a snapshot, and the maximum latency of the same load without one.
 fn measure_snapshots(cluster: &LocalCluster, target: &Target, count: usize) -> Result<Vec<Figure>> {
     let address = target.address.parse()?;
     let dir = cluster.dir().display().to_string();
@@ -148,7 +149,8 @@ fn replica_suffers(
             ensure!(load.is_running(), "the load has ended: {:#?}", load.finish());
             let done = load.stop()?;
             ensure!(done.errors == 0, "the host met errors: {:#}", done.report);
-            // A process that was stopped is killed by its agent, or goes on; either way the volume has to be whole again.
+            // A stopped process is either killed by its agent or resumed here. In both cases the volume must become
+            // healthy again.
             if let Ok(pid) = cluster.engine(REPLICA_NODE) {
                 LocalCluster::signal(&[pid], Signal::SIGCONT)?;
             }
@@ -181,7 +183,7 @@ fn engine_dies(cluster: &LocalCluster, runs: usize) -> Result<Vec<Duration>> {
     scenario_outages(&guest, &path, &mut outages)
 }
 
-/// The figures as a Markdown table.
+/// Formats the results as a Markdown table.
 #[must_use]
 pub fn report(figures: &[Figure]) -> String {
     let mut out = String::from("| What happens | Goal | Median | Longest | Runs |\n|---|---|---|---|---|\n");
@@ -198,7 +200,7 @@ pub fn report(figures: &[Figure]) -> String {
             "| {} | ≤ {} | {} | {} | {} |",
             figure.accident,
             if on_purpose { text(goal) } else { format!("{} s", goal.as_secs()) },
-            // Of what is done on purpose the median counts.
+            // For planned operations, the goal applies to the median.
             marked(median, on_purpose),
             marked(longest, !on_purpose),
             figure.pauses.len()

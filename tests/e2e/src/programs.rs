@@ -1,14 +1,14 @@
-//! Where the built programs are.
+//! Locates the built binaries.
 
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 
-/// Path of a program of this project: `$ADDAX_ENGINE_BIN` for the engine, in `$ADDAX_BIN_DIR`, else in `target/release` or `target/debug` of the workspace,
-/// whichever was built last.
+/// Path of one of this project's binaries: `$ADDAX_ENGINE_BIN` for the engine, otherwise in `$ADDAX_BIN_DIR`, otherwise
+/// the newer of the workspace's `target/release` and `target/debug` builds.
 ///
 /// # Errors
-/// When it was not built.
+/// The binary was not built.
 pub fn program(name: &str) -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("ADDAX_ENGINE_BIN").filter(|_| name == "addax-engine") {
         return Ok(path.into());
@@ -24,7 +24,7 @@ pub fn program(name: &str) -> Result<PathBuf> {
     }
 }
 
-/// A file in a folder of the target folder.
+/// A file in a subdirectory of the target directory.
 pub fn built(folder: &str, name: &str) -> PathBuf {
     let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);

@@ -1,4 +1,4 @@
-//! SPDK's own Python client (`spdk` on PyPI), unmodified, in a folder that is filled once and kept.
+//! SPDK's unmodified Python client (`spdk` on PyPI), installed once into a cache directory.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,10 +10,10 @@ use crate::guest::image::cached;
 /// The release of the client that the tests are written for.
 const CLIENT: &str = "spdk==26.9";
 
-/// The folder that has the client.
+/// The directory that contains the client.
 ///
 /// # Errors
-/// When it cannot be installed.
+/// The client cannot be installed.
 pub fn client_folder() -> Result<PathBuf> {
     cached(&format!("python-{CLIENT}"), |folder| {
         let run = |command: &mut Command| -> Result<()> {
@@ -27,10 +27,10 @@ pub fn client_folder() -> Result<PathBuf> {
     })
 }
 
-/// Runs a script with the client importable.
+/// Runs a script that can import the client.
 ///
 /// # Errors
-/// When the script fails; with what it printed.
+/// The script fails. The error includes its output.
 pub fn run(script: &str, args: &[&str]) -> Result<String> {
     let output = Command::new("python3")
         .env("PYTHONPATH", client_folder()?)

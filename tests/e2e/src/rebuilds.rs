@@ -1,12 +1,13 @@
-//! What a rebuild costs its hosts, and how fast it is without any: measured, and reported beside the goals.
+//! Measures the effect of a rebuild on host latency and the rebuild speed without host I/O, and reports both against
+//! their goals.
 //!
-//! *How.* A volume in memory: one replica beside the engine, the other on another data plane of this machine. The second one
-//! is new at every rebuild, so all of it is copied. Hosts are `addax-perf`; runs with a rebuild take turns with runs on
-//! both replicas in sync, so that writes cross the wire in both. The raw
-//! speed is that of `addax-perf` as it writes as much to the same target, with 4 MiB in flight like a rebuild.
+//! *Method.* The volume is in memory, with one replica local to the engine and one on a second data plane of this
+//! machine. The second replica is recreated for every rebuild, so it is copied in full. The host is `addax-perf`. Runs
+//! during a rebuild alternate with runs on two in-sync replicas, so that writes cross the network in both. The raw
+//! speed is that of `addax-perf` writing the same amount to the same target with 4 MiB in flight, like a rebuild.
 //!
-//! *When things fail.* An I/O error of the host is an error here; a goal that is missed is not. A rebuild that ends before
-//! its load does is an error, as the figure would be of something else.
+//! *Failures.* A host I/O error is an error; a missed goal is not. A rebuild that finishes before its load is also an
+//! error, because it invalidates the measurement.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -28,18 +29,18 @@ const META: u64 = 16 << 20;
 const PATIENCE: Duration = Duration::from_secs(600);
 const REPLICA: &str = "nqn.2026-11.io.addax:replica:b";
 const VOLUME: &str = "nqn.2026-11.io.addax:volume:rebuilds";
-/// What a host of each run does.
+/// The host workload of each run.
 const LOAD: [&str; 12] = ["--cores", "0x2", "--rw", "randrw", "--mix", "70", "--bs", "4k", "--qd", "4", "--time", "3s"];
 const FILL: [&str; 8] = ["--rw", "write", "--bs", "128k", "--qd", "32", "--size", "2G"];
 
-/// What was measured, each by run.
+/// Measurements, one entry per run.
 #[derive(Debug, Clone, Default)]
 pub struct Figures {
-    /// The latency that one I/O in a hundred exceeds, in microseconds: without and with a rebuild.
+    /// p99 latency in microseconds, without and with a rebuild.
     pub p99: Vec<(f64, f64)>,
-    /// Bytes per second that were copied meanwhile.
+    /// Rebuild speed under load, in bytes per second.
     pub loaded: Vec<f64>,
-    /// Bytes per second: of a rebuild without hosts, and raw.
+    /// Rebuild speed without host I/O, and raw write speed, in bytes per second.
     pub idle: Vec<(f64, f64)>,
 }
 
@@ -54,7 +55,7 @@ struct Scene {
 impl Scene {
     fn new() -> Result<Self> {
         let a = Engine::start(&["-m", "0x1", "-s", "256"])?;
-        // It shares its processor with the host: if both polled, the figure would be the kernel's time slice.
+        // It shares its CPU with the host. If both polled, the result would measure the kernel's time slice.
         let b = Engine::start(&["-m", "0x2", "-s", "256", "--interrupt-mode"])?;
         for (engine, device, bytes) in [(&a, "Da", SIZE), (&a, "Ta", META), (&b, "Db", SIZE)] {
             let device = json!({"name": device, "num_blocks": bytes / BLOCK, "block_size": BLOCK});
@@ -79,7 +80,7 @@ impl Scene {
         found.get_mut(0).map(Value::take).context("the mirror is gone")
     }
 
-    /// Commits every swap until this holds.
+    /// Commits every membership update until the condition is true.
     fn until(&mut self, holds: impl Fn(&Value) -> bool) -> Result<()> {
         let end = Instant::now() + PATIENCE;
         while !holds(&self.mirror()?) {
@@ -96,7 +97,7 @@ impl Scene {
         Ok(())
     }
 
-    /// A new replica on the other node begins to be copied to.
+    /// Adds a new replica on the other node and waits until its rebuild starts.
     fn begin(&mut self) -> Result<()> {
         let meta = json!({"name": "Tb", "num_blocks": META / BLOCK, "block_size": BLOCK});
         self.b.rpc("bdev_malloc_create", meta)?;
@@ -110,7 +111,7 @@ impl Scene {
         self.until(|mirror| mirror["healed"]["copied_blocks"].as_u64() > Some(before))
     }
 
-    /// The replica leaves, for good.
+    /// Removes the replica permanently.
     fn end(&mut self) -> Result<()> {
         self.a.rpc("addax_mirror_remove_leg", json!({"name": "V", "replica": "b"}))?;
         self.until(|mirror| {
@@ -139,10 +140,10 @@ fn good(done: Done) -> Result<Done> {
     Ok(done)
 }
 
-/// Measures everything, so many times each.
+/// Takes each measurement `runs` times.
 ///
 /// # Errors
-/// When a host meets an I/O error, or something cannot be measured.
+/// A host sees an I/O error, or a measurement fails.
 pub fn measure(runs: usize) -> Result<Figures> {
     let mut scene = Scene::new()?;
     let mut figures = Figures::default();
@@ -176,7 +177,7 @@ fn median(mut of: Vec<f64>) -> f64 {
     of.get(of.len() / 2).copied().unwrap_or_default()
 }
 
-/// A page of them.
+/// Formats the results as a Markdown table.
 #[must_use]
 pub fn report(figures: &Figures) -> String {
     let column = |pick: fn(&(f64, f64)) -> f64, of: &[(f64, f64)]| median(of.iter().map(pick).collect());

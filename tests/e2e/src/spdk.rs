@@ -1,9 +1,8 @@
-//! A stock SPDK target as a process, to hold tests against: a test that passes here and not on Addax's engine
-//! has found a difference in the engine.
+//! An upstream SPDK target process, used as a reference: a test that passes here but fails on `addax-engine` has found
+//! a difference in the engine.
 //!
-//! `$SPDK_DIR` names a built SPDK tree. The target's whole set-up
-//! is one configuration file, so it can be killed and started again as it was. Data lives in a file and survives
-//! that. Dropping a target kills it.
+//! `$SPDK_DIR` names a built SPDK tree. The target is configured entirely by one file, so it can be killed and
+//! restarted with the same setup. Its data is in a file and survives the restart. Dropping a target kills it.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -17,12 +16,12 @@ use tempfile::TempDir;
 
 use crate::engine::rpc_at;
 
-/// Bounds the start of the target until it listens.
+/// Timeout for the target to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Memory in MiB. With the pools that [`configuration`] asks for it is enough; the defaults want a gigabyte.
+/// Memory in MiB. It is enough for the pools in [`configuration`]; the default pools need a gigabyte.
 const MEMORY_MIB: u32 = 512;
 
 const DISK_UUID: &str = "0f1c6e0e-63b2-4c0c-8f8b-3a7a2d7c9e55";
@@ -52,10 +51,10 @@ pub struct BareTarget {
 }
 
 impl BareTarget {
-    /// Starts a target and waits until it answers.
+    /// Starts a target and waits until it responds.
     ///
     /// # Errors
-    /// When the tree is not built, or the target does not answer in time; with the target's log.
+    /// The tree is not built, or the target does not respond in time. The error includes the target's log.
     pub fn start(tree: &Path) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let config = json!({"subsystems": [small_iscsi()]});
@@ -77,15 +76,15 @@ impl BareTarget {
         self.folder.path().join("rpc.sock")
     }
 
-    /// What it has printed.
+    /// Its output.
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
-    /// Ends it in order, by SIGTERM.
+    /// Stops the target gracefully with SIGTERM.
     ///
     /// # Errors
-    /// When it does not end.
+    /// It does not exit.
     pub fn terminate(mut self) -> Result<()> {
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.process.id())?);
         nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM)?;
@@ -108,7 +107,7 @@ impl Drop for BareTarget {
     }
 }
 
-/// Starts a target whose configuration, log and socket are in a folder.
+/// Starts a target whose configuration, log and socket are in one directory.
 fn spawn(tree: &Path, folder: &Path) -> Result<Child> {
     let log = File::create(folder.join("log"))?;
     let program = tree.join("build/bin/spdk_tgt");
@@ -125,7 +124,7 @@ fn spawn(tree: &Path, folder: &Path) -> Result<Child> {
         .with_context(|| format!("cannot start {}", program.display()))
 }
 
-/// Unused here, but its default pools alone are larger than the memory given.
+/// Shrinks the iSCSI pools. iSCSI is unused, but its default pools exceed the configured memory.
 fn small_iscsi() -> Value {
     json!({"subsystem": "iscsi", "config": [{"method": "iscsi_set_options", "params": {
         "max_sessions": 2, "max_connections_per_session": 2, "pdu_pool_size": 64,
@@ -163,10 +162,10 @@ impl SpdkTarget {
         self.port
     }
 
-    /// Kills the target where it stands, as a crash would.
+    /// Kills the target with SIGKILL to simulate a crash.
     ///
     /// # Errors
-    /// When the process cannot be waited for.
+    /// Waiting for the process fails.
     pub fn kill(&mut self) -> Result<()> {
         if let Some(mut process) = self.process.take() {
             process.kill()?;
@@ -175,7 +174,7 @@ impl SpdkTarget {
         Ok(())
     }
 
-    /// Kills the target if it runs, starts it anew and waits until it listens.
+    /// Kills the target if it is running, restarts it and waits until it listens.
     ///
     /// # Errors
     /// As [`SpdkTarget::start`].
@@ -220,8 +219,8 @@ fn configuration(nqn: &str, disk: &Path, port: u16) -> Value {
         small_iscsi(),
         {"subsystem": "bdev", "config": [call("bdev_aio_create", json!({
             "name": "disk", "filename": disk, "block_size": 4096,
-            // The namespace gets its NGUID and UUID from here; by default they are drawn anew at each start,
-            // and a host that reconnects drops a namespace whose identity differs.
+            // The namespace's NGUID and UUID come from here. By default they are random at each start, and a
+            // reconnecting host drops a namespace whose identity has changed.
             "uuid": DISK_UUID,
         }))]},
         {"subsystem": "nvmf", "config": [

@@ -1,5 +1,5 @@
-//! The steps of a cluster's agents (calls of data planes that change something, writes of records and of their own state): listed,
-//! and a process killed right before a chosen one, while the agent waits. Only debug builds tell their steps.
+//! Records the steps of a cluster's agents: mutating data-plane RPCs, membership updates, and writes of their own
+//! state. It can kill a process just before a chosen step, while the agent waits. Only debug builds report their steps.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,14 +12,14 @@ use nix::unistd::Pid;
 
 use crate::cluster::arguments;
 
-/// One step, named so that it is the same however the agents' work interleaves.
+/// One step, identified independently of how the agents' work interleaves.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Step {
-    /// Whose agent takes it.
+    /// The node of the agent.
     pub node: String,
     /// A method of the data plane, `record` or `state`.
     pub name: String,
-    /// How many of that name this agent has taken before.
+    /// Number of earlier steps of this agent with the same name.
     pub nth: usize,
 }
 
@@ -49,12 +49,12 @@ impl Steps {
         Ok(steps)
     }
 
-    /// Where agents tell their steps.
+    /// The socket on which agents report their steps.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// Counts anew; the process of `trap` is killed before its step.
+    /// Resets the recording. If `trap` is set, its process is killed before its step.
     pub fn begin(&self, trap: Option<(Step, Pid)>) {
         *self.lock() = Trail { taken: Vec::new(), trap };
     }
@@ -64,12 +64,12 @@ impl Steps {
         self.lock().taken.clone()
     }
 
-    /// As [`Self::taken`]; nobody is killed from now on.
+    /// As [`Self::taken`], and disarms the trap.
     pub fn end(&self) -> Vec<Step> {
         std::mem::take(&mut *self.lock()).taken
     }
 
-    /// `None` for what is no step, and for an agent that has died meanwhile.
+    /// Handles one report. Returns `None` if it is not a step or the agent has exited.
     fn follow(&self, stream: &UnixStream) -> Option<()> {
         let line = BufReader::new(stream).lines().next()?.ok()?;
         let only_looks = |name: &str| ["_get", "_wait_", "_read_"].iter().any(|part| name.contains(part));

@@ -1,7 +1,7 @@
-//! The host of a cluster's volume: `addax-perf verify`, which knows what it wrote and judges what it reads.
+//! The host of a cluster's volume: `addax-perf verify`, which logs its writes and verifies its reads.
 //!
-//! *When things fail.* A load that has ended early is told apart from one that found something wrong by its exit code, which
-//! [`Done`] carries with all that was reported.
+//! *Failures.* The exit code distinguishes a load that was aborted from one that found a mismatch. [`Done`] contains it
+//! with the complete report.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output, Stdio};
@@ -48,10 +48,10 @@ impl Target {
         Ok(Load { child: Some(child) })
     }
 
-    /// Starts a light load of reads and writes that runs until it is [ended](Load::end), and waits until it writes.
+    /// Starts a light read and write load that runs until it is [stopped](Load::end), and waits for its first writes.
     ///
     /// # Errors
-    /// When it ends before that.
+    /// The load exits before that.
     pub fn keep_busy(&self, log: &Path) -> Result<Load> {
         let mut load = self.verify(
             log,
@@ -69,10 +69,10 @@ impl Target {
         Ok(load)
     }
 
-    /// Reads everything that the log knows of and judges it. While nobody serves the volume it is tried again.
+    /// Reads and verifies everything that the log covers. Retries while the volume is unavailable.
     ///
     /// # Errors
-    /// At the first mismatch; when the volume is not served in time.
+    /// There is a mismatch, or the volume does not become available in time.
     pub fn check(&self, log: &Path, more: &[&str]) -> Result<Value> {
         let until = Instant::now() + PATIENCE;
         let args = [&["--phase", "check", "--written-only", "--bs", "64k"], more].concat();
@@ -93,14 +93,14 @@ pub struct Load {
     child: Option<Child>,
 }
 
-/// How a load has ended.
+/// The result of a load.
 #[derive(Debug)]
 pub struct Done {
     /// Exit code; none after a signal.
     pub code: Option<i32>,
     /// Its report; null when there is none.
     pub report: Value,
-    /// What it printed as errors.
+    /// Its standard error.
     pub errors: String,
 }
 
@@ -120,10 +120,10 @@ impl Load {
         kill(Pid::from_raw(i32::try_from(id)?), signal).context("signal the load")
     }
 
-    /// Ends it; what it reports of its I/O.
+    /// Stops the load and returns the report of its write phase.
     ///
     /// # Errors
-    /// When it has ended before, or has met an error or a mismatch.
+    /// It had already exited, or saw an error or a mismatch.
     pub fn end(mut self) -> Result<Value> {
         let was_running = self.signal(Signal::SIGTERM).is_ok();
         let mut done = self.finish()?;
@@ -131,10 +131,10 @@ impl Load {
         Ok(done.report["write"].take())
     }
 
-    /// Waits for its end.
+    /// Waits for the load to exit.
     ///
     /// # Errors
-    /// When it cannot be waited for.
+    /// Waiting for the process fails.
     pub fn finish(mut self) -> Result<Done> {
         let child = self.child.take().context("the load has ended")?;
         let Output { status, stdout, stderr } = child.wait_with_output()?;

@@ -15,7 +15,7 @@ const QUEUE_ENTRIES: u16 = 128;
 const IN_CAPSULE: u32 = 4096;
 const BLOCK: u32 = 512;
 
-/// Equal I/Os that are sent together.
+/// A batch of identical I/Os that are sent together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Workload {
     pub write: bool,
@@ -33,7 +33,7 @@ struct Queue {
 
 impl Queue {
     fn open(world: &World, turn: &mut dyn FnMut()) -> Result<Self, Failed> {
-        let wire = world.dial().ok_or_else(|| Failed("nobody listens".into()))?;
+        let wire = world.dial().ok_or_else(|| Failed("the target has no listener".into()))?;
         let request = IcReq { pfv: 0, hpda: 0, header_digest: false, data_digest: false, maxr2t: 0 };
         let mut queue = Self { wire, link: Link::new(Role::Host), inbox: Vec::new() };
         queue.wire.send(&queue.link.encode(&Pdu::IcReq(request), 0));
@@ -67,7 +67,7 @@ impl Queue {
         Err(Failed("the target does not answer".into()))
     }
 
-    /// Runs a command to its end; Dword 0 of the answer.
+    /// Runs a command to completion and returns Dword 0 of the response.
     fn run(&mut self, turn: &mut dyn FnMut(), sqe: Sqe, data: &[u8]) -> Result<u32, Failed> {
         let mut bytes = self.link.encode(&Pdu::CapsuleCmd(sqe), data.len() as u32).to_vec();
         bytes.extend_from_slice(data);
@@ -117,7 +117,7 @@ impl Host {
         Ok(Self { _admin: admin, io, batch: Vec::new(), built: None, payload: vec![0xa5; 128 << 10], outstanding: 0 })
     }
 
-    /// Commands sent and not answered.
+    /// Number of commands that were sent and have not completed.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.outstanding
@@ -148,10 +148,10 @@ impl Host {
         }
     }
 
-    /// Takes what the target has sent, and sends the data it asks for.
+    /// Processes the target's output, and sends the data that it requests.
     ///
     /// # Errors
-    /// When a command has failed.
+    /// If a command has failed.
     pub fn receive(&mut self) -> Result<(), Failed> {
         self.io.wire.receive(&mut self.io.inbox);
         while let Some(pdu) = self.io.next()? {

@@ -1,11 +1,10 @@
-//! The engine in one thread, turned by hand: feed bytes, turn the reactor, take bytes.
+//! A single-threaded engine that is stepped manually: feed bytes, poll the reactor, collect bytes.
 //!
-//! *What it is.* [`Step`] is a whole target (reactor, devices, NVMe/TCP sessions) whose machine is replaced: the
-//! [`wire`] is memory, the clock stands still, nothing sleeps. Everything it does is therefore the same in every run: the
-//! instructions of one I/O can be counted, and so can its system calls (receives and sends of the wire) and its
-//! allocations.
+//! [`Step`] is a whole target (reactor, devices, NVMe/TCP sessions) in a simulated environment: the [`wire`] is in
+//! memory, the clock stands still, and nothing sleeps. It is therefore deterministic, so the instructions, system calls
+//! (receives and sends) and allocations of one I/O can be counted.
 //!
-//! *Use.* The program `io-cost` runs a number of I/Os for an instruction counter; `tests/` hold the counts.
+//! *Use.* The `step` binary runs a number of I/Os under an instruction counter. `tests/` holds the recorded counts.
 
 pub mod host;
 pub mod wire;
@@ -28,23 +27,23 @@ use wire::{Driver, World};
 /// The subsystem that the host attaches to.
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.addax:step";
 
-/// What a device of several consists of.
+/// The names of the members of a multi-member device.
 const MEMBERS: [&str; 3] = ["m0", "m1", "m2"];
 
-/// What the I/O goes to.
+/// The device that receives the I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Device {
-    /// Gives zeroes, forgets writes.
+    /// Null device that reads zeroes and discards writes.
     Null,
-    /// Memory.
+    /// In-memory device.
     Malloc,
-    /// Three of them, written together.
+    /// RAID 1 of three in-memory devices.
     Raid1,
-    /// The same as a volume.
+    /// Mirrored volume of three in-memory replicas.
     Mirror,
-    /// With meta areas, which keep write-intent bits.
+    /// Mirrored volume with write-intent bitmaps.
     MirrorBits,
-    /// And checksums, with which what is read is compared.
+    /// Mirrored volume with write-intent bitmaps and checksums that are verified on reads.
     MirrorSums,
 }
 
@@ -78,14 +77,14 @@ impl std::fmt::Debug for Step {
     }
 }
 
-/// Turns without an answer after which the engine counts as stuck.
+/// Number of poll iterations without a response after which the engine is considered stuck.
 const PATIENCE: u32 = 100_000;
 
 impl Step {
-    /// An engine with `device` as namespace 1 of [`SUBSYSTEM`].
+    /// Creates an engine with `device` as namespace 1 of [`SUBSYSTEM`].
     ///
     /// # Errors
-    /// When a method of the engine refuses its part.
+    /// If an RPC call of the setup fails.
     pub fn new(device: Device) -> Result<Self, Failed> {
         let config = PoolConfig {
             small: ClassConfig { bytes: 8 << 10, count: 512 },
@@ -151,7 +150,7 @@ impl Step {
             .map(|name| json!({ "replica": name, "bdev_name": name, "meta_bdev_name": meta(name), "local": true }));
         let config = json!({ "lineage": "step", "epoch": 1, "engine_incarnation": "step", "config_number": 1,
             "in_sync": MEMBERS, "rebuilding": [], "min_in_sync": 1, "size": 65536 * 512, "clean": true });
-        // One bit for each of 32 regions: nothing is inherited.
+        // One bit for each of 32 regions, none of them dirty.
         let inherited = bits.then_some("AAAAAA==");
         let params = json!({ "dirty_regions": inherited, "options": { "checksums": checksums },
             "name": "d", "uuid": "0b4f5c3e-5a0e-4a43-9c5d-2f6a3f0e7d11", "volume": "step",
@@ -163,10 +162,10 @@ impl Step {
         self.rpc("bdev_malloc_create", json!({ "name": name, "num_blocks": 65536, "block_size": 512 }))
     }
 
-    /// Calls a method and turns the reactor until it answers.
+    /// Calls a method and polls the reactor until it returns.
     ///
     /// # Errors
-    /// What the method answers, or that it does not.
+    /// If the method fails or does not return.
     pub fn rpc(&mut self, method: &'static str, params: Value) -> Result<Value, Failed> {
         let found = self.methods.table.get(method).ok_or_else(|| Failed(format!("no method {method}")))?;
         let call = (found.handler)(self.app.clone(), Some(params));
@@ -183,10 +182,10 @@ impl Step {
         Err(Failed(format!("{method} does not answer")))
     }
 
-    /// Attaches a host: an admin queue and one I/O queue of 128 entries.
+    /// Attaches a host with an admin queue and one I/O queue of 128 entries.
     ///
     /// # Errors
-    /// When the target refuses it.
+    /// If the target rejects the host.
     pub fn attach(&mut self) -> Result<Host, Failed> {
         let mut turn = || {
             self.reactor.turn();
@@ -194,17 +193,18 @@ impl Step {
         Host::attach(&self.world, &mut turn)
     }
 
-    /// One turn of the reactor.
-    // A function of its own for an instruction counter that is to count nothing else.
+    /// Runs one poll iteration of the reactor.
+    // Not inlined, so that an instruction counter can measure only this function.
     #[inline(never)]
     pub fn turn_engine(&mut self) -> bool {
         self.reactor.turn()
     }
 
-    /// Runs `batches` batches of `depth` equal I/Os, each batch sent whole and turned until all of it is answered.
+    /// Runs `batches` batches of `depth` identical I/Os. Each batch is sent whole and polled until all its I/Os
+    /// complete.
     ///
     /// # Errors
-    /// When an I/O fails or is not answered.
+    /// If an I/O fails or does not complete.
     pub fn run(&mut self, host: &mut Host, io: &host::Workload, batches: u32) -> Result<(), Failed> {
         for _ in 0..batches {
             host.send(io);

@@ -1,4 +1,5 @@
-//! Runs a number of equal I/Os through a stepped engine, for an instruction counter, and prints what they called.
+//! Runs identical I/Os through a stepped engine for an instruction counter, and prints the simulated system call
+//! counts.
 //!
 //! ```text
 //! valgrind --tool=callgrind --toggle-collect='*turn_engine*' step --device malloc --bytes 4096 --batches 100
@@ -10,25 +11,25 @@ use clap::Parser;
 use io_cost::host::Workload;
 use io_cost::{Device, Failed, Step};
 
-/// Runs I/Os through the engine without a machine around it.
+/// Run I/Os through the engine in a simulated environment.
 #[derive(Debug, Parser)]
 struct Args {
-    /// What the I/O goes to.
+    /// Device that receives the I/O.
     #[arg(long, value_enum, default_value = "malloc")]
     device: Device,
     /// Write instead of read.
     #[arg(long)]
     write: bool,
-    /// Bytes of one I/O.
+    /// Size of one I/O in bytes.
     #[arg(long, default_value_t = 4096)]
     bytes: u32,
-    /// I/Os sent together.
+    /// Number of I/Os per batch.
     #[arg(long, default_value_t = 32)]
     depth: u16,
-    /// Batches before anything is counted.
+    /// Number of warm-up batches before counting starts.
     #[arg(long, default_value_t = 10)]
     warm_up: u32,
-    /// Batches.
+    /// Number of measured batches.
     #[arg(long, default_value_t = 100)]
     batches: u32,
 }

@@ -1,4 +1,4 @@
-//! The machine of a stepped engine: sockets in memory, a clock that stands still, no sleep.
+//! The environment of a stepped engine: in-memory sockets, a frozen clock, and no sleep.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -14,9 +14,9 @@ use addax_hugepages::Memory;
 /// Calls that would have been system calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Calls {
-    /// Receives that got something.
+    /// Receives that returned data.
     pub receives: u64,
-    /// Receives that got nothing.
+    /// Receives that returned no data.
     pub empty_receives: u64,
     pub sends: u64,
     /// Sockets armed in the driver.
@@ -38,7 +38,7 @@ struct Inner {
     calls: Calls,
 }
 
-/// All sockets there are.
+/// All simulated sockets.
 #[derive(Debug, Clone, Default)]
 pub struct World(Arc<Mutex<Inner>>);
 
@@ -47,7 +47,7 @@ fn lock(world: &World) -> MutexGuard<'_, Inner> {
 }
 
 impl World {
-    /// The network seam for an engine.
+    /// The network implementation for an engine.
     #[must_use]
     pub fn net(&self) -> Net {
         Net(self.clone())
@@ -59,7 +59,7 @@ impl World {
         lock(self).calls
     }
 
-    /// Connects to the one listener; `None` when nobody listens.
+    /// Connects to the only listener. Returns `None` if there is none.
     #[must_use]
     pub fn dial(&self) -> Option<Dialled> {
         let mut inner = lock(self);
@@ -100,7 +100,7 @@ impl Dialled {
     }
 }
 
-/// The network seam.
+/// The in-memory network.
 #[derive(Debug)]
 pub struct Net(World);
 
@@ -209,7 +209,7 @@ impl net::Stream for Stream {
     }
 }
 
-/// The driver seam.
+/// The in-memory reactor driver.
 #[derive(Debug)]
 pub struct Driver {
     world: World,

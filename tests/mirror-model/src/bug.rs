@@ -1,64 +1,65 @@
-//! Rules that can be broken on purpose, to show that the checker notices.
+//! Bugs that can be injected into the model, to show that the checker detects them.
 //!
-//! Where `mirror_core::PlantedBug` has the same notion the name is the same. The others are readings of a rule that
-//! look right and are not; for each the checker shows a way to lose a write or to read a stale one.
+//! A bug that also exists in `mirror_core::PlantedBug` has the same name. The others are plausible but wrong
+//! interpretations of a rule. For each of them, the checker finds a trace that loses a write or returns a stale read.
 
-/// A rule broken on purpose.
+/// An injected bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Bug {
-    /// A write is acknowledged when one member has it.
+    /// A write is acknowledged as soon as one in-sync replica has it.
     Rule01AckFirst,
     /// Reads do not wait for unacknowledged writes.
     Rule03ReadsDoNotWait,
-    /// Acknowledgements do not wait for the swap that removes a failed member.
+    /// Acknowledgements do not wait for the membership update that ejects a failed replica.
     Rule06AckBeforeSwap,
     /// `S` may fall below `minInSync`.
     Rule06StrictShrinks,
-    /// A swap of unknown outcome is taken for committed.
+    /// A membership update with an unknown outcome is assumed to be committed.
     Rule07AssumeCommitted,
-    /// After a swap of unknown outcome the record is read, and what it shows is taken for the outcome.
+    /// After a membership update with an unknown outcome, the record is reread and taken as the outcome.
     Rule07RereadProves,
-    /// `k` stays when the sets change.
+    /// `k` does not rise when the sets change.
     Rule08SameNumber,
-    /// A joiner takes over no write-intent bit before the swap that adds it.
+    /// A rebuild target does not receive the write-intent bit before the membership update that adds it.
     Rule09JoinWithoutBits,
-    /// A joiner gets no writes before it is a member.
+    /// A rebuild target receives no writes until it is in sync.
     Rule10JoinWithoutMirroring,
-    /// A joiner gets writes, but its answer is not required before the swap that adds it is known to be committed.
+    /// A rebuild target receives writes, but its acknowledgement is not required until the membership update that adds
+    /// it is known to be committed.
     Rule10AnswerNotRequired,
-    /// "Fenced" is taken for success.
+    /// A "fenced" error is treated as success.
     Rule13FencedCountsAsDone,
     /// A new session does not wait for the I/O of the older one.
     Rule13NoDrain,
-    /// A replica forgets the epoch it was promoted to when it restarts.
+    /// A replica forgets its fencing epoch when it restarts.
     Rule14EpochForgotten,
-    /// Members that were not promoted stay in `S` when the volume is opened.
+    /// In-sync replicas that were not fenced stay in `S` when the volume is opened.
     Rule15OpenKeepsUnpromoted,
-    /// A replica of `R` counts as a member when the volume is opened.
+    /// A replica in `R` counts as in sync when the volume is opened.
     Rule15OpenTakesRebuilding,
-    /// Write-intent bits are read before the promote.
+    /// Write-intent bits are read before the replica is fenced.
     Rule15BitsBeforePromote,
-    /// An engine reads without asking whether its members confirmed it lately.
+    /// An engine serves reads without checking that its in-sync replicas have confirmed it recently.
     Rule16NoReadGate,
-    /// An engine that could not promote all members starts without waiting.
+    /// An engine that could not fence all in-sync replicas starts without waiting for the old lease to expire.
     Rule16NoWait,
-    /// An engine that could not promote all members swaps them out at once and waits only then: when it dies while it
-    /// waits, the next one finds a record whose members it can all promote, and does not wait.
+    /// An engine that could not fence all in-sync replicas ejects the others first and waits afterwards. If it crashes
+    /// while waiting, the next engine can fence every replica in the record and does not wait.
     Rule16WaitAfterSwap,
-    /// The lease counts members of the committed `S` alone, not those that a swap under way would add.
+    /// The lease covers only the committed `S`, not the replicas that an in-flight membership update would add.
     Rule16LeaseOnCommittedSet,
-    /// Only the record's last owner is proved dead, and older engines are forgotten.
+    /// Only the record's last owner is known to be dead, and older engines are ignored.
     Rule16LastOwnerDead,
-    /// Regions that may differ are read as they are.
+    /// Dirty regions are read without being resynchronized first.
     Rule18ReadInherited,
-    /// Data goes out before the write-intent bit is durable on all of `S`.
+    /// Data is sent before the write-intent bit is durable on all of `S`.
     Rule18DataBeforeBits,
-    /// A write-intent bit is cleared although a write is under way.
+    /// A write-intent bit is cleared while a write is in flight.
     Rule18ClearThoughWritten,
 }
 
 impl Bug {
-    /// All of them.
+    /// All bugs.
     pub const ALL: [Self; 24] = [
         Self::Rule01AckFirst,
         Self::Rule03ReadsDoNotWait,

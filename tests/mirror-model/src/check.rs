@@ -1,7 +1,7 @@
-//! Runs the checker and tells what came out, with counterexamples in the names of their first state.
+//! Runs the checker and reports its results. Counterexamples use the replica names of their initial state.
 //!
-//! *When things fail.* A violated property comes with the shortest way to it that the search met. The states of that
-//! way are in normal form, where replicas change names from step to step; [`story`] walks it again without renaming.
+//! *Failures.* A violated property is reported with the shortest trace that the search found. The states of that trace
+//! are in normal form, where replicas may be renamed at each step, so [`story`] replays it without renaming.
 
 use std::fmt::Write as _;
 
@@ -11,22 +11,22 @@ use crate::model::{Mirror, Seen};
 use crate::state::State;
 use crate::steps::Step;
 
-/// What a check found.
+/// Result of a check.
 #[derive(Debug)]
 pub struct Report {
-    /// Different states in normal form.
+    /// Number of distinct states in normal form.
     pub states: usize,
-    /// Steps between them.
+    /// Number of transitions between them.
     pub steps: usize,
-    /// Longest shortest way from the first state.
+    /// Maximum distance of any state from the initial state.
     pub depth: usize,
-    /// Violated properties, each with its story.
+    /// Violated properties, each with its counterexample trace.
     pub violations: Vec<(&'static str, String)>,
-    /// Things of [`Seen`] that never happened.
+    /// [`Seen`] events that never occurred.
     pub unseen: Vec<Seen>,
 }
 
-/// Looks at every state within the model's bounds, or stops at the first violation.
+/// Explores every state within the model's bounds, stopping at the first violation.
 #[must_use]
 pub fn check(model: Mirror) -> Report {
     let coverage = model.coverage.clone();
@@ -45,7 +45,7 @@ pub fn check(model: Mirror) -> Report {
     }
 }
 
-/// A way through states in normal form, told with names that stay.
+/// Formats a trace of states in normal form, using stable replica names.
 #[must_use]
 pub fn story(model: &Mirror, states: &[State]) -> String {
     let mut state = model.first();

@@ -1,4 +1,4 @@
-//! Looks at every state of the model, scenario by scenario, and counts them.
+//! Explores every state of the model for each scenario, and reports the number of states.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -6,14 +6,14 @@ use std::process::ExitCode;
 use clap::Parser;
 use mirror_model::{Mirror, SCENARIOS, check};
 
-/// Exhaustive check of the mirror's configuration protocol.
+/// Check the mirror's membership protocol exhaustively.
 #[derive(Debug, Parser)]
 #[command(name = "mirror-model")]
 struct Arguments {
-    /// Only scenarios whose name contains this.
+    /// Check only the scenarios whose name contains this string.
     #[arg(long, default_value = "")]
     only: String,
-    /// Only those that `cargo test` looks at.
+    /// Check only the quick scenarios, which `cargo test` also runs.
     #[arg(long)]
     quick: bool,
 }

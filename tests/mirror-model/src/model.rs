@@ -1,9 +1,9 @@
-//! The model as the checker sees it: where it starts, what is bounded, what must always and what must sometimes hold.
+//! The model's interface to the checker: initial state, bounds, safety properties and coverage.
 //!
-//! *Always.* [`Mirror::properties`] lists the properties; each is looked at in every state that can be reached.
+//! *Safety.* [`Mirror::properties`] lists the properties. Each is checked in every reachable state.
 //!
-//! *Sometimes.* A model in which nothing happens keeps every promise. So the steps that matter are counted
-//! ([`Seen`]) and a check is worth something only if all of them were seen ([`Coverage::unseen`]).
+//! *Coverage.* A model in which nothing happens satisfies every safety property. The important events are therefore
+//! counted ([`Seen`]), and a check is meaningful only if all of them occurred ([`Coverage::unseen`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,29 +15,31 @@ use crate::set::{REPLICAS, Set};
 use crate::state::{Engine, Job, Phase, Record, Replica, State, Version, Violation};
 use crate::steps::Step;
 
-/// How far the model goes. Everything else is unbounded: any number of lost connections, restarts, retries, reads.
+/// Bounds of the model. Everything else is unbounded, including the number of lost connections, restarts, retries and
+/// reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// The first `S`. Replicas of neither set hold older data.
+    /// The initial `S`. Replicas in neither set have older data.
     pub in_sync: Set,
-    /// The first `R`, connected but not copied.
+    /// The initial `R`. These replicas are connected but not yet copied to.
     pub rebuilding: Set,
     /// `minInSync`: 1 is the available mode, 2 the strict one.
     pub members_min: u8,
-    /// The highest `k`; it begins at 1.
+    /// Maximum `k`, which starts at 1.
     pub number: u8,
-    /// The highest engine instance; the first one, which serves already, is 1.
+    /// Maximum engine instance. Instance 1 is already serving in the initial state.
     pub instances: u8,
-    /// The highest number written; 1 is there already.
+    /// Maximum value to write. Value 1 is already written in the initial state.
     pub written: u8,
-    /// Write-intent bits; without them everything may differ after an unclean stop.
+    /// Whether write-intent bits are used. Without them, all data may differ after an unclean shutdown.
     pub bits: bool,
-    /// Connections break while their engine lives, not only when it dies or another one takes over.
+    /// Whether connections can break while their engine is running, rather than only on a crash or takeover.
     pub breaks: bool,
 }
 
 impl Bounds {
-    /// All three replicas are members, one takeover, one write, no swap but those of the opening.
+    /// Returns the default bounds: three in-sync replicas, one takeover, one write, and no membership updates except
+    /// those of the open.
     #[must_use]
     pub const fn new() -> Self {
         Self {
@@ -59,50 +61,51 @@ impl Default for Bounds {
     }
 }
 
-/// Things that must happen in a check that is worth something.
+/// Events that a meaningful check must cover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// A write was acknowledged.
     Acknowledged,
-    /// By an engine that had taken over.
+    /// A write was acknowledged by an engine that had taken over.
     AcknowledgedAfterTakeover,
-    /// By an engine that had been taken over from: every member had the write before.
+    /// A write was acknowledged by a superseded engine, because every in-sync replica already had it.
     AcknowledgedLate,
-    /// While the outcome of a swap was unknown.
+    /// A write was acknowledged while the outcome of a membership update was unknown.
     AcknowledgedDuringSwap,
-    /// With a single member left.
+    /// A write was acknowledged with a single in-sync replica left.
     AcknowledgedByOne,
-    /// A read was answered.
+    /// A read completed.
     Read,
-    /// Although a member was taken by another engine, within T of its last confirmation.
+    /// A read completed although another engine had fenced an in-sync replica, within T of that replica's last
+    /// confirmation.
     ReadOnLease,
-    /// A member left by a swap.
+    /// A replica was ejected by a membership update.
     Left,
     /// A rebuilt replica joined.
     Joined,
-    /// An engine opened with all members.
+    /// An engine opened the volume with all in-sync replicas.
     OpenedWithAll,
-    /// An engine opened without some of them.
+    /// An engine opened the volume without some in-sync replicas.
     OpenedWithoutAll,
-    /// An opener built on a record that the old engine had changed meanwhile.
+    /// An opener retried on a record that the old engine had changed in the meantime.
     RaisedAgain,
     /// An engine found another owner in the record.
     Superseded,
-    /// A swap took effect and its sender, which is alive, did not hear of it.
+    /// A membership update was committed, and its sender was running but received no response.
     CommittedUnheard,
-    /// A swap took effect after its sender was gone.
+    /// A membership update was committed after its sender had exited.
     CommittedAfterSenderWasGone,
-    /// A write of an ended session landed.
+    /// A write of an ended session reached the disk.
     OrphanLanded,
     /// A write was sent again on a new session.
     Replayed,
-    /// Members that differed were made equal.
+    /// In-sync replicas that differed were resynchronized.
     EqualisedDifferent,
     /// A write-intent bit was cleared.
     BitCleared,
 }
 
-/// The things of [`Seen`], to be named.
+/// All variants of [`Seen`].
 pub(crate) const SEEN: [Seen; 19] = [
     Seen::Acknowledged,
     Seen::AcknowledgedAfterTakeover,
@@ -125,12 +128,12 @@ pub(crate) const SEEN: [Seen; 19] = [
     Seen::BitCleared,
 ];
 
-/// How often each thing of [`Seen`] happened.
+/// Number of occurrences of each [`Seen`] event.
 #[derive(Debug, Default)]
 pub struct Coverage([AtomicU64; SEEN.len()]);
 
 impl Coverage {
-    /// What never happened.
+    /// Returns the events that never occurred.
     #[must_use]
     pub fn unseen(&self) -> Vec<Seen> {
         SEEN.into_iter().filter(|seen| self.0[*seen as usize].load(Ordering::Relaxed) == 0).collect()
@@ -140,16 +143,16 @@ impl Coverage {
 /// The model.
 #[derive(Debug, Clone)]
 pub struct Mirror {
-    /// How far it goes.
+    /// Bounds of the exploration.
     pub bounds: Bounds,
-    /// The rule that is broken on purpose.
+    /// The injected bug, if any.
     pub bug: Option<Bug>,
-    /// What happened.
+    /// Events that occurred during the check.
     pub coverage: Arc<Coverage>,
 }
 
 impl Mirror {
-    /// A model within bounds.
+    /// Creates a model with the given bounds.
     #[must_use]
     pub fn new(bounds: Bounds, bug: Option<Bug>) -> Self {
         Self { bounds, bug, coverage: Arc::default() }
@@ -163,7 +166,8 @@ impl Mirror {
         self.coverage.0[seen as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// An engine serves at epoch 1; all members hold value 1, which was acknowledged; the others hold older data.
+    /// Returns the initial state: an engine serves at epoch 1, all in-sync replicas have the acknowledged value 1, and
+    /// the others have older data.
     #[must_use]
     pub fn first(&self) -> State {
         let Bounds { in_sync, rebuilding, .. } = self.bounds;
@@ -234,8 +238,8 @@ impl Model for Mirror {
     }
 }
 
-/// Every replica of the recorded `S` has every acknowledged write, at any time: each of them may be the one that is
-/// left.
+/// Every replica in the recorded `S` must have every acknowledged write at all times, because any of them may be the
+/// only survivor.
 fn acknowledged_is_kept(state: &State) -> bool {
     state.record.in_sync.iter().all(|r| state.replicas[r].data >= state.acknowledged)
 }

@@ -1,4 +1,4 @@
-//! Opening a volume, and the swaps of an engine until they are settled (rules 7, 13, 15, 16).
+//! Opening a volume, and settling an engine's membership updates (rules 7, 13, 15, 16).
 
 use crate::bug::Bug;
 use crate::model::{Mirror, Seen};
@@ -7,7 +7,7 @@ use crate::state::{Engine, Job, Pending, Phase, QUEUE_MAX, Reason, Record, Reque
 use crate::steps::{end_session, stop};
 
 impl Mirror {
-    /// Reads the record and asks for the next epoch on top of it.
+    /// Reads the record and requests the next epoch.
     pub(crate) fn open(&self, state: &State, e: usize) -> Option<State> {
         if state.engines[e].phase != Phase::Off || state.instances >= self.bounds.instances {
             return None;
@@ -18,7 +18,7 @@ impl Mirror {
         self.raise(&mut next, e, state.record).then_some(next)
     }
 
-    /// Rule 15: the swap to `g+1` comes before any promote.
+    /// Rule 15: the update to `g+1` precedes any fencing.
     fn raise(&self, state: &mut State, e: usize, base: Record) -> bool {
         let engine = &mut state.engines[e];
         engine.phase = Phase::Raising;
@@ -36,7 +36,7 @@ impl Mirror {
         self.ask(state, e, Reason::Raise, next)
     }
 
-    /// Sends a swap. False when as many as are modelled are under way already.
+    /// Sends a membership update. Returns false if the model's request queue is full.
     pub(crate) fn ask(&self, state: &mut State, e: usize, reason: Reason, next: Record) -> bool {
         let request = Request { expect: state.engines[e].config.version, next };
         state.engines[e].pending = Some(Pending { reason, next });
@@ -53,8 +53,9 @@ impl Mirror {
         }
     }
 
-    /// The swap is executed, or was before, and the engine hears of it. A refusal with somebody else's record stops
-    /// the engine; before its epoch stands, the old engine's last change is built upon (rule 15).
+    /// Executes the pending update, unless that has already happened, and returns the result to the engine. A rejection
+    /// that shows another owner stops the engine. An engine that has not yet raised the epoch retries on top of the old
+    /// engine's last change (rule 15).
     pub(crate) fn settle(&self, state: &State, e: usize) -> Option<State> {
         let engine = &state.engines[e];
         let pending = engine.pending?;
@@ -75,7 +76,7 @@ impl Mirror {
         Some(next)
     }
 
-    /// What a committed swap changes at the engine: nothing of it counts before.
+    /// Applies a committed update at the engine. The update has no effect there before this point.
     fn committed(&self, state: &mut State, e: usize) {
         let engine = &mut state.engines[e];
         let Some(pending) = engine.pending.take() else { return };
@@ -103,7 +104,7 @@ impl Mirror {
         self.finish_job(state, e);
     }
 
-    /// Rule 13: the older session is ended and drained before the new one is answered, and the epoch is durable.
+    /// Rule 13: the older session is ended and drained, and the epoch is durable, before the new session is granted.
     pub(crate) fn open_session(&self, state: &mut State, e: usize, r: usize) {
         end_session(state, r);
         let replica = &mut state.replicas[r];
@@ -127,14 +128,14 @@ impl Mirror {
         self.open_session(&mut next, e, r);
         let engine = &mut next.engines[e];
         engine.promoted = engine.promoted.with(r);
-        // Rule 15: the bit is read after the promote, when the old engine can no longer set it.
+        // Rule 15: the bit is read after fencing, when the old engine can no longer set it.
         if next.replicas[r].bit && !self.broken(Bug::Rule15BitsBeforePromote) {
             engine.bits_read = engine.bits_read.with(r);
         }
         Some(next)
     }
 
-    /// Rule 16: nobody else is alive, so nobody else can hold a lease.
+    /// Rule 16: if no other engine is running, none can hold a lease.
     pub(crate) fn know_dead(&self, state: &State, e: usize) -> Option<State> {
         let engine = &state.engines[e];
         if !matches!(engine.phase, Phase::Promoting | Phase::Deciding | Phase::Serving) || engine.waited {
@@ -152,8 +153,9 @@ impl Mirror {
         })
     }
 
-    /// Rule 15: members that were not promoted leave `S` by a swap. Rule 16: this swap is sent only when no older
-    /// engine can hold a lease any more; after it the next opener may find all of a smaller `S` and start at once.
+    /// Rule 15: a membership update removes the replicas that were not fenced from `S`. Rule 16: this update is sent
+    /// only when no older engine can still hold a lease, because the next opener may then fence all of the smaller `S`
+    /// and start immediately.
     pub(crate) fn decide(&self, state: &State, e: usize) -> Option<State> {
         let engine = &state.engines[e];
         if engine.phase != Phase::Promoting {
@@ -189,12 +191,12 @@ impl Mirror {
         self.ask(&mut next, e, Reason::Decide, record).then_some(next)
     }
 
-    /// Hosts are served from now on.
+    /// Starts serving host I/O.
     fn serve(&self, state: &mut State, e: usize) {
         let bits = self.bounds.bits;
         let engine = &mut state.engines[e];
         let members = engine.config.in_sync.and(engine.promoted);
-        // Rule 18: a region may differ where a member says so; without bits every region may.
+        // Rule 18: a region may differ if its bit is set on an in-sync replica. Without bits, every region may differ.
         let differ = !bits || !engine.bits_read.and(members).is_empty();
         engine.inherited = members.len() > 1 && differ && self.bug != Some(Bug::Rule18ReadInherited);
         engine.phase = Phase::Serving;
@@ -205,7 +207,7 @@ impl Mirror {
         engine.job = Job::None;
     }
 
-    /// Rule 8.
+    /// Returns the next configuration number (rule 8).
     pub(crate) fn next_number(&self, number: u8) -> u8 {
         if self.broken(Bug::Rule08SameNumber) { number } else { number + 1 }
     }

@@ -29,7 +29,7 @@ pub enum Bug {
     CleanOpenUnchecked,
     /// A close does not wait for a checkpoint.
     CloseWithoutCheckpoint,
-    /// The opener ignores what the superblocks of peers list.
+    /// The opener ignores the checkpoints that the superblocks of peers list.
     PeersIgnored,
     /// A bit is cleared before the peers list the checkpoint as confirmed.
     ClearedBeforeSpreading,
@@ -43,7 +43,7 @@ pub enum Bug {
     JoinWithoutCheckpoint,
 }
 
-/// What a replica has on its disk.
+/// The on-disk state of a replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Disk {
     data: u8,
@@ -110,7 +110,7 @@ pub enum Step {
     Complete(usize),
     /// The write-intent bit becomes durable on a replica.
     SetBit(usize),
-    /// It is cleared there.
+    /// The write-intent bit is cleared on a replica.
     ClearBit(usize),
     /// The engine copies the block from this replica to the other.
     Resync(usize),
@@ -118,7 +118,7 @@ pub enum Step {
     Record,
     /// The engine closes cleanly.
     Close,
-    /// The engine dies.
+    /// The engine crashes.
     Crash,
     /// An engine opens the volume with the replicas that it reaches.
     Open([bool; 2]),
@@ -128,7 +128,7 @@ pub enum Step {
     Rebuild(usize),
     /// The operator takes an image.
     TakeImage(usize),
-    /// The operator restores it.
+    /// The operator restores the image.
     Restore(usize),
 }
 
@@ -204,7 +204,7 @@ impl Rollbacks {
         Some(())
     }
 
-    /// Takes a step of the engine; returns whether the engine still runs.
+    /// Executes a step of the engine. Returns whether the engine is still running.
     fn serve(self, s: &mut State, e: &mut Engine, step: Step) -> Option<bool> {
         let idle = e.job == Job::Idle && s.members().all(|r| !e.lost[r]);
         let ready = idle && !e.needs_resync;

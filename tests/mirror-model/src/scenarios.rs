@@ -1,9 +1,9 @@
-//! Named bounds: what `cargo test` looks at, and what `make sim SIM=model` does on top.
+//! Named bounds: the quick scenarios that `cargo test` checks, and the larger ones that `make sim SIM=model` adds.
 //!
-//! *How they are chosen.* The number of states grows by about ten with every engine, swap or write more. So instead of
-//! one large check there are several, each wide in one direction: connections that break, a leave, a whole rebuild,
-//! the strict mode, write-intent bits, a chain of takeovers. What a scenario must see is part of it, so that a change
-//! that makes steps impossible does not pass for a proof.
+//! *Selection.* Each additional engine, membership update or write multiplies the number of states by about ten. There
+//! are therefore several checks instead of one large one, and each extends one dimension: broken connections, an
+//! ejection, a complete rebuild, strict mode, write-intent bits, or a chain of takeovers. Each scenario specifies its
+//! expected coverage, so that a change that disables steps cannot pass unnoticed.
 
 use crate::model::{Bounds, Seen};
 use crate::set::Set;
@@ -11,13 +11,13 @@ use crate::set::Set;
 /// Named bounds.
 #[derive(Debug, Clone, Copy)]
 pub struct Scenario {
-    /// Its name.
+    /// Name of the scenario.
     pub name: &'static str,
-    /// Looked at by `cargo test`, too.
+    /// Whether `cargo test` also checks it.
     pub quick: bool,
-    /// How far it goes.
+    /// Bounds of the exploration.
     pub bounds: Bounds,
-    /// What cannot happen within these bounds; everything else must.
+    /// Events that cannot occur within these bounds. All others must occur.
     pub unseen: &'static [Seen],
 }
 
@@ -28,7 +28,7 @@ const BOTH_OTHERS: Set = Set::from_bits(0b110);
 
 const BASE: Bounds = Bounds::new();
 
-/// All of them, the quick ones first.
+/// All scenarios, with the quick ones first.
 pub const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "three members, a takeover, connections break",
@@ -135,7 +135,7 @@ pub const SCENARIOS: &[Scenario] = &[
 ];
 
 impl Scenario {
-    /// The scenario of a name.
+    /// Looks up a scenario by name.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         SCENARIOS.iter().find(|s| s.name == name)

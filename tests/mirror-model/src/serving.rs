@@ -7,7 +7,7 @@ use crate::state::{Engine, Job, Reason, State, Violation};
 use crate::steps::end_session;
 
 impl Mirror {
-    /// Whose answer an acknowledgement needs (rules 6 and 10).
+    /// Returns the replicas that must complete a write before it is acknowledged (rules 6 and 10).
     fn expected(&self, engine: &Engine) -> Set {
         let mut expected = engine.required();
         if self.broken(Bug::Rule06AckBeforeSwap) {
@@ -16,14 +16,15 @@ impl Mirror {
         if self.broken(Bug::Rule10AnswerNotRequired) {
             return engine.config.in_sync;
         }
-        // A member without a leg exists only when rule 15 is broken: nobody waits for it then.
+        // An in-sync replica without a leg exists only when rule 15 is broken, and then the engine does not wait for
+        // it.
         if self.broken(Bug::Rule15OpenKeepsUnpromoted) {
             expected = expected.and(engine.legs);
         }
         if self.broken(Bug::Rule10JoinWithoutMirroring) { expected } else { expected.or(engine.mirrored()) }
     }
 
-    /// Who gets the data of a write that begins now.
+    /// Returns the replicas that receive a write that starts now.
     fn receivers(&self, engine: &Engine) -> Set {
         if self.broken(Bug::Rule10AnswerNotRequired) {
             return engine.required().or(engine.mirrored());
@@ -31,8 +32,8 @@ impl Mirror {
         self.expected(engine)
     }
 
-    /// A new session of this engine: the older one is drained, what is still needed is sent again (rule 13). A
-    /// replica that was promoted to a newer epoch refuses; then the engine can only stop, see [`crate::Step::Die`].
+    /// Opens a new session for this engine: drains the older one and resends outstanding I/O (rule 13). A replica that
+    /// was fenced at a newer epoch rejects the session, and the engine can then only stop (see [`crate::Step::Die`]).
     pub(crate) fn connect(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let (engine, replica) = (&state.engines[e], &state.replicas[r]);
         let again = self.broken(Bug::Rule13NoDrain) && replica.disk != 0;
@@ -53,8 +54,8 @@ impl Mirror {
         Some(next)
     }
 
-    /// Rule 6: a member leaves by a swap, and never the last one, nor one that `minInSync` needs. Which member, and
-    /// when, is anybody's guess here: lost, slow and broken ones are all alike.
+    /// Rule 6: a membership update ejects a replica, but never the last one or one that `minInSync` requires. The
+    /// choice of replica and time is nondeterministic, so it covers lost, slow and failed replicas alike.
     pub(crate) fn eject(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let members = engine.config.in_sync;
@@ -72,7 +73,7 @@ impl Mirror {
         self.ask(&mut next, e, Reason::Leave, record).then_some(next)
     }
 
-    /// One swap at a time, and as many as the bounds allow.
+    /// Allows one membership update at a time, up to the number that the bounds permit.
     fn may_swap(&self, engine: &Engine) -> bool {
         engine.is_serving() && engine.pending.is_none() && engine.config.version.number < self.bounds.number
     }
@@ -91,7 +92,7 @@ impl Mirror {
         self.ask(&mut next, e, Reason::Start, record).then_some(next)
     }
 
-    /// A copy holds the range lock, so no write overlaps it (rules 2 and 10), and comes from a member.
+    /// A copy holds the range lock, so no write overlaps it (rules 2 and 10). Its source is an in-sync replica.
     pub(crate) fn copy(&self, state: &State, e: usize, r: usize, source: usize) -> Option<State> {
         let engine = &state.engines[e];
         let wanted = engine.mirrored().has(r) && !engine.copied.has(r) && state.replicas[r].serves(e);
@@ -108,20 +109,21 @@ impl Mirror {
         Some(next)
     }
 
-    /// What a member has, if it may be a source.
+    /// Returns a replica's data if it is a valid source.
     fn take_from(&self, state: &State, e: usize, source: usize) -> Option<u8> {
         let engine = &state.engines[e];
         let lawful = engine.config.in_sync.minus(engine.leaving()).has(source);
         (lawful && state.replicas[source].serves(e)).then_some(state.replicas[source].data)
     }
 
-    /// Rule 15: a replica outside `S` is never a source, by the record of whoever owns it.
+    /// Rule 15: the engine that owns the record never uses a replica outside the recorded `S` as a source.
     fn outside(&self, state: &State, e: usize, source: usize) -> Option<Violation> {
         let owns = state.record.version.owner == state.engines[e].instance;
         (owns && !state.record.in_sync.has(source)).then_some(Violation::SourceOutsideInSync)
     }
 
-    /// Rule 10: copied, connected, its answers required from now on, and only then asked for. Rule 9: it has the bits.
+    /// Rule 10: a join is requested only when the replica is fully copied and connected, and its acknowledgements are
+    /// required from then on. Rule 9: it must also have the write-intent bit.
     pub(crate) fn join(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let has_bits = !self.bounds.bits || hot(state, e).is_empty() || state.replicas[r].bit;
@@ -137,7 +139,8 @@ impl Mirror {
         self.ask(&mut next, e, Reason::Join, record).then_some(next)
     }
 
-    /// A joiner that may be counted in by nobody is let go at once; it stays in `R` and is copied anew.
+    /// Drops a rebuild target that no committed or pending record lists as in sync. It stays in `R`, and its copy
+    /// restarts later.
     pub(crate) fn drop_joiner(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         if !engine.is_serving() || !engine.legs.has(r) || engine.required().has(r) {
@@ -149,7 +152,7 @@ impl Mirror {
         Some(next)
     }
 
-    /// Lets a leg go: its connection is ended; what its disk has of it may still land.
+    /// Drops a leg and closes its connection. A write that its disk has already received may still be applied.
     pub(crate) fn forget_leg(&self, state: &mut State, e: usize, r: usize) {
         if state.replicas[r].serves(e) {
             end_session(state, r);
@@ -160,7 +163,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 2: it holds the range lock until it is acknowledged.
+    /// Rule 2: a write holds the range lock until it is acknowledged.
     pub(crate) fn write(&self, state: &State, e: usize) -> Option<State> {
         let engine = &state.engines[e];
         let room = state.written < self.bounds.written;
@@ -177,8 +180,8 @@ impl Mirror {
         Some(next)
     }
 
-    /// Rule 18: live bits are durable on all of `S`, and on joiners, before data goes to any. Rule 9: a joiner takes
-    /// over its source's bits.
+    /// Rule 18: the bit of an active region is durable on all of `S` and on rebuild targets before data is sent to any
+    /// of them. Rule 9: a rebuild target inherits its source's bits.
     pub(crate) fn set_bit(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let writing = engine.need.has(r) && matches!(engine.job, Job::Write { .. });
@@ -192,13 +195,13 @@ impl Mirror {
         })
     }
 
-    /// Data goes out as soon as it may, to all that are connected; to the others when they are back.
+    /// Sends the data to all connected replicas as soon as that is allowed. The others receive it when they reconnect.
     pub(crate) fn send(&self, state: &mut State, e: usize) {
         let engine = &state.engines[e];
         let Job::Write { value, sent: false, replaced } = engine.job else { return };
         let mut needs_bit = engine.need.and(self.expected(engine));
         if self.broken(Bug::Rule09JoinWithoutBits) && !hot(state, e).is_empty() {
-            needs_bit = Set::EMPTY; // Once hot, always hot, whoever joined since.
+            needs_bit = Set::EMPTY; // An active region is assumed to have its bit set, even on replicas that joined since.
         }
         let durable = needs_bit.iter().all(|r| state.replicas[r].bit);
         if self.bounds.bits && !durable && !self.broken(Bug::Rule18DataBeforeBits) {
@@ -213,7 +216,7 @@ impl Mirror {
         }
     }
 
-    /// Copies and making equal end by themselves when everybody has the data; a write ends when it is acknowledged.
+    /// Completes a copy or resync once all its targets have the data. A write completes only when it is acknowledged.
     pub(crate) fn finish_job(&self, state: &mut State, e: usize) {
         let expected = self.expected(&state.engines[e]);
         let engine = &mut state.engines[e];
@@ -224,7 +227,7 @@ impl Mirror {
         };
         if finished {
             match engine.job {
-                // Nobody is left in `need` when the joiner was dropped meanwhile.
+                // `need` is empty if the rebuild target was dropped in the meantime.
                 Job::Copy { .. } => engine.copied = engine.copied.or(engine.need),
                 _ => engine.inherited = false,
             }
@@ -232,7 +235,7 @@ impl Mirror {
         }
     }
 
-    /// Rules 1 and 6: every required replica has it, whatever failed or is under way.
+    /// Rules 1 and 6: every required replica must have the write, regardless of failures and pending updates.
     pub(crate) fn acknowledge(&self, state: &State, e: usize) -> Option<State> {
         let engine = &state.engines[e];
         let Job::Write { value, sent: true, replaced } = engine.job else { return None };
@@ -273,7 +276,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 18: a bit is cleared only while no write is under way and nothing is inherited.
+    /// Rule 18: a bit is cleared only while no write is in flight and no resync is needed.
     pub(crate) fn clear_bit(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let idle = engine.job == Job::None || self.broken(Bug::Rule18ClearThoughWritten);
@@ -286,8 +289,8 @@ impl Mirror {
         })
     }
 
-    /// Rule 16: every member that may be one by any record is connected, and so could confirm at once, or confirmed
-    /// less than T ago.
+    /// Rule 16: every replica that is in sync in the committed or pending record is either connected, and so could
+    /// confirm the engine immediately, or confirmed it less than T ago.
     fn has_lease(&self, state: &State, e: usize) -> bool {
         let engine = &state.engines[e];
         let members =
@@ -296,8 +299,8 @@ impl Mirror {
         members.iter().all(confirmed) || self.broken(Bug::Rule16NoReadGate)
     }
 
-    /// A read is one step here: begun, executed and answered. One that is begun earlier may only return less, and one
-    /// answered later passes the same checks later.
+    /// A read starts, executes and completes in one step. A read that starts earlier is allowed to return an older
+    /// value, and one that completes later passes the same checks later.
     pub(crate) fn read(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let locked = matches!(engine.job, Job::Write { .. }) && !self.broken(Bug::Rule03ReadsDoNotWait);
@@ -316,7 +319,7 @@ impl Mirror {
         (next != *state).then_some(next)
     }
 
-    /// Rule 18: one member's content goes to all others before anything in the region is read or written.
+    /// Rule 18: one in-sync replica's data is copied to all others before the region is read or written.
     pub(crate) fn equalise(&self, state: &State, e: usize, source: usize) -> Option<State> {
         let engine = &state.engines[e];
         if !engine.is_serving() || engine.job != Job::None || !engine.inherited {
@@ -341,13 +344,14 @@ impl Mirror {
     }
 }
 
-/// Replicas of an engine whose bit is durable. It read the bits when it promoted them and set the others itself.
+/// Returns the engine's replicas whose bit is durable. The engine knows these bits, because it read them when fencing
+/// or set them itself.
 fn hot(state: &State, e: usize) -> Set {
     let with_bit = |set: Set, r: usize| if state.replicas[r].bit { set.with(r) } else { set };
     state.engines[e].legs.iter().fold(Set::EMPTY, with_bit)
 }
 
-/// The value a leg that is back must get.
+/// Returns the value to resend to a reconnected leg.
 fn sent_value(job: Job) -> Option<u8> {
     match job {
         Job::Write { value, sent: true, .. } | Job::Copy { value } | Job::Equalise { value } => Some(value),

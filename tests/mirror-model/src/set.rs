@@ -1,10 +1,10 @@
-//! A set of replicas as bits, and the permutations by which states are brought into their normal form.
+//! A bit set of replicas, and the permutations that convert states to their normal form.
 //!
-//! *Invariant.* Only the lowest [`REPLICAS`] bits are ever set, so that equal sets are equal numbers.
+//! *Invariant.* Only the lowest [`REPLICAS`] bits are ever set, so equal sets have equal representations.
 
 use std::fmt;
 
-/// Replicas of the modelled volume.
+/// Number of replicas of the modeled volume.
 pub const REPLICAS: usize = 3;
 
 /// A set of replicas.
@@ -12,10 +12,10 @@ pub const REPLICAS: usize = 3;
 pub struct Set(u8);
 
 impl Set {
-    /// No replica.
+    /// The empty set.
     pub const EMPTY: Self = Self(0);
 
-    /// The set with the given bits; bits of no replica are dropped.
+    /// Creates a set from bits, ignoring those that correspond to no replica.
     #[must_use]
     pub const fn from_bits(bits: u8) -> Self {
         Self(bits & ((1 << REPLICAS) - 1))
@@ -27,66 +27,66 @@ impl Set {
         self.0
     }
 
-    /// Whether a replica is in it.
+    /// Returns whether the set contains `replica`.
     #[must_use]
     pub fn has(self, replica: usize) -> bool {
         self.0 & (1 << replica) != 0
     }
 
-    /// This set and a replica.
+    /// Returns the set with `replica` added.
     #[must_use]
     pub fn with(self, replica: usize) -> Self {
         Self(self.0 | 1 << replica)
     }
 
-    /// This set without a replica.
+    /// Returns the set with `replica` removed.
     #[must_use]
     pub fn without(self, replica: usize) -> Self {
         Self(self.0 & !(1 << replica))
     }
 
-    /// In either.
+    /// Returns the union.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// In both.
+    /// Returns the intersection.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// In this one alone.
+    /// Returns the difference.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// Whether all of it is in another.
+    /// Returns whether this set is a subset of `other`.
     #[must_use]
     pub fn is_in(self, other: Self) -> bool {
         self.0 & !other.0 == 0
     }
 
-    /// How many.
+    /// Returns the number of replicas.
     #[must_use]
     pub fn len(self) -> u32 {
         self.0.count_ones()
     }
 
-    /// Whether there are none.
+    /// Returns whether the set is empty.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Its replicas in order.
+    /// Iterates over the replicas in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         (0..REPLICAS).filter(move |r| self.has(*r))
     }
 
-    /// The set after every replica `order[i]` was renamed to `i`.
+    /// Returns the set with every replica `order[i]` renamed to `i`.
     #[must_use]
     pub(crate) fn renamed(self, order: [usize; REPLICAS]) -> Self {
         let mut bits = 0;

@@ -1,27 +1,27 @@
-//! The state of the modelled world, and its normal form.
+//! The state of the model, and its normal form.
 //!
-//! *What it is.* Plain values, all of them bounded: the arbiter's record and the swaps that may still reach it, two
-//! engines, three replicas, and what hosts know. One block of data; writes are increasing numbers.
+//! *What it is.* Plain, bounded values: the membership record and the updates that may still reach it, two engines,
+//! three replicas, and the hosts' observations. There is one block of data, and writes are increasing numbers.
 //!
-//! *Normal form.* Replicas have no names that a rule looks at, and neither have engines. [`State::normal`] renames
-//! them, so that states that differ in names alone are one state, and forgets what nothing can ask for any more:
-//! requests whose expected record is gone, epochs older than every live engine's, and what a replica holds that no
-//! record's `S` names and that is not copied. The last forgets on the unsafe side: such a replica counts as the oldest
-//! there is.
+//! *Normal form.* No rule depends on the names of replicas or engines. [`State::normal`] renames them, so that states
+//! that differ only in names are merged. It also drops information that can no longer matter: requests whose expected
+//! record is obsolete, epochs older than those of all running engines, and the data of a replica that is in no record's
+//! `S` and has not been copied to. The last reduction is pessimistic: such a replica is assumed to have the oldest
+//! data.
 //!
-//! *What is left out.* Superblocks (the arbiter is never lost here), region stamps (every rebuild is a full copy),
-//! volatile caches (what a replica has it keeps), more than one block, resizing and snapshots.
+//! *Not modeled.* Superblocks (the membership record is never lost here), region generations (every rebuild is a full
+//! copy), volatile caches (every applied write is durable), multiple blocks, expansion and snapshots.
 
 use std::hash::{Hash, Hasher};
 
 use crate::set::{REPLICAS, Set};
 
-/// Engines that can be alive at a time.
+/// Maximum number of engines that run concurrently.
 pub const ENGINES: usize = 2;
-/// Most requests under way to the arbiter that may still take effect.
+/// Maximum number of in-flight requests to the membership store that may still take effect.
 pub const QUEUE_MAX: usize = 4;
 
-/// What a compare-and-swap compares, in the order in which records follow each other.
+/// The version that a compare-and-swap compares. Versions are ordered like the records that have them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
     /// Epoch `g`.
@@ -32,7 +32,7 @@ pub struct Version {
     pub owner: u8,
 }
 
-/// The configuration record.
+/// The membership record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Record {
     /// `g`, `e`, `k`.
@@ -43,27 +43,27 @@ pub struct Record {
     pub rebuilding: Set,
 }
 
-/// A swap on its way to the arbiter.
+/// An in-flight membership update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Request {
-    /// What the record must be.
+    /// Expected version of the record.
     pub expect: Version,
-    /// What it becomes.
+    /// The new record.
     pub next: Record,
 }
 
 /// A replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Replica {
-    /// The block.
+    /// Value of the block.
     pub data: u8,
-    /// A write that the disk has and has not done yet; 0 is none.
+    /// A write that the disk has received but not yet applied, or 0 for none.
     pub disk: u8,
-    /// A write of an older session that was not drained (only when rule 13 is broken); 0 is none.
+    /// An undrained write of an older session (only when rule 13 is broken), or 0 for none.
     pub ghost: u8,
-    /// Epoch it was promoted to. An epoch has one owner, so the instance follows.
+    /// Epoch at which the replica was last fenced. An epoch has one owner, so it determines the engine instance.
     pub promoted: u8,
-    /// Whose session is open: 0 nobody's, else the engine's index and one.
+    /// Owner of the open session: the engine's index plus one, or 0 for none.
     pub session: u8,
     /// The write-intent bit.
     pub bit: bool,
@@ -77,30 +77,30 @@ impl Replica {
     }
 }
 
-/// How far an engine is.
+/// Lifecycle phase of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Phase {
     /// There is no process.
     #[default]
     Off,
-    /// Has read the record and wants the next epoch.
+    /// The engine has read the record and is requesting the next epoch.
     Raising,
-    /// Owns the epoch and promotes replicas.
+    /// The engine owns the epoch and is fencing replicas.
     Promoting,
-    /// Takes members that were not promoted out.
+    /// The engine is ejecting the in-sync replicas that it did not fence.
     Deciding,
-    /// Serves hosts.
+    /// The engine is serving host I/O.
     Serving,
 }
 
-/// Why an engine swaps.
+/// Reason for a membership update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reason {
-    /// The next epoch (rule 15).
+    /// The epoch is raised (rule 15).
     Raise,
-    /// Members that were not promoted leave (rule 15).
+    /// In-sync replicas that were not fenced are ejected (rule 15).
     Decide,
-    /// A failed member leaves (rule 6).
+    /// A failed replica is ejected (rule 6).
     Leave,
     /// A replica starts rebuilding (rule 8).
     Start,
@@ -108,38 +108,38 @@ pub enum Reason {
     Join,
 }
 
-/// The swap that an engine has not settled.
+/// A membership update that an engine has not yet settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Pending {
-    /// Why.
+    /// Reason for the update.
     pub reason: Reason,
-    /// What was asked for.
+    /// The requested record.
     pub next: Record,
 }
 
-/// What holds the block's range lock, if anything (rule 2: one at a time).
+/// The operation that holds the block's range lock. There is at most one (overlap, rule 2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Job {
-    /// Nothing.
+    /// The lock is free.
     #[default]
     None,
     /// A host's write.
     Write {
         /// The number written.
         value: u8,
-        /// Write-intent bits are durable and the data is out (rule 18).
+        /// The write-intent bits are durable and the data has been sent (rule 18).
         sent: bool,
-        /// When it began a newer engine served already: it must never be acknowledged.
+        /// A newer engine was already serving when the write began, so it must never be acknowledged.
         replaced: bool,
     },
-    /// A copy to a joiner.
+    /// A copy to a rebuild target.
     Copy {
-        /// What the source had.
+        /// Value read from the source.
         value: u8,
     },
-    /// Making members equal after an unclean stop (rule 18).
+    /// A resync after an unclean shutdown (rule 18).
     Equalise {
-        /// What the source had.
+        /// Value read from the source.
         value: u8,
     },
 }
@@ -147,70 +147,70 @@ pub enum Job {
 /// An engine process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Engine {
-    /// Instance; never used twice. 0 when off.
+    /// Unique instance number, or 0 when the engine is off.
     pub instance: u8,
-    /// How far it is.
+    /// Lifecycle phase.
     pub phase: Phase,
-    /// The record as it knows it.
+    /// The engine's view of the membership record.
     pub config: Record,
-    /// Who owned the epoch before.
+    /// Instance that owned the previous epoch.
     pub previous_owner: u8,
-    /// Its swap that is not settled (rule 7).
+    /// The unsettled membership update, if any (rule 7).
     pub pending: Option<Pending>,
-    /// Replicas promoted while opening.
+    /// Replicas that were fenced during the open.
     pub promoted: Set,
-    /// Of those: which had their write-intent bit set, read after the promote.
+    /// Fenced replicas whose write-intent bit was set when it was read after fencing.
     pub bits_read: Set,
-    /// No older engine can hold a lease any more (rule 16).
+    /// No older engine can still hold a lease (rule 16).
     pub waited: bool,
-    /// Members may differ (rule 18).
+    /// The in-sync replicas may differ and need a resync (rule 18).
     pub inherited: bool,
-    /// Replicas it works with: members, and joiners it has not given up.
+    /// Replicas with a leg: the in-sync replicas, and the rebuild targets that were not dropped.
     pub legs: Set,
-    /// Joiners that are copied.
+    /// Rebuild targets whose copy is complete.
     pub copied: Set,
-    /// Replicas whose session is gone, but that confirmed this engine less than T ago (rule 16).
+    /// Replicas whose session has ended, but that confirmed this engine less than T ago (rule 16).
     pub fresh: Set,
-    /// What holds the range lock.
+    /// The operation that holds the range lock.
     pub job: Job,
-    /// For whom the job is meant.
+    /// Target replicas of the job.
     pub need: Set,
-    /// Who has it.
+    /// Replicas that have completed the job.
     pub done: Set,
 }
 
 impl Engine {
-    /// Members by the committed record and by one that may yet be committed (rules 7 and 10).
+    /// Returns the replicas that are in sync in the committed record or in the pending one (rules 7 and 10).
     #[must_use]
     pub fn required(&self) -> Set {
         self.pending.map_or(self.config.in_sync, |p| self.config.in_sync.or(p.next.in_sync))
     }
 
-    /// Members that a swap under way takes out. They are sources no longer.
+    /// Returns the replicas that the pending update ejects. They are no longer used as sources.
     #[must_use]
     pub fn leaving(&self) -> Set {
         self.pending.map_or(Set::EMPTY, |p| self.config.in_sync.minus(p.next.in_sync))
     }
 
-    /// Joiners that get every write.
+    /// Returns the rebuild targets that receive every write.
     #[must_use]
     pub fn mirrored(&self) -> Set {
         self.config.rebuilding.and(self.legs).minus(self.config.in_sync)
     }
 
-    /// Whether hosts are served.
+    /// Returns whether the engine is serving host I/O.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.phase == Phase::Serving
     }
 }
 
-/// What broke.
+/// A violation of a safety property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Violation {
     /// A read returned an older value than one that was acknowledged or read before it began.
     StaleRead,
-    /// A write was acknowledged by an engine that had been replaced before the write began.
+    /// A write was acknowledged by an engine that had been superseded before the write began.
     ReplacedEngineAcknowledged,
     /// The engine that owns the epoch read from a replica outside the recorded `S`.
     SourceOutsideInSync,
@@ -222,12 +222,12 @@ pub enum Violation {
     NumberStays,
 }
 
-/// The world.
+/// The global state of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct State {
-    /// The arbiter's record.
+    /// The record in the membership store.
     pub record: Record,
-    /// Requests that may still reach the arbiter.
+    /// Requests that may still reach the membership store.
     pub queue: [Option<Request>; QUEUE_MAX],
     /// The engines.
     pub engines: [Engine; ENGINES],
@@ -235,17 +235,17 @@ pub struct State {
     pub replicas: [Replica; REPLICAS],
     /// The highest value acknowledged.
     pub acknowledged: u8,
-    /// The highest value acknowledged or read: no later read may return less.
+    /// The highest value acknowledged or read. No later read may return a lower one.
     pub floor: u8,
-    /// The highest value given to a write.
+    /// The highest value assigned to a write.
     pub written: u8,
-    /// The highest instance given to an engine.
+    /// The highest instance number assigned to an engine.
     pub instances: u8,
-    /// Set by the step that broke something; nothing follows.
+    /// Set by a step that violates a property. Such a state has no successors.
     pub violation: Option<Violation>,
 }
 
-/// Eight bytes at a time: field by field, hashing takes a quarter of a check.
+/// Hashes eight bytes at a time, because hashing field by field takes a quarter of a check's run time.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let mut word = |bytes: [u8; 8]| hasher.write_u64(u64::from_le_bytes(bytes));
@@ -276,7 +276,7 @@ impl Record {
 }
 
 impl Engine {
-    /// All of it, for hashing.
+    /// Packs all fields for hashing.
     fn words(&self) -> [[u8; 8]; 4] {
         let [a, b, c, d, e] = self.config.bytes();
         let (reason, next) = self.pending.map_or((0, Record::default()), |p| (p.reason as u8 + 1, p.next));
@@ -298,7 +298,7 @@ impl Engine {
 }
 
 impl State {
-    /// The same state with names in a fixed order and without what nobody can ask for.
+    /// Returns the normal form of the state: canonical names, without information that can no longer matter.
     #[must_use]
     pub fn normal(mut self) -> Self {
         self.order_engines();
@@ -316,7 +316,7 @@ impl State {
         self
     }
 
-    /// The newer engine comes first. Instances differ, so two engines are equal only when both are off.
+    /// Puts the newer engine first. Instances are unique, so two engines are equal only when both are off.
     fn order_engines(&mut self) {
         if self.engines[0].instance < self.engines[1].instance {
             self.engines.swap(0, 1);
@@ -350,7 +350,8 @@ impl State {
         }
     }
 
-    /// Drops requests whose expected version is gone for ever: versions only rise.
+    /// Sorts the queue, and drops requests whose expected version is obsolete. They can never match, because versions
+    /// only rise.
     fn order_queue(&mut self) {
         let current = self.record.version;
         for slot in &mut self.queue {
@@ -359,7 +360,7 @@ impl State {
         self.queue.sort_by_key(|slot| std::cmp::Reverse(*slot));
     }
 
-    /// In which of all the sets a replica is, one bit each.
+    /// Returns one bit per set in the state, indicating whether it contains `replica`.
     fn memberships(&mut self, replica: usize) -> u64 {
         let mut bits = 0;
         self.each_set(|set| bits = bits << 1 | u64::from(set.has(replica)));

@@ -1,76 +1,77 @@
-//! Everything that can happen, one step at a time.
+//! The transitions of the model.
 //!
-//! *What it is.* [`Step`] names what happens; [`Mirror::step`] says what follows, or `None` when it cannot happen
-//! now. Any step may happen at any time it is possible: there is no fairness, so a lost message, a partition, a
-//! paused process or a disk that hangs is a step that does not come.
+//! *What it is.* [`Step`] identifies a transition. [`Mirror::step`] returns the next state, or `None` if the step is
+//! not enabled. Any enabled step may be taken at any time. There is no fairness, so a lost message, a partition, a
+//! paused process or a hanging disk is modeled as a step that is not taken.
 //!
-//! *Rules.* Every step names the rule it stands for. The conditions that [`crate::Bug`] can take away are asked
-//! through [`Mirror::broken`].
+//! *Rules.* Every step cites the rule that it models. The conditions that a [`crate::Bug`] can disable are guarded by
+//! [`Mirror::broken`].
 
 use crate::bug::Bug;
 use crate::model::{Mirror, Seen};
 use crate::set::{REPLICAS, Set};
 use crate::state::{ENGINES, Phase, QUEUE_MAX, State, Violation};
 
-/// What can happen. Engines and replicas are given by index.
+/// A transition of the model. Engines and replicas are identified by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step {
     /// An engine starts and reads the record (rule 15: the epoch comes first).
     Open(usize),
-    /// An engine's swap is executed and answered, at the first attempt or a later one (rule 7).
+    /// An engine's membership update is executed and its result is returned, on the first attempt or a retry (rule 7).
     Settle(usize),
-    /// A request is executed and nobody hears of it: the answer is lost, or the sender is dead or has given up.
+    /// A request is executed without its sender learning the result: the response is lost, or the sender has crashed or
+    /// timed out.
     LateSwap(usize),
-    /// An opening engine promotes a replica and reads its bit (rules 13 and 15).
+    /// An opening engine fences a replica and reads its write-intent bit (rules 13 and 15).
     Promote(usize, usize),
-    /// An opening engine chooses the sets (rule 15).
+    /// An opening engine chooses the in-sync and rebuilding sets (rule 15).
     Decide(usize),
-    /// An opening engine learns that no older engine is alive (rule 16).
+    /// An opening engine learns that no older engine is running (rule 16).
     KnowDead(usize),
     /// More than T plus margin passes (rule 16).
     TimePasses,
-    /// A serving engine opens a session, anew or for the first time (rule 13).
+    /// A serving engine opens or reopens a session (rule 13).
     Connect(usize, usize),
-    /// A connection is lost, by a cut network or because the replica restarts.
+    /// A connection is lost because of a network partition or a replica restart.
     Break(usize),
-    /// A serving engine wants a member out (rule 6).
+    /// A serving engine requests the ejection of an in-sync replica (rule 6).
     Eject(usize, usize),
-    /// A serving engine wants a connected replica in `R` (rule 8).
+    /// A serving engine requests that a connected replica be added to `R` (rule 8).
     StartRebuild(usize, usize),
-    /// A joiner is copied to: from whom (rule 10).
+    /// An engine copies the block to a rebuild target from a source replica (rule 10).
     Copy(usize, usize, usize),
-    /// A copied joiner is to become a member (rule 10).
+    /// An engine requests that a fully copied rebuild target join `S` (rule 10).
     Join(usize, usize),
-    /// A joiner that no record counts in is given up.
+    /// An engine drops a rebuild target that no record lists as in sync.
     Drop(usize, usize),
-    /// A host's write begins (rule 2); its data goes out when the bits are durable (rule 18).
+    /// A host write begins (rule 2). Its data is sent once the write-intent bits are durable (rule 18).
     Write(usize),
     /// The write-intent bit becomes durable on a replica (rules 9 and 18).
     SetBit(usize, usize),
-    /// A replica's disk does what it has; the engine hears of it if the session is still there.
+    /// A replica's disk applies its pending write. The engine is notified if the session is still open.
     Land(usize),
-    /// A write of a session that was not drained is done (only when rule 13 is broken).
+    /// An undrained write of an older session is applied (only when rule 13 is broken).
     GhostLands(usize),
-    /// A replica forgets its epoch in a restart (only when rule 13 is broken).
+    /// A replica forgets its epoch in a restart (only when rule 14 is broken).
     ForgetEpoch(usize),
-    /// The host hears that its write is done (rules 1 and 6).
+    /// A write is acknowledged to the host (rules 1 and 6).
     Acknowledge(usize),
     /// The write-intent bit of a replica is cleared (rule 18).
     ClearBit(usize, usize),
     /// A host reads (rules 3, 10, 15, 16 and 18).
     Read(usize, usize),
-    /// Members are made equal with one of them (rule 18).
+    /// The in-sync replicas are resynchronized from one of them (rule 18).
     Equalise(usize, usize),
-    /// An engine dies, or stops because it was fenced or superseded.
+    /// An engine crashes, or stops because it was fenced or superseded.
     Die(usize),
-    /// An engine takes an unknown outcome for committed (only when rule 7 is broken).
+    /// An engine assumes that an update with an unknown outcome was committed (only when rule 7 is broken).
     AssumeCommitted(usize),
-    /// An engine reads the record and takes that for the outcome (only when rule 7 is broken).
+    /// An engine rereads the record and takes it as the outcome of its update (only when rule 7 is broken).
     Reread(usize),
 }
 
 impl Step {
-    /// Calls `f` with everything that may be possible in a state; [`Mirror::step`] has the last word.
+    /// Calls `f` with every candidate step of a state. [`Mirror::step`] decides whether a step is enabled.
     pub(crate) fn each(state: &State, f: &mut impl FnMut(Step)) {
         f(Step::TimePasses);
         (0..QUEUE_MAX).filter(|slot| state.queue[*slot].is_some()).for_each(|slot| f(Step::LateSwap(slot)));
@@ -124,7 +125,7 @@ impl Step {
 }
 
 impl Mirror {
-    /// What follows from a step, in names as they are; `None` when it cannot happen.
+    /// Returns the state after a step, without normalizing it, or `None` if the step is not enabled.
     #[must_use]
     pub fn step(&self, state: &State, step: Step) -> Option<State> {
         if state.violation.is_some() {
@@ -160,8 +161,8 @@ impl Mirror {
         }
     }
 
-    /// The disk of a replica does its write. It is the engine's own session or nobody's: a session of another engine
-    /// began with a drain (rule 13).
+    /// Applies a replica's pending write. Any open session belongs to the engine that sent the write, because another
+    /// engine's session would have begun with a drain (rule 13).
     fn land(&self, state: &State, r: usize) -> Option<State> {
         let value = state.replicas[r].disk;
         if value == 0 {
@@ -199,7 +200,7 @@ impl Mirror {
         })
     }
 
-    /// What the disk has stays there and may land until the next session has drained it.
+    /// A write that the disk has received stays pending, and may be applied until the next session drains it.
     fn break_connection(&self, state: &State, r: usize) -> Option<State> {
         (self.bounds.breaks && state.replicas[r].session != 0).then(|| {
             let mut next = *state;
@@ -208,8 +209,9 @@ impl Mirror {
         })
     }
 
-    /// Rule 16 with time in units of T: whatever was confirmed before is too old now, and whoever waited for that
-    /// may go on. One member of the recorded `S` that was promoted before is enough: the old engine needs all of it.
+    /// Advances time by T (rule 16): all earlier confirmations expire, and engines that were waiting for that may
+    /// proceed. Having fenced one replica of the recorded `S` is enough, because the old engine's lease needs all of
+    /// them.
     fn time_passes(&self, state: &State) -> Option<State> {
         let mut next = *state;
         for engine in &mut next.engines {
@@ -232,7 +234,8 @@ impl Mirror {
         })
     }
 
-    /// Executes a compare-and-swap. True when the record is what was asked for, by this or an earlier attempt.
+    /// Executes a compare-and-swap. Returns true if the record equals the requested one, as a result of this or an
+    /// earlier attempt.
     pub(crate) fn compare_and_swap(&self, state: &mut State, request: crate::state::Request) -> bool {
         if state.record == request.next {
             return true;
@@ -258,7 +261,7 @@ impl Mirror {
         true
     }
 
-    /// A request reaches the arbiter and its sender does not hear of it.
+    /// A request reaches the membership store, and its sender receives no response.
     fn late_swap(&self, state: &State, slot: usize) -> Option<State> {
         let request = state.queue[slot].filter(|r| r.expect == state.record.version)?;
         let mut next = *state;
@@ -272,7 +275,7 @@ impl Mirror {
     }
 }
 
-/// Ends a replica's session. Its engine may have been confirmed up to now (rule 16).
+/// Ends a replica's session. The replica may have confirmed its engine until now (rule 16).
 pub(crate) fn end_session(state: &mut State, r: usize) {
     if let Some(e) = (0..ENGINES).find(|e| state.replicas[r].serves(*e)) {
         state.engines[e].fresh = state.engines[e].fresh.with(r);
@@ -280,7 +283,7 @@ pub(crate) fn end_session(state: &mut State, r: usize) {
     state.replicas[r].session = 0;
 }
 
-/// An engine's process ends. What its replicas' disks and the arbiter's queue have of it stays there.
+/// Ends an engine's process. Its pending disk writes and queued membership updates remain.
 pub(crate) fn stop(state: &mut State, e: usize) {
     state.engines[e] = crate::state::Engine::default();
     for replica in &mut state.replicas {

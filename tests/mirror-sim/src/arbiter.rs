@@ -1,7 +1,8 @@
-//! The arbiter: one record, changed by compare-and-swap only. Every accepted record is checked.
+//! The simulated membership store: one record that changes only by compare-and-swap. Every accepted record is
+//! validated.
 //!
-//! It may be restored from an old copy, or lose the record. Then it is in *recovery hold* (rule 21): nothing is read or
-//! swapped until the recovery has fenced and read every replica and put the right record in place.
+//! The store may be restored from an old backup or lose the record. It is then in *recovery hold* (rule 21): no read or
+//! update succeeds until recovery has fenced and read every replica and installed the correct record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +18,13 @@ use crate::world::{Event, REPLICAS, World, name, replica_id};
 #[derive(Debug)]
 pub(crate) struct Arbiter {
     pub(crate) record: Config,
-    /// Records that were.
+    /// Earlier versions of the record.
     past: Vec<Config>,
-    /// Lineages that were ever used (rule 11).
+    /// All lineages used so far (rule 11).
     lineages: BTreeSet<Lineage>,
-    /// The record is in doubt.
+    /// The store is in recovery hold because the record may be stale.
     pub(crate) hold: bool,
-    /// And it is gone altogether.
+    /// The record is missing rather than stale.
     gone: bool,
     /// The in-sync set of the record that was lost.
     pub(crate) lost_members: BTreeSet<ReplicaId>,
@@ -44,12 +45,13 @@ impl Arbiter {
         }
     }
 
-    /// What a reader is told; `None` is no answer.
+    /// Returns the record, or `None` if the store does not respond.
     pub(crate) fn read(&self) -> Option<Config> {
         (!self.hold).then(|| self.record.clone())
     }
 
-    /// Executes a request; the error is a violation of the rules, not a refusal. `None` is no answer.
+    /// Executes a compare-and-swap. An error is a rule violation, not a rejected request. `None` means that the store
+    /// does not respond.
     pub(crate) fn swap(&mut self, expect: &ConfigVersion, mut next: Config) -> Result<Option<SwapOutcome>, String> {
         if self.gone {
             return Ok(None);
@@ -66,7 +68,8 @@ impl Arbiter {
         Ok(Some(SwapOutcome::Committed))
     }
 
-    /// Merges the checkpoints of an engine into the record, if that is still the engine's; false is no answer.
+    /// Merges an engine's checkpoints into the record if the engine still owns it. Returns false if the store does not
+    /// respond.
     pub(crate) fn record_checkpoints(&mut self, of: &Config) -> bool {
         if !self.hold && self.record.engine_incarnation == of.engine_incarnation {
             self.record.keep_checkpoints(of);
@@ -76,7 +79,7 @@ impl Arbiter {
 }
 
 impl World {
-    /// An engine's swap.
+    /// Executes a membership update from an engine.
     pub(crate) fn swap(&mut self, expect: &ConfigVersion, next: Config) -> Result<Option<SwapOutcome>, String> {
         let before = self.arbiter.record.clone();
         let outcome = self.arbiter.swap(expect, next);
@@ -87,9 +90,9 @@ impl World {
         outcome
     }
 
-    /// The arbiter is restored from an old copy, or loses the record.
+    /// Restores the membership store from an old backup, or deletes its record.
     pub(crate) fn restore_arbiter(&mut self) {
-        // What never carried a superblock is beyond the simulated recovery: an operator would be asked.
+        // The simulated recovery cannot handle a replica that never had a superblock: that case needs an operator.
         let carried = (0..REPLICAS).all(|r| self.replicas[r].superblock().is_some());
         if self.arbiter.hold || !carried || self.arbiter.past.is_empty() {
             return;
@@ -108,7 +111,7 @@ impl World {
         self.post(20 * MS, Event::Recover);
     }
 
-    /// One attempt: fences every replica, reads it when it is drained, and decides.
+    /// Makes one recovery attempt: fences every replica, reads it once it is drained, and decides on the record.
     pub(crate) fn recover_step(&mut self) {
         if !self.arbiter.hold {
             return;
@@ -127,7 +130,8 @@ impl World {
                 self.trace(|| format!("recovery waits for {missing:?}"));
                 self.post(20 * MS, Event::Recover);
             }
-            // After a recovery some replica may not have been seen since: an operator knows which history goes on.
+            // A replica may have been unreachable since an earlier recovery. Only an operator knows which lineage to
+            // continue.
             Recovery::Ask(AskReason::Lineages(_)) if self.arbiter.recoveries > 0 => self.operator_asked(),
             Recovery::Ask(reason) => self.fail(format!("the recovery must ask: {reason}")),
             Recovery::Keep => self.recovered(None),
@@ -141,7 +145,8 @@ impl World {
         }
     }
 
-    /// An operator wants a replica gone: its agent deletes the data as soon as that is allowed (rule 22).
+    /// Simulates an operator deleting a replica: the agent deletes the data as soon as the deletion rule (rule 22)
+    /// allows.
     pub(crate) fn delete_step(&mut self, r: usize, until: u64) {
         let record = self.arbiter.read();
         let report = self.report(r);

@@ -1,16 +1,15 @@
-//! Hosts: they read and write, remember what they did and saw, and retry when the path is gone.
+//! Simulated hosts. They read and write, record their operations in the history, and retry when a path is lost.
 //!
-//! Every attempt of a write has a value of its own, the same on all its blocks. A command that lost its path is sent
-//! again on the next one; an answer from a path that the host has left is not heard. The new attempt has a new value,
-//! because a host that has several overlapping writes in flight may find the first attempt, then another write, then
-//! the second attempt. An attempt on another engine is dead when the next one is sent (rule 15). An attempt on another
-//! connection to the same engine may be under way; it is finished or dead before the next one is executed (rule 17),
-//! so certainly when that one is acknowledged.
+//! Every attempt of a write uses a unique value, which is the same for all its blocks. A command that lost its path is
+//! resent on the next path, and responses from the old path are ignored. The retry uses a new value because a host with
+//! several overlapping writes in flight may observe the first attempt, then another write, then the second attempt. An
+//! attempt on another engine can no longer take effect when the next one is sent (rule 15). An attempt on another
+//! connection to the same engine may still be in flight. It completes or is aborted before the next one executes (rule
+//! 17), and therefore before that one is acknowledged.
 
-//!
-//! *The host that clings.* The last host only reads. It stays with an engine that was replaced until that engine says
-//! that it is no longer the one, is gone, or the host gives up. What it reads there must fit with what the others write
-//! elsewhere (rule 16).
+//! *The lagging reader.* The last host only reads. It stays on a superseded engine until that engine reports that it is
+//! superseded, the engine exits, or the host times out. Its reads there must be consistent with the other hosts' writes
+//! through the new engine (read lease, rule 16).
 
 use mirror_core::{HostError, HostId, HostResult, Op};
 
@@ -20,20 +19,21 @@ use crate::history::{History, Stamp};
 use crate::rng::Rng;
 use crate::world::{CLIENTS, EngineRef, Event, HostConn, ToEngine, World};
 
-/// Numbers from here on are commands given to an engine that was replaced; nobody may ever hear that they were done.
+/// First ID of the commands that are sent to a superseded engine. They must never be acknowledged as successful.
 pub(crate) const ZOMBIE: u64 = 1 << 60;
 
-/// Most commands of one host in flight; a run draws its own number.
+/// Maximum queue depth of a host. Each run chooses its own depth at random.
 pub(crate) const DEPTH_MAX: u64 = 4;
-/// Of the host that only reads: some may wait for long behind writes that never end.
+/// Queue depth of the read-only host. It is larger because reads may wait a long time behind writes that never
+/// complete.
 const READER_DEPTH: usize = 12;
 
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     pub(crate) inflight: usize,
-    /// Number of its connection.
+    /// Sequence number of the host's connection.
     conn: u64,
-    /// The engine that was replaced and that this host still uses.
+    /// The superseded engine that this host still uses.
     clings_to: Option<EngineRef>,
 }
 
@@ -46,18 +46,18 @@ pub(crate) struct ClientOp {
     pub(crate) value: u64,
     pub(crate) start: Stamp,
     pub(crate) sent_to: Option<EngineRef>,
-    /// The attempt whose answer counts.
+    /// The current attempt. Responses to earlier attempts are ignored.
     attempt: Option<HostId>,
     /// Values of earlier attempts at the same engine.
     ghosts: Vec<u64>,
 }
 
-/// How long hosts write near one place, and how far around it.
+/// Lifetime of a write hotspot. `STRETCH_BLOCKS` is its size.
 const STRETCH_NS: u64 = 150 * MS;
 const STRETCH_BLOCKS: u64 = 6;
 
 impl World {
-    /// A host thinks of something to do.
+    /// Lets a host choose and issue its next command.
     pub(crate) fn client_step(&mut self, client: usize) {
         if self.faults_over || self.outcome.ops >= self.scenario.ops {
             return;
@@ -79,7 +79,7 @@ impl World {
             90..=94 => Op::Unmap,
             _ => Op::WriteZeroes,
         };
-        // Half of the commands meet on few blocks.
+        // Half of the commands target a few blocks, so that they often overlap.
         let space = if self.rng.permille(500) { 6 } else { self.sizes.shown() };
         let lba = self.rng.range(0, space);
         let lba = if self.wanders && op.changes_blocks() { self.wander(lba) } else { lba };
@@ -87,7 +87,7 @@ impl World {
         self.begin(client, op, lba, u32::try_from(blocks).unwrap_or(1));
     }
 
-    /// Brings a block near to where hosts write at this time.
+    /// Maps a block into the current write hotspot.
     fn wander(&self, lba: u64) -> u64 {
         let stretch = Rng::new(self.scenario.seed ^ (self.now / STRETCH_NS)).range(0, self.sizes.shown());
         (stretch + lba % STRETCH_BLOCKS) % self.sizes.shown()
@@ -111,7 +111,7 @@ impl World {
         self.submit(id);
     }
 
-    /// Sends a command on the path there is; without one it waits for the next.
+    /// Sends a command on the current path. If there is none, the command waits for the next path.
     pub(crate) fn submit(&mut self, id: HostId) {
         let Some(op) = self.ops.get(&id) else { return };
         let path = self.clings_to(op.client).or(self.manager.active);
@@ -122,7 +122,8 @@ impl World {
         self.send(id, to);
     }
 
-    /// A new value for a new attempt. With `dead` all earlier attempts have taken effect by now or never will.
+    /// Assigns a new value for a new attempt. `dead` means that all earlier attempts have already taken effect or never
+    /// will.
     fn replace_value(&mut self, id: HostId, dead: bool) {
         let (value, at) = (self.fresh_id(), self.stamp());
         let Some(op) = self.ops.get_mut(&id) else { return };
@@ -145,7 +146,7 @@ impl World {
         self.post(delay, Event::Engine { to, body });
     }
 
-    /// A host's connection breaks. It comes back at once and sends again what was not answered.
+    /// Breaks a host's connection. The host reconnects immediately and resends its outstanding commands.
     pub(crate) fn break_host(&mut self, client: usize) {
         self.clients[client].conn += 1;
         let waiting: Vec<_> = self.ops.iter().filter(|(_, o)| o.client == client).collect();
@@ -158,7 +159,8 @@ impl World {
         }
     }
 
-    /// All hosts start anew: what was in flight is forgotten, and what the blocks hold is what is found there.
+    /// Restarts all hosts. In-flight commands are forgotten, and the current contents of the blocks become the
+    /// baseline.
     pub(crate) fn restart_hosts(&mut self, restart: impl FnOnce(&mut History)) {
         if let Err(contradiction) = self.history.check() {
             return self.fail(contradiction.to_string());
@@ -174,13 +176,13 @@ impl World {
         }
     }
 
-    /// The engine that a host clings to, as long as that serves.
+    /// Returns the superseded engine that a host still uses, if that engine is still serving I/O.
     fn clings_to(&self, client: usize) -> Option<EngineRef> {
         let engine = self.clients[client].clings_to?;
         self.process_ref(engine).is_some_and(Process::is_serving).then_some(engine)
     }
 
-    /// A new engine serves: the last host stays with the old one for a while.
+    /// Keeps the last host on the old engine for a while after a new engine has started serving I/O.
     pub(crate) fn cling(&mut self, old: Option<EngineRef>) {
         let client = CLIENTS - 1;
         if self.faults_over || self.clings_to(client).is_some() {
@@ -196,7 +198,7 @@ impl World {
         self.switch_path();
     }
 
-    /// All hosts leave the old path; what was in flight there is sent on the new one.
+    /// Moves all hosts to the new path and resends their in-flight commands there.
     pub(crate) fn switch_path(&mut self) {
         let waiting: Vec<HostId> = self.ops.keys().copied().collect();
         for id in waiting {
@@ -229,7 +231,7 @@ impl World {
             if self.is_verifying() && !self.rollbacks.checksums_ahead {
                 self.fail(format!("read {} fails after the last fault: {error}", id.0));
             }
-            return; // A write that failed may take effect or not; a read saw nothing.
+            return; // A failed write may or may not take effect. A failed read observed nothing.
         }
         if op.op == Op::Flush {
             self.history.flushed(op.start);
@@ -251,7 +253,7 @@ impl World {
         }
     }
 
-    /// Gives writes to engines that were replaced but do not know it.
+    /// Sends writes to engines that have been superseded but have not noticed yet.
     pub(crate) fn tempt_old_engines(&mut self) {
         for to in self.old_engines() {
             for _ in 0..2 {

@@ -1,13 +1,14 @@
-//! How much is copied to a replica that returns: only regions that may have changed since it left (rules 9 and 11).
+//! Checks that a rebuild of a returning replica copies only regions that may have changed since it left (rules 9 and
+//! 11).
 //!
-//! *What it is.* The world's own notes, apart from what the core keeps: for each replica, the regions that may differ there.
-//! When it leaves the in-sync set of the record these are the regions whose bit is set on any disk then, and those that a
-//! host is changing or changed a moment ago; later, every region that a host changes or whose bit is set on any disk. A copy to it of any
-//! other region is a violation: the rebuild was not a delta. That it copies *enough* is seen by what hosts read and by disks
-//! that must be equal in the end.
+//! *What it is.* The simulator's own record, independent of the mirror state machine, of the regions that may differ on
+//! each replica. When a replica leaves the in-sync set, these are the regions whose write-intent bit is set on any disk
+//! and those with in-flight or recent host writes. Afterwards, every region that a host changes or whose bit is set on
+//! any disk is added. Copying any other region to the replica is a violation, because the rebuild was not a delta
+//! rebuild. Host reads and the final comparison of the disks verify that the rebuild copies *enough*.
 //!
-//! Everything may differ when stamps cannot tell: the data was deleted, the record has a new lineage, a meta area could not
-//! be read, or a member may have lost its cache.
+//! All regions may differ when region generations are unreliable: the data was deleted, the record has a new lineage, a
+//! metadata area could not be read, or an in-sync replica may have lost its cache.
 
 use mirror_core::format::RegionBits;
 use mirror_core::{Config, CopySlot, Epoch, LegId, ReplicaId};
@@ -16,19 +17,19 @@ use crate::engine::COPY_QUEUE_DEPTH;
 use crate::faults::MS;
 use crate::world::{EngineRef, REPLICAS, World, layout, replica_id, replica_index};
 
-/// A host's command may wait for so long before any disk shows it.
+/// Maximum time that a host command may wait before it is visible on any disk.
 const RECENT_NS: u64 = 200 * MS;
 
-/// The notes.
+/// Tracks the regions that may differ on each replica.
 #[derive(Debug)]
 pub(crate) struct Changes {
-    /// By replica.
+    /// Per replica: the regions that may differ.
     may_differ: Vec<RegionBits>,
-    /// By replica: its meta area has failed since it joined, and may lack any stamp.
+    /// Per replica: its metadata area has failed since it joined, so any region generation may be missing.
     failed: Vec<bool>,
-    /// By region: when a host changed it last.
+    /// Per region: the time of the last host write.
     changed_at: Vec<u64>,
-    /// Epoch of the engine that stamped everything anew last, after a revert.
+    /// Epoch of the last engine that reset all region generations after a revert.
     stamped_anew: Epoch,
 }
 
@@ -45,7 +46,7 @@ impl Changes {
 }
 
 impl World {
-    /// A host's change arrives at an engine.
+    /// Records that a host write has arrived at an engine.
     pub(crate) fn note_change(&mut self, lba: u64, blocks: u32) {
         let (first, last) = layout().regions_of(lba, blocks);
         for region in first..=last.min(layout().regions() - 1) {
@@ -54,31 +55,31 @@ impl World {
         }
     }
 
-    /// Members may differ in these regions.
+    /// Records that the in-sync replicas may differ in these regions.
     pub(crate) fn note_dirty(&mut self, regions: &RegionBits) {
         self.changes.may_differ.iter_mut().for_each(|bits| bits.union_with(regions));
     }
 
-    /// An I/O on a replica's meta area failed.
+    /// Records that an I/O to a replica's metadata area failed.
     pub(crate) fn note_meta_failed(&mut self, r: usize) {
         self.changes.failed[r] = true;
         self.note_unknown(None);
     }
 
-    /// Nothing is known of some replica, or of all.
+    /// Records that all regions may differ on one replica, or on every replica if `replica` is `None`.
     pub(crate) fn note_unknown(&mut self, replica: Option<usize>) {
         for r in (0..REPLICAS).filter(|r| replica.is_none_or(|only| only == *r)) {
             self.changes.may_differ[r] = RegionBits::full(layout().regions());
         }
     }
 
-    /// An engine stamps everything anew.
+    /// Records that an engine resets all region generations.
     pub(crate) fn note_stamped_anew(&mut self, epoch: Epoch) {
         self.changes.stamped_anew = self.changes.stamped_anew.max(epoch);
         self.note_unknown(None);
     }
 
-    /// The record changed.
+    /// Records a change of the membership record.
     pub(crate) fn note_record(&mut self, before: &Config, after: &Config) {
         if before.lineage != after.lineage
             || before.tree.head != after.tree.head
@@ -86,8 +87,8 @@ impl World {
         {
             return self.note_unknown(None);
         }
-        // Where a member keeps no bits, an engine finds all of them unsettled after an unclean stop; and nobody compares stamps
-        // with it.
+        // If an in-sync replica has no write-intent bitmap, an engine treats all regions as dirty after an unclean
+        // shutdown, and no region generations are compared with that replica.
         let keeps = |m: &ReplicaId| self.replicas[replica_index(m)].has_meta();
         let kept = before.in_sync.union(&after.in_sync).all(keeps);
         for r in 0..REPLICAS {
@@ -99,8 +100,8 @@ impl World {
             if kept && !is_in(before) {
                 continue;
             }
-            // One that carries no superblock of that time and lineage may not have got the first stamps either, or those after a
-            // revert.
+            // A replica without a superblock of this lineage and a recent enough epoch may also have missed the initial
+            // region generations, or those written after a revert.
             let anew = self.changes.stamped_anew;
             let is_like = |known: &Config| known.lineage == before.lineage && known.size_blocks == before.size_blocks;
             let known = self.replicas[r].superblock().map(|s| s.record);
@@ -112,8 +113,9 @@ impl World {
         }
     }
 
-    /// An engine compares all of a replica that has seen a later checkpoint confirmed than its members have (rule 24). This is
-    /// evaluated when it opens, and when it fences a replica, which a deposed engine may have written to until then.
+    /// An engine compares every region of a replica that has seen a later confirmed checkpoint than the in-sync
+    /// replicas have (rule 24). This is evaluated when the engine opens the volume, and when it fences a replica, which
+    /// a superseded engine may have written to until then.
     pub(crate) fn note_unconfirmed(&mut self, config: &Config) {
         let entry = |of: usize, r: usize| {
             let record = self.replicas[of].superblock()?.record;
@@ -126,14 +128,14 @@ impl World {
         ahead.into_iter().for_each(|r| self.note_unknown(Some(r)));
     }
 
-    /// Regions in which members may differ now.
+    /// Returns the regions in which the in-sync replicas may currently differ.
     fn unsettled(&self) -> RegionBits {
         let geometry = layout();
         let mut set = RegionBits::empty(geometry.regions());
         self.replicas.iter().filter(|r| r.has_meta()).for_each(|r| set.union_with(&r.bits(&geometry)));
         let recent = |region: &u32| self.changes.changed_at[*region as usize] + RECENT_NS >= self.now;
         (0..geometry.regions()).filter(recent).for_each(|region| set.insert(region));
-        // What is not answered may wait anywhere.
+        // An unacknowledged command may be queued anywhere.
         for op in self.ops.values().filter(|o| o.op.changes_blocks()) {
             let (first, last) = geometry.regions_of(op.lba, op.blocks);
             (first..=last).for_each(|region| set.insert(region));
@@ -141,7 +143,7 @@ impl World {
         set
     }
 
-    /// A rebuild writes to a replica.
+    /// Checks that a rebuild write targets only regions that may differ on the replica.
     pub(crate) fn check_delta(&mut self, me: EngineRef, leg: LegId, slot: CopySlot, (lba, blocks): (u64, u32)) {
         let Some(process) = self.process_ref(me) else { return };
         let Some(state) = process.legs.get(&leg).copied() else { return };

@@ -1,8 +1,9 @@
-//! A simulated disk: blocks that hold values, perhaps behind a volatile cache.
+//! A simulated disk: blocks that store values, optionally behind a volatile cache.
 //!
-//! *What it is.* What reads return, and for every block of which a write is not yet durable what a power loss may leave
-//! of it: the durable value or any that was written since. Blocks are chosen each for itself, so a write may be kept,
-//! lost or torn. The death of a process loses nothing: what was handed to the kernel counts as kept (rule 1).
+//! *What it is.* The values that reads return and, for each block with a write that is not yet durable, the values that
+//! may remain after a power loss: the durable value or any value written since. The outcome is chosen per block, so a
+//! write may be kept, lost or torn. A process crash loses nothing, because data handed to the kernel counts as kept
+//! (rule 1).
 //!
 //! *Invariants.* A disk without a volatile cache has no such blocks. After a flush there are none.
 
@@ -10,16 +11,16 @@ use std::collections::BTreeMap;
 
 use crate::rng::Rng;
 
-/// Most values of one block that a power loss chooses from; older ones but the durable one are forgotten.
+/// Maximum number of values per block that a power loss chooses from. Older values are dropped, except the durable one.
 const VERSIONS_MAX: usize = 6;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     blocks: Vec<u64>,
     pub(crate) volatile: bool,
-    /// By block: the durable value first, then what was written since.
+    /// Per block: the durable value, followed by the values written since.
     cached: BTreeMap<usize, Vec<u64>>,
-    /// Times it lost power while something was cached.
+    /// Number of power losses that occurred while the cache held data.
     pub(crate) losses: u32,
 }
 
@@ -36,7 +37,7 @@ impl Disk {
         self.blocks[from..from + count].to_vec()
     }
 
-    /// Writes one block; with `durable` it survives whatever follows.
+    /// Writes one block. With `durable`, the write survives a power loss.
     pub(crate) fn write(&mut self, at: usize, value: u64, durable: bool) {
         let before = std::mem::replace(&mut self.blocks[at], value);
         if !self.volatile || durable {
@@ -50,13 +51,13 @@ impl Disk {
         versions.push(value);
     }
 
-    /// Changes what reads return, and whatever a power loss may leave.
+    /// Applies `change` to the visible contents and to every value that may remain after a power loss.
     pub(crate) fn change(&mut self, change: impl Fn(&mut [u64])) {
         change(&mut self.blocks);
         self.cached.values_mut().for_each(|versions| change(versions));
     }
 
-    /// Does that to one block.
+    /// Like `change`, for a single block.
     pub(crate) fn change_at(&mut self, at: usize, change: impl Fn(&mut [u64])) {
         change(&mut self.blocks[at..=at]);
         if let Some(versions) = self.cached.get_mut(&at) {
@@ -68,11 +69,11 @@ impl Disk {
         self.cached.clear();
     }
 
-    /// The machine loses power. True when something may be gone.
+    /// Simulates a power loss. Returns true if data may have been lost.
     pub(crate) fn lose_power(&mut self, rng: &mut Rng) -> bool {
         let lost = !self.cached.is_empty();
         for (at, versions) in std::mem::take(&mut self.cached) {
-            // Mostly nothing had been written back yet.
+            // In most cases nothing has been written back yet.
             let kept = if rng.permille(600) { 0 } else { rng.index(versions.len()) };
             self.blocks[at] = versions[kept];
         }

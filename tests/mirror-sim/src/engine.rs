@@ -1,10 +1,11 @@
-//! An engine process: the opener and then the core, with the duties of a runner (sessions, reconnects, swaps).
+//! A simulated engine process: the opener, then the mirror state machine, and their driver (sessions, reconnects,
+//! membership updates).
 //!
-//! *What it is.* What the agent and the device do in the product, in the smallest form: carries out actions, feeds
-//! back outcomes, reconnects lost legs, offers replicas without a leg for rebuilding. A paused process handles
-//! nothing; what arrives meanwhile waits in order, as bytes in socket buffers do.
+//! *What it is.* A minimal model of the product's agent and mirror device. It executes actions, feeds back their
+//! results, reconnects lost legs, and offers replicas without a leg as rebuild targets. A paused process handles no
+//! events. Events that arrive meanwhile are queued in order, like bytes in a socket buffer.
 //!
-//! *When things fail.* A process that stopped or failed to open stays as it is until the manager starts a new one.
+//! *Failures.* A process that stopped or failed to open stays in that state until the manager starts a new one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,27 +28,29 @@ use crate::world::{
     replica_id, replica_index,
 };
 
-/// The lease of reads in a run: longer than the grace window, as in the product.
+/// Duration of the read lease. It is longer than the grace window, as in the product.
 const LEASE_NS: u64 = 300 * MS;
 
-/// How long members are waited for when most look bad at once (rule 12).
+/// Grace window that applies when most in-sync replicas appear to fail at the same time (suspicion, rule 12).
 pub(crate) const GRACE_LONG_NS: u64 = 400 * MS;
 
-/// Copies at a time; buffers behind those, and behind the one for repairs, are for making regions equal.
+/// Number of concurrent rebuild copies. Their buffers are followed by one buffer for repairs, and then by the resync
+/// buffers.
 pub(crate) const COPY_QUEUE_DEPTH: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Node {
     pub(crate) process: Option<Process>,
     pub(crate) paused_until: u64,
-    /// How long its clock has stood still: never, unless a rule is broken (rule 16).
+    /// Total time for which the node's clock was stopped. Zero unless an injected bug breaks the read lease (rule 16).
     pub(crate) clock_stood: u64,
     pub(crate) inbox: VecDeque<ToEngine>,
-    /// Engines of this node that have ended when the next one starts here, with all before them (rule 16).
+    /// Engines of this node that, together with all their predecessors, are known to be dead when the next engine
+    /// starts here (rule 16).
     dead: BTreeSet<EngineIncarnation>,
-    /// All engines that were started here.
+    /// All engines that were started on this node.
     instances: BTreeSet<EngineIncarnation>,
-    /// The record of the last core that stopped or closed here.
+    /// Membership record of the last mirror that stopped or closed on this node.
     previous: Option<Config>,
 }
 
@@ -63,28 +66,28 @@ pub(crate) struct LegState {
     pub(crate) replica: usize,
     pub(crate) conn: Option<ConnId>,
     pub(crate) dropped: bool,
-    /// The replica has a meta area.
+    /// The replica has a metadata area.
     pub(crate) meta: bool,
 }
 
-/// I/O on a leg that is not answered.
+/// An in-flight I/O on a leg.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Flight {
     pub(crate) leg: LegId,
     pub(crate) payload: Payload,
     pub(crate) sent: u64,
-    /// Its hashes are wanted, of so many blocks from this one on, not its data.
+    /// First block of a request for hashes rather than data.
     pub(crate) hashes: Option<u64>,
-    /// Or its checksums.
+    /// First block of a request for checksums rather than data.
     pub(crate) sums: Option<u64>,
-    /// First block and number of those that it writes.
+    /// First block and block count of the range that the I/O modifies.
     pub(crate) changes: (u64, u32),
 }
 
-/// What a guest writes into the buffers of its commands that are under way, added to their numbers.
+/// Value, added to the command ID, with which a guest overwrites the buffer of an in-flight command.
 const SCRIBBLE: u64 = 1 << 50;
 
-/// How long a replica may take to answer before its connection is ended.
+/// Time after which the connection to an unresponsive replica is closed.
 const IO_TIMEOUT_NS: u64 = 150 * MS;
 
 #[derive(Debug, Clone, Copy)]
@@ -109,46 +112,48 @@ pub(crate) struct Process {
     instance: EngineIncarnation,
     pub(crate) epoch: Epoch,
     pub(crate) legs: BTreeMap<LegId, LegState>,
-    /// Instances of replicas as of their last promote or session.
+    /// Boot ID of each replica as of its last fencing or session.
     instances: BTreeMap<usize, String>,
     rpcs: BTreeMap<u64, Rpc>,
     pub(crate) io: BTreeMap<IoId, Flight>,
-    /// The newest connection of each host; what comes on an older one is not heard (rule 17).
+    /// Newest connection of each host. Commands on older connections are ignored (rule 17).
     hosts: BTreeMap<usize, u64>,
     host_data: BTreeMap<HostId, Vec<u64>>,
     host_values: BTreeMap<HostId, u64>,
     copy_data: Vec<Vec<u64>>,
-    /// Swaps that wait for an answer, with the moment the runner gives up on them.
+    /// Outstanding membership updates, with the time at which the driver times them out.
     swaps: BTreeMap<mirror_core::SwapId, u64>,
-    /// It serves and reaches nobody, and no swap was under way when that began: it must not eject anybody (rule 12).
+    /// The engine is serving but reaches no replica, and no membership update was in flight when that began. It must
+    /// not eject any replica (suspicion, rule 12).
     alone: bool,
     pub(crate) losses: Losses,
     pub(crate) told: Told,
     pub(crate) space: Evidence,
     reading: bool,
-    /// The members' superblocks were seen to carry the record of this number (rule 6).
+    /// Configuration number that was last verified in the superblocks of the in-sync replicas (rule 6).
     pub(crate) carried: Option<ConfigNumber>,
-    /// It keeps bits; apart from these, whose meta area failed.
+    /// The engine maintains write-intent bitmaps, except on the replicas in `meta_failed`.
     pub(crate) keeps_bits: bool,
-    /// Regions whose bit was set when it opened, or when a member reconnected.
+    /// Dirty regions: their bit was set when the engine opened the volume or an in-sync replica reconnected.
     pub(crate) inherited: BTreeSet<u32>,
     pub(crate) meta_failed: Vec<usize>,
-    /// The snapshot that its agent is taking.
+    /// The snapshot that the agent is taking.
     pub(crate) snapshot: Option<Taking>,
-    /// The revert that its agent is preparing.
+    /// The revert that the agent is preparing.
     pub(crate) revert: Option<Preparing>,
-    /// Reads of legs that brought what a disk had changed: leg and first block.
+    /// Leg and first block of each read that returned corrupted data.
     pub(crate) rotten: BTreeSet<(LegId, u64)>,
-    /// By read of a host whose data is there: a block of it that the core knew to be wrong.
+    /// Per host read whose data has arrived: a block that the mirror knew to be corrupted, if any.
     pub(crate) known_wrong: BTreeMap<HostId, Option<u64>>,
-    /// What replicas were promoted to while it opened.
+    /// What each replica was asked to serve when it was fenced during the open.
     promoted_to: BTreeMap<usize, Serve>,
-    /// What it was given to know about confirmed checkpoints, and the checkpoints of the superblocks that are in flight.
+    /// The confirmed checkpoints that the engine has been shown. `superblocks` has the checkpoints of in-flight
+    /// superblock writes.
     pub(crate) evidence: Checkpoints,
     pub(crate) superblocks: BTreeMap<IoId, Checkpoint>,
-    /// The arbiter lacks checkpoints that the core has reported.
+    /// The membership store lacks checkpoints that the mirror has reported.
     pub(crate) unrecorded: bool,
-    /// The in-sync set of the membership update that it asked for last.
+    /// In-sync set of the most recently requested membership update.
     pub(crate) joining: BTreeSet<ReplicaId>,
 }
 
@@ -161,7 +166,7 @@ impl Process {
         &self.instance
     }
 
-    /// What a replica is told to serve.
+    /// Returns what a replica is asked to serve.
     fn serve(&self, replica: usize) -> Serve {
         let opening = || self.promoted_to.get(&replica).cloned();
         match &self.job {
@@ -186,7 +191,7 @@ impl Process {
 }
 
 impl World {
-    /// Starts a new process on a node; one that is there dies.
+    /// Starts a new engine process on a node, killing any existing one.
     pub(crate) fn start_engine(&mut self, node: usize) -> EngineRef {
         let inc = self.fresh_id();
         let me = EngineRef { node, inc };
@@ -276,7 +281,8 @@ impl World {
         me
     }
 
-    /// What the agent of a node knows when it starts another engine there, whose predecessor is dead then.
+    /// Returns the engines that a node's agent knows to be dead when it starts a new engine, which replaces the
+    /// previous one.
     fn dead_engines(&self, node: usize) -> BTreeSet<EngineIncarnation> {
         let node = &self.nodes[node];
         if self.breaks(ModelBug::Rule16LastOwnerDead) { node.instances.clone() } else { node.dead.clone() }
@@ -351,7 +357,7 @@ impl World {
             ToEngine::AgentStep => self.agent_step(to),
             ToEngine::Host { conn, id, op, lba, blocks, value } => {
                 if !self.admit_host(to, conn) {
-                    return; // Its connection has ended.
+                    return; // The connection is closed.
                 }
                 if let Some(process) = self.process(to) {
                     process.host_values.insert(id, value); // Captured once (rule 4).
@@ -386,7 +392,8 @@ impl World {
         }
     }
 
-    /// Rule 17: a host that comes on a new connection has left the old one. What still arrives there is dead.
+    /// A new connection from a host supersedes its old one, and commands that still arrive on the old one are dropped
+    /// (rule 17).
     fn admit_host(&mut self, me: EngineRef, conn: HostConn) -> bool {
         let late = self.breaks(ModelBug::Rule17LateCommands);
         let Some(process) = self.process(me) else { return false };
@@ -418,8 +425,8 @@ impl World {
         self.feed_opener(me, OpenInput::RecordRead { result });
     }
 
-    /// A replica that would be rebuilt knows a newer epoch: the arbiter is asked, since the core may never notice when none
-    /// of its members was fenced.
+    /// Reads the membership record after a prospective rebuild target has reported a newer epoch. If none of its
+    /// in-sync replicas was fenced, the mirror might otherwise never notice that it is superseded.
     fn ask_whether_replaced(&mut self, me: EngineRef) {
         let Some(process) = self.process(me).filter(|p| !p.reading) else { return };
         process.reading = true;
@@ -431,7 +438,7 @@ impl World {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
         let Some(deadline) = process.swaps.get(&swap).copied() else { return };
-        // The runner's own deadline arrives as `Unknown`; a paused process may find it behind a real answer.
+        // The driver's own timeout arrives as `Unknown`. A paused process may find it queued behind the real response.
         if outcome == SwapOutcome::Unknown && now < deadline {
             return;
         }
@@ -457,7 +464,7 @@ impl World {
         self.post_at(deadline, Event::Engine { to: me, body });
     }
 
-    /// What the clock of a node shows.
+    /// Returns the time on a node's clock.
     fn clock(&self, node: usize) -> u64 {
         self.now.saturating_sub(self.nodes[node].clock_stood)
     }
@@ -534,7 +541,7 @@ impl World {
     }
 
     fn open_core(&mut self, me: EngineRef, mut params: mirror_core::OpenParams) {
-        // A connection may have come or gone since the opener heard of it.
+        // A connection may have been established or lost since the opener was last notified.
         for leg in &mut params.legs {
             leg.up = self.process(me).and_then(|p| p.legs.get(&leg.leg)).is_some_and(|l| l.conn.is_some());
         }
@@ -554,7 +561,8 @@ impl World {
             self.outcome.inherited_of += u64::from(meta.inherited.len());
             self.note_dirty(&meta.inherited.clone());
         }
-        // What such a member lacks nobody knows; without a member's meta area nobody knows when anything changed.
+        // It is unknown what a replica that may have lost its cache is missing. If no in-sync replica has a metadata
+        // area, it is also unknown when any region changed.
         let tells = |l: &mirror_core::LegInit| l.meta && params.config.in_sync.contains(&l.replica);
         if params.meta.as_ref().is_some_and(|meta| meta.reverted) {
             self.note_stamped_anew(params.config.epoch);
@@ -602,7 +610,8 @@ impl World {
         }
     }
 
-    /// Asks a replica for a promote or a session. Both name epoch and instance; both end older sessions.
+    /// Sends a replica a fencing request or a session request. Both carry the epoch and engine instance, and both end
+    /// older sessions.
     fn ask_attach(&mut self, me: EngineRef, replica: usize, purpose: Purpose) {
         let rpc = self.fresh_id();
         let conn = match purpose {
@@ -616,12 +625,12 @@ impl World {
         self.post(50 * MS, Event::Engine { to: me, body: ToEngine::RpcTimeout { rpc } });
     }
 
-    /// A replica's answer; `None` when none came in time, `Some(None)` when it refuses.
+    /// Handles a replica's response: `None` is a timeout, and `Some(None)` is a rejection.
     fn attached(&mut self, me: EngineRef, rpc: u64, admitted: Option<Option<ReplicaFacts>>) {
         let Some(process) = self.process(me) else { return };
         let Some(Rpc { replica, purpose, conn }) = process.rpcs.remove(&rpc) else { return };
         let serving = matches!(process.job, Job::Serving(_));
-        // A core counts a member with a meta area as reached only when it has read the superblock.
+        // The mirror counts an in-sync replica with a metadata area as reachable only after reading its superblock.
         let verifies =
             serving && !matches!(purpose, Purpose::Rejoin) && matches!(&admitted, Some(Some(facts)) if facts.meta);
         if conn.is_some() && matches!(admitted, Some(Some(_))) && !verifies {
@@ -635,7 +644,7 @@ impl World {
                         process.instances.insert(replica, facts.instance.clone());
                         Ok(facts)
                     }
-                    Some(Some(_)) => return, // What the core was told by the opener counts.
+                    Some(Some(_)) => return, // The mirror keeps the facts that the opener passed to it.
                     Some(None) => Err(PromoteError::Newer),
                     None => Err(PromoteError::Unreachable),
                 };
@@ -653,7 +662,8 @@ impl World {
                         state.meta = facts.meta;
                         process.alone = false;
                         if connect {
-                            // With another instance than when it was promoted the core has to hear of it (rule 1).
+                            // If the boot ID has changed since the replica was fenced, the mirror must be notified
+                            // (rule 1).
                             state.conn = conn.filter(|_| !changed);
                             self.feed_opener(me, OpenInput::Connected { leg, up: !changed });
                         } else {
@@ -674,7 +684,8 @@ impl World {
                 }
             }
             Purpose::Rejoin if matches!(admitted, Some(None)) && serving => self.ask_whether_replaced(me),
-            // Its agent asks the arbiter: an engine that is not written to may never notice.
+            // The agent reads the membership record, because an engine without writes may never notice that it is
+            // superseded.
             Purpose::Rejoin if admitted == Some(None) => {
                 let epoch = process.epoch;
                 if self.arbiter.read().is_some_and(|record| record.epoch > epoch) {
@@ -739,7 +750,7 @@ impl World {
                 self.feed_core(me, Input::LegLost { leg, announced: false });
                 self.post(10 * MS, Event::Engine { to: me, body: ToEngine::Reattach { leg } });
             }
-            // What it was asked for on this connection is not answered any more.
+            // Requests sent on this connection will never complete.
             Job::Opening(_) => self.feed_opener(me, OpenInput::MetaRead { leg, result: Err(MetaUnreadable) }),
             Job::Finished => {}
         }
@@ -779,7 +790,7 @@ impl World {
         }
     }
 
-    /// Replicas without a leg are offered for rebuilding.
+    /// Runs the agent's periodic work, which includes offering replicas without a leg as rebuild targets.
     fn agent_step(&mut self, me: EngineRef) {
         self.post(40 * MS, Event::Engine { to: me, body: ToEngine::AgentStep });
         self.end_hung_legs(me);
@@ -801,12 +812,13 @@ impl World {
         }
     }
 
-    /// Who finds out that a replica does not answer: the transport, by itself and for each connection alone, or the core.
+    /// Returns whether the transport, rather than the mirror, detects an unresponsive replica. The transport times out
+    /// each connection independently.
     fn transports_time_out(&self) -> bool {
         !self.scenario.seed.is_multiple_of(2)
     }
 
-    /// Ends connections on which something was not answered in time.
+    /// Closes connections on which an I/O has timed out.
     fn end_hung_legs(&mut self, me: EngineRef) {
         if !self.transports_time_out() {
             return;
@@ -820,7 +832,8 @@ impl World {
         }
     }
 
-    /// The core has found out that it does not answer: in its own view that leg has been bad since it was asked.
+    /// Resets a leg that the mirror found unresponsive. For the mirror, the leg has been failing since its oldest
+    /// outstanding request was sent.
     fn reset_leg(&mut self, me: EngineRef, leg: LegId) {
         let Some(process) = self.process(me) else { return };
         let asked = process.io.values().filter(|flight| flight.leg == leg).map(|flight| flight.sent).min();
@@ -864,7 +877,7 @@ impl World {
                 let mut data = data.filter(|_| result.is_ok());
                 self.check_answer(me, id, &mut data);
                 if result.is_ok() && data.is_none() {
-                    self.check_carried(me); // A change or a flush.
+                    self.check_carried(me); // The command was a write or a flush.
                     self.note_relied_on(me);
                 }
                 self.host_done(me, id, result, data);
@@ -958,7 +971,7 @@ impl World {
         }
     }
 
-    /// A core has ended. Its agent keeps what it knew for the next opener.
+    /// Handles the end of a mirror. The agent keeps its membership record for the next opener.
     fn finish(&mut self, me: EngineRef) {
         if let Some(Job::Serving(core)) = self.process(me).map(|p| std::mem::replace(&mut p.job, Job::Finished)) {
             self.nodes[me.node].previous = Some(core.record());
@@ -990,7 +1003,7 @@ impl World {
         let (lba, blocks) = (range.0, range.1 as usize);
         let (owner, now) = (self.arbiter.record.epoch, self.now);
         let in_sync = |r: usize, w: &Self| w.arbiter.record.in_sync.contains(&replica_id(r));
-        // A guest writes to its buffer while the command is under way; what was captured does not change (rule 4).
+        // A guest may modify its buffer while the command is in flight. The captured payload must not change (rule 4).
         let scribble = self.breaks(ModelBug::Rule04CaptureAgain) && self.rng.permille(20);
         let Some(process) = self.process(me) else { return };
         let value = match payload {
@@ -1003,7 +1016,7 @@ impl World {
             _ if op == mirror_core::Op::Flush => Vec::new(),
             _ => vec![value; blocks],
         };
-        // Here zeroes are values like any, so that the history can tell them apart.
+        // The simulator writes zeroes as ordinary unique values, so that the history can distinguish them.
         if let (Payload::Host(_), Job::Serving(core), true) = (payload, &mut process.job, op.changes_blocks()) {
             core.note_sums(lba, range.1, &sums(&data));
         }
@@ -1042,7 +1055,7 @@ impl World {
         self.send_replica(me, state.replica, ToReplica::Io { conn, epoch, io, leg, op, lba, data, is_copy });
     }
 
-    /// Engines other than the active one that still believe they serve.
+    /// Returns the superseded engines that are still serving I/O.
     pub(crate) fn old_engines(&self) -> Vec<EngineRef> {
         let old = |n: usize| {
             let process = self.nodes[n].process.as_ref()?;

@@ -1,11 +1,12 @@
-//! Expansions: operators want more room, agents make replicas larger and tell the core, hosts see the size (rule 20).
+//! Volume expansion: an operator requests it, the agent expands the replicas and notifies the mirror, and hosts see the
+//! new size (rule 20).
 //!
-//! *What it is.* The agent's part in its smallest form: it makes the devices of the members that answer larger, durably, and
-//! tells the core which those are. Runs with expansions begin with a smaller volume.
+//! *What it is.* A minimal model of the agent's part. It durably expands the devices of the in-sync replicas that
+//! respond, and reports these replicas to the mirror. Runs with expansions start with a smaller volume.
 //!
-//! *What is checked.* When hosts are shown a size, the record of that engine has it, every member has room for it, and every
-//! member's superblock says so. A later engine never opens the volume with less than hosts have seen: they use what lies
-//! behind.
+//! *Checks.* When a size is published to hosts, the engine's membership record has that size, and every in-sync replica
+//! has the capacity and records the size in its superblock. A later engine never opens the volume with a smaller size
+//! than hosts have seen, because they may be using the added blocks.
 
 use std::collections::BTreeSet;
 
@@ -16,27 +17,27 @@ use crate::faults::MS;
 use crate::rng::Rng;
 use crate::world::{BLOCKS, EngineRef, Event, REPLICAS, ToEngine, World, replica_id, replica_index};
 
-/// Blocks of a volume that is to grow, at first.
+/// Initial size in blocks of a volume that will be expanded.
 const SMALL_BLOCKS: u64 = 16;
-/// By how much it grows.
+/// Number of blocks that one expansion adds.
 const STEP_BLOCKS: u64 = 4;
-/// Longest hold that an agent asks for.
+/// Maximum time for which the agent asks the mirror to pause host I/O.
 const HOLD_NS: u64 = 200 * MS;
 
-/// What the world knows of sizes.
+/// The simulator's view of volume and replica sizes.
 #[derive(Debug)]
 pub(crate) struct Sizes {
     rng: Rng,
     /// This run has expansions.
     wanted: bool,
-    /// What hosts have seen.
+    /// Largest size published to hosts, in blocks.
     shown: u64,
-    /// What each replica has room for, durably.
+    /// Durable capacity of each replica, in blocks.
     room: Vec<u64>,
 }
 
 impl Sizes {
-    /// What happens has a source of chance of its own, so that runs without expansions stay as they are.
+    /// Uses a separate random number generator, so that runs without expansions are unaffected.
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed.rotate_left(41) ^ 0x0000_6707);
         let wanted = rng.permille(300);
@@ -44,24 +45,24 @@ impl Sizes {
         Self { rng, wanted, shown: size, room: vec![size; REPLICAS] }
     }
 
-    /// Blocks that a replica has.
+    /// Returns a replica's capacity in blocks.
     pub(crate) fn room(&self, r: usize) -> usize {
         usize::try_from(self.room[r]).unwrap_or(usize::MAX)
     }
 
-    /// A replica is restored to an image of this size.
+    /// Sets a replica's capacity to that of a restored image.
     pub(crate) fn set_room(&mut self, r: usize, blocks: u64) {
         self.room[r] = blocks;
     }
 
-    /// Blocks that hosts know of.
+    /// Returns the size published to hosts, in blocks.
     pub(crate) fn shown(&self) -> u64 {
         self.shown
     }
 }
 
 impl World {
-    /// Operators ask now and then.
+    /// Schedules expansion requests at random times.
     pub(crate) fn plan_expansions(&mut self, until: u64) {
         if self.sizes.wanted {
             for _ in 0..self.sizes.rng.range(2, 8) {
@@ -77,8 +78,8 @@ impl World {
         }
     }
 
-    /// A replica is made as large as that: one that is to join as the volume first (rule 10). What is new reads as zeroes
-    /// (rule 5).
+    /// Expands a replica to `blocks`. A rebuild target is expanded to the volume's size before it joins (rule 10). The
+    /// new blocks read as zeroes (rule 5).
     pub(crate) fn make_room(&mut self, r: usize, blocks: u64) {
         for at in self.sizes.room[r]..blocks {
             self.replicas[r].media.write(usize::try_from(at).unwrap_or(usize::MAX), 0, true);
@@ -86,7 +87,7 @@ impl World {
         self.sizes.room[r] = self.sizes.room[r].max(blocks);
     }
 
-    /// Its data is gone with its disk; the next one is made as large as the volume is then, and holds anything.
+    /// Handles the loss of a replica's disk. The replacement has the volume's current size and arbitrary contents.
     pub(crate) fn lose_room(&mut self, r: usize) {
         let size = self.arbiter.record.size_blocks;
         self.sizes.room[r] = self.sizes.room[r].min(size);
@@ -124,7 +125,7 @@ impl World {
         let Some(process) = self.process_ref(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         if !self.owns_record(me) {
-            return; // What a newer engine made of it is not this one's.
+            return; // A newer engine may have changed the state, and this engine is not responsible for that.
         }
         let leaving = core.status().leaving;
         let leaves = |r: &usize| leaving.iter().filter_map(|l| process.legs.get(l)).any(|l| l.replica == *r);
@@ -145,7 +146,7 @@ impl World {
         }
     }
 
-    /// The arbiter's record is this engine's.
+    /// Returns whether this engine owns the record in the membership store.
     fn owns_record(&self, me: EngineRef) -> bool {
         let Some(process) = self.process_ref(me) else { return false };
         let Job::Serving(core) = &process.job else { return false };
@@ -153,7 +154,7 @@ impl World {
         !self.arbiter.hold && mine.epoch == record.epoch && mine.engine_incarnation == record.engine_incarnation
     }
 
-    /// An engine serves the volume by this record.
+    /// Checks the size in the membership record with which an engine opens the volume.
     pub(crate) fn check_size(&mut self, me: EngineRef, config: &Config) {
         let shown = self.sizes.shown;
         if config.size_blocks < shown && self.owns_record(me) {

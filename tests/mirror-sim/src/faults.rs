@@ -1,66 +1,69 @@
-//! What goes wrong in a run, and when: a list made from the seed, so that a run can be repeated with fewer of them.
+//! The fault schedule of a run. It is an explicit list generated from the seed, so that a run can be repeated with
+//! fewer faults.
 
 use crate::rng::Rng;
 
-/// Nanoseconds of a millisecond.
+/// Nanoseconds per millisecond.
 pub(crate) const MS: u64 = 1_000_000;
 
-/// One thing that goes wrong.
+/// One injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    /// When, in nanoseconds.
+    /// Start time in nanoseconds.
     pub at: u64,
-    /// How long, in nanoseconds, where that means something.
+    /// Duration in nanoseconds, if the kind of fault has one.
     pub for_ns: u64,
-    /// What.
+    /// Kind of fault.
     pub kind: FaultKind,
 }
 
 /// Kinds of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultKind {
-    /// A replica's process dies and comes back; writes in flight may be half done.
+    /// A replica's process crashes and restarts. In-flight writes may be partially applied.
     ReplicaCrash(usize),
-    /// A replica is away for long. Meanwhile another one is away for a moment and is rebuilt, and then the third one dies
-    /// together with the active engine: so that the first is rebuilt by what the second took over.
+    /// A replica is unavailable for a long time. Meanwhile a second one is briefly unavailable and is rebuilt, and then
+    /// the third one and the active engine crash. The first replica must then be rebuilt from the metadata that the
+    /// second one inherited.
     InTurns(usize),
-    /// A replica's machine loses power: a disk with a volatile cache loses or tears what was not flushed.
+    /// A replica's machine loses power. A disk with a volatile cache loses or tears unflushed writes.
     PowerLoss(usize),
-    /// All machines with replicas lose power, and so does that of the active engine.
+    /// The machines of all replicas and of the active engine lose power.
     Blackout,
-    /// An engine cannot talk to a replica.
+    /// An engine cannot reach a replica.
     Cut(usize, usize),
-    /// An engine cannot talk to any replica.
+    /// An engine cannot reach any replica.
     CutAll(usize),
-    /// A host's connection breaks; it comes back on a new one while commands may still be on the way on the old one.
+    /// A host's connection breaks. The host reconnects while commands may still be in flight on the old connection.
     HostBreak(usize),
-    /// The active engine's node and one replica are parted from everything else; the manager opens the volume elsewhere.
+    /// The active engine's node and one replica are partitioned from the rest. The manager opens the volume on another
+    /// node.
     Partition(usize),
-    /// The same, and the engine that opens the volume elsewhere dies while it waits.
+    /// Like `Partition`, and the new engine crashes while it is waiting to open the volume.
     PartedOpenerDies(usize),
-    /// The same as `Partition`, and the node is suspended for the first half of it.
+    /// Like `Partition`, and the node is suspended for the first half of the fault.
     SuspendParted(usize),
     /// The connection of the active engine to a replica breaks once.
     Break(usize),
-    /// An engine cannot talk to the arbiter.
+    /// An engine cannot reach the membership store.
     CutArbiter(usize),
-    /// The arbiter is restored from an old copy, or loses the record.
+    /// The membership store is restored from an old backup, or loses the record.
     ArbiterRestore,
-    /// Requests to the arbiter queue for long.
+    /// Requests to the membership store are delayed for a long time.
     SlowArbiter,
-    /// The active engine's process dies.
+    /// The active engine's process crashes.
     EngineCrash,
-    /// The active engine is stopped and later goes on, as by `SIGSTOP`.
+    /// The active engine is paused, as by `SIGSTOP`, and later resumes.
     EnginePause,
-    /// The manager opens the volume elsewhere although the engine is well.
+    /// The manager opens the volume on another node although the engine is healthy.
     Takeover,
-    /// The engine is closed in order and the volume opened elsewhere.
+    /// The engine closes cleanly, and the volume is opened on another node.
     CleanSwitch,
-    /// A disk does not answer.
+    /// A disk does not respond.
     DiskHang(usize),
-    /// A disk cannot write.
+    /// Writes to a disk fail.
     WriteErrors(usize),
-    /// A disk cannot read.
+    /// Reads from a disk fail.
     ReadErrors(usize),
     /// A disk fails every change of data for lack of space, after doing a random part of it.
     Full(usize),
@@ -71,11 +74,11 @@ pub enum FaultKind {
         /// Whether overwriting needs space too.
         copy_on_write: bool,
     },
-    /// The manager does nothing for a while.
+    /// The manager is unavailable for a while.
     ManagerAway,
-    /// An operator removes a member.
+    /// An operator removes an in-sync replica.
     Remove(usize),
-    /// An operator removes a member and wants its data deleted.
+    /// An operator removes an in-sync replica and requests the deletion of its data.
     Delete(usize),
     /// An operator takes images of replicas, and restores them when the fault ends.
     Restore(Restore),
@@ -88,7 +91,7 @@ pub struct Restore {
     pub replicas: u8,
     /// Their nodes are restored and reboot; otherwise only their disks are replaced.
     pub reboots: bool,
-    /// What happens to the engine before.
+    /// How the engine is shut down before the restore.
     pub shutdown: Shutdown,
 }
 
@@ -103,7 +106,8 @@ pub enum Shutdown {
     Clean,
 }
 
-/// Draws a restoration: mostly of one replica, and often to an image that is about as old as a checkpoint.
+/// Generates a restore fault, usually for one replica, and often with an image that is about one checkpoint interval
+/// old.
 fn draw_restore(rng: &mut Rng, until_ns: u64, replicas: usize) -> Fault {
     let some = if rng.permille(550) { 1 << rng.index(replicas) } else { rng.range(1, 1 << replicas) };
     let shutdown = [Shutdown::None, Shutdown::None, Shutdown::Crash, Shutdown::Clean][rng.index(4)];
@@ -113,7 +117,7 @@ fn draw_restore(rng: &mut Rng, until_ns: u64, replicas: usize) -> Fault {
     Fault { at, for_ns: rng.range(MS, oldest), kind: FaultKind::Restore(restore) }
 }
 
-/// Draws the faults of a run.
+/// Generates the faults of a run.
 pub(crate) fn draw(
     rng: &mut Rng,
     count: usize,

@@ -1,8 +1,8 @@
-//! Hashes of blocks in the simulator: a replica reads its blocks and tells a hash of each.
+//! Simulated block hashes: a replica reads its blocks and returns a hash of each.
 //!
-//! *What is checked.* A rebuild does not write a block to a replica which said, in the same words as a member, what it holds
-//! there, unless somebody wrote it since. That it writes *enough* is seen by what hosts read and by disks that must be equal
-//! in the end. One replica of some runs does not know the question.
+//! *Checks.* A rebuild does not copy a block to a replica that reported the same hash for it as an in-sync replica did,
+//! unless the block was written since. Host reads and the final comparison of the disks verify that the rebuild copies
+//! *enough*. In some runs, one replica does not support hash requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,16 +13,17 @@ use crate::engine::{COPY_QUEUE_DEPTH, Flight, Job, LegState, Process};
 use crate::faults::MS;
 use crate::world::{EngineRef, Event, REPLICAS, ToEngine, ToReplica, World, replica_id};
 
-/// What replicas told an engine of their blocks and nobody has written since.
+/// Block contents that replicas reported to an engine by hash and that have not been overwritten since.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
     values: BTreeMap<(u64, LegId), u64>,
-    /// When a block was last being written, as far as the engine knows: what was asked before says nothing of it.
+    /// Last time at which a block was being written, as far as the engine knows. Hashes requested before then are
+    /// stale.
     written: BTreeMap<(u64, LegId), u64>,
 }
 
 impl Told {
-    /// Blocks of a leg are being written (`until` is `u64::MAX`), or were until now.
+    /// Records that blocks of a leg are being written (`until` is `u64::MAX`), or that the write completed at `until`.
     pub(crate) fn changed(&mut self, leg: LegId, (lba, blocks): (u64, u32), until: u64) {
         for lba in lba..lba + u64::from(blocks) {
             self.values.remove(&(lba, leg));
@@ -30,7 +31,7 @@ impl Told {
         }
     }
 
-    /// Blocks were changed elsewhere, and will be here unless the leg has failed.
+    /// Records that blocks were written on another leg, and will be written on this one unless it has failed.
     fn outdate(&mut self, leg: LegId, (lba, blocks): (u64, u32), now: u64) {
         for lba in lba..lba + u64::from(blocks) {
             self.values.remove(&(lba, leg));
@@ -39,7 +40,7 @@ impl Told {
         }
     }
 
-    /// The answer to what a leg was asked at `sent`.
+    /// Records the response to a hash request that was sent at `sent`.
     fn learn(&mut self, leg: LegId, (lba, sent): (u64, u64), values: &[u64]) {
         for (lba, value) in (lba..).zip(values) {
             if self.written.get(&(lba, leg)).is_none_or(|until| *until < sent) {
@@ -48,7 +49,8 @@ impl Told {
         }
     }
 
-    /// One of these members told the same of this block, and none told otherwise, as they may in a region that awaits a resync.
+    /// Returns whether one of `members` reported the same contents for the block as `leg` did, and none reported
+    /// different contents. In-sync replicas may disagree in a region that awaits a resync.
     fn is_known(&self, lba: u64, leg: LegId, members: &[LegId]) -> bool {
         let Some(mine) = self.values.get(&(lba, leg)) else { return false };
         let all = (lba, LegId(0))..=(lba, LegId(u32::MAX));
@@ -58,8 +60,8 @@ impl Told {
 }
 
 impl Process {
-    /// A leg's connection is lost, and perhaps an answer with it: then whole windows may be copied. Or the leg has failed,
-    /// and gets no more writes.
+    /// Forgets a leg's hashes. Either its connection was lost, possibly with a response, so whole windows may be
+    /// copied, or the leg has failed and receives no more writes.
     pub(crate) fn forget_told(&mut self, leg: LegId) {
         let asked = self.io.values().any(|flight| flight.leg == leg && flight.hashes.is_some());
         self.told.values.retain(|(_, l), _| *l != leg && !asked);
@@ -75,12 +77,12 @@ fn hash(value: u64) -> [u8; HASH_BYTES] {
 }
 
 impl World {
-    /// A replica of a program that does not know the question.
+    /// Returns whether the replica simulates a data plane that does not support hash requests.
     fn is_hashless(&self, replica: usize) -> bool {
         self.scenario.seed % 4 == 3 && (self.scenario.seed / 4) % REPLICAS as u64 == replica as u64
     }
 
-    /// Asks a replica for hashes.
+    /// Requests hashes from a replica.
     pub(crate) fn hash_io(&mut self, me: EngineRef, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
@@ -105,7 +107,7 @@ impl World {
         );
     }
 
-    /// A replica has answered what it was asked: from which block on, and when.
+    /// Handles a replica's response to a hash request. `asked` is the request's first block and send time.
     pub(crate) fn hashes_done(
         &mut self,
         me: EngineRef,
@@ -122,7 +124,7 @@ impl World {
                 Input::Hashes { leg, io, data }
             }
             Err(error) => {
-                // Then whole windows may be copied.
+                // Without hashes, whole windows may be copied.
                 process.told = Told::default();
                 Input::LegDone { leg, io, result: Err(error) }
             }
@@ -130,7 +132,7 @@ impl World {
         self.feed_core(me, input);
     }
 
-    /// Blocks of a leg are changed.
+    /// Checks that a write to a leg does not copy blocks that the replica is known to have.
     pub(crate) fn check_told(&mut self, me: EngineRef, leg: LegId, payload: Payload, (lba, blocks): (u64, u32)) {
         let now = self.now;
         let copies = matches!(payload, Payload::Copy(CopySlot(slot)) if slot < COPY_QUEUE_DEPTH);
@@ -141,7 +143,7 @@ impl World {
         let members: Vec<LegId> = process.legs.iter().filter(|(_, l)| is_member(l)).map(|(id, _)| *id).collect();
         let vain = (lba..lba + u64::from(blocks)).find(|lba| copies && process.told.is_known(*lba, leg, &members));
         if matches!(payload, Payload::Host(_)) {
-            // A member that has failed does not get it, and holds what nobody wants then.
+            // A failed in-sync replica does not receive the write, so its contents become stale.
             process.legs.keys().for_each(|other| process.told.outdate(*other, (lba, blocks), now));
         }
         process.told.changed(leg, (lba, blocks), u64::MAX);

@@ -1,28 +1,31 @@
-//! What hosts did and saw, and whether one order of it explains every read.
+//! The history of host operations, and a linearizability checker for it.
 //!
-//! *What it is.* Each block is a register. Every write has a value of its own, so it is known which write each read
-//! saw. By the theorem of Gibbons and Korach such a history is linearisable exactly when the *zones* of its values
-//! fit: for a value, take the write and its reads; `f` is their earliest end, `s` their latest start. If `f < s` the
-//! register must have held the value during the whole of `[f, s]` (a forward zone); else there must be a moment in
-//! `[s, f]` at which it did (a backward zone). So: forward zones must not overlap one another, and no backward zone
-//! may lie wholly inside a forward one. That needs a sort and one pass, however many operations overlap.
+//! *What it is.* Each block is a register. Every write has a unique value, so it is known which write each read
+//! observed. By the theorem of Gibbons and Korach, such a history is linearizable if and only if the *zones* of its
+//! values are compatible. For a value, consider its write and its reads: `f` is their earliest end, and `s` their
+//! latest start. If `f < s`, the register must have held the value throughout `[f, s]` (a forward zone). Otherwise it
+//! must have held the value at some point in `[s, f]` (a backward zone). Forward zones must therefore not overlap, and
+//! no backward zone may lie entirely inside a forward zone. The check takes one sort and one pass, regardless of how
+//! many operations overlap.
 //!
-//! A write that was answered with an error has no end: it may take effect at any time after its start, or never. A
-//! write whose path was given up is *abandoned*: it took effect before that or never will (rule 17). Value 0 is what
-//! the blocks held before everything.
+//! A write that failed has no end: it may take effect at any time after its start, or never. A write whose path the
+//! host has left is *abandoned*: it took effect before that point or never will (rule 17). Value 0 is the initial
+//! content of the blocks.
 //!
-//! A *stray* is a write that an engine got after it was replaced. It must never be seen. Only when the record was lost
-//! and no newer engine has written a superblock may the recovery go on with what the old one wrote: then a stray is a
-//! write without an end that took effect before every write that began later and was acknowledged or read.
+//! A *stray* is a write that an engine received after it was superseded. It must never be observed, with one exception:
+//! if the membership record was lost and no newer engine has written a superblock, recovery may continue from the old
+//! engine's writes. A stray is then a write without an end that took effect before every write that began later and was
+//! acknowledged or read.
 //!
-//! A value is *revived* when a rollback that holds it goes undetected. That counts as a new write of the value, without an end.
+//! A value is *revived* when a rollback to an image that contains it goes undetected. This counts as a new write of the
+//! value, without an end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A moment: a counter over all starts and ends, never the same twice.
+/// A logical timestamp: a counter that increases with every start and end of an operation.
 pub type Stamp = u64;
 
-/// The first moment any operation may have.
+/// The earliest timestamp that an operation may have.
 pub const FIRST_STAMP: Stamp = 2;
 
 const NEVER: Stamp = Stamp::MAX;
@@ -31,15 +34,15 @@ const NEVER: Stamp = Stamp::MAX;
 struct Value {
     write_start: Stamp,
     write_end: Stamp,
-    /// Earliest end of write and reads.
+    /// Earliest end of the write and its reads.
     first_end: Stamp,
-    /// Latest start of write and reads.
+    /// Latest start of the write and its reads.
     last_start: Stamp,
     reads: u32,
-    /// When the host gave the write's path up.
+    /// Time at which the host abandoned the write's path.
     abandoned: Stamp,
     stray: bool,
-    /// A flush has covered it.
+    /// A flush has covered the write.
     durable: bool,
 }
 
@@ -47,22 +50,23 @@ struct Value {
 #[derive(Debug, Default)]
 pub struct History {
     blocks: BTreeMap<u64, BTreeMap<u64, Value>>,
-    /// What blocks held at first is not known: the first read tells.
+    /// The initial contents of the blocks are unknown. The first read of each block determines them.
     restarted: bool,
-    /// After a power loss: what each block may have held at first. Without an entry, anything.
+    /// After a power loss: the possible initial values of each block. A block without an entry may have any value.
     survivors: BTreeMap<u64, BTreeSet<u64>>,
-    /// Strays that must not be seen: block, value, when they were sent, and the epoch of the engine that got them.
+    /// Strays that must not be observed: block, value, send time, and epoch of the receiving engine.
     strays: Vec<(u64, u64, Stamp, u64)>,
-    /// By block and value: when it was revived last. Reads from then on count for [`revived_as`] that moment.
+    /// Per block and value: the time of the last revival. Later reads are attributed to the value that [`revived_as`]
+    /// returns for that time.
     revived: BTreeMap<(u64, u64), Stamp>,
 }
 
-/// Why a block's history has no order.
+/// A linearizability violation in the history of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contradiction {
-    /// The block.
+    /// The affected block.
     pub block: u64,
-    /// What is wrong.
+    /// Description of the violation.
     pub what: String,
 }
 
@@ -72,7 +76,7 @@ impl std::fmt::Display for Contradiction {
     }
 }
 
-/// A value that stood before everything.
+/// The initial value of a block, written before all operations.
 const INITIAL: Value = Value {
     write_start: 0,
     write_end: 1,
@@ -84,13 +88,13 @@ const INITIAL: Value = Value {
     durable: false,
 };
 
-/// The value under which a revival is kept; no host writes such a one.
+/// Returns the value that represents a revival at `at`. No host writes such a value.
 fn revived_as(at: Stamp) -> u64 {
     1 << 62 | at
 }
 
 impl History {
-    /// Begins anew: whatever blocks hold is what they held before everything, but one value each.
+    /// Resets the history. Each block has a single initial value, which may be anything.
     pub fn restart(&mut self) {
         self.blocks.clear();
         self.survivors.clear();
@@ -99,8 +103,8 @@ impl History {
         self.restarted = true;
     }
 
-    /// Begins again after all replicas have lost their caches: each block holds one value that was written to it, and that no
-    /// durable write had replaced.
+    /// Resets the history after all replicas have lost their caches. Each block has one of the values that were written
+    /// to it and not replaced by a durable write.
     pub fn restart_after_power_loss(&mut self, blocks: u64) {
         let survivors = (0..blocks).filter_map(|block| Some((block, self.survivors_of(block)?))).collect();
         let strays = std::mem::take(&mut self.strays);
@@ -122,13 +126,13 @@ impl History {
         Some(survivors)
     }
 
-    /// A flush that began at `start` was acknowledged.
+    /// Records that a flush that began at `start` was acknowledged.
     pub fn flushed(&mut self, start: Stamp) {
         let values = self.blocks.values_mut().flat_map(BTreeMap::values_mut);
         values.filter(|v| v.write_start > 0 && v.write_end < start).for_each(|v| v.durable = true);
     }
 
-    /// An undetected rollback may bring a value back from now on, once.
+    /// Allows an undetected rollback to bring a value back once, from `at` onwards.
     pub fn revive(&mut self, block: u64, value: u64, at: Stamp) {
         self.revived.insert((block, value), at);
         self.write_begins(block, revived_as(at), at);
@@ -140,7 +144,7 @@ impl History {
         values.get_mut(&value)
     }
 
-    /// A write of a new value begins.
+    /// Records the start of a write with a new value.
     pub fn write_begins(&mut self, block: u64, value: u64, at: Stamp) {
         self.value(block, 0);
         if let Some(values) = self.blocks.get_mut(&block) {
@@ -149,13 +153,13 @@ impl History {
         }
     }
 
-    /// An engine of this epoch, which was replaced, is given a write.
+    /// Records a write that is sent to the superseded engine of `epoch`.
     pub fn stray_begins(&mut self, block: u64, value: u64, at: Stamp, epoch: u64) {
         self.strays.push((block, value, at, epoch));
     }
 
-    /// The record was lost and recovered from superblocks, the newest of which has `epoch`. Strays of that engine may be seen;
-    /// those of older engines never.
+    /// Records that the membership record was lost and recovered from superblocks, the newest of which has `epoch`.
+    /// Strays of that engine may now be observed, but those of older engines may not.
     pub fn record_recovered(&mut self, epoch: u64) {
         for (block, value, at, _) in std::mem::take(&mut self.strays).into_iter().filter(|stray| stray.3 >= epoch) {
             self.write_begins(block, value, at);
@@ -165,7 +169,7 @@ impl History {
         }
     }
 
-    /// The write of a value was acknowledged.
+    /// Records that the write of a value was acknowledged.
     pub fn write_ends(&mut self, block: u64, value: u64, at: Stamp) {
         if let Some(v) = self.value(block, value) {
             v.write_end = at;
@@ -173,22 +177,22 @@ impl History {
         }
     }
 
-    /// The write's path was given up: it has taken effect by now or never will.
+    /// Records that the write's path was abandoned: the write has already taken effect or never will.
     pub fn write_abandoned(&mut self, block: u64, value: u64, at: Stamp) {
         if let Some(v) = self.value(block, value) {
             v.abandoned = v.abandoned.min(at);
         }
     }
 
-    /// A read returned a value.
+    /// Records that a read returned a value.
     ///
     /// # Errors
-    /// A value that nobody has begun to write by then.
+    /// Fails if no write of that value had begun when the read ended.
     pub fn read(&mut self, block: u64, value: u64, start: Stamp, end: Stamp) -> Result<(), Contradiction> {
         self.value(block, 0);
         let value = match self.revived.get(&(block, value)) {
             Some(at) if *at < start => revived_as(*at),
-            Some(at) if *at < end => return Ok(()), // It may have seen the value before or after its revival.
+            Some(at) if *at < end => return Ok(()), // The read may have observed the value before or after its revival.
             _ => value,
         };
         let survived = self.survivors.get(&block).is_none_or(|survivors| survivors.contains(&value));
@@ -212,7 +216,7 @@ impl History {
     /// Checks every block.
     ///
     /// # Errors
-    /// The first block without an order that explains its reads.
+    /// Returns the first block whose history is not linearizable.
     pub fn check(&self) -> Result<(), Contradiction> {
         self.blocks.iter().try_for_each(|(block, values)| check_block(*block, values))
     }
@@ -409,7 +413,7 @@ mod tests {
         fn zones_agree_with_brute_force(
             shape in proptest::collection::vec((any::<bool>(), 0usize..3, 0u64..1000, 1u64..400), 1..7),
         ) {
-            // Distinct moments: scale by the count and add the index.
+            // Scale by the count and add the index, so that all timestamps are distinct.
             let n = shape.len() as u64 * 2;
             let mut ops = Vec::new();
             let mut written = vec![0u64];

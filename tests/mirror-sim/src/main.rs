@@ -1,38 +1,39 @@
-//! `mirror-sim`: runs the simulator over a range of seeds.
+//! `engine-sim`: runs the simulator over a range of seeds.
 //!
-//! Exits with 0 when all pass, else with 1 after printing the first failing seed and a smaller run that fails too.
+//! Exits with 0 if all seeds pass. Otherwise it prints the first failing seed and a minimized failing run, and exits
+//! with 1.
 
 use std::process::ExitCode;
 
 use clap::Parser;
 use mirror_sim::{ModelBug, Outcome, Scenario, run, shrink};
 
-/// Runs the mirror core on simulated disks, networks, clocks and an arbiter.
+/// Run the mirror state machine against simulated disks, networks, clocks and a membership store.
 #[derive(Debug, Parser)]
 #[command(name = "mirror-sim", version)]
 struct Args {
-    /// Seeds: a range `A..B` (without B) or one number.
+    /// Seeds to run: a single number, or a range `A..B` that excludes B.
     #[arg(long, default_value = "0..2000", value_parser = parse_seeds)]
     seeds: std::ops::Range<u64>,
-    /// Print one line per event: time in milliseconds, who, what.
+    /// Print one line per event: time in milliseconds, component and action.
     #[arg(long)]
     trace: bool,
-    /// Most host commands of a run.
+    /// Maximum number of host commands per run.
     #[arg(long, default_value_t = 600)]
     ops: u32,
-    /// Do not look at the write-intent bits on the disks, only at what hosts see.
+    /// Skip the checks of on-disk write-intent bitmaps, and check only what hosts observe.
     #[arg(long)]
     no_check_bits: bool,
-    /// Do not look for a smaller failing run.
+    /// Do not minimize a failing run.
     #[arg(long)]
     no_shrink: bool,
-    /// Go on after a seed that fails; only say which ones do, and how.
+    /// Continue after a failing seed, and print only the seed and its violation.
     #[arg(long)]
     keep_going: bool,
-    /// Break one rule in the surroundings of the core on purpose, by the name of the switch.
+    /// Name of a bug to inject into the simulated environment of the mirror.
     #[arg(long, value_parser = parse_model_bug)]
     model_bug: Option<ModelBug>,
-    /// Break one rule in the core on purpose, by the name of the switch.
+    /// Name of a bug to inject into the mirror state machine.
     #[cfg(feature = "planted-bugs")]
     #[arg(long, value_parser = parse_bug)]
     bug: Option<mirror_core::PlantedBug>,

@@ -1,10 +1,11 @@
-//! The manager: decides where the volume is open, and walks a run through its phases.
+//! The simulated manager: decides where the volume is open, and drives a run through its phases.
 //!
-//! *What it is.* The control plane in its smallest form: opens the volume somewhere, notices that an engine is dead,
-//! stopped or silent, opens it elsewhere. It may be wrong about the old engine; safety must not depend on it.
+//! *What it is.* A minimal control plane. It opens the volume on a node, notices when the engine is dead, stopped or
+//! unresponsive, and opens the volume on another node. It may be wrong about the old engine, so safety must not depend
+//! on it.
 //!
-//! *Phases.* Faults ─▶ Settle (all commands answered, all replicas in sync) ─▶ Verify (every block is read) ─▶ Close
-//! (clean, replicas byte-equal) ─▶ Reopen (read again) ─▶ Done.
+//! *Phases.* Faults ─▶ Settle (all commands completed, all replicas in sync) ─▶ Verify (every block is read) ─▶ Close
+//! (clean, replicas identical) ─▶ Reopen (read again) ─▶ Done.
 
 use mirror_core::{LegId, Op};
 
@@ -31,18 +32,18 @@ pub(crate) struct Manager {
     pub(crate) active: Option<EngineRef>,
     opening: Option<EngineRef>,
     doubts: bool,
-    /// The engine that was asked to close, and when that is given up and it is ended.
+    /// The engine that was asked to close, and the deadline after which it is killed.
     closing: Option<(EngineRef, u64)>,
     phase: Phase,
-    /// It does nothing until then (rule 23).
+    /// The manager is unavailable until this time (rule 23).
     pub(crate) away_until: u64,
 }
 
-/// How long an orderly close may take. A frozen volume cannot close by itself.
+/// Timeout of a clean close. A frozen volume cannot close by itself.
 const CLOSE_NS: u64 = 1500 * MS;
 
 impl Manager {
-    /// The manager thinks that the active engine is dead.
+    /// Makes the manager suspect that the active engine is dead.
     pub(crate) fn doubt(&mut self) {
         self.doubts = true;
     }
@@ -68,7 +69,7 @@ impl World {
             self.kill_engine(engine);
         }
         if let Some(opening) = self.manager.opening {
-            // One that is paused for long, or dead, is given up.
+            // Abandon an opening engine that is paused or dead.
             if self.process(opening).is_none() || self.is_paused(opening.node) {
                 self.manager.opening = None;
             } else {
@@ -109,8 +110,8 @@ impl World {
         if self.manager.opening == Some(engine) {
             self.manager.opening = None;
         }
-        // Hosts follow the newest engine. One that the manager gave up while it opened may become ready late; when a
-        // newer one is there already, it is an old engine from the start.
+        // Hosts follow the newest engine. An engine that the manager abandoned during its open may become ready late.
+        // If a newer engine exists by then, the late one is superseded from the start.
         let epoch = |w: &Self, e: EngineRef| w.process_ref(e).map(|p| p.epoch);
         let newest = self.manager.active.and_then(|a| epoch(self, a)).is_none_or(|a| Some(a) < epoch(self, engine));
         if newest {
@@ -152,11 +153,12 @@ impl World {
         }
     }
 
-    /// The engine says that hosts must detach: acknowledged writes may be lost with the power of all members (rule 1).
-    /// Hosts start anew and remember nothing. False when that is a violation.
+    /// Handles an engine's report that hosts must detach, because all in-sync replicas lost power and acknowledged
+    /// writes may be lost (rule 1). The hosts restart without any state. Returns false if the report is a violation.
     pub(crate) fn hosts_refused(&mut self, members: &[usize]) -> bool {
         let lost_cache = |r: &usize| self.replicas[*r].media.volatile && self.replicas[*r].lost_power;
-        // A rolled-back member is never read (rule 24), so it does not make up for the caches that the others have lost.
+        // A rolled-back replica is never read (rule 24), so it does not compensate for the caches that the others have
+        // lost.
         let is_unread = |r: &usize| self.replicas[*r].past.is_known_rollback() && members.iter().any(lost_cache);
         let spared = members.iter().find(|r| !lost_cache(r) && !is_unread(r));
         if let Some(r) = spared {
@@ -170,8 +172,8 @@ impl World {
         true
     }
 
-    /// An engine acknowledges a write. Once it has resynchronized its members and hosts have detached, their superblocks say that
-    /// no earlier power loss matters any more.
+    /// Called when an engine acknowledges a write. Once it has resynchronized its in-sync replicas and hosts have
+    /// detached, the superblocks record that earlier power losses no longer matter.
     pub(crate) fn note_relied_on(&mut self, me: EngineRef) {
         if !self.replicas.iter().any(|r| r.lost_power) {
             return;
@@ -192,7 +194,7 @@ impl World {
         }
     }
 
-    /// A replica is rebuilt while hosts are still refused: it has no more than its sources.
+    /// A replica that is rebuilt while hosts are still rejected lacks the same writes as its sources.
     pub(crate) fn note_rebuilt(&mut self, me: EngineRef, leg: LegId) {
         let Some(process) = self.process_ref(me) else { return };
         if let (Job::Serving(core), Some(state)) = (&process.job, process.legs.get(&leg).copied()) {
@@ -200,12 +202,12 @@ impl World {
         }
     }
 
-    /// Whether hosts only read back what they have written.
+    /// Returns whether the run is in a phase in which hosts only read back their data.
     pub(crate) fn is_verifying(&self) -> bool {
         matches!(self.manager.phase, Phase::Verify | Phase::Reverify)
     }
 
-    /// An operator has to say which history goes on; the run ends here.
+    /// Ends the run because an operator must decide which history to continue.
     pub(crate) fn operator_asked(&mut self) {
         self.trace(|| "an operator is asked".to_owned());
         self.manager.phase = Phase::Done;
@@ -215,7 +217,8 @@ impl World {
         self.manager.closing = None;
         self.restore_after_close();
         if self.manager.phase == Phase::Closing && self.manager.active == Some(engine) {
-            // A late answer to what was sent before the faults ended may have cost a member: once more.
+            // A late response to a request from before the last fault may have ejected a replica. In that case, settle
+            // again.
             let complete = self.arbiter.record.in_sync.len() == REPLICAS;
             if complete {
                 self.check_closed();
@@ -224,7 +227,7 @@ impl World {
         }
     }
 
-    /// After an orderly close all members are equal.
+    /// Checks that all in-sync replicas are identical after a clean close.
     fn check_closed(&mut self) {
         self.check_snapshots();
         let record = &self.arbiter.record;
@@ -232,7 +235,7 @@ impl World {
             let what = format!("closed, but the record is {record:?}");
             self.fail(what);
         }
-        // What lies behind the volume's end is nobody's.
+        // Blocks beyond the end of the volume are unspecified.
         let size = usize::try_from(self.arbiter.record.size_blocks).unwrap_or(usize::MAX);
         for r in 1..REPLICAS {
             let (a, b) = (&self.replicas[0].media.blocks()[..size], &self.replicas[r].media.blocks()[..size]);
@@ -252,12 +255,12 @@ impl World {
                 self.read_all();
                 Phase::Verify
             }
-            // The record must come to protect the last write without a close.
+            // The record's checkpoints must catch up with the last write even without a close.
             Phase::Verify if idle && self.is_settled() && self.unprotected(&self.arbiter.record).is_none() => {
                 self.close_active();
                 Phase::Closing
             }
-            // It stopped instead of closing, or another one took over: once more.
+            // The engine stopped instead of closing, or another one took over. Settle again.
             Phase::Closing if !self.is_serving() || self.manager.closing.map(|c| c.0) != self.manager.active => {
                 Phase::Settle
             }
@@ -297,7 +300,7 @@ impl World {
         }
     }
 
-    /// For a run that got stuck.
+    /// Describes the state of a run that is stuck.
     pub(crate) fn describe(&mut self) -> String {
         let phase = self.manager.phase;
         let ops: Vec<String> = self.ops.iter().map(|(id, o)| format!("{}:{:?}@{:?}", id.0, o.op, o.sent_to)).collect();

@@ -1,9 +1,10 @@
-//! Meta areas in the simulator: their I/O between engine and replica, and what the disks must say about it.
+//! Simulated metadata areas: their I/O between engine and replica, and checks of their on-disk state.
 //!
-//! *What is checked.* Nothing is acknowledged by a record that the members' superblocks do not carry (rule 6). Data of a write is sent only when the bits of its regions are set on the disks of all recorded
-//! members (rules 9 and 18). A bit is cleared only when all members have flushed the region. Only regions whose bit was
-//! set on a member when the engine opened, or when a member reconnected, are made equal. With `check_bits` off none of this is looked at: then only
-//! what hosts read tells.
+//! *Checks.* No write is acknowledged under a membership record that is missing from the superblocks of its in-sync
+//! replicas (rule 6). Write data is sent only when the write-intent bits of its regions are set on the disks of all
+//! recorded in-sync replicas (rules 9 and 18). A bit is cleared only when all in-sync replicas have flushed the region.
+//! A region is resynchronized only if its bit was set on an in-sync replica when the engine opened the volume or a
+//! replica reconnected. With `check_bits` off, the bitmap checks are skipped, and only host reads reveal such errors.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::replica::{DiskIo, Replica};
 use crate::world::{ConnId, EngineRef, OPENER_IO, ToEngine, ToReplica, World, layout, replica_id, replica_index};
 
 impl World {
-    /// Sends I/O on a meta area.
+    /// Sends an I/O to a replica's metadata area.
     pub(crate) fn meta_io(&mut self, me: EngineRef, leg: LegId, io: Option<IoId>, op: MetaOp) {
         let Some(process) = self.process(me) else { return };
         let epoch = process.epoch;
@@ -25,7 +26,7 @@ impl World {
             if serving {
                 self.fail(format!("the core sends to the meta area of {leg:?}, which it was told is lost"));
             }
-            return; // The opener waits for an answer until its deadline.
+            return; // The opener waits for a response until its deadline.
         };
         if !state.meta {
             return self.fail(format!("{leg:?} has no meta area, but is asked for it"));
@@ -59,7 +60,7 @@ impl World {
         }
         let Some(io) = io else {
             if matches!(result, Err(LegError::Gone)) {
-                return; // As above.
+                return; // `conn_lost` has already notified the opener.
             }
             let result = result.map_err(|_| MetaUnreadable).inspect(|slots| self.superblock_read(me, slots));
             return self.feed_opener(me, OpenInput::MetaRead { leg, result });
@@ -67,7 +68,7 @@ impl World {
         match result {
             Err(LegError::Gone) => {}
             Ok(data) if reads => {
-                self.rots.replays = true; // The superblock of a leg that is back may be what its replay waits for.
+                self.rots.replays = true; // The replay to a reconnected leg may be waiting for this superblock.
                 self.feed_core(me, Input::MetaRead { leg, io, data });
                 self.rots.replays = false;
             }
@@ -75,7 +76,8 @@ impl World {
         }
     }
 
-    /// Rule 18: when data goes out, every member's bits say so already (and a joiner's, rule 9).
+    /// Checks that the write-intent bits are set on every in-sync replica before data is sent (rule 18). The same
+    /// applies to a rebuild target (rule 9).
     pub(crate) fn check_bits(&mut self, me: EngineRef, (lba, blocks): (u64, u32)) {
         let Some(process) = self.process_ref(me) else { return };
         if !process.keeps_bits || self.arbiter.hold || process.epoch != self.arbiter.record.epoch {
@@ -94,13 +96,14 @@ impl World {
         }
     }
 
-    /// Rule 6: nothing is acknowledged by a record that the superblocks of its members do not carry.
+    /// Checks that no write is acknowledged under a membership record that is missing from the superblocks of its
+    /// in-sync replicas (rule 6).
     pub(crate) fn check_carried(&mut self, me: EngineRef) {
         let Some(process) = self.process(me).filter(|p| p.keeps_bits) else { return };
         let Job::Serving(core) = &process.job else { return };
         let config = core.config();
         if process.carried == Some(config.config_number) {
-            return; // Superblocks never fall back.
+            return; // Superblocks never regress.
         }
         let number = config.config_number;
         process.carried = Some(number);
@@ -108,7 +111,7 @@ impl World {
         let leaving: Vec<usize> = leaving.iter().filter_map(|l| process.legs.get(l)).map(|l| l.replica).collect();
         let stays = |r: &usize| !leaving.contains(r);
         let members: Vec<usize> = config.in_sync.iter().map(replica_index).filter(stays).collect();
-        // The engine may pass on old answers of a replica that has been deleted or restored since.
+        // The engine may forward old responses from a replica that has since been deleted or restored.
         let carries =
             |r: &Replica| r.past.image.is_some() || r.superblock().is_some_and(|s| s.record.config_number >= number);
         let without = members.iter().find(|m| self.replicas[**m].has_meta() && !carries(&self.replicas[**m]));
@@ -117,12 +120,12 @@ impl World {
         }
     }
 
-    /// Only regions that may differ are made equal, not the whole volume.
+    /// Checks that a resync copies only dirty regions rather than the whole volume.
     pub(crate) fn check_copy(&mut self, me: EngineRef, slot: CopySlot, (lba, blocks): (u64, u32)) {
         let Some(process) = self.process_ref(me) else { return };
         let scrubs = matches!(&process.job, Job::Serving(core) if slot.0 + 1 == core.copy_slots());
         if slot.0 <= COPY_QUEUE_DEPTH || scrubs {
-            return; // The copy of a rebuild, the repair of a failed write, or that of a block that has rotten.
+            return; // This is a rebuild copy, or the repair of a failed write or a corrupted block.
         }
         let (first, last) = layout().regions_of(lba, blocks);
         if let Some(region) = (first..=last).find(|r| !process.inherited.contains(r)) {
@@ -130,7 +133,8 @@ impl World {
         }
     }
 
-    /// A meta area's I/O is executed. Whoever clears a bit has had the region flushed on every member.
+    /// Executes an I/O on a metadata area, and checks that a bit is cleared only after its region was flushed on every
+    /// in-sync replica.
     pub(crate) fn meta_done(&mut self, r: usize, io: &DiskIo, op: &MetaOp) {
         let geometry = layout();
         let before = self.replicas[r].bits(&geometry);

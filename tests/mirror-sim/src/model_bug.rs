@@ -1,41 +1,41 @@
-//! Rules that the simulated surroundings of the core can break on purpose.
+//! Bugs that can be injected into the simulated environment of the mirror.
 //!
-//! *What it is.* `mirror_core::PlantedBug` breaks rules that the core and the opener keep. Other rules are kept by what
-//! is around them: replicas, target sessions, the runner, the agents. Their models here can break those, to show that
-//! the checks notice it.
+//! *What it is.* `mirror_core::PlantedBug` breaks rules that the mirror state machine and the opener enforce. Other
+//! rules are enforced by replicas, target sessions, the driver and the agents. The models of these components can break
+//! those rules, to show that the checks detect it.
 
 mirror_core::planted_bugs! {
-    /// A rule that a model breaks.
+    /// A bug that is injected into a simulated component.
     pub enum ModelBug {
-        /// Hosts that may hold acknowledged writes which no copy has are served on.
+        /// Hosts continue to be served although writes acknowledged to them may be missing from every replica.
         Rule01HostsStay,
-        /// The runner takes the payload from the guest's buffer for each leg anew.
+        /// The driver reads the payload from the guest's buffer again for each leg.
         Rule04CaptureAgain,
-        /// A replica takes a deallocation for a hint: some blocks keep what they held.
+        /// A replica treats deallocation as a hint, so some blocks keep their old contents.
         Rule05UnmapIsAHint,
-        /// A record that was rebuilt goes on under the old lineage.
+        /// A reconstructed membership record keeps the old lineage.
         Rule11SameLineage,
-        /// A replica grants a new session while the disk still works on the old one's I/O.
+        /// A replica grants a new session while I/O of the old one is still in flight on the disk.
         Rule13NoDrain,
-        /// A replica answers a promote before the epoch is durable: a restart forgets it.
+        /// A replica acknowledges a fencing request before the epoch is durable, so a restart loses the epoch.
         Rule14EpochForgotten,
-        /// The clock of an engine stands still while its machine is suspended.
+        /// An engine's clock stops while its machine is suspended.
         Rule16ClockStops,
-        /// An agent takes all older engines for dead when the last owner in the record is.
+        /// An agent assumes that all older engines are dead if the last owner in the record is dead.
         Rule16LastOwnerDead,
-        /// The target still executes what arrives late on a connection that its host has replaced.
+        /// The target executes commands that arrive late on a connection that the host has replaced.
         Rule17LateCommands,
-        /// A replica serves the head of a revert as soon as it has made it.
+        /// A replica serves the new head of a revert as soon as it has created it.
         Rule19RevertAtOnce,
-        /// A restored arbiter serves at once.
+        /// A restored membership store serves requests immediately, without a recovery hold.
         Rule21NoHold,
-        /// The recovery reads replicas that an old engine still writes to.
+        /// Recovery reads replicas that an old engine is still writing to.
         Rule21ReadUnfenced,
-        /// An agent deletes the data of a replica as soon as it is asked to.
+        /// An agent deletes a replica's data as soon as that is requested.
         Rule22DeleteAtOnce,
-        /// A replica deletes the head that a revert has left before anything carries the new one.
+        /// After a revert, a replica deletes the old head before its superblock records the new one.
         Rule22OldHeadDeletedAtOnce,
-        /// Engines have the manager swap for them, which may be away.
+        /// Engines route membership updates through the manager, which may be unavailable.
         Rule23ManagerSwaps,
         /// The agent does not copy confirmed checkpoints to the membership record while the volume is open.
         Rule24RecordNotRefreshed,

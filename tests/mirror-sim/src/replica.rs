@@ -1,7 +1,8 @@
-//! A replica: a disk of block values, a durable `(epoch, instance)`, and the gate for sessions (rules 13 and 14).
+//! A simulated replica: a disk of block values, a durable `(epoch, instance)`, and session admission (rules 13 and 14).
 //!
-//! *Invariants.* I/O is executed only for the current session. A new session, also of the same engine, first ends
-//! the old one and waits until its I/O on the disk is finished. After a restart nobody is allowed until a promote.
+//! *Invariants.* Only I/O of the current session is executed. A new session, even of the same engine, first ends the
+//! old one and waits for its disk I/O to drain. After a restart, no engine is admitted until the replica is fenced
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::rollback::Past;
 use crate::space::Shortage;
 use crate::world::{ConnId, EngineRef, layout};
 
-/// I/O that the disk is working on.
+/// An I/O that is in flight on the disk.
 #[derive(Debug, Clone)]
 pub(crate) struct DiskIo {
     pub(crate) key: u64,
@@ -30,26 +31,26 @@ pub(crate) struct DiskIo {
     pub(crate) op: Op,
     pub(crate) lba: u64,
     pub(crate) data: Vec<u64>,
-    /// It writes from a copy buffer.
+    /// The I/O writes from a copy buffer.
     pub(crate) is_copy: bool,
-    /// It is for the meta area; `op`, `lba` and `data` mean nothing then.
+    /// Set for an I/O to the metadata area, in which case `op`, `lba` and `data` are unused.
     pub(crate) meta: Option<MetaOp>,
 }
 
-/// What is on a disk after its data was deleted: nothing that any host wrote.
+/// Value of every block after a replica's data was deleted. No host writes this value.
 pub(crate) const WIPED: u64 = (1 << 51) + 1;
 
-/// Bytes that the disk writes at once, whatever happens.
+/// Atomic write unit of the disk, in bytes.
 const SECTOR: usize = 512;
 
-/// A request for a session that waits for the old one's I/O.
+/// A session request that is waiting for the old session's I/O to drain.
 #[derive(Debug, Clone)]
 pub(crate) struct Attach {
     pub(crate) from: EngineRef,
     pub(crate) rpc: u64,
-    /// `Some` for a session, `None` for a promote alone.
+    /// `Some` for a session request, `None` for fencing only.
     pub(crate) conn: Option<ConnId>,
-    /// Epoch, and what is to be served.
+    /// Epoch of the requesting engine.
     pub(crate) epoch: Epoch,
     pub(crate) serve: Serve,
 }
@@ -58,25 +59,25 @@ pub(crate) struct Attach {
 pub(crate) struct Replica {
     pub(crate) up: bool,
     pub(crate) media: Disk,
-    /// What it has taken, by name.
+    /// The replica's snapshots by ID.
     pub(crate) snapshots: BTreeMap<SnapshotId, Disk>,
-    /// The head that `media` is, and those beside it.
+    /// ID of the head in `media`. The other heads are in `heads`.
     pub(crate) head: Option<HeadId>,
     pub(crate) heads: BTreeMap<Option<HeadId>, SpareHead>,
-    /// Starts of its machine; part of the name of its instance (rule 1).
+    /// Number of times that the machine has booted. It is part of the boot ID (rule 1).
     pub(crate) starts: u32,
-    /// The meta area; empty when the replica has none.
+    /// The metadata area, or empty if the replica has none.
     pub(crate) meta: Vec<u8>,
-    /// It may lack acknowledged writes: its machine has lost power since an engine last relied on it.
+    /// The replica may lack acknowledged writes, because its machine has lost power since an engine last relied on it.
     pub(crate) lost_power: bool,
     pub(crate) past: Past,
     /// Regions written since the last flush.
     pub(crate) unflushed: BTreeSet<u32>,
     pub(crate) epoch: Epoch,
     pub(crate) instance: Option<EngineIncarnation>,
-    /// The highest epoch it ever admitted, whatever it remembers; for the check alone.
+    /// Highest epoch ever admitted, even if the replica has forgotten it. Used only for checking.
     pub(crate) admitted_max: Epoch,
-    /// Promoted since the last start.
+    /// The replica has been fenced since its last start.
     pub(crate) allowed: bool,
     pub(crate) session: Option<(ConnId, EngineRef)>,
     pub(crate) disk: Vec<DiskIo>,
@@ -88,10 +89,10 @@ pub(crate) struct Replica {
     pub(crate) shortage: Shortage,
 }
 
-/// Answer to a request for a session or a promote.
+/// Response to a session or fencing request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Wait for the disk, then yes.
+    /// The request is granted once the disk has drained.
     Draining,
     /// A newer epoch exists.
     Fenced,
@@ -125,7 +126,7 @@ impl Replica {
         }
     }
 
-    /// Raises the epoch, or accepts the same engine again; ends the session that there is.
+    /// Raises the epoch or readmits the same engine, and ends the current session.
     pub(crate) fn admit(&mut self, epoch: Epoch, instance: &EngineIncarnation) -> Admission {
         let same = epoch == self.epoch && self.instance.as_ref() == Some(instance);
         if epoch < self.epoch || (epoch == self.epoch && !same) {
@@ -138,7 +139,7 @@ impl Replica {
         Admission::Draining
     }
 
-    /// Executes an I/O whose time on the disk is over.
+    /// Executes an I/O whose disk latency has elapsed.
     pub(crate) fn execute(
         &mut self,
         io: &DiskIo,
@@ -163,7 +164,7 @@ impl Replica {
                 } else {
                     None
                 };
-                // A write that fails may have been done in part.
+                // A failed write may have been partially applied.
                 let durable = io.op == Op::Write { fua: true };
                 if error.is_none() && (from..to).any(|at| self.shortage.rejects(now, at)) {
                     return self.store_what_fits(io, now, durable, rng).map(|()| Vec::new());
@@ -174,7 +175,8 @@ impl Replica {
         }
     }
 
-    /// A host's change ends at some point; a copy writes every block that it can, and needs no space for equal ones.
+    /// A host write is applied partially. A copy writes every block that it can, and needs no space for blocks that are
+    /// already identical.
     fn store_what_fits(&mut self, io: &DiskIo, now: u64, durable: bool, rng: &mut Rng) -> Result<(), LegError> {
         let mut result = Ok(());
         for (at, value) in (io.lba as usize..).zip(&io.data) {
@@ -199,12 +201,12 @@ impl Replica {
         Checkpoint::of(self.superblock().as_ref())
     }
 
-    /// Its newest superblock.
+    /// Returns the newest superblock.
     pub(crate) fn superblock(&self) -> Option<Superblock> {
         newest_superblock(self.meta.get(..SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES)?)
     }
 
-    /// Its data is deleted; what comes back under the name is an empty disk.
+    /// Deletes the replica's data, leaving an empty disk under the same name.
     pub(crate) fn wipe(&mut self) {
         self.session = None;
         self.attaching.clear();
@@ -219,13 +221,13 @@ impl Replica {
         }
     }
 
-    /// What it tells of itself to whoever promotes or attaches.
+    /// Returns the facts that the replica reports in response to a fencing or session request.
     pub(crate) fn facts(&self) -> ReplicaFacts {
         let instance = format!("start-{}", self.starts);
         ReplicaFacts { meta: self.has_meta(), volatile: self.media.volatile, instance }
     }
 
-    /// The machine loses power: the process dies, and what was cached is gone.
+    /// Simulates a power loss: the process crashes, and cached writes may be lost.
     pub(crate) fn lose_power(&mut self, rng: &mut Rng) {
         self.crash(rng);
         self.starts += 1;
@@ -241,13 +243,13 @@ impl Replica {
         !self.meta.is_empty()
     }
 
-    /// What its bits say to whoever reads them now.
+    /// Returns the current on-disk write-intent bitmap.
     pub(crate) fn bits(&self, geometry: &Geometry) -> RegionBits {
         let start = usize::try_from(geometry.bits_start()).unwrap_or(0) * META_BLOCK_BYTES;
         decode_bits(geometry, self.meta.get(start..).unwrap_or_default()).0
     }
 
-    /// Executes an I/O on the meta area whose time is over. Reads return bytes.
+    /// Executes a metadata I/O whose disk latency has elapsed. A read returns the bytes.
     pub(crate) fn execute_meta(&mut self, op: &MetaOp, now: u64, rng: &mut Rng) -> Result<Arc<[u8]>, LegError> {
         match op {
             MetaOp::Read { .. } if now < self.read_errors_until => Err(LegError::Media),
@@ -256,7 +258,7 @@ impl Replica {
                 let bytes = self.meta.get(from..from + *blocks as usize * META_BLOCK_BYTES);
                 bytes.map(Arc::from).ok_or(LegError::Other)
             }
-            // Pages of checksums lie behind the rest, and are optional.
+            // Checksum pages follow the other metadata and are optional.
             MetaOp::Write { block, .. } if self.shortage.rejects_metadata(now) && *block < layout().blocks() => {
                 Err(LegError::NoSpace)
             }
@@ -268,7 +270,7 @@ impl Replica {
         }
     }
 
-    /// A write that is cut off mixes whole sectors.
+    /// An interrupted write is torn at sector boundaries.
     fn store_meta(&mut self, block: u64, data: &[u8], partly: bool, rng: &mut Rng) {
         let from = usize::try_from(block).unwrap_or(usize::MAX).saturating_mul(META_BLOCK_BYTES);
         for (i, sector) in data.chunks(SECTOR).enumerate() {
@@ -292,7 +294,7 @@ impl Replica {
         }
     }
 
-    /// The process dies: I/O on the disk may be done, not done, or done in part.
+    /// Simulates a process crash. In-flight disk I/O may be applied fully, partially or not at all.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
         self.up = false;
         self.allowed = false;

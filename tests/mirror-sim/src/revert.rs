@@ -1,17 +1,17 @@
-//! Reverts: operators ask for them when hosts are detached, agents have replicas prepare a head, replicas change over to it
-//! when they are promoted (rules 9 and 19).
+//! Snapshot reverts: an operator requests one while hosts are detached, the agent has the replicas prepare a new head,
+//! and the replicas switch to it when they are next fenced (rules 9 and 19).
 //!
-//! *What it is.* An operator detaches the hosts; when nothing of theirs is under way, the engine is asked. Its agent has every
-//! member that holds the snapshot make a head from it, beside the one that is served. Hosts come back when the revert has
-//! failed, or when an engine is ready again.
+//! *What it is.* An operator detaches the hosts, waits for their I/O to drain, and sends the request to the engine. Its
+//! agent has every in-sync replica with the snapshot create a head from it, alongside the current head. The hosts
+//! reattach when the revert has failed or an engine is ready again.
 //!
-//! *What is checked.* When a record names a head, every member of its in-sync set has prepared it, with what the snapshot
-//! held. Every member of an engine that becomes ready serves the head of the record. Hosts that come back find exactly the
-//! snapshot, whichever replica they read from and whatever failed meanwhile; so do they until they write. A revert that hosts have
-//! seen anything of is never taken back.
+//! *Checks.* When the membership record names a new head, every in-sync replica has prepared it with the contents of
+//! the snapshot. When an engine becomes ready, all its in-sync replicas serve the head in the record. Until they write,
+//! reattached hosts see exactly the snapshot, regardless of which replica serves the read and which faults occurred. A
+//! revert that hosts have observed is never undone.
 //!
-//! *Invariants.* A head that was left stays until the replica's superblock carries the new one: an old copy of the record may
-//! take the revert back until then (rule 21). One that was prepared and not named goes with the next epoch.
+//! *Invariants.* The old head is kept until the replica's superblock records the new one, because until then a stale
+//! record may undo the revert (rule 21). A head that was prepared but never recorded is deleted in the next epoch.
 
 use std::collections::BTreeSet;
 
@@ -30,14 +30,14 @@ use crate::replica::Replica;
 use crate::rng::Rng;
 use crate::world::{BLOCKS, EngineRef, Event, ToEngine, ToReplica, World, name, replica_id, replica_index};
 
-/// Longest time until the record is to be changed.
+/// Time limit for updating the membership record.
 const WITHIN_NS: u64 = 200 * MS;
-/// How long an agent waits for replicas.
+/// Time for which the agent waits for the replicas.
 const PREPARE_NS: u64 = 80 * MS;
-/// How long an operator waits until nothing of the hosts is under way.
+/// Time for which an operator waits for host I/O to drain.
 const DETACH_NS: u64 = 300 * MS;
 
-/// What a promote says about the data to serve.
+/// The part of a fencing request that specifies which data to serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Serve {
     pub(crate) head: Option<Head>,
@@ -46,42 +46,42 @@ pub(crate) struct Serve {
     pub(crate) confirmed: Option<Checkpoint>,
 }
 
-/// A head that a replica has beside the one that it serves.
+/// A head that a replica keeps in addition to the one that it serves.
 #[derive(Debug, Clone)]
 pub(crate) struct SpareHead {
     disk: Disk,
     of: Spare,
 }
 
-/// An attempt of an agent.
+/// An agent's attempt to prepare a revert.
 #[derive(Debug)]
 pub(crate) struct Preparing {
     head: Head,
     holders: BTreeSet<usize>,
-    /// Who was asked and has not answered.
+    /// Replicas that have not responded yet.
     waiting: BTreeSet<usize>,
     prepared: BTreeSet<ReplicaId>,
     failed: bool,
 }
 
-/// What the world knows of reverts.
+/// The simulator's view of reverts.
 #[derive(Debug)]
 pub(crate) struct Reverts {
     rng: Rng,
-    /// This run has any.
+    /// This run has reverts.
     wanted: bool,
-    /// Hosts are kept away.
+    /// The hosts are detached.
     pub(crate) detached: bool,
-    /// What hosts found when they came last.
+    /// The head that the hosts saw when they last attached.
     head: Option<Head>,
-    /// All that they ever found.
+    /// All heads that the hosts have seen.
     seen: Vec<Option<Head>>,
-    /// They were told something since.
+    /// A host command has succeeded since the hosts first saw the current head.
     pub(crate) answered: bool,
 }
 
 impl Reverts {
-    /// Has a source of chance of its own, as snapshots have.
+    /// Uses a separate random number generator, as snapshots do.
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed.rotate_left(23) ^ 0x007e_7e27);
         let wanted = rng.permille(600);
@@ -90,7 +90,7 @@ impl Reverts {
 }
 
 impl Replica {
-    /// Makes a head from a snapshot.
+    /// Creates a head from a snapshot.
     fn prepare(&mut self, head: &Head, epoch: Epoch, at_once: bool) -> bool {
         let Some(disk) = self.snapshots.get(&head.of).cloned() else { return false };
         if at_once {
@@ -100,7 +100,7 @@ impl Replica {
         true
     }
 
-    /// Serves the head that a promote names. False when it cannot.
+    /// Switches to the head that a fencing request names. Returns false if that is not possible.
     pub(crate) fn change_over(&mut self, serve: &Serve, epoch: Epoch, hasty: bool) -> bool {
         let wanted = serve.head.as_ref().map(|h| h.id.clone());
         let member = serve.member && serve.confirmed.is_none_or(|confirmed| confirmed <= self.checkpoint());
@@ -123,13 +123,13 @@ impl Replica {
         true
     }
 
-    /// Takes the rot out of all that it may yet serve.
+    /// Removes injected corruption from all heads that the replica may still serve.
     pub(crate) fn cure(&mut self) {
         let spares = self.heads.values_mut().map(|spare| &mut spare.disk);
         spares.chain([&mut self.media]).for_each(|disk| disk.change(crate::rot::cured));
     }
 
-    /// The machine loses power.
+    /// Applies a power loss to the spare heads.
     pub(crate) fn heads_lose_power(&mut self, rng: &mut Rng) {
         for spare in self.heads.values_mut() {
             spare.disk.lose_power(rng);
@@ -138,7 +138,7 @@ impl Replica {
 }
 
 impl World {
-    /// Operators ask now and then.
+    /// Schedules revert requests at random times.
     pub(crate) fn plan_reverts(&mut self, until: u64) {
         if self.reverts.wanted && self.has_snapshots() {
             for _ in 0..self.reverts.rng.range(1, 4) {
@@ -148,7 +148,7 @@ impl World {
         }
     }
 
-    /// An operator detaches the hosts, waits until nothing of theirs is under way, and asks.
+    /// Detaches the hosts, waits for their I/O to drain, and requests a revert.
     pub(crate) fn revert_step(&mut self, until: Option<u64>) {
         let until = match until {
             None if self.reverts.detached || self.faults_over || self.held_snapshots().is_empty() => return,
@@ -190,7 +190,7 @@ impl World {
         self.feed_core(me, Input::RevertBegin { head, within_ns: WITHIN_NS });
     }
 
-    /// Every member that holds the snapshot is asked at once.
+    /// Sends a prepare request to every in-sync replica that has the snapshot, concurrently.
     pub(crate) fn revert_ready(&mut self, me: EngineRef, id: &HeadId, members: &[ReplicaId]) {
         let Some(process) = self.process(me) else { return };
         let (epoch, instance) = (process.epoch, process.instance().clone());
@@ -205,7 +205,7 @@ impl World {
         self.post(PREPARE_NS, Event::Engine { to: me, body: ToEngine::PrepareTimeout { id: id.clone() } });
     }
 
-    /// A replica is asked for a head by whoever it was promoted to, or by somebody else.
+    /// Handles a request to prepare a head. Only the engine that has fenced the replica may make it.
     pub(crate) fn prepare_head(
         &mut self,
         r: usize,
@@ -265,22 +265,22 @@ impl World {
             process.revert.take_if(|p| p.head.id == *id);
         }
         match result {
-            // An engine that goes on all the same gets its hosts back.
+            // If the engine keeps serving after the revert, the hosts reattach to it.
             Ok(_) => self.post(MS, Event::Engine { to: me, body: ToEngine::Reverted }),
-            // What became of it shows when the volume is opened again.
+            // The outcome becomes visible when the volume is reopened.
             Err(RevertError::Stopped) => {}
             Err(_) => self.reattach_if_active(me),
         }
     }
 
-    /// The revert has failed, or an engine goes on after it.
+    /// Reattaches the hosts after a failed revert, or to an engine that keeps serving after a revert.
     pub(crate) fn reattach_if_active(&mut self, me: EngineRef) {
         if self.manager.active == Some(me) && self.process_ref(me).is_some_and(crate::engine::Process::is_serving) {
             self.attach_hosts(me);
         }
     }
 
-    /// Hosts come to an engine. After a revert they know nothing of what was before, and find the snapshot.
+    /// Attaches the hosts to an engine. After a revert, they start with an empty history and must see the snapshot.
     pub(crate) fn attach_hosts(&mut self, me: EngineRef) {
         let Some(process) = self.process_ref(me) else { return };
         let Job::Serving(core) = &process.job else { return };
@@ -309,7 +309,8 @@ impl World {
         self.reverts.answered = false;
     }
 
-    /// Every member serves the head of the record. The engine may not know yet that one has left, whose data an operator deletes.
+    /// Checks that every in-sync replica serves the head in the record. The engine may not know yet that a replica has
+    /// left and that an operator is deleting its data.
     fn check_heads(&mut self, me: EngineRef, head: &Option<Head>) {
         let Some(process) = self.process_ref(me) else { return };
         let Job::Serving(core) = &process.job else { return };
@@ -323,7 +324,7 @@ impl World {
         }
     }
 
-    /// A record is committed: a head that it names is there on all members.
+    /// Checks that a newly recorded head exists on all in-sync replicas.
     pub(crate) fn revert_recorded(&mut self, before: &Config, after: &Config) {
         let Some(head) = after.tree.head.as_ref().filter(|h| Some(*h) != before.tree.head.as_ref()) else { return };
         self.outcome.reverts += 1;
@@ -344,7 +345,7 @@ impl World {
         }
     }
 
-    /// Snapshots that a member has, with all who have them.
+    /// Returns the snapshots that at least one in-sync replica has, each with all replicas that have it.
     fn held_snapshots(&self) -> Vec<(SnapshotId, BTreeSet<usize>)> {
         let members: BTreeSet<usize> = self.arbiter.record.in_sync.iter().map(replica_index).collect();
         let held = |(_, holders): &(SnapshotId, BTreeSet<usize>)| !holders.is_disjoint(&members);

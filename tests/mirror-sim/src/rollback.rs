@@ -28,7 +28,7 @@ use crate::revert::SpareHead;
 use crate::rot::cured;
 use crate::world::{EngineRef, Event, REPLICAS, ToArbiter, World, replica_id, replica_index};
 
-/// Everything that a replica keeps on its disk.
+/// All on-disk state of a replica.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     replica: usize,
@@ -40,28 +40,29 @@ pub(crate) struct Image {
     room: u64,
 }
 
-/// What the world knows about the rollbacks of one replica.
+/// The simulator's view of the rollbacks of one replica.
 #[derive(Debug, Default)]
 pub(crate) struct Past {
-    /// The checkpoints to which it was ever restored.
+    /// All checkpoints to which the replica has been restored.
     restored_to: Vec<Checkpoint>,
-    /// The checkpoint of the image that it holds, until an engine writes a later one.
+    /// Checkpoint of the restored image, until an engine writes a later one.
     pub(crate) image: Option<Checkpoint>,
     /// An engine has reported the rollback to that image.
     reported: bool,
-    /// Its checkpoint when it was last sent a write of a host, and a write of a rebuild.
+    /// The replica's checkpoint when it was last sent a host write. `copied_at` is the same for rebuild writes.
     written_at: Option<Checkpoint>,
     copied_at: Option<Checkpoint>,
 }
 
 impl Past {
-    /// The replica goes back to this checkpoint.
+    /// Records that the replica is rolled back to `checkpoint`.
     pub(crate) fn rewind(&mut self, checkpoint: Checkpoint) {
         self.restored_to.push(checkpoint);
         (self.image, self.reported) = (Some(checkpoint), false);
     }
 
-    /// Whether it holds an image that an engine has found out, so that it vouches for no write.
+    /// Returns whether an engine has detected the current rollback, so that the replica is not trusted to have any
+    /// write.
     pub(crate) fn is_known_rollback(&self) -> bool {
         self.image.is_some() && self.reported
     }
@@ -72,12 +73,13 @@ impl Past {
 pub(crate) struct Rollbacks {
     /// Images that are restored when the engine has closed.
     after_close: Vec<(Vec<Image>, bool)>,
-    /// An only replica has escaped under a running engine, which keeps the checksums of the writes that are lost.
+    /// The rollback of the only in-sync replica went undetected under a running engine, which still has the checksums
+    /// of the lost writes.
     pub(crate) checksums_ahead: bool,
 }
 
 impl World {
-    /// Takes the images of a fault, and plans their restoration.
+    /// Takes the images for a restore fault and schedules the restore.
     pub(crate) fn take_images(&mut self, restore: Restore, after: u64) {
         if !self.replicas.iter().all(crate::replica::Replica::has_meta) {
             return; // Only superblocks hold evidence.
@@ -105,7 +107,7 @@ impl World {
         self.restore(images, restore.reboots);
     }
 
-    /// An engine has closed.
+    /// Applies the restores that were waiting for the engine to close.
     pub(crate) fn restore_after_close(&mut self) {
         for (images, reboots) in std::mem::take(&mut self.rollbacks.after_close) {
             if !self.faults_over {
@@ -137,7 +139,7 @@ impl World {
         self.end_if_nothing_survives();
     }
 
-    /// Rule 24 promises nothing once the record and every good replica are gone.
+    /// Ends the run if the record and every good replica are lost, because rule 24 guarantees nothing in that case.
     pub(crate) fn end_if_nothing_survives(&mut self) {
         if self.arbiter.hold && self.are_restored(&self.arbiter.lost_members) {
             self.operator_asked();
@@ -148,14 +150,14 @@ impl World {
         members.iter().all(|member| self.replicas[replica_index(member)].past.image.is_some())
     }
 
-    /// The opener has found no good replica. Only an operator can help when none will come back.
+    /// Handles an opener that found no good replica. If none will return, only an operator can recover the volume.
     pub(crate) fn all_rolled_back(&mut self) {
         if self.faults_over && self.are_restored(&self.arbiter.record.in_sync) {
             self.operator_asked();
         }
     }
 
-    /// An opener or a core reports a rollback.
+    /// Checks a rollback that the opener or the mirror has reported.
     pub(crate) fn rollback_reported(&mut self, me: EngineRef, rollback: &Rollback) {
         self.outcome.rollbacks_reported += 1;
         let past = &mut self.replicas[replica_index(&rollback.replica)].past;
@@ -165,14 +167,14 @@ impl World {
         }
     }
 
-    /// An engine learns what is confirmed on the replicas.
+    /// Records that an engine has learned these confirmed checkpoints.
     pub(crate) fn give_evidence(&mut self, me: EngineRef, checkpoints: &Checkpoints) {
         if let Some(process) = self.process(me) {
             merge_checkpoints(&mut process.evidence, checkpoints, |_| true);
         }
     }
 
-    /// An opener has read the start of a meta area.
+    /// Records that an opener has read the superblock slots of a metadata area.
     pub(crate) fn superblock_read(&mut self, me: EngineRef, slots: &[u8]) {
         let record = newest_superblock(slots).map(|superblock| superblock.record);
         if let Some(record) = record.filter(|record| record.lineage == self.arbiter.record.lineage) {
@@ -180,7 +182,8 @@ impl World {
         }
     }
 
-    /// An engine begins to use a leg as an in-sync replica; `unread` when it resynchronizes all of it first.
+    /// Called when an engine starts to use a leg as an in-sync replica. `unread` means that the engine fully
+    /// resynchronizes it first.
     pub(crate) fn replica_admitted(&mut self, me: EngineRef, leg: LegId, unread: bool) {
         let Some(process) = self.process_ref(me) else { return };
         let Some(state) = process.legs.get(&leg) else { return };
@@ -202,7 +205,7 @@ impl World {
         self.trace(|| format!("the rollback of r{r} escapes {me:?}"));
     }
 
-    /// A core uses a leg again after a reconnection.
+    /// Called when the mirror uses a leg again after a reconnection.
     pub(crate) fn replica_resumed(&mut self, me: EngineRef, leg: LegId) {
         let Some(process) = self.process(me) else { return };
         let (Job::Serving(core), Some(state)) = (&process.job, process.legs.get(&leg)) else { return };
@@ -217,16 +220,17 @@ impl World {
         self.rollbacks.checksums_ahead |= alone && self.outcome.escapes > escapes;
     }
 
-    /// A write is sent to a replica by the engine to which it is fenced.
+    /// Records a write to a replica from the engine that has fenced it.
     pub(crate) fn note_write(&mut self, me: EngineRef, r: usize, of_host: bool) {
-        // An engine that opened without any meta area writes no superblock.
+        // An engine that opened without any metadata area writes no superblock.
         let checkpoint = self.process_ref(me).filter(|p| p.keeps_bits).map(|_| self.replicas[r].checkpoint());
         let past = &mut self.replicas[r].past;
         *(if of_host { &mut past.written_at } else { &mut past.copied_at }) = checkpoint;
         past.written_at = past.written_at.filter(|_| checkpoint.is_some());
     }
 
-    /// An in-sync replica that could be restored to before its last write of a host without `record` showing it.
+    /// Returns an in-sync replica that could be restored to a state before its last host write without `record`
+    /// revealing it.
     pub(crate) fn unprotected(&self, record: &Config) -> Option<usize> {
         let exposed = |r: &usize| {
             let replica = &self.replicas[*r];
@@ -235,7 +239,7 @@ impl World {
         record.in_sync.iter().map(replica_index).find(exposed)
     }
 
-    /// The arbiter has accepted a membership update.
+    /// Checks the checkpoints in a membership update that the membership store has accepted.
     pub(crate) fn check_evidence(&mut self, before: &Config, after: &Config) {
         if !self.scenario.check_bits {
             return;
@@ -251,7 +255,7 @@ impl World {
         }
     }
 
-    /// Sends the confirmed checkpoints to the arbiter, as long as it has not accepted the latest ones.
+    /// Sends the confirmed checkpoints to the membership store, unless it has already accepted the latest ones.
     pub(crate) fn record_checkpoints(&mut self, me: EngineRef) {
         let forgets = self.breaks(ModelBug::Rule24RecordNotRefreshed);
         let Some(process) = self.process_ref(me).filter(|p| p.unrecorded && !forgets) else { return };
@@ -269,7 +273,7 @@ impl World {
     }
 }
 
-/// Whether the record's checkpoint of a replica is later than `than`, if there is such a one.
+/// Returns whether the record's checkpoint for a replica is later than `than`, or `than` is `None`.
 fn is_ahead(record: &Config, r: usize, than: Option<Checkpoint>) -> bool {
     than.is_none() || record.checkpoints.get(&replica_id(r)).copied() > than
 }

@@ -1,14 +1,14 @@
-//! Bit rot on the simulated disks, and what the core makes of it.
+//! Bit rot on the simulated disks, and checks of how the mirror handles it.
 //!
-//! *What it is.* Now and then a block of a replica changes by itself: a bit is set in its value that no host writes. It
-//! is done where the serving engine says that it knows what the block must be, and while another member still has it.
-//! Engines scrub now and then.
+//! *What it is.* Occasionally a block of a replica is corrupted by setting a bit in its value that no host writes. A
+//! block is corrupted only if the serving engine claims to know its checksum and another in-sync replica still has it
+//! intact. Engines scrub occasionally.
 //!
-//! *What is checked.* Nothing is read from such a block as long as the engine knows better. Nothing is refused that is
-//! right: that is what a checksum would do that is older than its block. When faults end disks are well again.
+//! *Checks.* A corrupted block is never returned while the engine knows its checksum. Correct data is never rejected,
+//! which would happen if a checksum were older than its block. All corruption is removed after the last fault.
 //!
-//! *What is not.* After a crash nobody knows the checksums of regions that were being written, so what rots there may
-//! be read; hosts are given what was written then, and the bit goes.
+//! *Not checked.* After a crash, the checksums of regions that were being written are unknown, so corruption there may
+//! go undetected. The simulator then clears the bit and gives the host the value that was written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,21 +21,21 @@ use crate::replica::{Replica, WIPED};
 use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
-/// Set in a value that a disk has changed; in none that is written.
+/// Bit that marks a corrupted value. It is never set in a value that a host writes.
 const ROT: u64 = 1 << 61;
-/// Blocks that one checksum covers.
+/// Number of blocks that one checksum covers.
 pub(crate) const SUM_BLOCKS: u32 = 1;
 
-/// Rot of a run.
+/// Bit-rot state of a run.
 #[derive(Debug)]
 pub(crate) struct Rots {
     rng: Rng,
     wanted: bool,
-    /// The volume's choice of checksums changes between its engines; the numbers that say how.
+    /// If set, the checksum setting varies between the volume's engines, and this generator chooses it.
     fickle: Option<Rng>,
-    /// Blocks that have rotten on some disk: members may say different things of them, or have.
+    /// Blocks that were ever corrupted on any disk. In-sync replicas may report different contents for them.
     places: BTreeSet<u64>,
-    /// The core is being told that a leg is back, and sends it what it has missed.
+    /// The mirror is being notified that a leg has reconnected, and is replaying the writes that the leg missed.
     pub(crate) replays: bool,
 }
 
@@ -48,7 +48,8 @@ impl Rots {
         Self { rng, wanted, fickle, places: BTreeSet::new(), replays: false }
     }
 
-    /// How the next engine keeps checksums: few in memory, so that pages are read again.
+    /// Returns the checksum options for the next engine. The cache is small, so that checksum pages are read
+    /// repeatedly.
     pub(crate) fn sum_options(&mut self) -> SumOptions {
         let kept = self.fickle.as_mut().is_none_or(|choices| choices.permille(500));
         SumOptions { kept, blocks: SUM_BLOCKS, zero: sum(0), cached_regions: 1 }
@@ -65,13 +66,13 @@ pub(crate) fn sums(values: &[u64]) -> Arc<[u32]> {
     values.iter().map(|value| sum(*value)).collect()
 }
 
-/// What was written there.
+/// Removes injected corruption from values.
 pub(crate) fn cured(values: &mut [u64]) {
     values.iter_mut().for_each(|value| *value &= !ROT);
 }
 
 impl World {
-    /// A block of some member changes, perhaps; or the engine is to look for that.
+    /// At random, corrupts blocks of in-sync replicas or starts a scrub.
     pub(crate) fn rot_or_scrub(&mut self, me: EngineRef) {
         if !self.rots.wanted || self.faults_over || self.manager.active != Some(me) {
             return;
@@ -99,7 +100,8 @@ impl World {
         }
     }
 
-    /// A broken rule is to be seen by what it does to hosts and disks, not by a checksum that happens to notice.
+    /// Checksums are off under unrelated injected bugs, which must be detected by their effect on hosts and disks
+    /// rather than by an incidental checksum mismatch.
     pub(crate) fn keeps_sums(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -112,17 +114,17 @@ impl World {
         self.scenario.model_bug.is_none()
     }
 
-    /// What members say of a block may differ.
+    /// Returns whether a block was ever corrupted, so that in-sync replicas may disagree about it.
     pub(crate) fn has_rotten(&self, lba: u64) -> bool {
         self.rots.places.contains(&lba)
     }
 
-    /// The disks are well again.
+    /// Removes all injected corruption from the disks.
     pub(crate) fn cure_disks(&mut self) {
         self.replicas.iter_mut().for_each(Replica::cure);
     }
 
-    /// What a leg has read goes to the core with its checksums.
+    /// Passes a completed leg read to the mirror, with the checksums of the data.
     pub(crate) fn read_done(&mut self, me: EngineRef, leg: LegId, io: IoId, values: &[u64]) {
         if let Some(process) = self.process(me)
             && let Job::Serving(core) = &process.job
@@ -132,7 +134,7 @@ impl World {
                 *value & ROT != 0 && core.claims(*lba, 1) && !core.is_right(*lba, 1, &[sum(**value)])
             };
             let wrong = (lba..).zip(values).find(knows_better).map(|(lba, _)| lba);
-            // Here the connection of an engine that was replaced can outlast its replica's deletion.
+            // In the simulator, a superseded engine's connection can outlive the deletion of its replica.
             if values.iter().any(|value| value & ROT != 0 || *value == WIPED) {
                 process.rotten.insert((leg, lba));
             }
@@ -143,7 +145,7 @@ impl World {
         self.feed_core(me, Input::ReadDone { leg, io, sums: sums(values) });
     }
 
-    /// A host is answered with what was read last.
+    /// Checks that a host read does not return data that the mirror knew to be corrupted.
     pub(crate) fn check_answer(&mut self, me: EngineRef, id: HostId, data: &mut Option<Vec<u64>>) {
         let Some(process) = self.process(me) else { return };
         let wrong = process.known_wrong.remove(&id).flatten();
@@ -154,10 +156,11 @@ impl World {
         }
     }
 
-    /// The core refuses what a leg has read.
+    /// Checks that a leg read that the mirror rejects for a checksum mismatch was really corrupted.
     pub(crate) fn refused(&mut self, me: EngineRef, leg: LegId, lba: u64, blocks: u32) {
         self.outcome.refused += 1;
-        // Zeroes are values like any here, which the core is told only after the turn in which it has sent them again.
+        // The simulator writes zeroes as ordinary values. During a replay, the mirror learns their checksums only after
+        // the step in which it resent them.
         let zeroes = |op: &ClientOp| {
             matches!(op.op, Op::Unmap | Op::WriteZeroes)
                 && op.lba < lba + u64::from(blocks)
@@ -171,7 +174,7 @@ impl World {
         }
     }
 
-    /// Asks a replica for checksums.
+    /// Requests checksums from a replica.
     pub(crate) fn sum_io(&mut self, me: EngineRef, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
@@ -190,7 +193,8 @@ impl World {
         );
     }
 
-    /// A replica has answered that. What nobody knows the checksum of is well again: else it would be learned.
+    /// Handles a replica's response to a checksum request. Corrupted blocks with an unknown checksum are repaired
+    /// first, because the mirror would otherwise adopt the checksum of the corrupted data.
     pub(crate) fn sums_done(
         &mut self,
         me: EngineRef,

@@ -1,19 +1,19 @@
-//! Looks for a smaller run that fails too: fewer faults, fewer commands, each tried in turn until none helps.
+//! Minimizes a failing run by removing faults and commands until no smaller run fails.
 
 use crate::world::{Outcome, Scenario, run};
 
 /// The smallest failing run that was found.
 #[derive(Debug, Clone)]
 pub struct Shrunk {
-    /// It.
+    /// The minimized scenario.
     pub scenario: Scenario,
-    /// How it fails.
+    /// Outcome of that scenario.
     pub outcome: Outcome,
-    /// Runs that were tried.
+    /// Number of runs that were tried.
     pub tries: u32,
 }
 
-/// Most runs that are tried.
+/// Maximum number of runs to try.
 const TRIES_MAX: u32 = 400;
 
 /// Shrinks a failing scenario.
@@ -23,7 +23,7 @@ pub fn shrink(scenario: &Scenario, outcome: &Outcome) -> Shrunk {
     best.trace = false;
     best.faults = Some(outcome.faults.clone());
     let mut found = Shrunk { scenario: best, outcome: outcome.clone(), tries: 0 };
-    // With the faults given the random numbers run differently, so the run may pass; then there is nothing to shrink.
+    // An explicit fault list changes the random sequence, so the run may pass. In that case there is nothing to shrink.
     loop {
         let smaller = candidates(&found.scenario).into_iter().find_map(|candidate| {
             found.tries += 1;

@@ -1,14 +1,16 @@
-//! Snapshots: operators ask for them, agents have replicas take them, and what they hold is checked (rule 19).
+//! Snapshots: an operator requests one, the agent has the replicas take it, and the simulator checks its contents (rule
+//! 19).
 //!
-//! *What it is.* The agent's part in its smallest form: when the core holds hosts, every member is asked over the network;
-//! those that answered in time have the snapshot. When some did not, the agent goes on without them or gives up, by chance.
+//! *What it is.* A minimal model of the agent's part. While the mirror pauses host I/O, the agent sends a request to
+//! every in-sync replica over the network. Replicas that respond in time have the snapshot. If some do not, the agent
+//! chooses at random between continuing without them and aborting.
 //!
-//! *What is checked.* At the moment a record names a snapshot, every member of its in-sync set has it, all copies are equal,
-//! and each block holds what a read between the asking and the recording could have returned. At the end the copies still
-//! hold that, whatever power was lost since.
+//! *Checks.* When the membership record names a snapshot, every in-sync replica has it, all replicas of it are
+//! identical, and each block has a value that a read between the request and the recording could have returned. At the
+//! end of the run the contents are unchanged, despite any power losses.
 //!
-//! *Invariants.* A snapshot that a replica took late, under a name that was given up or without being asked for in time,
-//! counts for nothing.
+//! *Invariants.* A snapshot that a replica took too late, after the attempt was aborted or the request timed out, is
+//! ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,22 +22,22 @@ use crate::history::Stamp;
 use crate::rng::Rng;
 use crate::world::{BLOCKS, EngineRef, Event, ToEngine, ToReplica, World, name, replica_id, replica_index};
 
-/// Longest hold that an agent asks for.
+/// Maximum time for which the agent asks the mirror to pause host I/O.
 const HOLD_NS: u64 = 200 * MS;
-/// How long it waits for replicas.
+/// Time for which the agent waits for the replicas.
 const TAKE_NS: u64 = 80 * MS;
 
-/// An attempt of an agent.
+/// An agent's attempt to take a snapshot.
 #[derive(Debug)]
 pub(crate) struct Taking {
     id: SnapshotId,
-    /// Who was asked and has not answered.
+    /// Replicas that have not responded yet.
     waiting: BTreeSet<usize>,
     taken: BTreeSet<ReplicaId>,
     failed: bool,
 }
 
-/// A snapshot that the record has named.
+/// A snapshot that was committed to the membership record.
 #[derive(Debug)]
 struct Recorded {
     id: SnapshotId,
@@ -43,19 +45,19 @@ struct Recorded {
     blocks: Vec<u64>,
 }
 
-/// What the world knows of snapshots.
+/// The simulator's view of snapshots.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     rng: Rng,
-    /// This run has any.
+    /// This run has snapshots.
     wanted: bool,
-    /// When each was asked for.
+    /// Request time of each snapshot.
     asked: BTreeMap<SnapshotId, Stamp>,
     recorded: Vec<Recorded>,
 }
 
 impl Snapshots {
-    /// What happens has a source of chance of its own, so that runs without snapshots stay as they are.
+    /// Uses a separate random number generator, so that runs without snapshots are unaffected.
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed.rotate_left(17) ^ 0x0005_4a97);
         let wanted = rng.permille(400);
@@ -64,7 +66,7 @@ impl Snapshots {
 }
 
 impl World {
-    /// Operators ask now and then.
+    /// Schedules snapshot requests at random times.
     pub(crate) fn plan_snapshots(&mut self, until: u64) {
         if self.snapshots.wanted {
             for _ in 0..self.snapshots.rng.range(1, 6) {
@@ -74,7 +76,7 @@ impl World {
         }
     }
 
-    /// A recurring job that waited for the volume asks as soon as it is there.
+    /// Simulates a recurring job that requests a snapshot as soon as the volume is open.
     pub(crate) fn snapshot_after_open(&mut self) {
         if self.snapshots.wanted && self.snapshots.rng.permille(500) {
             let after = self.snapshots.rng.range(0, 30 * MS);
@@ -82,7 +84,7 @@ impl World {
         }
     }
 
-    /// This run has snapshots.
+    /// Returns whether this run has snapshots.
     pub(crate) fn has_snapshots(&self) -> bool {
         self.snapshots.wanted
     }
@@ -94,7 +96,7 @@ impl World {
         self.snapshots.recorded.iter().map(move |s| (s.id.clone(), holders(s)))
     }
 
-    /// What a recorded snapshot holds; behind its end there are zeroes.
+    /// Returns the contents of a recorded snapshot, padded with zeroes beyond its size.
     pub(crate) fn snapshot_blocks(&self, id: &SnapshotId) -> Option<Vec<u64>> {
         let mut blocks = self.snapshots.recorded.iter().find(|s| s.id == *id).map(|s| s.blocks.clone())?;
         blocks.resize(usize::try_from(BLOCKS).unwrap_or(usize::MAX), 0);
@@ -107,7 +109,7 @@ impl World {
         }
     }
 
-    /// Hosts forget what was before; so does the check.
+    /// Forgets pending snapshot requests when the hosts' history is reset.
     pub(crate) fn forget_snapshots(&mut self) {
         self.snapshots.asked.clear();
     }
@@ -127,7 +129,7 @@ impl World {
         }
     }
 
-    /// The members are equal and still: all of them are asked at once.
+    /// Requests the snapshot from all in-sync replicas concurrently, now that they are identical and quiesced.
     pub(crate) fn snapshot_held(&mut self, me: EngineRef, id: SnapshotId, members: &[ReplicaId]) {
         self.trace(|| format!("{me:?} holds hosts for {id}"));
         let Some(process) = self.process(me) else { return };
@@ -141,7 +143,7 @@ impl World {
         self.post(TAKE_NS, Event::Engine { to: me, body: ToEngine::SnapshotTimeout { id } });
     }
 
-    /// A replica is asked for a snapshot by whoever it was promoted to, or by somebody else.
+    /// Handles a request to take a snapshot. Only the engine that has fenced the replica may make it.
     pub(crate) fn take_snapshot(
         &mut self,
         r: usize,
@@ -156,7 +158,7 @@ impl World {
         if taken {
             let mut disk = replica.media.clone();
             disk.change(crate::rot::cured);
-            // It has only as many blocks; when it is reverted to, there are zeroes behind them.
+            // The snapshot has the replica's current size. After a revert, the blocks beyond that size read as zeroes.
             (self.sizes.room(r)..BLOCKS as usize).for_each(|at| disk.write(at, 0, true));
             replica.snapshots.entry(id.clone()).or_insert(disk);
         }
@@ -215,19 +217,19 @@ impl World {
         }
     }
 
-    /// A record that names a new snapshot is committed.
+    /// Checks a new snapshot when the membership record that names it is committed.
     pub(crate) fn snapshot_recorded(&mut self, record: &Config) {
         let Some(last) = &record.tree.last else { return };
         let Some(asked) = self.snapshots.asked.remove(&last.id) else { return };
         self.outcome.snapshots += 1;
-        // One that is restored right after it took the snapshot has lost it again.
+        // A replica that is restored right after taking the snapshot has lost it again.
         let kept =
             |r: &usize| self.replicas[*r].past.image.is_none() || self.replicas[*r].snapshots.contains_key(&last.id);
         let holders: BTreeSet<usize> = record.in_sync.iter().map(replica_index).filter(kept).collect();
         if let Some(r) = holders.iter().find(|r| !self.replicas[**r].snapshots.contains_key(&last.id)) {
             return self.fail(format!("snapshot {} is recorded, but member r{r} has not taken it", last.id));
         }
-        // What lies behind the volume's end is nobody's.
+        // Blocks beyond the end of the volume are unspecified.
         let size = usize::try_from(record.size_blocks).unwrap_or(usize::MAX);
         let copies: Vec<Vec<u64>> =
             holders.iter().map(|r| self.replicas[*r].snapshots[&last.id].blocks()[..size].to_vec()).collect();
@@ -244,7 +246,7 @@ impl World {
         self.snapshots.recorded.push(Recorded { id: last.id.clone(), holders, blocks });
     }
 
-    /// What was in a snapshot is still there, on every disk that was not wiped since.
+    /// Checks that every snapshot is unchanged on every disk that has not been wiped since.
     pub(crate) fn check_snapshots(&mut self) {
         for Recorded { id, holders, blocks } in &self.snapshots.recorded {
             let copies = holders.iter().filter_map(|r| Some((r, self.replicas[*r].snapshots.get(id)?)));

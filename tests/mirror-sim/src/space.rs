@@ -38,7 +38,7 @@ impl Shortage {
     }
 }
 
-/// The responses to one change of a host, by replica.
+/// The replicas' responses to one host write.
 #[derive(Debug, Default)]
 struct Change {
     /// In sync when the change was first sent.
@@ -51,7 +51,7 @@ struct Change {
     frozen: bool,
 }
 
-/// What one engine has heard about full disks.
+/// The out-of-space responses that one engine has received.
 #[derive(Debug, Default)]
 pub(crate) struct Evidence {
     changes: BTreeMap<HostId, Change>,
@@ -70,7 +70,7 @@ impl Evidence {
         self.changes.values_mut().for_each(|change| change.frozen = true);
     }
 
-    /// The manager asks to remove a replica, or the mirror has refused that.
+    /// Records that the manager has requested a replica's removal, or that the mirror has rejected the request.
     pub(crate) fn set_removing(&mut self, replica: usize, removing: bool) {
         _ = if removing { self.removing.insert(replica) } else { self.removing.remove(&replica) };
     }
@@ -106,7 +106,7 @@ fn staying(process: &Process) -> (BTreeSet<usize>, usize) {
 }
 
 impl Process {
-    /// A replica has responded to an I/O; the mirror has not heard of it yet.
+    /// Records a replica's response to an I/O before the mirror receives it.
     pub(crate) fn note_response(&mut self, leg: LegId, payload: Payload, error: Option<LegError>) {
         let (Some(state), Payload::Host(id)) = (self.legs.get(&leg), payload) else { return };
         let Some(change) = self.space.changes.get_mut(&id) else { return };
@@ -145,7 +145,7 @@ impl World {
         }
     }
 
-    /// A change of a host is sent to a replica.
+    /// Records that a host write is sent to a replica.
     pub(crate) fn change_sent(&mut self, me: EngineRef, id: HostId) {
         let Some(process) = self.process(me).filter(|process| !process.space.changes.contains_key(&id)) else { return };
         let frozen = matches!(&process.job, Job::Serving(core) if core.status().frozen);

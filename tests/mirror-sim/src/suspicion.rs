@@ -1,8 +1,9 @@
-//! Whether engines suspect themselves when members are lost one after the other (rule 12), as seen from outside.
+//! Black-box check that an engine suspects itself when it loses in-sync replicas in quick succession (suspicion, rule
+//! 12).
 //!
-//! *What is checked.* A member that is lost while most of those that there were a short time ago are gone too gets the long
-//! window before it is ejected: only so may a set of three fall to one within two losses. What the engine itself was told
-//! of its connections is noted here, without a look into its core.
+//! *Checks.* If a replica is lost while most of the recent in-sync replicas are also gone, the long grace window must
+//! pass before it is ejected. Only then may two losses reduce a set of three to one. This module records the connection
+//! events that the engine received, and does not inspect the mirror's internal state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +12,15 @@ use mirror_core::{Config, DropReason, LegId};
 use crate::engine::{GRACE_LONG_NS, Job, LegState};
 use crate::world::{EngineRef, World, replica_id, replica_index};
 
-/// What an engine was told of losses; times by replica.
+/// The connection losses that an engine was notified of, as times per replica.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
     lost: BTreeMap<usize, u64>,
-    /// When the swap was asked for that takes it out.
+    /// Time at which the membership update that ejects the replica was requested.
     asked: BTreeMap<usize, u64>,
-    /// Left as lost, and not back.
+    /// Replicas that were ejected as lost and have not returned.
     gone: BTreeMap<usize, u64>,
-    /// To leave because an operator wants it so, lost or not.
+    /// Replicas that an operator is removing, whether or not they are lost.
     unwanted: BTreeSet<usize>,
 }
 
@@ -29,12 +30,12 @@ impl Losses {
         *since = now.min(*since);
     }
 
-    /// Whether the leg has a connection that counts.
+    /// Returns whether the leg is connected and not considered lost.
     fn reaches(&self, leg: &LegState) -> bool {
         leg.conn.is_some() && !self.lost.contains_key(&leg.replica)
     }
 
-    /// A connection to `replica` is there; `alone` when no member had one.
+    /// Records a connection to `replica`. `alone` means that no in-sync replica was connected before.
     pub(crate) fn back(&mut self, replica: usize, now: u64, alone: bool) {
         if alone {
             self.restart(now);
@@ -43,21 +44,22 @@ impl Losses {
         self.gone.remove(&replica);
     }
 
-    /// The first member is reached after none was: the others are not judged by the time before, unless their window was over
-    /// before the last one was lost.
+    /// Restarts the grace windows when the first in-sync replica becomes reachable after none was. A window that
+    /// expired before the last replica was lost is not restarted.
     fn restart(&mut self, now: u64) {
         let last = self.lost.values().copied().max().unwrap_or(0);
         self.lost.values_mut().filter(|since| **since + GRACE_LONG_NS > last).for_each(|since| *since = now);
     }
 
-    /// A swap is asked for that leaves these out.
+    /// Records the request for a membership update that ejects these replicas.
     fn asks(&mut self, leaving: impl Iterator<Item = usize>, now: u64) {
         for replica in leaving {
             self.asked.entry(replica).or_insert(now);
         }
     }
 
-    /// A member left as lost, and these stay. Whether it and those before it are too many for so short a time.
+    /// Records that a lost replica was ejected while those in `stay` remain. Returns whether too many replicas were
+    /// ejected in too short a time.
     fn left(&mut self, replica: usize, stay: &BTreeSet<usize>, now: u64) -> bool {
         let (unwanted, asked) = (self.unwanted.remove(&replica), self.asked.remove(&replica));
         if unwanted {
@@ -71,7 +73,7 @@ impl Losses {
 }
 
 impl World {
-    /// No member of the engine's record has a connection.
+    /// Returns whether no in-sync replica in the engine's record is connected.
     pub(crate) fn reaches_no_member(&self, me: EngineRef) -> bool {
         let Some(process) = self.process_ref(me) else { return false };
         let Job::Serving(core) = &process.job else { return false };
@@ -79,7 +81,7 @@ impl World {
         !process.legs.values().any(|l| process.losses.reaches(l) && members.contains(&l.replica))
     }
 
-    /// A replica became a member, perhaps while no other one was reached.
+    /// Records that a replica joined the in-sync set, possibly while no other in-sync replica was reachable.
     pub(crate) fn joined(&mut self, me: EngineRef, joiner: LegId) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
@@ -101,14 +103,14 @@ impl World {
         process.losses.asks(leaving.into_iter(), now);
     }
 
-    /// An operator wants it gone, lost or not: that is no suspicion.
+    /// Records that an operator is removing a replica. The suspicion rule does not apply to it, even if it is lost.
     pub(crate) fn removal_asked(&mut self, me: EngineRef, replica: usize) {
         if let Some(process) = self.process(me) {
             process.losses.unwanted.insert(replica);
         }
     }
 
-    /// It stays: the record may not shrink.
+    /// Records that a removal was rejected because the in-sync set may not shrink.
     pub(crate) fn removal_refused(&mut self, me: EngineRef, leg: LegId) {
         let Some(process) = self.process(me) else { return };
         if let Some(replica) = process.legs.get(&leg).map(|l| l.replica) {
@@ -116,13 +118,13 @@ impl World {
         }
     }
 
-    /// The core lets a leg go.
+    /// Checks the suspicion rule when the mirror drops a leg.
     pub(crate) fn leg_left(&mut self, me: EngineRef, replica: usize, reason: DropReason) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let stay = core.config().in_sync.iter().map(replica_index).collect();
-        // One that has reconnected too late to stay is not gone.
+        // A replica that reconnected too late to stay in sync does not count as gone.
         if reason != DropReason::Lost || process.legs.values().any(|l| l.replica == replica && l.conn.is_some()) {
             process.losses.asked.remove(&replica);
             process.losses.unwanted.remove(&replica);

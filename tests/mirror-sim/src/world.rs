@@ -1,10 +1,10 @@
-//! The world of a run: time, the queue of events, the network, and who is where.
+//! The simulated world of a run: time, the event queue, the network, and all components.
 //!
-//! *Flow.* [`run`] builds a world from a [`Scenario`], hands out events in order of time until the run is finished
-//! or a rule is broken, then checks the history. Every part (`engine`, `replica`, `arbiter`, `client`, `manager`)
-//! only posts events; nothing happens at once across the network.
+//! *Flow.* [`run`] builds a world from a [`Scenario`], dispatches events in time order until the run finishes or a rule
+//! is violated, and then checks the history. The components (`engine`, `replica`, `arbiter`, `client`, `manager`) only
+//! post events, so nothing crosses the network instantly.
 //!
-//! *Invariants.* Two events never have the same place in the order; nothing depends on addresses or hash order.
+//! *Invariants.* Events are totally ordered. Nothing depends on memory addresses or hash order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -33,44 +33,44 @@ use crate::rollback::{Image, Rollbacks};
 use crate::rot::{Rots, SUM_BLOCKS, cured};
 use crate::snapshot::Snapshots;
 
-/// Replicas of a volume.
+/// Number of replicas of the volume.
 pub(crate) const REPLICAS: usize = 3;
-/// Nodes that can run an engine.
+/// Number of nodes that can run an engine.
 pub(crate) const ENGINES: usize = 2;
-/// Blocks of the volume: few, so that commands meet.
+/// Size of the volume in blocks. It is small, so that commands often overlap.
 pub(crate) const BLOCKS: u64 = 24;
-/// Hosts. The last one clings to an old engine as long as that answers.
+/// Number of hosts. The last one keeps using a superseded engine while that engine responds.
 pub(crate) const CLIENTS: usize = 4;
-/// Blocks of a region of write-intent bits.
+/// Number of blocks per write-intent bitmap region.
 pub(crate) const REGION_BLOCKS: u64 = 4;
-/// How long after the last fault everything must be well again.
+/// Time after the last fault within which the system must have recovered.
 const SETTLE_NS: u64 = 20_000 * MS;
 
-/// What is run.
+/// Parameters of a run.
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    /// Everything random comes from it.
+    /// Seed of all random choices.
     pub seed: u64,
-    /// Most commands of all hosts together.
+    /// Maximum number of commands, summed over all hosts.
     pub ops: u32,
-    /// Faults; `None` draws them from the seed.
+    /// Faults to inject. `None` generates them from the seed.
     pub faults: Option<Vec<Fault>>,
-    /// When faults and new commands end, in nanoseconds.
+    /// Time in nanoseconds after which no new faults or commands are issued.
     pub until_ns: u64,
     /// Print one line per event.
     pub trace: bool,
-    /// Rule that the surroundings of the core break on purpose.
+    /// Bug to inject into the simulated environment of the mirror.
     pub model_bug: Option<ModelBug>,
-    /// Also look at the write-intent bits on the disks whenever data is sent or a bit is cleared. Without it a broken
-    /// rule is noticed only when a host reads wrong data.
+    /// Also check the on-disk write-intent bitmaps whenever data is sent or a bit is cleared. Otherwise a violation is
+    /// detected only when a host reads wrong data.
     pub check_bits: bool,
-    /// Rule to break on purpose.
+    /// Bug to inject into the mirror state machine.
     #[cfg(feature = "planted-bugs")]
     pub bug: Option<mirror_core::PlantedBug>,
 }
 
 impl Scenario {
-    /// The usual run of a seed.
+    /// Returns the default scenario for a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self {
@@ -87,14 +87,14 @@ impl Scenario {
     }
 }
 
-/// How a run ended.
+/// Result and statistics of a run.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
-    /// The broken rule.
+    /// The first rule violation, if any.
     pub violation: Option<String>,
-    /// Faults that were in the run.
+    /// Faults that were injected.
     pub faults: Vec<Fault>,
-    /// Commands that hosts began.
+    /// Commands that hosts issued.
     pub ops: u32,
     /// Commands acknowledged with success.
     pub acked: u32,
@@ -102,37 +102,37 @@ pub struct Outcome {
     pub opens: u32,
     /// Replicas that joined.
     pub joins: u32,
-    /// Members that left.
+    /// Connections to replicas that were lost.
     pub leaves: u32,
-    /// Runs that ended with hosts that had to detach, as all members had lost acknowledged writes.
+    /// Times that hosts had to detach because all in-sync replicas may have lost acknowledged writes.
     pub refusals: u32,
     /// Replicas whose data was deleted.
     pub deletions: u32,
-    /// Records that were recovered.
+    /// Recoveries of the membership record.
     pub recoveries: u32,
-    /// Swaps of unknown outcome.
+    /// Membership updates with an unknown outcome.
     pub unknown_swaps: u32,
-    /// Blocks that rebuilds copied to replicas with meta areas.
+    /// Blocks that rebuilds copied to replicas with metadata areas.
     pub copied: u64,
-    /// Blocks that replicas told hashes of.
+    /// Blocks for which replicas returned hashes.
     pub hashed: u64,
-    /// Writes to meta areas.
+    /// Writes to metadata areas.
     pub meta_writes: u64,
-    /// Regions that engines found set in the bits when they opened after an unclean stop.
+    /// Dirty regions that engines found when opening after an unclean shutdown.
     pub inherited: u64,
-    /// Regions of those openings in all.
+    /// Total number of regions in those opens.
     pub inherited_of: u64,
     /// Snapshots that were recorded.
     pub snapshots: u32,
     /// Reverts that were recorded.
     pub reverts: u32,
-    /// Sizes that hosts were shown.
+    /// Expansions that were published to hosts.
     pub expansions: u32,
-    /// Live bits that were cleared.
+    /// Write-intent bits that were cleared.
     pub cleared: u64,
-    /// Blocks that disks changed by themselves.
+    /// Blocks that were corrupted by bit rot.
     pub rotten: u32,
-    /// Reads of legs that were refused for their checksum.
+    /// Leg reads that were rejected for a checksum mismatch.
     pub refused: u32,
     /// Changes that failed for lack of space.
     pub capacity_exceeded: u32,
@@ -140,7 +140,7 @@ pub struct Outcome {
     pub left_for_space: u32,
     /// Replicas that were restored to an earlier image.
     pub restores: u32,
-    /// Rollbacks that an opener or a core reported.
+    /// Rollbacks that the opener or the mirror reported.
     pub rollbacks_reported: u32,
     /// Times that an engine used a restored replica, because no evidence against it existed yet.
     pub escapes: u32,
@@ -148,14 +148,14 @@ pub struct Outcome {
     pub events: u64,
 }
 
-/// One life of an engine process.
+/// Identifies one incarnation of an engine process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EngineRef {
     pub(crate) node: usize,
     pub(crate) inc: u64,
 }
 
-/// A connection of an engine to a replica; never used twice.
+/// Identifies a connection from an engine to a replica. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConnId(pub(crate) u64);
 
@@ -185,7 +185,7 @@ pub(crate) enum ToReplica {
         data: Vec<u64>,
         is_copy: bool,
     },
-    /// I/O on the meta area; `io` is `None` for the opener.
+    /// An I/O to the metadata area. `io` is `None` for the opener.
     Meta {
         conn: ConnId,
         epoch: Epoch,
@@ -272,7 +272,7 @@ pub(crate) enum ToEngine {
     },
     HostsDetached,
     Snapshot,
-    /// An operator wants a larger volume.
+    /// An operator requests an expansion.
     Expand,
     SnapshotTaken {
         replica: usize,
@@ -314,7 +314,7 @@ pub(crate) enum Event {
     Arbiter {
         from: EngineRef,
         body: ToArbiter,
-        /// The network brings it by then.
+        /// Latest time at which the network delivers the request.
         due: u64,
     },
     DiskDone {
@@ -330,28 +330,28 @@ pub(crate) enum Event {
     Resubmit {
         id: HostId,
     },
-    /// A host that clings to an old engine follows the others.
+    /// A host that stayed on a superseded engine moves to the active one.
     LetGo {
         client: usize,
     },
     Fault(Fault),
     Manager,
-    /// An operator wants a snapshot.
+    /// An operator requests a snapshot.
     Snapshot,
-    /// An operator wants a larger volume.
+    /// An operator requests an expansion.
     Expand,
-    /// An operator wants the volume reverted, or waits until then for hosts to be detached.
+    /// An operator requests a revert, or waits until `until` for the hosts to detach.
     Revert {
         until: Option<u64>,
     },
-    /// The engine that is opening the volume dies.
+    /// The engine that is opening the volume crashes.
     KillOpening,
     Resume {
         node: usize,
     },
-    /// An attempt to recover the arbiter's record.
+    /// An attempt to recover the membership record.
     Recover,
-    /// An agent looks whether it may delete a replica's data.
+    /// An agent checks whether it may delete a replica's data.
     Delete {
         replica: usize,
         until: u64,
@@ -369,7 +369,7 @@ pub(crate) enum Event {
 struct Queued {
     at: u64,
     order: u64,
-    /// Elsewhere: the queue moves its entries about all the time.
+    /// Boxed, because the heap moves its entries frequently.
     event: Box<Event>,
 }
 
@@ -403,7 +403,7 @@ pub(crate) struct World {
     pub(crate) replicas: Vec<Replica>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) clients: Vec<Client>,
-    /// Commands that a host keeps in flight.
+    /// Queue depth of each host.
     pub(crate) depth: usize,
     pub(crate) ops: BTreeMap<HostId, ClientOp>,
     /// The command that each attempt belongs to.
@@ -420,10 +420,10 @@ pub(crate) struct World {
     cut_until: [[u64; REPLICAS]; ENGINES],
     arbiter_cut_until: [u64; ENGINES],
     arbiter_slow_until: u64,
-    /// What the last attempt of each node to open the volume left behind, when it failed.
+    /// Per node: the state left by its last failed attempt to open the volume.
     pub(crate) in_vain: [Option<RaisedInVain>; ENGINES],
     pub(crate) changes: Changes,
-    /// What hosts change at a time lies near together; so regions rest in between.
+    /// Host writes cluster around a moving hotspot, so that other regions become idle.
     pub(crate) wanders: bool,
 }
 
@@ -435,25 +435,25 @@ pub fn run(scenario: &Scenario) -> Outcome {
     world.outcome
 }
 
-/// The replica's place in the world.
+/// Returns the index of a replica.
 pub(crate) fn replica_index(replica: &ReplicaId) -> usize {
     replica.as_str().trim_start_matches('r').parse().unwrap_or(0)
 }
 
-/// The replica's name.
+/// Returns the ID of the replica at `index`.
 pub(crate) fn replica_id(index: usize) -> ReplicaId {
     name(ReplicaId::new(&format!("r{index}")))
 }
 
-/// The number of meta reads of an opener, which has no numbers.
+/// I/O ID for the metadata reads of the opener, which assigns no IDs.
 pub(crate) const OPENER_IO: IoId = IoId(u64::MAX);
 
-/// The layout of every meta area.
+/// Returns the layout that all metadata areas use.
 pub(crate) fn layout() -> Geometry {
     name(Geometry::new(BLOCKS, REGION_BLOCKS))
 }
 
-/// Names made here are lawful.
+/// Unwraps a name that the simulator generated, which is always valid.
 pub(crate) fn name<T, E: std::fmt::Display>(made: Result<T, E>) -> T {
     match made {
         Ok(name) => name,
@@ -466,12 +466,12 @@ impl World {
         let mut rng = Rng::new(scenario.seed);
         let strict = rng.permille(250);
         let wanders = rng.permille(500);
-        // Mostly all replicas have a meta area, sometimes some, sometimes none.
+        // Usually all replicas have a metadata area. In some runs only some do, or none.
         let (all, none) = (rng.permille(800), rng.permille(500));
         let geometry = layout();
-        // Without meta areas nobody can tell what a volatile cache has lost.
+        // Without metadata areas, the loss of a volatile cache cannot be detected.
         let volatile = all && rng.permille(500);
-        // Some are of a time without checksums.
+        // Some metadata areas predate checksums and have no space for them.
         let room = |r: usize| match (scenario.seed / 8) % 16 {
             old @ 0..=5 if old == r as u64 || old > 4 => geometry.blocks(),
             _ => SumsArea::new(&geometry, SUM_BLOCKS).end(),
@@ -493,7 +493,7 @@ impl World {
             checkpoints: Checkpoints::new(),
         };
         let depth = usize::try_from(rng.range(1, DEPTH_MAX + 1)).unwrap_or(1);
-        // Faults have a source of their own, so that a run with some of them left out differs in nothing else.
+        // Faults use a separate generator, so that omitting some of them changes nothing else in the run.
         let mut fault_rng = Rng::new(scenario.seed.rotate_left(32) ^ 0x5eed);
         let count = fault_rng.index(14);
         let faults = scenario.faults.clone().unwrap_or_else(|| {
@@ -600,7 +600,7 @@ impl World {
         self.post_at(self.now + after, event);
     }
 
-    /// One way over the network: mostly short, sometimes long.
+    /// Returns a one-way network delay, which is usually short and occasionally long.
     fn net_delay(&mut self) -> u64 {
         if self.rng.permille(10) { self.rng.range(MS, 120 * MS) } else { self.rng.range(MS / 50, MS) }
     }
@@ -609,7 +609,7 @@ impl World {
         self.now < self.cut_until[node][replica]
     }
 
-    /// The engine's end of a connection notices that it is dead.
+    /// Notifies an engine, after a delay, that its connection is lost.
     fn lose_conn(&mut self, to: EngineRef, conn: ConnId) {
         let after = self.rng.range(MS, 30 * MS);
         self.post(after, Event::Engine { to, body: ToEngine::ConnLost { conn } });
@@ -744,7 +744,7 @@ impl World {
         self.note_unknown(Some(r));
     }
 
-    /// Promotes a replica for the recovery: older sessions end.
+    /// Fences a replica for recovery, which ends older sessions.
     pub(crate) fn fence(&mut self, r: usize, epoch: Epoch, author: &EngineIncarnation) {
         let old = self.replicas[r].session;
         if self.replicas[r].admit(epoch, author) == Admission::Draining {
@@ -768,7 +768,7 @@ impl World {
         self.post_at(at, Event::DiskDone { replica: r, key });
     }
 
-    /// Grants requests for a session when the disk has finished what older ones gave it. The last one wins.
+    /// Grants pending session requests once the I/O of older sessions has drained. The last request wins.
     fn finish_attach(&mut self, r: usize) {
         if !self.replicas[r].disk.is_empty() && !self.breaks(ModelBug::Rule13NoDrain) {
             return;
@@ -777,10 +777,10 @@ impl World {
         for attach in std::mem::take(&mut self.replicas[r].attaching) {
             if !self.replicas[r].change_over(&attach.serve, attach.epoch, hasty) {
                 self.trace(|| format!("r{r} cannot serve {:?}", attach.serve));
-                continue; // As good as away.
+                continue; // The replica appears unreachable to the engine.
             }
             if self.replicas[r].past.image.is_some() {
-                // Its agent expands a replica that is smaller than the record says.
+                // The agent expands a replica that is smaller than the size in the record.
                 self.make_room(r, self.arbiter.record.size_blocks);
             }
             if attach.epoch == self.arbiter.record.epoch && !self.arbiter.record.in_sync.contains(&replica_id(r)) {
@@ -820,7 +820,7 @@ impl World {
         self.trace(|| {
             format!("r{r} {:?} {}+{} of {:?}: {result:?} {:?}", io.op, io.lba, io.data.len(), io.from, io.data)
         });
-        // An ended session gets no answers: its connection is gone.
+        // A session that has ended receives no responses, because its connection is closed.
         if self.replicas[r].session.map(|s| s.0) == Some(io.conn) {
             let body = ToEngine::IoReply { conn: io.conn, leg: io.leg, io: io.io, result };
             self.send_engine(io.from, r, body);
@@ -832,7 +832,7 @@ impl World {
         if self.now > due {
             return self.fail(format!("what {from:?} asks of the arbiter waited for somebody else"));
         }
-        // A cut loses requests or answers; which of them is the point of rule 7.
+        // A partition drops either the request or the response. The engine cannot tell which (unknown outcome, rule 7).
         let cut = self.now < self.arbiter_cut_until[from.node];
         if cut && self.rng.permille(500) {
             return;
@@ -922,7 +922,7 @@ impl World {
         }
     }
 
-    /// The active engine keeps one replica and loses everything else; nobody else reaches that replica.
+    /// Partitions the active engine and one replica from all other components.
     fn part_active(&mut self, kept: usize, until: u64) {
         let Some(active) = self.manager.active else { return };
         for engine in 0..ENGINES {
@@ -950,7 +950,7 @@ impl World {
 
     pub(crate) fn crash_replica(&mut self, r: usize, for_ns: u64, power: bool) {
         if !self.replicas[r].up {
-            // Its process is down; the machine may lose power all the same.
+            // The process is already down, but its machine can still lose power.
             if power {
                 self.replicas[r].lose_power(&mut self.rng);
             }
@@ -987,7 +987,7 @@ impl World {
             replica.full_until = 0;
             replica.shortage.until = 0;
         }
-        // What hung on a disk is executed now.
+        // Execute the I/O that was hanging on a disk.
         let hung: Vec<(usize, u64)> =
             (0..REPLICAS).flat_map(|r| self.replicas[r].disk.iter().map(move |io| (r, io.key))).collect();
         for (replica, key) in hung {

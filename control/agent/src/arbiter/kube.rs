@@ -1,18 +1,20 @@
-//! The arbiter at the Kubernetes API (or the embedded one): `status.config` of the Volume object.
+//! The membership store in the Kubernetes API (or the embedded API): `status.config` of the Volume object.
 //!
-//! *What it is.* Read, compare, and `PUT` of the status with the `resourceVersion` that was read, so that the write
-//! happens only if nothing at all changed in between. A conflict because somebody wrote another part of the object is
-//! no answer yet: read and compare again.
+//! An update reads the object, compares the record, and sends a `PUT` of the status with the `resourceVersion` that it
+//! read. The write therefore succeeds only if nothing changed in between. After a conflict with a write to another part
+//! of the object, the update reads and compares again.
 //!
-//! *Invariants.* The object is written back as it was read, unknown fields included, but for `status.config`. Once a
-//! `PUT` was sent whose outcome is not known, the answer is `Unknown`: that request may still be queued somewhere.
+//! *Invariants.* Except for `status.config`, the object is written back as it was read, including unknown fields. Once
+//! a `PUT` with an unknown outcome has been sent, the result is `Unknown`, because the request may still be queued
+//! somewhere.
 //!
-//! *Many volumes* lose a replica at the same moment when a node dies. At most [`REQUESTS_MAX`] requests are under way at a time:
-//! each needs a connection, and making a thousand of them takes longer than what is asked. Updates of checkpoints
-//! have a limit of their own, [`CHECKPOINT_REQUESTS_MAX`], so that a membership update never queues behind them.
+//! *Concurrency.* When a node fails, many volumes lose a replica at the same time. At most [`REQUESTS_MAX`] requests
+//! are in flight, because each needs a connection, and opening a thousand connections takes longer than the requests
+//! themselves. Checkpoint updates have their own limit, [`CHECKPOINT_REQUESTS_MAX`], so that a membership update never
+//! queues behind them.
 //!
-//! *When things fail.* Answers of the server that refuse the request (4xx) prove that it was not carried out. Timeouts,
-//! broken connections and 5xx prove nothing.
+//! *Failures.* A 4xx response proves that the request was not applied. Timeouts, broken connections and 5xx responses
+//! prove nothing.
 
 use std::sync::Arc;
 
@@ -32,12 +34,12 @@ use super::{
     judge_checkpoints, record_to_config,
 };
 
-/// Requests that are under way at a time.
+/// Maximum number of concurrent requests.
 pub const REQUESTS_MAX: usize = 32;
-/// Requests for updates of checkpoints that are under way at a time.
+/// Maximum number of concurrent checkpoint updates.
 const CHECKPOINT_REQUESTS_MAX: usize = 8;
 
-/// See the module.
+/// Membership store backed by the Kubernetes API.
 #[derive(Clone)]
 pub struct KubeArbiter {
     volumes: Api<DynamicObject>,
@@ -52,7 +54,7 @@ impl std::fmt::Debug for KubeArbiter {
     }
 }
 
-/// What came of one attempt to write.
+/// Outcome of one write attempt.
 #[allow(clippy::large_enum_variant, reason = "it is returned once per request, and never stored")]
 enum Attempt {
     Settled(SwapOutcome),
@@ -60,7 +62,7 @@ enum Attempt {
 }
 
 impl KubeArbiter {
-    /// The arbiter behind a client.
+    /// Creates a membership store that uses `client`.
     pub fn new(client: kube::Client) -> Self {
         let api = |resource| Api::namespaced_with(client.clone(), NAMESPACE, &resource);
         Self {
@@ -94,7 +96,7 @@ impl KubeArbiter {
         }
     }
 
-    /// Who has called it may give up at any time, also before it is sent.
+    /// Writes the status. The caller may cancel at any time, even before the request is sent.
     async fn write(&self, volume: &str, object: &DynamicObject) -> kube::Result<DynamicObject> {
         let _turn = self.turns.acquire().await;
         crate::steps::before("record");
@@ -110,8 +112,8 @@ impl KubeArbiter {
         match parse(record) {
             Ok(config) => Ok((object, config)),
             Err(reason) => {
-                // Not "no record": there is one, and somebody has to look at it.
-                tracing::error!(volume, %reason, "the volume's record cannot be understood");
+                // Do not report `NotFound`: a record exists, and an operator must inspect it.
+                tracing::error!(volume, %reason, "cannot parse the volume's membership record");
                 Err(RecordError::Unavailable)
             }
         }
@@ -134,11 +136,11 @@ impl KubeArbiter {
             Ok(_) => Attempt::Settled(SwapOutcome::Committed),
             Err(kube::Error::Api(status)) if status.code == 409 => Attempt::Conflict,
             Err(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429 => {
-                tracing::error!(volume, code = status.code, message = %status.message, "the API refuses the record");
+                tracing::error!(volume, code = status.code, message = %status.message, "the API server rejected the membership record");
                 Attempt::Settled(SwapOutcome::Refused { current })
             }
             Err(error) => {
-                tracing::warn!(volume, %error, "the outcome of a swap is unknown");
+                tracing::warn!(volume, %error, "the outcome of a membership update is unknown");
                 Attempt::Settled(SwapOutcome::Unknown)
             }
         }
@@ -170,7 +172,7 @@ impl KubeArbiter {
         }
     }
 
-    /// One attempt to conclude; `None` after a conflict with another writer of the object.
+    /// One attempt to commit a recovery. Returns `None` after a conflict with another writer of the object.
     async fn conclude_once(
         &self,
         volume: &str,
@@ -187,14 +189,14 @@ impl KubeArbiter {
             return Some(Concluded::Refused);
         }
         if let Err(error) = put_conclusion(&mut object, &history, conclusion) {
-            tracing::error!(volume, %error, "a recovery cannot be written");
+            tracing::error!(volume, %error, "cannot serialize the recovery result");
             return Some(Concluded::Refused);
         }
         match self.write(volume, &object).await {
             Ok(_) => Some(Concluded::Done),
             Err(kube::Error::Api(status)) if status.code == 409 => None,
             Err(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429 => {
-                tracing::error!(volume, code = status.code, message = %status.message, "the API refuses the record");
+                tracing::error!(volume, code = status.code, message = %status.message, "the API server rejected the membership record");
                 Some(Concluded::Refused)
             }
             Err(error) => {
@@ -205,7 +207,7 @@ impl KubeArbiter {
     }
 }
 
-/// Writes a conclusion into the object's status; the rest of it stays.
+/// Writes a recovery result into the object's status and leaves other fields unchanged.
 fn put_conclusion(
     object: &mut DynamicObject,
     history: &History,
@@ -230,10 +232,10 @@ fn put_conclusion(
     Ok(())
 }
 
-/// What the object says.
+/// Parses the membership record and recovery history from the object.
 fn history_of(volume: &str, object: &DynamicObject) -> Result<History, RecordError> {
     let unreadable = |reason: String| {
-        tracing::error!(volume, %reason, "the volume's status cannot be understood");
+        tracing::error!(volume, %reason, "cannot parse the volume's status");
         RecordError::Unavailable
     };
     let status = &object.data["status"];
@@ -246,7 +248,7 @@ fn history_of(volume: &str, object: &DynamicObject) -> Result<History, RecordErr
     Ok(History { record, accounts: status.recoveries, quarantined: status.quarantined })
 }
 
-/// The API compares the sets as lists: a set that does not change keeps the order that it has there.
+/// Preserves the order of sets that do not change, because the API server compares them as lists.
 fn keep_order(object: &DynamicObject, mut next: VolumeConfig) -> VolumeConfig {
     let now: Result<VolumeConfig, _> = serde_json::from_value(object.data["status"]["config"].clone());
     let Ok(now) = now else { return next };
@@ -309,7 +311,7 @@ impl Arbiter for KubeArbiter {
         Box::pin(async move {
             let kept = self.object(volume).await?.data["status"]["reservations"].take();
             serde_json::from_value::<Option<_>>(kept).map(Option::unwrap_or_default).map_err(|error| {
-                tracing::error!(volume, %error, "the volume's reservations cannot be understood");
+                tracing::error!(volume, %error, "cannot parse the volume's reservations");
                 RecordError::Unavailable
             })
         })
@@ -378,7 +380,7 @@ mod tests {
         faults: Arc<Mutex<VecDeque<Outcome>>>,
     }
 
-    /// An API with a volume `v` whose record is at epoch 1; faults hit writes of the status in turn.
+    /// Creates an API with a volume `v` whose record is at epoch 1. Queued faults apply to status writes in order.
     async fn world() -> World {
         let faults: Arc<Mutex<VecDeque<Outcome>>> = Arc::default();
         let queue = faults.clone();
@@ -430,7 +432,7 @@ mod tests {
         let patch = json!({"status": {"state": "attached", "ownerID": "n1"}});
         world.volumes.patch_status("v", &PatchParams::default(), &Patch::Merge(&patch)).await.unwrap();
         let base = world.arbiter.read("v").await.unwrap();
-        // An epoch alone: the sets stay as they are, order included, or the API would refuse it.
+        // Change only the epoch. The sets must keep their order, or the API server would reject the update.
         let mut raised = base.clone();
         raised.epoch = base.epoch.next();
         raised.engine_incarnation = mirror_core::EngineIncarnation::new("e2").unwrap();
@@ -527,7 +529,7 @@ mod tests {
         forced.in_sync = ["c"].iter().map(|name| mirror_core::ReplicaId::new(name).unwrap()).collect();
         forced.config_number = base.config_number.next();
         let conclusion = conclusion(forced.clone(), "r1");
-        // The server takes the write and its answer is lost: the same one again finds itself.
+        // The server applies the write but the response is lost. The retry finds its own history entry.
         world.faults.lock().unwrap().push_back(Outcome::LoseAnswer);
         let expect = base.version();
         assert_eq!(world.arbiter.conclude("v", Some(&expect), &conclusion).await, Concluded::Unknown);
@@ -537,7 +539,7 @@ mod tests {
         assert_eq!((status.recoveries.len(), status.recovery_generation, status.stale_record), (1, 2, false));
         let aside: Vec<&str> = status.quarantined.iter().map(|aside| aside.replica.as_str()).collect();
         assert_eq!((aside, status.state), (vec!["a", "b"], VolumeState::Detached));
-        // Another one on the old record, and one that a manager has refused meanwhile.
+        // A recovery based on the old record, and one that a manager has since rejected.
         let late = Conclusion {
             account: RecoveryHistoryEntry { id: "r2".to_owned(), ..conclusion.account.clone() },
             ..conclusion
@@ -563,7 +565,7 @@ mod tests {
         assert_eq!(world.arbiter.conclude("w", None, &conclusion).await, Concluded::Done);
         let history = world.arbiter.read_history("w").await.unwrap();
         assert_eq!((history.record, history.accounts.len()), (Some(config), 1));
-        // Members are not set aside.
+        // In-sync replicas are not quarantined.
         assert!(history.quarantined.is_empty());
         assert_eq!(world.arbiter.conclude("v", None, &conclusion).await, Concluded::Refused);
         assert_eq!(world.arbiter.read_history("x").await, Err(RecordError::NotFound));

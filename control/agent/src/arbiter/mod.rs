@@ -1,21 +1,21 @@
-//! The arbiter: where the configuration record of a volume is kept and swapped (rules 6, 7, 21 and 23).
+//! The membership store, which holds and updates each volume's membership record (rules 6, 7, 21 and 23).
 //!
-//! *What it is.* A trait, in the words of the mirror core. [`KubeArbiter`] is the Volume object's
-//! `status.config`; `MemoryArbiter` is for tests and can misbehave.
+//! The trait uses the types of the mirror state machine. [`KubeArbiter`] stores the record in the Volume object's
+//! `status.config`. [`MemoryArbiter`] is for tests and can inject faults.
 //!
-//! *Invariants.* `Committed` is said only when the record is what was proposed by this very proposal or by an earlier
-//! sending of it; `Refused` only together with the record that was read *and* when nothing that was sent for this call
-//! can still be committed; everything else is `Unknown`. No call takes longer than [`SWAP_DEADLINE`].
+//! *Invariants.* `Committed` is returned only if this proposal, or an earlier attempt of it, wrote the record.
+//! `Refused` is returned only with the record that was read, and only if no request sent for this call can still
+//! commit. Every other outcome is `Unknown`. No call takes longer than [`SWAP_DEADLINE`].
 //!
-//! *Checkpoints* (rule 24) rise without a change of the record's version. No write lowers the checkpoint of a replica that stays in
-//! sync, except a recovery.
+//! *Checkpoints* (rule 24) advance without changing the record's version. Only a recovery can lower the checkpoint of a
+//! replica that stays in sync.
 //!
-//! *Beside swaps* there is [`Arbiter::conclude`], by which a recovery puts a record where there is none, or one of a new lineage
-//! in the place of another, together with its account and the list of replicas that were set aside: all of it or nothing. And a volume's
-//! reservations are kept beside its record, fenced by it.
+//! *Recoveries and reservations.* [`Arbiter::conclude`] lets a recovery create a missing record, or replace a record
+//! with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas atomically.
+//! A volume's reservations are stored alongside its record and are fenced by it.
 //!
-//! *When things fail.* An arbiter that is away is `Unavailable` or `Unknown`; the callers wait and ask again, and no
-//! acknowledgement goes out meanwhile.
+//! *Failures.* An unreachable store yields `Unavailable` or `Unknown`. Callers wait and retry, and no write is
+//! acknowledged in the meantime.
 
 mod kube;
 mod record;
@@ -33,17 +33,17 @@ use addax_api::recovery::{QuarantinedReplica, RecoveryHistoryEntry};
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 
-/// Deadline of a swap as a whole: after it the outcome is unknown.
+/// Overall deadline of a membership update. After it, the outcome is unknown.
 pub const SWAP_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of a read.
 pub const READ_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Where records are kept.
+/// Storage for membership records.
 pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// Reads a volume's record.
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>>;
 
-    /// Reads the node and the disk that a replica's object names; `NotFound` without the object.
+    /// Reads the node and disk of a Replica object. Returns `NotFound` if the object does not exist.
     fn placement<'a>(&'a self, replica: &'a str) -> BoxFuture<'a, Result<(String, String), RecordError>>;
 
     /// Replaces a volume's record by `next` if it has the version `expect`.
@@ -52,11 +52,11 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// Merges the checkpoints of an engine's record into the volume's. `Refused` when the record belongs to another engine.
     fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded>;
 
-    /// Reads a volume's record, which may be absent, with what operators did to it; `NotFound` without the volume.
+    /// Reads a volume's record, if any, and its recovery history. Returns `NotFound` if the volume does not exist.
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>>;
 
-    /// Puts the outcome of a recovery in the place of the record of version `expect`, `None` for no record. An account that
-    /// is there already is not written again.
+    /// Commits the result of a recovery if the record has version `expect` (`None` if no record is expected). An
+    /// existing history entry is not written again.
     fn conclude<'a>(
         &'a self,
         volume: &'a str,
@@ -67,7 +67,7 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// Reads a volume's reservations.
     fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>>;
 
-    /// Replaces them if the record names that engine instance; `Refused` only when it does not.
+    /// Replaces the reservations if the record names the given engine instance. Returns `Refused` only if it does not.
     fn put_reservations<'a>(
         &'a self,
         volume: &'a str,
@@ -76,41 +76,42 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     ) -> BoxFuture<'a, Concluded>;
 }
 
-/// A volume's record, and what operators did to it.
+/// A volume's membership record and recovery history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
     /// The record.
     pub record: Option<Config>,
-    /// Accounts of what operators did, the newest last.
+    /// History of operator actions, oldest first.
     pub accounts: Vec<RecoveryHistoryEntry>,
-    /// Replicas that were set aside.
+    /// Quarantined replicas.
     pub quarantined: Vec<QuarantinedReplica>,
 }
 
-/// What a recovery has come to.
+/// The result of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conclusion {
-    /// The record from now on.
+    /// The new membership record.
     pub config: Config,
-    /// Its account.
+    /// The history entry.
     pub account: RecoveryHistoryEntry,
-    /// Of the hold that ends by it.
+    /// Generation of the recovery hold that this result ends.
     pub generation: u32,
 }
 
-/// What became of a conclusion, or of new reservations.
+/// Outcome of writing a recovery result, checkpoints or reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Concluded {
-    /// It stands.
+    /// The write is committed.
     Done,
-    /// Not written: the record has changed meanwhile, or the request was answered already.
+    /// Nothing was written, because the record has changed or the request was already completed.
     Refused,
-    /// Nobody knows yet; the same one may be sent again.
+    /// The outcome is not known yet. The same request may be retried.
     Unknown,
 }
 
 impl Conclusion {
-    /// Who is set aside afterwards: those that were and those that are now, without the members.
+    /// Returns the replicas that are quarantined after this recovery: previous and new ones, except those in the new
+    /// record.
     pub(crate) fn set_aside(&self, before: &[QuarantinedReplica]) -> Vec<QuarantinedReplica> {
         let named = |replica: &str| {
             let sets = self.config.in_sync.iter().chain(&self.config.rebuilding);
@@ -127,19 +128,20 @@ impl Conclusion {
     }
 }
 
-/// What to do with a record that was read, on the way to `next`.
+/// Result of comparing the current record with a proposed update.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Judgement {
-    /// It is what was expected: write this.
+    /// The record has the expected version. Write this value.
     Write(Box<Config>),
-    /// It is `next` already: an earlier sending of this proposal was committed.
+    /// The record already equals `next`, because an earlier attempt was committed.
     Done,
-    /// It is something else.
+    /// The record has changed in another way.
     Refuse,
 }
 
-/// Compares the record with what a swap expects. Only one engine instance writes within an epoch, and its agent sends
-/// one proposal at a time, so a record equal to `next` was written by an earlier sending of the same proposal.
+/// Compares the record with the version that an update expects. Only one engine instance writes within an epoch, and
+/// its agent sends one proposal at a time, so a record equal to `next` was written by an earlier attempt of the same
+/// proposal.
 pub(crate) fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> Judgement {
     let mut next = next.clone();
     next.keep_checkpoints(current);

@@ -1,9 +1,10 @@
-//! The three spellings of the record: the Volume's status, the mirror core's, the engine's RPC.
+//! Conversions between the three representations of the membership record: Volume status, mirror state machine and
+//! engine RPC.
 //!
-//! *Invariants.* Conversions lose nothing. The API counts bytes, the core counts blocks of [`block_size`]. The API says
-//! `""` for "no engine yet"; the core's names are never empty, so that is spelt [`NO_ENGINE`] there.
+//! *Invariants.* Conversions are lossless. The API counts bytes, and the mirror counts blocks of [`block_size`]. The
+//! API uses `""` for "no engine yet". The mirror does not allow empty names and uses [`NO_ENGINE`] instead.
 //!
-//! *When things fail.* [`RecordParseError`] names the field and its value.
+//! *Failures.* [`RecordParseError`] names the field and its value.
 
 use addax_proto::engine_v1 as pb;
 use mirror_core::{
@@ -17,22 +18,22 @@ use addax_api::volume::{self as api, SnapshotTree};
 use crate::rpc::MirrorConfig;
 use crate::state::BLOCK_SIZE;
 
-/// The core's name for the instance of a record that no engine has opened yet.
+/// Engine instance name that the mirror uses for a record that no engine has opened yet.
 const NO_ENGINE: &str = "none";
 
-/// A record that cannot be understood.
+/// An invalid membership record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordParseError {
-    /// A name or a set.
+    /// A name or a replica set is invalid.
     #[error("status.config: {0}")]
     Config(#[from] mirror_core::ConfigError),
-    /// The size.
-    #[error("status.config.size is {0}: a positive multiple of {BLOCK_SIZE} is allowed")]
+    /// The size is invalid.
+    #[error("status.config.size is {0}: must be a positive multiple of {BLOCK_SIZE}")]
     Size(i64),
 }
 
-/// Bytes of a block of every volume.
+/// Returns the block size of every volume, in bytes.
 pub const fn block_size() -> u32 {
     BLOCK_SIZE
 }
@@ -82,7 +83,7 @@ fn snapshots(tree: &Tree) -> SnapshotTree {
     }
 }
 
-/// Reads the API's record.
+/// Converts a record from its API representation.
 ///
 /// # Errors
 /// See [`RecordParseError`].
@@ -108,7 +109,7 @@ pub fn record_to_config(record: &VolumeConfig) -> Result<Config, RecordParseErro
     Ok(config)
 }
 
-/// Writes the API's record.
+/// Converts a record to its API representation.
 pub fn config_to_record(config: &Config) -> VolumeConfig {
     let instance = config.engine_incarnation.as_str();
     VolumeConfig {
@@ -126,7 +127,7 @@ pub fn config_to_record(config: &Config) -> VolumeConfig {
     }
 }
 
-/// Writes the engine's record.
+/// Converts a record to its engine RPC representation.
 pub fn config_to_mirror(config: &Config) -> MirrorConfig {
     MirrorConfig {
         lineage: config.lineage.as_str().to_owned(),
@@ -143,7 +144,7 @@ pub fn config_to_mirror(config: &Config) -> MirrorConfig {
     }
 }
 
-/// Reads the engine's record.
+/// Converts a record from its engine RPC representation.
 ///
 /// # Errors
 /// See [`RecordParseError`].

@@ -1,17 +1,20 @@
-//! From a declared disk to an open lvstore: what is there, and whether it may be used or made.
+//! Opens the lvstore of a declared disk, after deciding whether the device may be used or formatted.
 //!
-//! *What it is.* [`Attach`] looks at the device and at the data plane; [`judge`] decides. Local devices are read here, the
-//! name of their lvstore included, and the data plane opens only what is accepted: opening a store writes to it. Remote
-//! namespaces can only be looked at by having the data plane open them.
+//! [`Attach`] inspects the device and the data plane, and [`judge`] decides. The agent reads local devices itself,
+//! including the lvstore name, and the data plane opens only accepted devices, because opening an lvstore writes to it.
+//! A remote namespace can only be inspected by having the data plane open it.
 //!
-//! *Invariants.* [`Step::Form`] is answered only for a disk without a recorded identity that may be formatted, and whose
-//! device is empty, holds just what the permission to erase names, or is the one on which a formatting was begun and holds
-//! the nameless lvstore that an interrupted one leaves. A local device is looked at once more right before it is written to.
-//! The lvstore of a local device that was not made here is opened only when the wish names it: by then somebody has seen
-//! that no other node has it. A device that its path no longer leads to is opened again through the agent's handle, which may be
-//! the last one.
+//! *Invariants.*
+//! - [`Step::Form`] is returned only for a disk that has no recorded identity and may be formatted. Its device must be
+//!   empty, match the fingerprint in the erase permission, or hold the unnamed lvstore left by this agent's interrupted
+//!   format.
+//! - A local device is probed again immediately before it is written.
+//! - An lvstore that was created elsewhere on a local device is opened only if the spec names its UUID, which confirms
+//!   that no other node uses it.
+//! - If the path no longer leads to the device, the device is reopened through the agent's handle, which may be the
+//!   last reference.
 //!
-//! *When things fail.* [`Refusal`]; the device is closed again, and everything can be tried again.
+//! *Failures.* On a [`Refusal`], the device is closed, and the operation can be retried.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -31,9 +34,10 @@ use crate::supervise::Plane;
 
 /// Deadline of connecting to a remote namespace.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
-/// Pages of metadata for a hundred clusters: an lvol needs one, and one more for every thousand clusters that it has.
+/// Metadata pages per 100 clusters. An lvol needs one page, plus one for every thousand clusters.
 const MD_PAGES_PER_100_CLUSTERS: u32 = 10;
-/// Pages that a small disk gets if they are not more than its clusters: each snapshot of each replica is an lvol too.
+/// Minimum number of metadata pages, capped at the disk's cluster count. Small disks need it because every snapshot of
+/// every replica is an lvol too.
 const MD_PAGES_MIN: u64 = 2048;
 /// Clusters per metadata page up to which a new lvstore can grow. Growth adds no metadata pages, and one page describes 512 clusters
 /// of one lvol at best.
@@ -43,7 +47,7 @@ const GROWTH_CLUSTERS_PER_MD_PAGE: u64 = 100;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
     pub(super) away: Away,
-    /// Of what the device holds, when that is the reason.
+    /// Fingerprint of the device's contents, if the contents are the reason.
     pub(super) fingerprint: String,
     /// The lvstore that is on the device.
     pub(super) found: Option<Uuid>,
@@ -82,28 +86,28 @@ impl From<ProbeError> for Refusal {
 /// What to do with a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// It has its lvstore.
+    /// Use the existing lvstore.
     Use(Lvstore),
-    /// It may be formatted; `wipe`: what its ends hold goes first.
+    /// Format the disk. If `wipe` is set, zero both ends first.
     Form { wipe: bool },
 }
 
-/// What was seen of a device without a recorded identity.
+/// Observed contents of a device without a recorded identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Seen {
-    /// The ends of a local one, which is not open.
+    /// Contents of a local device, which is not open.
     Local(Content),
-    /// A remote one, which is open: its lvstore, or none.
+    /// A remote device, which is open, and its lvstore if it has one.
     Remote { store: Option<Lvstore>, fingerprint: String },
 }
 
-/// What is to be done about it.
+/// The decision about a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Form {
         wipe: bool,
     },
-    /// It has this lvstore, which may be opened.
+    /// The device holds this lvstore, which may be opened.
     Open {
         uuid: Uuid,
         name: String,
@@ -111,7 +115,7 @@ enum Verdict {
     Refuse(Refusal),
 }
 
-/// Name of the device of a disk.
+/// Returns the name of a disk's base bdev.
 fn base_bdev(record: &DiskRecord) -> String {
     match &record.wish.place {
         Place::Nvme { nsid, .. } => format!("{}n{nsid}", controller(record)),
@@ -123,7 +127,7 @@ fn controller(record: &DiskRecord) -> String {
     format!("dn.{}", record.wish.name)
 }
 
-/// Decides about a disk that has no recorded identity, and whose device has this one.
+/// Decides how to handle a disk without a recorded identity. `device` is the identity of its device.
 fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
     let wish = &record.wish;
     let may_erase = |print: &str| wish.create && !print.is_empty() && wish.erase == print;
@@ -134,7 +138,7 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
     match seen {
         Seen::Local(Content::Empty) if wish.create => Verdict::Form { wipe: false },
         Seen::Local(Content::Empty) => {
-            refuse(DiskReason::NoLvstore, "it is empty: there is no lvstore to import".to_owned(), String::new())
+            refuse(DiskReason::NoLvstore, "the device is empty: there is no lvstore to import".to_owned(), String::new())
         }
         Seen::Local(Content::Blobstore { fingerprint, .. } | Content::Other { fingerprint, .. })
             if may_erase(&fingerprint) =>
@@ -142,12 +146,12 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
             Verdict::Form { wipe: true }
         }
         Seen::Local(Content::Other { what, fingerprint }) => {
-            refuse(DiskReason::NotEmpty, format!("it holds {what}; only an empty device is formatted"), fingerprint)
+            refuse(DiskReason::NotEmpty, format!("the device holds {what}; only an empty device is formatted"), fingerprint)
         }
         Seen::Local(Content::Blobstore { store: Store::Named(names), fingerprint }) => {
             match judge_store(record, device, names.uuid, &names.name, fingerprint) {
                 Verdict::Open { uuid, name } if begun(record, device) != Some(name.as_str()) => {
-                    let text = format!("it holds the lvstore '{name}' ({uuid}), which is used once it is asked for");
+                    let text = format!("the device holds the lvstore '{name}' ({uuid}), which is used once it is requested by UUID");
                     Verdict::Refuse(Refusal {
                         found: Some(uuid),
                         ..Away::lasting(DiskReason::LvstoreFound, text).into()
@@ -156,40 +160,40 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
                 verdict => verdict,
             }
         }
-        // Begun here and cut short. No store that was ever in use looks like that.
+        // This agent's format was interrupted. An lvstore that has been in use never looks like this.
         Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if is_begun_here && wish.create => {
             Verdict::Form { wipe: true }
         }
         Seen::Local(Content::Blobstore { fingerprint, .. }) => refuse(
             DiskReason::Corrupted,
-            "it holds a blobstore that cannot be opened as an lvstore".to_owned(),
+            "the device holds a blobstore that cannot be opened as an lvstore".to_owned(),
             fingerprint,
         ),
-        // What the data plane has open cannot be erased under it, so there is no fingerprint to permit it.
+        // An lvstore that the data plane has open cannot be erased, so offer no fingerprint.
         Seen::Remote { store: Some(store), .. } => judge_store(record, device, store.uuid, &store.name, String::new()),
         Seen::Remote { store: None, fingerprint } if may_erase(&fingerprint) => Verdict::Form { wipe: false },
         Seen::Remote { store: None, fingerprint } => {
-            let text = "it holds no lvstore, and whether it is empty cannot be seen by this data plane".to_owned();
+            let text = "the device holds no lvstore, and this data plane cannot check whether it is empty".to_owned();
             refuse(DiskReason::ContentUnknown, text, fingerprint)
         }
     }
 }
 
-/// The same for a device with an lvstore.
+/// Like [`judge`], for a device that holds an lvstore.
 fn judge_store(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, fingerprint: String) -> Verdict {
     if begun(record, device) == Some(name) || !record.wish.create {
         return Verdict::Open { uuid, name: name.to_owned() };
     }
-    let text = format!("it holds the lvstore '{name}' ({uuid}): import it, or erase it");
+    let text = format!("the device holds the lvstore '{name}' ({uuid}): import it, or erase it");
     Verdict::Refuse(Refusal { fingerprint, found: Some(uuid), away: Away::lasting(DiskReason::NotEmpty, text) })
 }
 
-/// Name of the lvstore whose making was begun on just this device.
+/// Returns the name of the lvstore whose creation was started on this device, if any.
 fn begun<'a>(record: &'a DiskRecord, device: &str) -> Option<&'a str> {
     record.forming.as_ref().filter(|forming| forming.device == device).map(|forming| forming.lvstore.as_str())
 }
 
-/// One look at a disk, on one data plane.
+/// Operations on one disk through one data plane.
 pub(super) struct Attach<'a> {
     pub(super) plane: &'a Plane,
     pub(super) record: &'a DiskRecord,
@@ -198,11 +202,11 @@ pub(super) struct Attach<'a> {
     pub(super) via: Option<PathBuf>,
 }
 
-/// How long the holder of a device is waited for: an agent that ends as this one starts.
+/// Number of retries while a device is locked, for example by a previous agent that is still exiting.
 const HOLD_TRIES: u32 = 20;
 const HOLD_PAUSE: Duration = Duration::from_millis(50);
 
-/// Keeps a local device for oneself.
+/// Opens and locks a local device.
 async fn hold(path: &Path) -> Result<Arc<File>, Refusal> {
     let mut tries = 0;
     loop {
@@ -217,7 +221,7 @@ async fn hold(path: &Path) -> Result<Arc<File>, Refusal> {
 }
 
 impl Attach<'_> {
-    /// The identity of the device that is there, as far as it could be read, and what to do.
+    /// Returns the identity of the device, if it could be read, and the next step.
     pub(super) async fn look(&self, held: &mut Option<Arc<File>>) -> (String, Result<Step, Refusal>) {
         if let Some(open) = self.open_already().await {
             let recorded = self.record.identity.as_ref().map(|identity| identity.device.clone());
@@ -241,10 +245,10 @@ impl Attach<'_> {
         };
         let step = match self.hold(held).await {
             Ok(()) => self.decide(&device).await,
-            // Whoever has it may have it open: it is not touched.
+            // The lock holder may have the device open, so leave it alone.
             Err(refusal) => return (device, Err(refusal)),
         };
-        // Only what is known to be wrong is closed: replicas may be using what could not be looked at just now.
+        // Close the device only after a persistent error. After a transient one, replicas may still be using it.
         if step.as_ref().is_err_and(|refusal| refusal.away.lasting)
             && let Err(error) = self.close().await
         {
@@ -253,14 +257,14 @@ impl Attach<'_> {
         (device, step)
     }
 
-    /// The lvstore that is expected, when the data plane has it open since an earlier life of this agent: what it has open
-    /// was looked at then, and replicas may be using it. `None` when there is none expected or open.
+    /// Returns the expected lvstore if the data plane already has it open, for example from before an agent restart. It
+    /// was checked then, and replicas may be using it. Returns `None` if no lvstore is expected or open.
     async fn open_already(&self) -> Option<Result<Lvstore, Refusal>> {
         let expected = self.expected_store().ok()??;
         match self.store().await {
             Ok(found) => {
                 let store = found.filter(|store| store.uuid == expected)?;
-                // It stays open meanwhile: its I/O goes on when the target is back.
+                // Keep the lvstore open while disconnected. Its I/O resumes when the target returns.
                 Some(self.require_connection().await.map(|()| store))
             }
             Err(error) => Some(Err(error.into())),
@@ -295,7 +299,7 @@ impl Attach<'_> {
         }
     }
 
-    /// Keeps the device that is there now, which may be another one than before.
+    /// Locks the device that is now at the path, which may differ from the previous one.
     async fn hold(&self, held: &mut Option<Arc<File>>) -> Result<(), Refusal> {
         *held = None;
         if let Some((path, _)) = self.local() {
@@ -319,7 +323,7 @@ impl Attach<'_> {
         }
     }
 
-    /// The identity of the device, which for a remote one needs a connection.
+    /// Returns the identity of the device. This connects to a remote device.
     async fn device(&self) -> Result<String, Refusal> {
         let wish = &self.record.wish;
         match &wish.place {
@@ -344,8 +348,8 @@ impl Attach<'_> {
         if expected.is_empty() || expected == device {
             return Ok(());
         }
-        let shown = if device.is_empty() { "one without an identity" } else { device };
-        Err(Away::lasting(DiskReason::DeviceChanged, format!("another device is there: {shown} instead of {expected}"))
+        let shown = if device.is_empty() { "a device without an identity" } else { device };
+        Err(Away::lasting(DiskReason::DeviceChanged, format!("the device has changed: found {shown} instead of {expected}"))
             .into())
     }
 
@@ -354,17 +358,17 @@ impl Attach<'_> {
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
         match (recorded, wished) {
             (Some(recorded), Some(wished)) if recorded != wished => {
-                let text = format!("the node knows the lvstore {recorded} under this name, not {wished}");
+                let text = format!("the node has recorded the lvstore {recorded} for this disk, not {wished}");
                 Err(Away::lasting(DiskReason::DiskChanged, text).into())
             }
             _ => Ok(recorded.or(wished)),
         }
     }
 
-    /// A disk that was seen before: it has its lvstore, or it is another one.
+    /// Opens a known disk, which must hold the expected lvstore.
     async fn known(&self, expected: Uuid) -> Result<Step, Refusal> {
         let changed = |what: String, found: Option<Uuid>| {
-            let text = format!("it holds {what} instead of the lvstore {expected}");
+            let text = format!("the device holds {what} instead of the lvstore {expected}");
             Err(Refusal { found, ..Away::lasting(DiskReason::DiskChanged, text).into() })
         };
         let mut name = String::new();
@@ -375,7 +379,7 @@ impl Attach<'_> {
                 Content::Blobstore { store: Store::Named(names), .. } => {
                     return changed(format!("the lvstore '{}' ({})", names.name, names.uuid), Some(names.uuid));
                 }
-                Content::Blobstore { .. } => return changed("no lvstore that can be read".to_owned(), None),
+                Content::Blobstore { .. } => return changed("no readable lvstore".to_owned(), None),
                 Content::Other { what, .. } => return changed(what, None),
                 Content::Empty => return changed("no lvstore".to_owned(), None),
             }
@@ -389,18 +393,18 @@ impl Attach<'_> {
         let all = self.plane.client.bdev_lvol_get_lvstores().await?;
         let is_twin = |store: &&Lvstore| store.uuid == expected || store.name == name;
         if let Some(twin) = all.iter().filter(|store| store.base_bdev != base).find(is_twin) {
-            let text = format!("the lvstore '{}' ({}) is open on {} already", twin.name, twin.uuid, twin.base_bdev);
+            let text = format!("the lvstore '{}' ({}) is already open on {}", twin.name, twin.uuid, twin.base_bdev);
             return Err(Away::lasting(DiskReason::DuplicateDisk, text).into());
         }
         match self.open_store().await? {
             Some(store) if store.uuid == expected => Ok(Step::Use(store)),
             Some(store) => {
-                let text = format!("it holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
+                let text = format!("the device holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
                 Err(Away::lasting(DiskReason::DiskChanged, text).into())
             }
             None => {
                 let reason = if self.local().is_some() { DiskReason::Corrupted } else { DiskReason::DiskChanged };
-                let text = format!("there is no lvstore that can be opened; it should have {expected}");
+                let text = format!("cannot open an lvstore on the device; expected the lvstore {expected}");
                 Err(Away::lasting(reason, text).into())
             }
         }
@@ -418,7 +422,7 @@ impl Attach<'_> {
             };
         }
         if self.is_open().await? {
-            // A formatting that was begun in an earlier life of this agent, or not waited for.
+            // A format may have completed after an agent restart or a timeout.
             if let Some(store) =
                 self.open_store().await?.filter(|s| begun(self.record, device) == Some(s.name.as_str()))
             {
@@ -435,11 +439,11 @@ impl Attach<'_> {
 
     async fn content(&self) -> Result<Content, Refusal> {
         let (path, block) =
-            self.local().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "it is not a local device"))?;
+            self.local().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "the disk is not a local device"))?;
         Ok(blocking(move || probe::probe(&path, block)).await??.content)
     }
 
-    /// Path of the device, and whether it is a block device; none of a remote one.
+    /// Returns the device path and whether it is a block device, or `None` for a remote device.
     pub(super) fn local(&self) -> Option<(PathBuf, bool)> {
         match &self.record.wish.place {
             Place::File { path, .. } => Some((self.via.as_ref().unwrap_or(path).clone(), false)),
@@ -459,7 +463,7 @@ impl Attach<'_> {
         if self.is_open().await? {
             return Ok(());
         }
-        let path = path.to_str().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "its path is not UTF-8"))?;
+        let path = path.to_str().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "the device path is not valid UTF-8"))?;
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
@@ -468,7 +472,7 @@ impl Attach<'_> {
             blocking(move || probe::pad_file(&place, block_size)).await??;
         }
         let opened = self.plane.client.create_base_bdev(self.plane.has_uring(), &name, path, block_size).await;
-        opened.map_err(|error| Away::passing(DiskReason::DeviceFailed, format!("it cannot be opened: {error}")).into())
+        opened.map_err(|error| Away::passing(DiskReason::DeviceFailed, format!("cannot open the device: {error}")).into())
     }
 
     async fn open_store(&self) -> Result<Option<Lvstore>, Refusal> {
@@ -479,7 +483,7 @@ impl Attach<'_> {
         Ok(client.lvstore_on(&base_bdev(self.record)).await?)
     }
 
-    /// Whether a remote device's target is there; local ones have none.
+    /// Fails if a remote device's target is disconnected. Always succeeds for a local device.
     pub(super) async fn require_connection(&self) -> Result<(), Refusal> {
         let Place::Nvme { traddr, trsvcid, .. } = &self.record.wish.place else { return Ok(()) };
         match self.plane.client.nvme_controller_is_lost(&controller(self.record)).await? {
@@ -490,7 +494,7 @@ impl Attach<'_> {
 
     async fn connect(&self) -> Result<String, Refusal> {
         let Place::Nvme { traddr, trsvcid, subnqn, .. } = &self.record.wish.place else {
-            return Err(Away::lasting(DiskReason::WrongKind, "it is not a remote namespace").into());
+            return Err(Away::lasting(DiskReason::WrongKind, "the disk is not a remote namespace").into());
         };
         let (client, name, bdev) = (&self.plane.client, controller(self.record), base_bdev(self.record));
         if let Some(found) = client.find_bdev(&bdev).await? {
@@ -505,8 +509,8 @@ impl Attach<'_> {
             trsvcid: trsvcid.to_string(),
             subnqn: subnqn.clone(),
             hostnqn: addax_api::nqn::disk_host_nqn(self.node, &self.record.wish.name),
-            // The device stays until the target is back. Its I/O does not wait that long: a replica that cannot be written
-            // has to leave its volume, which waits for it.
+            // Keep the bdev until the target returns, but fail its I/O sooner: a replica that cannot be written blocks
+            // its volume until it is ejected.
             ctrlr_loss_timeout_sec: -1,
             reconnect_delay_sec: 2,
             fast_io_fail_timeout_sec: 10,
@@ -523,18 +527,18 @@ impl Attach<'_> {
         }
     }
 
-    /// Looks again whether a local device may be written to: it may be another one by now.
+    /// Checks again that a local device may be formatted, because it may have been replaced.
     async fn require_permission(&self, wipe: bool) -> Result<(), Refusal> {
         let device = self.device().await?;
         self.check_device(&device)?;
         match judge(self.record, &device, Seen::Local(self.content().await?)) {
             verdict if begun(self.record, &device).is_some() && verdict == (Verdict::Form { wipe }) => Ok(()),
             Verdict::Refuse(refusal) => Err(refusal),
-            _ => Err(Away::passing(DiskReason::DeviceFailed, "it has just changed").into()),
+            _ => Err(Away::passing(DiskReason::DeviceFailed, "the device changed just before formatting").into()),
         }
     }
 
-    /// Makes the lvstore that the record has named.
+    /// Creates the lvstore named in the disk record.
     pub(super) async fn form(&self, wipe: bool) -> Result<Lvstore, Refusal> {
         if let Some((path, _)) = self.local() {
             self.close().await?;
@@ -550,7 +554,7 @@ impl Attach<'_> {
         let name = self.record.forming.as_ref().map(|forming| forming.lvstore.as_str()).unwrap_or_default();
         let block_size = self.block_size().await?;
         if block_size != BLOCK_SIZE {
-            let text = format!("its blocks have {block_size} bytes; replicas need {BLOCK_SIZE}: it is not formatted");
+            let text = format!("the device has {block_size}-byte blocks, but replicas need {BLOCK_SIZE}, so it was not formatted");
             return Err(Away::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }
         let clusters = self.size().await? / CLUSTER_BYTES;
@@ -564,9 +568,9 @@ impl Attach<'_> {
             max_bytes: self.plane.is_own().then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
         };
         let made = client.bdev_lvol_create_lvstore(&new).await;
-        made.map_err(|error| Away::passing(DiskReason::FormatFailed, format!("it cannot be formatted: {error}")))?;
+        made.map_err(|error| Away::passing(DiskReason::FormatFailed, format!("cannot format the device: {error}")))?;
         let store = client.lvstore_on(&base).await?;
-        store.ok_or_else(|| Away::passing(DiskReason::FormatFailed, "the new lvstore is not there").into())
+        store.ok_or_else(|| Away::passing(DiskReason::FormatFailed, "the new lvstore was not found after formatting").into())
     }
 
     /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe that size;
@@ -600,31 +604,31 @@ impl Attach<'_> {
         }
     }
 
-    /// Bytes of a block of the open device, and so of its lvols.
+    /// Returns the block size of the open device and its lvols, in bytes.
     pub(super) async fn block_size(&self) -> Result<u32, RpcError> {
         let found = self.plane.client.find_bdev(&base_bdev(self.record)).await?;
         Ok(found.map_or(BLOCK_SIZE, |bdev| bdev.block_size))
     }
 
-    /// Bytes of the open device.
+    /// Returns the size of the open device, in bytes.
     pub(super) async fn size(&self) -> Result<u64, RpcError> {
         let found = self.plane.client.find_bdev(&base_bdev(self.record)).await?;
         Ok(found.map_or(0, |bdev| bdev.size()))
     }
 
-    /// The lvstore, if it is open still.
+    /// Returns the lvstore if it is still open.
     pub(super) async fn store(&self) -> Result<Option<Lvstore>, RpcError> {
         self.plane.client.lvstore_on(&base_bdev(self.record)).await
     }
 }
 
-/// So many that a disk of that many clusters has room for the metadata of its lvols.
+/// Returns a metadata ratio that leaves a disk of this size enough pages for its lvols.
 fn md_pages_per_100_clusters(clusters: u64) -> u32 {
     let least = (MD_PAGES_MIN * 100).div_ceil(clusters.max(1)).min(100);
     u32::try_from(least).unwrap_or(MD_PAGES_PER_100_CLUSTERS).max(MD_PAGES_PER_100_CLUSTERS)
 }
 
-/// The identity of a file, which is made when it is absent and may be.
+/// Returns the identity of a file. If the file is missing and `make` gives a size, creates it.
 fn file_identity(path: &Path, make: Option<u64>) -> Result<String, ProbeError> {
     match (probe::identity(path, false), make) {
         (Err(ProbeError::Missing(_)), Some(size)) => probe::make_file(path, size).map(|()| String::new()),
@@ -632,7 +636,7 @@ fn file_identity(path: &Path, make: Option<u64>) -> Result<String, ProbeError> {
     }
 }
 
-/// A permission for a device that cannot be read names the device alone.
+/// Returns the erase fingerprint of a device that cannot be read. It covers only the device's identity.
 fn remote_fingerprint(device: &str) -> String {
     let known: String = device.chars().filter(char::is_ascii_alphanumeric).take(12).collect();
     if known.is_empty() { "unknown".to_owned() } else { known }
@@ -645,7 +649,7 @@ mod tests {
     use crate::state::{DiskWish, Forming};
     use blobstore_format::lvs::StoreNames;
 
-    /// With the device that a formatting was begun on.
+    /// `forming` is the device on which a format was started.
     fn record(create: bool, erase: &str, forming: Option<&str>) -> DiskRecord {
         let wish = DiskWish {
             name: "d".to_owned(),
@@ -676,7 +680,7 @@ mod tests {
         })
     }
 
-    /// `form`, `wipe`, `open`, or the reason of the refusal; the device is `serial`.
+    /// Returns `form`, `wipe`, `open` or the rejection reason for the device `serial`.
     fn verdict(record: &DiskRecord, seen: Seen) -> String {
         match judge(record, "serial", seen) {
             Verdict::Form { wipe: false } => "form".to_owned(),
@@ -715,7 +719,7 @@ mod tests {
             (&forming, named("mine"), "open"),
             (&no_more, named("mine"), "open"),
             (&elsewhere, named("mine"), "NotEmpty"),
-            // What cannot be read is never taken for one's own.
+            // An unreadable blobstore is never assumed to be this agent's.
             (&make, blobstore(Store::Unknown), "Corrupted"),
             (&forming, blobstore(Store::Unknown), "Corrupted"),
             (&erase, blobstore(Store::Unknown), "wipe"),

@@ -107,7 +107,7 @@ impl Monitor {
             return report.ok();
         }
         self.polls += 1;
-        let hung = || Health::AtRisk(failed(&self.path, "it does not complete I/O")).into();
+        let hung = || Health::AtRisk(failed(&self.path, "I/O does not complete")).into();
         (self.polls >= HUNG_POLLS).then(hung)
     }
 

@@ -40,7 +40,7 @@ struct State {
     /// `None` if the disk has no limit.
     limit: Option<i64>,
     is_measured: bool,
-    /// Lvols of others, which the limit already excludes.
+    /// Unmanaged lvols, which the limit already excludes.
     unmanaged: BTreeSet<String>,
     /// By replica: the name of its head's lvol, and its size.
     replicas: BTreeMap<String, (String, i64)>,
@@ -91,7 +91,7 @@ impl Ledger {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Derives the limit from what is reported of the disk, by the formula that the scheduler uses.
+    /// Derives the limit from the disk's reported state, using the scheduler's formula.
     pub(super) fn configure(&self, node: &str, disk: &pb::Disk, usage: &Usage) {
         let limit = disk.spec.as_ref().and_then(|wish| {
             let percent = wish.over_provisioning_percent?.min(if disk.no_overcommit { 100 } else { u32::MAX });

@@ -1,28 +1,28 @@
-//! The disks of this node: one lvstore each, on a file, a block device or a remote namespace.
+//! The disks of this node. Each holds one lvstore on a file, a block device or a remote namespace.
 //!
-//! *What it is.* [`Disks`] keeps one owner task (see `owner`) per declared disk. Replicas follow their disk's
-//! [`DiskState`] and put their lvols into the lvstore that it names.
+//! [`Disks`] runs one owner task (see `owner`) per declared disk. Replicas watch their disk's [`DiskState`] and create
+//! their lvols in its lvstore.
 //!
 //! ```text
-//! PutDisk ─▶ owner ─▶ device there? the one we know? ─▶ base bdev ─▶ lvstore ─▶ Ready ─▶ replicas
-//!                        │ never seen: empty and to be made: format                ▲
-//!                        └ anything else: Away, with the reason ── looks again ────┘
+//! PutDisk ─▶ owner ─▶ device present and expected? ─▶ base bdev ─▶ lvstore ─▶ Ready ─▶ replicas
+//!                        │ new, empty and `create` is set: format               ▲
+//!                        └ otherwise: unusable, with a reason ── retry ─────────┘
 //! ```
 //! *Invariants.*
-//! - A disk is known by the UUID of its lvstore and by the identity of its device. Under a name that has these recorded
-//!   nothing is formatted, and another disk is never taken for it.
-//! - A device that was never seen is formatted only when that was asked for and it is empty, or when the fingerprint of
-//!   just what it holds was given as permission. What a local device holds is read before the data plane opens it, and an
-//!   lvstore that was not made here is opened only by its UUID (`Found` until then): another node may have it.
-//! - Lvols that are not replicas of this node are counted and listed, and never touched.
-//! - A disk with replicas cannot be removed, only released; see [`Disks::register`]. Its owner decides that, so that a caller
-//!   who has given up changes nothing.
-//! - The place of a disk can change, but never to another device while the disk is open: that would be a duplicate, which lacks the
-//!   latest writes.
+//! - A disk is identified by its lvstore UUID and its device identity. Once these are recorded, the disk is never
+//!   formatted, and no other disk is mistaken for it.
+//! - A new device is formatted only on request, and only if it is empty or the fingerprint of its current contents was
+//!   given as permission. A local device is read before the data plane opens it. An lvstore created elsewhere is opened
+//!   only by UUID (its reason is `Found` until then), because another node may be using it.
+//! - Lvols that are not replicas of this node are counted and listed, but never modified.
+//! - A disk with replicas cannot be removed, only released; see [`Disks::register`]. The owner task makes that
+//!   decision, so a caller that has timed out changes nothing.
+//! - A disk's location can change, but not to another device while the disk is open. That device would be a duplicate
+//!   without the latest writes.
 //!
-//! *When things fail.* The state says why in one word for programs and one sentence for people. Nothing is given up: a
-//! device that comes back is used again. A disk that is open but at risk (see `health`) is reported as unusable, so that managers
-//! move its data, while it stays [`DiskState::Ready`] for its replicas, which are the sources of those rebuilds.
+//! *Failures.* The state carries a machine-readable reason and a human-readable message. The agent keeps retrying, so a
+//! device that returns is used again. A disk that is open but at risk (see `health`) is reported as unusable, so that
+//! managers move its data. It stays [`DiskState::Ready`] for its replicas, which are the sources of those rebuilds.
 
 mod attach;
 mod health;
@@ -54,35 +54,35 @@ pub use ledger::{Claim, Grant, Ledger};
 use owner::{Command, Owner};
 pub use space::{FileSystem, Unmanaged, Usage};
 
-/// Calls that may wait for one disk.
+/// Maximum number of queued calls per disk.
 const QUEUE_MAX: usize = 16;
-/// Deadline of a call. What takes longer, as formatting does, goes on and is told by the disk's state.
+/// Deadline of a call. A longer operation, such as formatting, continues and is reported in the disk's state.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 /// Deadline of closing a disk.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(50);
-/// Most disks of a node.
+/// Maximum number of disks per node.
 const DISKS_MAX: usize = 128;
-/// Bytes of a cluster of the lvstores made here: sizes of volumes are multiples of it.
+/// Cluster size of the lvstores that the agent creates, in bytes. Volume sizes are multiples of it.
 pub const CLUSTER_BYTES: u64 = 1 << 20;
 
-/// An lvstore that is open.
+/// An open lvstore.
 #[derive(Clone, Debug)]
 pub struct ReadyDisk {
-    /// The data plane that has it.
+    /// The data plane that has the lvstore open.
     pub plane: Arc<Plane>,
-    /// The lvstore.
+    /// UUID of the lvstore.
     pub store: Uuid,
-    /// Its name.
+    /// Name of the lvstore.
     pub store_name: String,
-    /// Bytes of its clusters.
+    /// Cluster size in bytes.
     pub cluster_bytes: u64,
-    /// Bytes of a block of its lvols.
+    /// Block size of the lvols, in bytes.
     pub block_bytes: u32,
-    /// Another one at every opening: what was made of the lvstore before is gone.
+    /// Changes each time the lvstore is opened, which invalidates earlier bdevs and exports.
     pub opening: Uuid,
-    /// What is not flushed may be lost with power (consistency rule 1).
+    /// Whether a power failure may lose unflushed writes (acknowledgement, rule 1).
     pub volatile: bool,
-    /// It is at another machine, whose power this one does not know of.
+    /// Whether the disk is on another machine, whose power failures this node cannot observe.
     pub remote: bool,
 }
 
@@ -92,10 +92,12 @@ impl ReadyDisk {
         format!("{}/{lvol}", self.store_name)
     }
 
-    /// Another text when what was not flushed may be gone since; empty when nothing can be said, or nothing can be lost.
+    /// Returns an ID that changes whenever unflushed writes may have been lost. It is empty if the boot ID is unknown
+    /// or the disk has no volatile cache.
     ///
-    /// All that is needed of a local disk is the boot of its machine: a data plane that died had handed everything to the
-    /// kernel. The power of a remote one shows as the end of a connection only, so that every opening counts as a loss.
+    /// For a local disk, the machine's boot ID is enough, because a crashed data plane has already passed its writes to
+    /// the kernel. A power failure of a remote disk shows only as a lost connection, so every reopening counts as a
+    /// loss.
     pub fn instance(&self, machine: &Machine) -> String {
         match machine.boot() {
             "" => String::new(),
@@ -106,33 +108,33 @@ impl ReadyDisk {
     }
 }
 
-/// Where a disk is.
+/// State of a disk.
 #[derive(Clone, Debug)]
 pub enum DiskState {
-    /// It can be used.
+    /// The disk is usable.
     Ready(Arc<ReadyDisk>),
-    /// It cannot.
+    /// The disk is not usable.
     Away(Away),
 }
 
 /// Why a disk cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Away {
-    /// One word for programs.
+    /// Machine-readable reason.
     pub reason: DiskReason,
-    /// One sentence for people.
+    /// Human-readable message.
     pub message: String,
-    /// The disk itself is gone, another one, or not declared: it does not come by waiting for the data plane.
+    /// Whether the disk itself is missing, replaced or undeclared, so that waiting for the data plane will not help.
     pub lasting: bool,
 }
 
 impl Away {
-    /// Something that passes by itself.
+    /// Creates a transient reason, which clears without intervention.
     pub(crate) fn passing(reason: DiskReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string(), lasting: false }
     }
 
-    /// Whether it is about what the device holds.
+    /// Returns whether the reason concerns the device's contents.
     fn is_about_content(&self) -> bool {
         [
             DiskReason::NotEmpty,
@@ -144,26 +146,26 @@ impl Away {
         .contains(&self.reason)
     }
 
-    /// Something that somebody has to do something about.
+    /// Creates a persistent reason, which needs operator action.
     pub(crate) fn lasting(reason: DiskReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string(), lasting: true }
     }
 }
 
-/// What the owners of disks share.
+/// State shared by the owner tasks of all disks.
 #[derive(Clone, Debug)]
 pub struct DiskContext {
     /// Name of the node.
     pub node: String,
     /// The data plane.
     pub plane: watch::Receiver<PlaneStatus>,
-    /// Where changes are told.
+    /// The hub to which changes are published.
     pub hub: Hub,
-    /// Ends the owners.
+    /// Stops the owner tasks.
     pub shutdown: CancellationToken,
 }
 
-/// The durable records. Writes block, so they run away from the reactor threads.
+/// The durable disk records. Writes block, so they run outside the async worker threads.
 #[derive(Clone, Debug)]
 pub(crate) struct Records(Arc<Mutex<DiskStore>>);
 
@@ -190,7 +192,7 @@ impl Records {
 
 #[derive(Debug)]
 struct Entry {
-    /// `None`: replicas name it, but it is not declared.
+    /// `None` if replicas refer to the disk but it is not declared.
     commands: Option<mpsc::Sender<Command>>,
     place: Option<Place>,
     state: watch::Sender<DiskState>,
@@ -217,7 +219,7 @@ impl Default for Entry {
 }
 
 impl Entry {
-    /// The way to its owner, unless that has ended.
+    /// Returns the channel to the owner task, unless the task has ended.
     fn owner(&self) -> Option<&mpsc::Sender<Command>> {
         self.commands.as_ref().filter(|commands| !commands.is_closed())
     }
@@ -225,16 +227,16 @@ impl Entry {
     fn require_empty(&self, name: &str) -> Result<(), AgentError> {
         let Some(replica) = self.replicas.first() else { return Ok(()) };
         let count = self.replicas.len();
-        let text = format!("disk '{name}' holds {count} replicas, '{replica}' among them: evict them first");
+        let text = format!("disk '{name}' holds {count} replicas, including '{replica}': evict them first");
         Err(AgentError::Forbidden(text))
     }
 }
 
 fn undeclared() -> DiskState {
-    DiskState::Away(Away::lasting(DiskReason::NotConfigured, "the disk is not one of this node's disks"))
+    DiskState::Away(Away::lasting(DiskReason::NotConfigured, "the disk is not declared on this node"))
 }
 
-/// The table of disks, shared by everybody who has to do with them.
+/// The shared table of disks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Table {
     entries: Arc<Mutex<BTreeMap<String, Entry>>>,
@@ -267,7 +269,7 @@ impl Table {
         }
     }
 
-    /// From now on nobody can register a replica.
+    /// Marks the disk as being removed, which blocks the registration of replicas.
     fn begin_removal(&self, disk: &str, release: bool) -> Result<(), AgentError> {
         let mut table = self.lock();
         let entry = table.entry(disk.to_owned()).or_default();
@@ -278,7 +280,7 @@ impl Table {
         Ok(())
     }
 
-    /// Ends what [`Self::begin_removal`] began.
+    /// Finishes the removal started by [`Self::begin_removal`].
     fn end_removal(&self, disk: &str, gone: bool) {
         let mut table = self.lock();
         let entry = table.entry(disk.to_owned()).or_default();
@@ -313,7 +315,7 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Puts back the disks that the store tells of.
+    /// Restores the disks recorded in the store.
     pub fn open(store: DiskStore, context: DiskContext) -> Self {
         let records: Vec<DiskRecord> = store.all().cloned().collect();
         let disks = Self { context, records: Records(Arc::new(Mutex::new(store))), table: Table::default() };
@@ -329,7 +331,7 @@ impl Disks {
         names.iter().filter_map(|name| self.context.hub.disk(name)).collect()
     }
 
-    /// Where a disk is, now and later.
+    /// Subscribes to the state of a disk.
     pub fn state(&self, disk: &str) -> watch::Receiver<DiskState> {
         self.table.lock().entry(disk.to_owned()).or_default().state.subscribe()
     }
@@ -348,7 +350,7 @@ impl Disks {
         self.table.openings.subscribe()
     }
 
-    /// The space of a disk, now and whenever it has changed.
+    /// Subscribes to the space usage of a disk.
     pub fn usage(&self, disk: &str) -> watch::Receiver<Arc<Usage>> {
         self.table.lock().entry(disk.to_owned()).or_default().usage.subscribe()
     }
@@ -358,10 +360,11 @@ impl Disks {
         self.table.ledger(disk)
     }
 
-    /// Counts a replica as one of the disk's: from now on the disk cannot be removed, and the lvol is not unmanaged.
+    /// Registers a replica on a disk. The disk can then no longer be removed, and the lvol no longer counts as
+    /// unmanaged.
     ///
     /// # Errors
-    /// [`AgentError::NotFound`] when the disk is not declared; [`AgentError::Unavailable`] while it is being removed.
+    /// [`AgentError::NotFound`] if the disk is not declared; [`AgentError::Unavailable`] while it is being removed.
     pub fn register(&self, disk: &str, replica: &str) -> Result<(), AgentError> {
         let mut table = self.table.lock();
         let entry = table.get_mut(disk).filter(|entry| entry.commands.is_some());
@@ -373,7 +376,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Ends what [`Self::register`] began.
+    /// Reverses [`Self::register`].
     pub fn unregister(&self, disk: &str, replica: &str) {
         if let Some(entry) = self.table.lock().get_mut(disk) {
             entry.replicas.remove(replica);
@@ -381,14 +384,14 @@ impl Disks {
         }
     }
 
-    /// Looks at a disk's clusters soon: something was made or removed.
+    /// Schedules a new measurement of a disk's usage, after an lvol was created or deleted.
     pub fn look(&self, disk: &str) {
         if let Some(entry) = self.table.lock().get(disk) {
             entry.look.notify_one();
         }
     }
 
-    /// Declares a disk, or changes what is wanted of one.
+    /// Declares a disk or updates its spec.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -405,13 +408,15 @@ impl Disks {
             }
         };
         ask(&commands, CALL_DEADLINE, |reply| Command::Put { wish, reply }).await?;
-        self.context.hub.disk(&name).ok_or_else(|| AgentError::Internal(format!("disk '{name}' is not told")))
+        self.context.hub.disk(&name).ok_or_else(|| AgentError::Internal(format!("the state of disk '{name}' has not been published")))
     }
 
-    /// The owner of a disk that is known; refuses what cannot be a disk of this node.
+    /// Returns the owner of a known disk, or `None` for a new one. Rejects a new disk that duplicates a device or
+    /// exceeds the limit.
     fn admit(&self, wish: &DiskWish) -> Result<Option<mpsc::Sender<Command>>, AgentError> {
         let table = self.table.lock();
-        // A known disk may take the place of another one: two disks that swap their paths change one after the other.
+        // A known disk may move to another disk's path, because two disks that exchange paths are updated one at a
+        // time.
         if let Some(owner) = table.get(&wish.name).and_then(Entry::owner) {
             return Ok(Some(owner.clone()));
         }
@@ -426,7 +431,7 @@ impl Disks {
         Ok(None)
     }
 
-    /// Forgets a disk; what it holds stays. Absent is fine.
+    /// Removes a disk from the node and leaves its contents intact. Succeeds if the disk is unknown.
     ///
     /// # Errors
     /// [`AgentError::Forbidden`] while replicas are on it.
@@ -439,10 +444,11 @@ impl Disks {
         self.close(name, false).await
     }
 
-    /// Closes and forgets a disk together with its replicas, whose data stays on it. Absent is fine.
+    /// Closes a disk and removes it and its replicas from the node. The data stays on the disk. Succeeds if the disk is
+    /// unknown.
     ///
     /// # Errors
-    /// [`AgentError::Unavailable`] while a data plane that cannot be reached may have it open.
+    /// [`AgentError::Unavailable`] while an unreachable data plane may have it open.
     pub async fn release(&self, name: &str) -> Result<(), AgentError> {
         self.close(name, true).await
     }
@@ -451,7 +457,7 @@ impl Disks {
         let commands = self.table.lock().get(name).and_then(|entry| entry.commands.clone());
         let Some(commands) = commands else { return Ok(()) };
         match ask(&commands, REMOVE_DEADLINE, |reply| Command::Remove { release, reply }).await {
-            // Somebody else asked for the same.
+            // A concurrent request already removed the disk.
             Err(_) if !self.table.is_declared(name) => Ok(()),
             result => result,
         }
@@ -481,15 +487,15 @@ async fn ask<T>(
 ) -> Result<T, AgentError> {
     let (reply, answer) = oneshot::channel();
     let exchange = async {
-        let ended = || AgentError::Unavailable("the disk has just been removed, or the agent ends".to_owned());
+        let ended = || AgentError::Unavailable("the disk has just been removed, or the agent is shutting down".to_owned());
         commands.send(command(reply)).await.map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     };
-    let late = || AgentError::Unavailable(format!("not done within {deadline:?}; it may still be under way"));
+    let late = || AgentError::Unavailable(format!("timed out after {deadline:?}; the operation may still be in progress"));
     tokio::time::timeout(deadline, exchange).await.map_err(|_| late())?
 }
 
-/// Whether two places are one device. The size of a file counts only when it is made.
+/// Returns whether two locations are the same device. A file's size is ignored, because it matters only at creation.
 fn is_same_place(a: &Place, b: &Place) -> bool {
     match (a, b) {
         (Place::File { path: a, .. }, Place::File { path: b, .. }) => a == b,
@@ -506,7 +512,7 @@ fn parse(request: pb::PutDiskRequest) -> Result<DiskWish, AgentError> {
         .map_err(|error| invalid("name", &request.name, error))?;
     let uuid = match request.uuid.as_str() {
         "" => None,
-        text => Some(text.parse().map_err(|_| invalid("uuid", text, "a UUID is allowed"))?),
+        text => Some(text.parse().map_err(|_| invalid("uuid", text, "must be a UUID"))?),
     };
     Ok(DiskWish {
         place: parse_place(&request)?,
@@ -531,7 +537,7 @@ fn parse_place(request: &pb::PutDiskRequest) -> Result<Place, AgentError> {
         pb::DiskKind::Nvme => {
             let address = request.nvme_address.clone().unwrap_or_default();
             let ip = address.traddr.parse::<std::net::IpAddr>();
-            ip.map_err(|_| invalid("nvme_address.traddr", &address.traddr, "an IP address is allowed"))?;
+            ip.map_err(|_| invalid("nvme_address.traddr", &address.traddr, "must be an IP address"))?;
             let port = u16::try_from(address.trsvcid).ok().filter(|port| *port > 0);
             let trsvcid = port.ok_or_else(|| invalid("nvme_address.trsvcid", address.trsvcid, "1 to 65535"))?;
             if !address.nqn.starts_with("nqn.") {
@@ -539,7 +545,7 @@ fn parse_place(request: &pb::PutDiskRequest) -> Result<Place, AgentError> {
             }
             Ok(Place::Nvme { traddr: address.traddr, trsvcid, subnqn: address.nqn, nsid: request.nsid.max(1) })
         }
-        pb::DiskKind::Unspecified => Err(invalid("kind", "unspecified", "file, block or nvme is allowed")),
+        pb::DiskKind::Unspecified => Err(invalid("kind", "unspecified", "must be file, block or nvme")),
     }
 }
 

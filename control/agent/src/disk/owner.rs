@@ -1,17 +1,16 @@
-//! The owner task of one disk: opens its lvstore, keeps it open, tells what is in it.
+//! The owner task of one disk. It opens the lvstore, keeps it open, and reports its usage.
 //!
-//! *States.* `Away` (with the reason; looked at again every [`RETRY`] while the data plane is up), `Ready` (its health, size and
-//! free space are checked every [`CHECK`]).
+//! *States.* `Away`, with a reason, is retried every [`RETRY`] while the data plane is up. In `Ready`, health, size and
+//! free space are checked every [`CHECK`].
 //!
-//! *Invariants.* The identity is durable before the disk is `Ready` for the first time; the name of an lvstore that is
-//! to be made, and its device, are durable before it is made. A disk is forgotten, and others may have its device, only
-//! when it is known that no data plane has it open; that nobody uses it is decided here, in the same moment as that nobody
-//! will.
+//! *Invariants.* The identity is durable before the disk first becomes `Ready`. The name and device of a new lvstore
+//! are durable before it is created. A disk is removed and its device unlocked only when no data plane can have it
+//! open. This task checks that no replica uses the disk and blocks new replicas in one atomic step.
 //!
-//! *When things fail.* A lvstore that vanishes (its device was pulled), is another one, or is on a remote namespace whose
-//! target is lost makes the disk `Away`, and it is used again when the device is back. One that went and came back between
-//! two looks is seen by the exports that lost their namespaces: it counts as opened again. A device that is at risk stays open
-//! and is reported with its fault; one that is lost is closed (see [`Health`]).
+//! *Failures.* The disk becomes `Away` if its lvstore disappears (the device was unplugged), is replaced, or is on a
+//! remote namespace whose target is lost. It is used again when the device returns. A device that disappeared and
+//! returned between two checks is detected by exports that lost their namespaces, and counts as reopened. A device at
+//! risk stays open and is reported with its fault. A lost device is closed (see [`Health`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -40,7 +39,7 @@ use crate::state::{
 };
 use crate::supervise::Plane;
 
-/// How often a disk that is away is looked for.
+/// Interval between attempts to open an unusable disk.
 const RETRY: Duration = Duration::from_secs(5);
 /// How often the health of an open disk is checked.
 const CHECK: Duration = Duration::from_secs(5);
@@ -48,15 +47,17 @@ const CHECK: Duration = Duration::from_secs(5);
 const REPORT: Duration = Duration::from_secs(10);
 /// How often all exports and lvols of an open disk are listed, even if nothing seems to have changed.
 const LOOK: Duration = Duration::from_secs(30);
-/// How often a remote namespace is looked at whose contents were refused: to look is to open it.
+/// Retry interval for a remote namespace whose contents were rejected. It is long because each probe opens the
+/// namespace.
 const LOOK_INSIDE: Duration = Duration::from_secs(300);
-/// Looks in a row that find a target lost until the disk is away: a connection that is just being made anew is none.
+/// Consecutive checks that must find the target lost before the disk is unusable, so that a brief reconnect does not
+/// count.
 const LOST_LOOKS: u32 = 2;
 
-/// A disk whose replicas change all the time is looked at for this part of the time.
+/// Measurements take at most one part in this many of the time, even if replicas change constantly.
 const MEASURE_SHARE: u32 = 20;
 
-/// Waits for a change, and until `earliest`.
+/// Waits until `earliest`, and then for a change.
 async fn noticed(changes: &Notify, earliest: Instant) {
     sleep_until(earliest).await;
     changes.notified().await;
@@ -65,7 +66,7 @@ async fn noticed(changes: &Notify, earliest: Instant) {
 /// The names of all lvols that belong to the replicas of a disk.
 struct OwnNames {
     whole: BTreeSet<String>,
-    /// Those that end in a UUID, without it.
+    /// Prefixes of the names that end in a UUID.
     prefixes: BTreeSet<String>,
 }
 
@@ -84,7 +85,7 @@ impl OwnNames {
     }
 }
 
-/// What an owner is asked for.
+/// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
     Put { wish: DiskWish, reply: oneshot::Sender<Result<(), AgentError>> },
@@ -98,13 +99,14 @@ pub(super) struct Owner {
     table: Table,
     look: Arc<Notify>,
     state: DiskState,
-    /// Of the device that is there.
+    /// Identity of the device that is present.
     device: String,
     fingerprint: String,
     usage: Arc<Usage>,
     /// The lvstore that is on the device while the disk is not used.
     found: Option<Uuid>,
-    /// Keeps others on this machine from the device, and keeps an unlinked file alive while the data plane restarts.
+    /// Locks the device against other users on this machine, and keeps an unlinked file alive while the data plane
+    /// restarts.
     held: Option<Arc<File>>,
     /// Checks `held` while the lvstore is open.
     monitor: Option<Monitor>,
@@ -112,7 +114,7 @@ pub(super) struct Owner {
     fault: Option<Away>,
     /// The file system under a disk file, as of the last check.
     file_system: Option<FileSystem>,
-    /// Bytes of the device when the lvstore last grew, or reached its limit.
+    /// Size of the device in bytes when the lvstore last grew or reached its limit.
     grown_for: u64,
     /// Why the lvstore does not use all of its device; empty if it does.
     expansion_error: String,
@@ -120,19 +122,19 @@ pub(super) struct Owner {
     checked: Instant,
     looked: Instant,
     measured: Instant,
-    /// Looks in a row that found the target lost.
+    /// Number of consecutive checks that found the target lost.
     lost: u32,
-    /// Until then changes are left to add up.
+    /// Earliest time of the next measurement. Changes are batched until then.
     next_measure: Instant,
 }
 
-/// What became of an lvstore that was open.
+/// Result of rechecking an open lvstore.
 enum Still {
-    /// Nothing.
+    /// The lvstore is still open.
     Open(Lvstore),
-    /// It was closed meanwhile, and is open again.
+    /// The lvstore was closed and reopened since the last check.
     Reopened,
-    /// Its target does not answer.
+    /// The remote target does not respond.
     Lost(Refusal),
     Gone(Away),
 }
@@ -177,7 +179,7 @@ impl Owner {
         let mut plane = self.context.plane.clone();
         plane.mark_unchanged();
         let shutdown = self.context.shutdown.clone();
-        // The first look comes at once.
+        // Run the first check immediately.
         let mut first = true;
         loop {
             let pause = match &self.state {
@@ -194,7 +196,7 @@ impl Owner {
                         let _ = reply.send(result);
                         self.settle().await;
                     }
-                    // Who has given up waiting may want something else by now.
+                    // Skip a removal whose caller has timed out, because the request may be obsolete.
                     Some(Command::Remove { reply, .. }) if reply.is_closed() => {}
                     Some(Command::Remove { release, reply }) => {
                         let result = self.remove(release).await;
@@ -236,7 +238,7 @@ impl Owner {
         let is_moved = !is_same_place(&self.record.wish.place, &record.wish.place);
         if is_moved && !self.is_open_at(&record.wish.place).await {
             self.leave_place().await?;
-            // The lvstore identifies the disk at its new place, and the device that is found there is recorded.
+            // The lvstore identifies the disk at its new location. The device found there is recorded later.
             record.identity.iter_mut().for_each(|identity| identity.device.clear());
             record.forming = None;
         }
@@ -253,14 +255,15 @@ impl Owner {
         Ok(())
     }
 
-    /// Whether the disk is open on the device that is at this place, as after a rename or with another link to it.
+    /// Returns whether the disk is open on the device at this location, for example after a rename or through another
+    /// link.
     async fn is_open_at(&self, place: &Place) -> bool {
         let (Place::File { path, .. } | Place::Block { path }) = place.clone() else { return false };
         let Some(held) = self.held.clone().filter(|_| matches!(self.state, DiskState::Ready(_))) else { return false };
         blocking(move || health::detachment(&held, &path).is_none()).await.unwrap_or(false)
     }
 
-    /// Closes the device at the old place, unless the disk is in use there.
+    /// Closes the device at the old location. Fails if the disk is in use there.
     async fn leave_place(&mut self) -> Result<(), AgentError> {
         let is_lost =
             matches!(&self.state, DiskState::Away(away) if away.lasting || away.reason == DiskReason::Unreachable);
@@ -269,8 +272,8 @@ impl Owner {
         {
             let (node, name) = (&self.context.node, self.name());
             return Err(AgentError::Forbidden(format!(
-                "disk '{name}' is open on another device than the one at its new place; to switch to a duplicate, run \
-                 `addax disk release {node} {name}`, copy the disk, and import the duplicate"
+                "disk '{name}' is open on another device than the one at its new location; to switch to a \
+                 duplicate, run `addax disk release {node} {name}`, copy the disk, and import the duplicate"
             )));
         }
         self.close().await?;
@@ -300,10 +303,10 @@ impl Owner {
     async fn close(&self) -> Result<(), AgentError> {
         match self.plane() {
             Ok(plane) => Ok(self.attach(&plane).close().await?),
-            // One that has ended has nothing open, and is not given this disk again.
+            // An exited data plane has nothing open, and its successor will not be given this disk.
             Err(_) if self.context.plane.borrow().ended => Ok(()),
             Err(away) => {
-                let text = format!("whether the disk is still open cannot be seen: {}", away.message);
+                let text = format!("cannot determine whether the disk is still open: {}", away.message);
                 Err(AgentError::Unavailable(text))
             }
         }
@@ -315,17 +318,17 @@ impl Owner {
         Attach { plane, record: &self.record, node: &self.context.node, via: None }
     }
 
-    /// Whether the device can only be looked at by opening it.
+    /// Returns whether the device can only be inspected by opening it.
     fn attach_is_to_look(&self) -> bool {
         matches!(self.record.wish.place, Place::Nvme { .. })
     }
 
-    /// Brings the disk to where it should be, as far as that can be done now.
+    /// Reconciles the disk with its spec as far as currently possible.
     async fn settle(&mut self) {
         self.step(true).await;
     }
 
-    /// The same; unless `thorough`, it leaves out the calls whose cost grows with the number of replicas.
+    /// Reconciles the disk. Unless `thorough` is set, skips the calls whose cost grows with the number of replicas.
     async fn step(&mut self, thorough: bool) {
         self.advance(thorough).await;
         self.checked = Instant::now();
@@ -350,11 +353,11 @@ impl Owner {
             self.lost = if matches!(still, Ok(Still::Lost(_))) { self.lost + 1 } else { 0 };
             match still {
                 Ok(Still::Open(store)) => return self.check(&ready, &store, thorough).await,
-                Ok(Still::Reopened) => tracing::warn!(disk = %self.name(), "its device was gone for a moment"),
+                Ok(Still::Reopened) => tracing::warn!(disk = %self.name(), "the device was briefly unavailable"),
                 Ok(Still::Lost(_)) if self.lost < LOST_LOOKS => return,
                 Ok(Still::Lost(refusal)) => return self.away(refusal.away),
                 Ok(Still::Gone(away)) => self.away(away),
-                Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot look at the disk"),
+                Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot check the disk"),
             }
         }
         (self.lost, self.monitor) = (0, None);
@@ -364,7 +367,7 @@ impl Owner {
                 self.fingerprint = refusal.fingerprint;
                 self.found = refusal.found;
                 if [DiskReason::DiskChanged, DiskReason::DeviceChanged].contains(&refusal.away.reason) {
-                    // The device is another disk's, which may be about to follow it here.
+                    // Unlock the device. It belongs to another disk, whose path may be about to change to this one.
                     self.held = None;
                 }
                 self.away(refusal.away);
@@ -372,13 +375,13 @@ impl Owner {
         }
     }
 
-    /// Looks whether the lvstore is open as it was.
+    /// Checks that the lvstore is still open and unchanged.
     async fn look_again(&self, ready: &ReadyDisk, thorough: bool) -> Result<Still, RpcError> {
         let attach = self.attach(&ready.plane);
         let store = match attach.store().await? {
             Some(store) if store.uuid == ready.store => store,
             Some(store) => {
-                let text = format!("it holds the lvstore '{}' ({}) instead of {}", store.name, store.uuid, ready.store);
+                let text = format!("the device holds the lvstore '{}' ({}) instead of {}", store.name, store.uuid, ready.store);
                 return Ok(Still::Gone(Away::lasting(DiskReason::DiskChanged, text)));
             }
             None => {
@@ -391,14 +394,14 @@ impl Owner {
         if !thorough {
             return Ok(Still::Open(store));
         }
-        // A namespace goes with its lvol, and does not come back with it.
+        // A namespace is removed with its lvol and is not restored when the lvol returns.
         let nqns: Vec<String> = self.table.replicas(self.name()).iter().map(|replica| replica_nqn(replica)).collect();
         let subsystems = ready.plane.client.nvmf_get_subsystems().await?;
         let is_bare = subsystems.iter().any(|found| found.namespaces.is_empty() && nqns.contains(&found.nqn));
         Ok(if is_bare { Still::Reopened } else { Still::Open(store) })
     }
 
-    /// The lvstore, and bytes of a block of it.
+    /// Opens the disk and returns its lvstore and block size in bytes.
     async fn open(&mut self, plane: &Plane) -> Result<(Lvstore, u32), Refusal> {
         let mut held = self.held.take();
         let (device, step) = self.attach(plane).look(&mut held).await;
@@ -411,6 +414,8 @@ impl Owner {
         let block_bytes = self.attach(plane).block_size().await?;
         let identity = DiskIdentity { lvstore: store.uuid, device: self.device.clone() };
         if self.record.identity.as_ref() != Some(&identity) || self.record.forming.is_some() {
+            // Persist the identity before the disk becomes ready, so that a disk with replicas is never formatted
+            // again.
             let record = DiskRecord { identity: Some(identity), forming: None, ..self.record.clone() };
             self.records.put(&record).await?;
             self.record = record;
@@ -420,14 +425,14 @@ impl Owner {
 
     async fn form(&mut self, plane: &Plane, wipe: bool) -> Result<Lvstore, Refusal> {
         if self.record.forming.as_ref().is_none_or(|forming| forming.device != self.device) {
-            // Unlike any other, wherever the disk may be plugged in later.
+            // The name must be globally unique, because the disk may later move to another node.
             let lvstore = format!("addax-{}", Uuid::new_v4().simple());
             let forming = Some(Forming { lvstore, device: self.device.clone() });
             let record = DiskRecord { forming, ..self.record.clone() };
             self.records.put(&record).await?;
             self.record = record;
         }
-        self.away(Away::passing(DiskReason::Formatting, "it is being formatted"));
+        self.away(Away::passing(DiskReason::Formatting, "the disk is being formatted"));
         tracing::info!(disk = %self.name(), forming = ?self.record.forming, wipe, "formatting");
         self.attach(plane).form(wipe).await
     }
@@ -482,7 +487,7 @@ impl Owner {
         };
         match &fault {
             _ if fault == self.fault => {}
-            Some(Away { reason, message, .. }) => tracing::error!(disk = %self.name(), %reason, message, "at risk"),
+            Some(Away { reason, message, .. }) => tracing::error!(disk = %self.name(), %reason, message, "the disk is at risk"),
             None => tracing::info!(disk = %self.name(), "the disk is healthy again"),
         }
         self.fault = fault;
@@ -505,7 +510,7 @@ impl Owner {
             } else {
                 DiskReason::DeviceUnlinked
             };
-            return Some(Health::AtRisk(health::detached(reason, path, "stopped leading to the disk's device")).into());
+            return Some(Health::AtRisk(health::detached(reason, path, "no longer leads to the disk's device")).into());
         };
         self.monitor.get_or_insert_with(|| Monitor::new(held, path, ready.store)).poll().await
     }
@@ -524,7 +529,7 @@ impl Owner {
                 break;
             }
         }
-        // A lost connection is reported as such, and passes.
+        // A lost connection is transient and is reported separately.
         attach.require_connection().await.ok()?;
         Some(Report { health, size: attach.size().await.ok(), file_system: None })
     }
@@ -562,10 +567,10 @@ impl Owner {
         };
     }
 
-    /// Whether the disk has a volatile cache, and is at another machine.
+    /// Returns whether the disk has a volatile cache, and whether it is remote.
     async fn cache(&self) -> (bool, bool) {
         match self.record.wish.place.clone() {
-            // The file system keeps what it knows of a file in memory too.
+            // A file system also caches file metadata in memory.
             Place::File { .. } => (true, false),
             Place::Block { path } => {
                 let read = blocking(move || Ok::<_, AgentError>(probe::has_cache(&path))).await;
@@ -579,7 +584,7 @@ impl Owner {
         let known = matches!(&self.state, DiskState::Away(before) if *before == away);
         if !known {
             if away.reason != DiskReason::DataPlaneDown && away.reason != DiskReason::Formatting {
-                tracing::warn!(disk = %self.name(), reason = %away.reason, message = %away.message, "cannot be used");
+                tracing::warn!(disk = %self.name(), reason = %away.reason, message = %away.message, "the disk cannot be used");
             }
             self.state = DiskState::Away(away);
             self.table.set_state(self.name(), self.state.clone());
@@ -587,9 +592,9 @@ impl Owner {
         self.tell();
     }
 
-    // --- what is in it ---
+    // --- usage ---
 
-    /// Looks at the clusters and tells.
+    /// Measures the disk's usage and publishes it.
     async fn measure(&mut self) {
         let begun = Instant::now();
         self.look_inside().await;
@@ -605,7 +610,7 @@ impl Owner {
                     self.usage = Arc::new(usage);
                     self.table.set_usage(self.name(), self.usage.clone());
                 }
-                Err(error) => tracing::warn!(disk = %self.name(), %error, "cannot look at the lvols"),
+                Err(error) => tracing::warn!(disk = %self.name(), %error, "cannot list the lvols"),
             }
         }
         self.tell();
@@ -626,7 +631,7 @@ impl Owner {
             own.into_iter().map(|lvol| (lvol.name, bytes(lvol.num_allocated_clusters))).collect();
         let sizes = if others.is_empty() { BTreeMap::new() } else { client.bdev_sizes().await? };
         let unmanaged = others.into_iter().map(|lvol| Unmanaged {
-            // One that cannot be opened has no device: it takes what it has.
+            // An lvol that cannot be opened has no bdev, so use its allocated size.
             size: sizes.get(&lvol.uuid.to_string()).copied().unwrap_or(bytes(lvol.num_allocated_clusters)),
             allocated: bytes(lvol.num_allocated_clusters),
             name: lvol.name,

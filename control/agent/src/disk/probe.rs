@@ -1,13 +1,13 @@
-//! What a device is and what it holds, before anybody writes to it.
+//! Probes the identity and contents of a device before anything writes to it.
 //!
-//! *What it is.* Reads of a local file or block device: its identity as the system tells it, and a look at its two ends.
+//! A probe reads the identity that the system reports for a local file or block device, and both ends of its contents.
 //!
-//! *Invariants.* A device counts as empty only when its first and its last [`END_BYTES`] are all zeroes: partition
-//! tables, file systems, volume managers, software RAID and encryption all leave a mark there. A fingerprint covers both
-//! ends, the size and the identity, so a permission to erase holds for just what was seen, and for nothing after it.
-//! Which lvstore a device holds is read here too, because a data plane that opens a store also writes to it.
+//! *Invariants.* A device is empty only if its first and last [`END_BYTES`] are all zeroes. Partition tables, file
+//! systems, volume managers, software RAID and encryption all leave a signature there. A fingerprint covers both ends,
+//! the size and the identity, so an erase permission applies only to the contents that were observed. The lvstore's
+//! identity is also read here, because a data plane writes to an lvstore when it opens it.
 //!
-//! *When things fail.* [`ProbeError`] says what cannot be read. Nothing is written but by [`wipe`], [`make_file`] and [`pad_file`].
+//! *Failures.* [`ProbeError`] reports what cannot be read. Only [`wipe`], [`make_file`] and [`pad_file`] write.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,72 +23,72 @@ use sha2::{Digest, Sha256};
 
 use crate::state::BLOCK_SIZE;
 
-/// How much of each end is looked at, in bytes.
+/// Number of bytes read from each end of a device.
 pub const END_BYTES: usize = 1 << 20;
 /// Where sysfs lists block devices by number.
 pub const SYS_BLOCK: &str = "/sys/dev/block";
 /// The first bytes of SPDK's blobstore, which carries lvstores.
 const BLOBSTORE_SIGNATURE: &[u8] = b"SPDKBLOB";
 
-/// Why a device could not be looked at.
+/// Why a device could not be probed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProbeError {
-    /// There is nothing at the path.
-    #[error("{0} is not there")]
+    /// The path does not exist.
+    #[error("{0} does not exist")]
     Missing(PathBuf),
-    /// It is not of the kind that was asked for.
+    /// The path is not of the requested kind.
     #[error("{path} is not {expected}")]
     WrongKind {
         /// The path.
         path: PathBuf,
-        /// What it should be.
+        /// The expected kind.
         expected: &'static str,
     },
-    /// The system or another program has it.
-    #[error("{0} is in use: it is mounted, part of something that is, or a disk of another node or name")]
+    /// The system or another process is using the device.
+    #[error("{0} is in use: it is mounted, backs a mounted device, or belongs to another disk or node")]
     InUse(PathBuf),
-    /// The system failed.
+    /// An I/O error occurred.
     #[error("{path}: {source}")]
     Io {
         /// The path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// Metadata pages that the name of a store may take: it takes one.
+/// Maximum number of metadata pages read to find an lvstore's name. One is normally enough.
 const NAME_PAGES_MAX: usize = 16;
 
-/// What a blobstore is.
+/// Kind of a blobstore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Store {
     /// An lvstore.
     Named(StoreNames),
-    /// An lvstore whose making was cut short: it has no name yet, hence no lvols.
+    /// An lvstore whose creation was interrupted. It has no name yet, and therefore no lvols.
     Unfinished,
     /// Another kind of blobstore, or one that cannot be read.
     Unknown,
 }
 
-/// What a device holds.
+/// Contents of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// Nothing: both ends are zeroes.
     Empty,
     /// A blobstore, which may be an lvstore.
     Blobstore {
-        /// Identity of what it holds.
+        /// Fingerprint of the contents.
         fingerprint: String,
-        /// What it is.
+        /// Kind of the blobstore.
         store: Store,
     },
-    /// Something else.
+    /// Any other data.
     Other {
-        /// In words.
+        /// Human-readable description.
         what: String,
-        /// Identity of what it holds.
+        /// Fingerprint of the contents.
         fingerprint: String,
     },
 }
@@ -96,16 +96,16 @@ pub enum Content {
 /// The two ends of a device.
 #[derive(Debug)]
 pub struct Ends {
-    /// Bytes of the whole device.
+    /// Size of the device in bytes.
     pub size: u64,
-    /// The first [`END_BYTES`], or all.
+    /// The first [`END_BYTES`], or the whole device if it is smaller.
     pub head: Vec<u8>,
-    /// The last [`END_BYTES`], or all.
+    /// The last [`END_BYTES`], or the whole device if it is smaller.
     pub tail: Vec<u8>,
 }
 
 impl Ends {
-    /// What they show; `store` reads further into a blobstore.
+    /// Classifies the contents. `store` is called to identify a blobstore.
     pub fn content(&self, device: &str, store: impl FnOnce() -> Store) -> Content {
         let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
         if is_zero(&self.head) && is_zero(&self.tail) {
@@ -147,18 +147,18 @@ impl Ends {
     }
 }
 
-/// A local device that was looked at.
+/// Result of probing a local device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Probe {
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
-    /// Identity of the device; empty when it has none of its own, as files.
+    /// Identity of the device. Empty if it has none, as for files.
     pub device: String,
-    /// What it holds.
+    /// Contents of the device.
     pub content: Content,
 }
 
-/// Identity and size of a file (`block` false) or block device.
+/// Returns the identity of a block device, or an empty string for a file (`block` is false).
 ///
 /// # Errors
 /// See [`ProbeError`].
@@ -176,11 +176,11 @@ pub fn identity(path: &Path, block: bool) -> Result<String, ProbeError> {
     }
 }
 
-/// Keeps others on this machine from using a device as long as the file lives: another agent, or this one under another
-/// name. Data planes ask for no such lock, so one that was left running does not matter.
+/// Locks a device until the returned file is dropped. The lock excludes other agents on this machine and other disks of
+/// this agent. Data planes do not take the lock, so a running data plane does not conflict with it.
 ///
 /// # Errors
-/// [`ProbeError::InUse`] when somebody has it.
+/// [`ProbeError::InUse`] if the device is already locked.
 pub fn hold(path: &Path) -> Result<File, ProbeError> {
     let io = |source| ProbeError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(|source| match source.kind() {
@@ -194,7 +194,7 @@ pub fn hold(path: &Path) -> Result<File, ProbeError> {
     }
 }
 
-/// The size of the blocks with which a device has to be opened: those of the blobstore on it, else [`BLOCK_SIZE`].
+/// Returns the block size with which to open a device: that of its blobstore, or else [`BLOCK_SIZE`].
 ///
 /// # Errors
 /// See [`ProbeError`].
@@ -206,22 +206,22 @@ pub fn block_size(path: &Path) -> Result<u32, ProbeError> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(BLOCK_SIZE),
         read => read.map_err(io)?,
     }
-    // Old stores do not say it; their blocks are pages.
+    // Old blobstores do not record the block size. Their blocks are one page.
     let said = SuperBlock::parse(&head).ok().map(|super_block| super_block.io_unit_size);
     Ok(said.filter(|size| (512..BLOCK_SIZE).contains(size)).unwrap_or(BLOCK_SIZE))
 }
 
-/// Looks at a device that nobody here has opened yet.
+/// Probes a device that the data plane has not opened yet.
 ///
 /// # Errors
-/// See [`ProbeError`]; [`ProbeError::InUse`] for a block device that is mounted or belongs to something else.
+/// See [`ProbeError`]; [`ProbeError::InUse`] for a block device that is mounted or otherwise claimed.
 pub fn probe(path: &Path, block: bool) -> Result<Probe, ProbeError> {
     let device = identity(path, block)?;
     let io = |source| ProbeError::Io { path: path.to_owned(), source };
     let mut options = File::options();
     options.read(true);
     if block {
-        // For a block device this asks whether anybody holds it.
+        // On a block device, `O_EXCL` fails if the device is already claimed.
         options.custom_flags(nix::libc::O_EXCL);
     }
     let file = options.open(path).map_err(|source| match source.raw_os_error() {
@@ -233,7 +233,7 @@ pub fn probe(path: &Path, block: bool) -> Result<Probe, ProbeError> {
     Ok(Probe { size: ends.size, content, device })
 }
 
-/// What the blobstore of a device is; `None` for one that cannot be read.
+/// Identifies the blobstore on a device. Returns `None` if it cannot be read.
 fn store(file: &File, ends: &Ends) -> Option<Store> {
     let read_page = |offset| {
         let mut bytes = vec![0; PAGE_SIZE];
@@ -284,7 +284,7 @@ pub fn wipe(path: &Path) -> Result<(), ProbeError> {
     file.sync_all().map_err(io)
 }
 
-/// Makes a sparse file; it must not be there. It gets its name when it has its size, so that one that is there is whole.
+/// Creates a sparse file, which must not exist. The file is linked into place only after it has its full size.
 ///
 /// # Errors
 /// See [`ProbeError`].
@@ -292,13 +292,13 @@ pub fn make_file(path: &Path, size: u64) -> Result<(), ProbeError> {
     let io = |source| ProbeError::Io { path: path.to_owned(), source };
     let parent = path.parent().unwrap_or(Path::new("/"));
     let new = parent.join(format!(".{}.addax-new", path.file_name().unwrap_or_default().display()));
-    // Left by a crash. It may be a second name of the file by now: it is never written to.
+    // Remove a temporary file left by a crash. It may be a hard link to the disk file, so it must never be written.
     match fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io(error)),
         _ => {}
     }
     let file = File::options().create_new(true).write(true).mode(0o600).open(&new).map_err(io)?;
-    // A link, unlike a new name, never takes the place of what is there.
+    // Unlike a rename, a hard link never replaces an existing file.
     let linked = file.set_len(size).and_then(|()| file.sync_all()).and_then(|()| fs::hard_link(&new, path));
     fs::remove_file(&new).and(linked).and_then(|()| File::open(parent)?.sync_all()).map_err(io)
 }
@@ -341,12 +341,12 @@ fn ends(file: &File) -> io::Result<Ends> {
 
 fn size_of(mut file: &File) -> io::Result<u64> {
     use std::io::{Seek, SeekFrom};
-    // Also for block devices, whose metadata has no length.
+    // Seeking also works for block devices, whose metadata has no length.
     file.seek(SeekFrom::End(0))
 }
 
-/// What the system knows of a block device that stays the same when it is plugged in elsewhere: a partition's or a
-/// mapped volume's UUID, the serial number, else the world-wide name.
+/// Returns an identity that stays the same when a block device is moved: the UUID of a partition or mapped volume, the
+/// serial number, or else the WWN.
 fn block_identity(sys: &Path, device: u64) -> String {
     let folder = sysfs_directory(sys, device);
     let read = |name: &str| {
@@ -363,7 +363,7 @@ fn block_identity(sys: &Path, device: u64) -> String {
     partition().or_else(whole).unwrap_or_default()
 }
 
-/// Whether a block device has a cache that loses what is not flushed when power does; yes, unless the system says no.
+/// Returns whether a block device has a volatile write cache. Assumes that it does unless the system reports otherwise.
 pub fn has_cache(path: &Path) -> bool {
     fs::metadata(path).map_or(true, |meta| has_block_cache(Path::new(SYS_BLOCK), meta.rdev()))
 }
@@ -448,7 +448,7 @@ mod tests {
     fn a_file_is_there_with_its_size_or_not_at_all() {
         let dir = tempfile::tempdir().unwrap();
         let (path, new) = (dir.path().join("disk"), dir.path().join(".disk.addax-new"));
-        // Killed before it had its size, and after it had its name.
+        // Simulate crashes before the file was sized, and after it was linked.
         File::create(&new).unwrap();
         make_file(&path, 8192).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 8192);
@@ -520,7 +520,7 @@ mod tests {
         assert_eq!(block_identity(sys.path(), disk), "eui.01");
         fs::write(folder.join("device/serial"), " S3R1AL \n").unwrap();
         assert_eq!(block_identity(sys.path(), disk), "S3R1AL");
-        // As in sysfs: a partition's folder lies in its disk's.
+        // As in sysfs, a partition's directory is inside its disk's.
         fs::create_dir_all(folder.join("sda1")).unwrap();
         std::os::unix::fs::symlink(folder.join("sda1"), sys.path().join("8:1")).unwrap();
         fs::write(folder.join("sda1/partition"), "1\n").unwrap();

@@ -36,7 +36,7 @@ impl Usage {
     }
 }
 
-/// An lvol that is no replica of this node.
+/// An lvol that does not belong to a replica of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unmanaged {
     /// Its name.
@@ -45,9 +45,9 @@ pub struct Unmanaged {
     pub uuid: Uuid,
     /// Its size in bytes.
     pub size: u64,
-    /// Bytes that it has.
+    /// Allocated bytes.
     pub allocated: u64,
-    /// Whether it is a snapshot, which takes no more than it has.
+    /// Whether the lvol is a snapshot, which cannot allocate more space.
     pub is_snapshot: bool,
 }
 

@@ -1,14 +1,14 @@
-//! A disk in the words of the interface.
+//! Converts a disk's state to gRPC messages.
 
 use addax_proto::engine_v1 as pb;
 
 use super::Usage;
 use crate::state::{DiskWish, Place};
 
-/// Lvols that are no replicas, listed at most.
+/// Maximum number of unmanaged lvols that are listed.
 const UNMANAGED_MAX: usize = 64;
 
-/// What was asked for.
+/// Converts a disk's spec to the request that declares it.
 pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
     let mut request = pb::PutDiskRequest {
         name: wish.name.clone(),
@@ -40,7 +40,7 @@ pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
     request
 }
 
-/// Puts what is known of the clusters in.
+/// Fills in the disk's space usage.
 pub(super) fn usage(disk: &mut pb::Disk, usage: &Usage) {
     disk.size_bytes = usage.size;
     disk.available_bytes = usage.available();

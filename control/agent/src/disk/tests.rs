@@ -52,7 +52,7 @@ impl Node {
         }
     }
 
-    /// Waits until a disk is ready (no reason), or away for a reason.
+    /// Waits until a disk reports the given reason. An empty reason means ready.
     async fn until(&self, name: &str, reason: &str) -> pb::Disk {
         let wait = async {
             loop {
@@ -66,7 +66,7 @@ impl Node {
         waited.unwrap_or_else(|_| panic!("{name} is never {reason:?}: {:?}", self.hub.disk(name)))
     }
 
-    /// Another data plane, which has nothing open.
+    /// Starts a new data plane with nothing open.
     async fn restart(&self) {
         let plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
         let status = connect(&plane).await;
@@ -74,7 +74,7 @@ impl Node {
         self.status.send_replace(status);
     }
 
-    /// Another agent and another data plane.
+    /// Starts a new agent and a new data plane.
     async fn reboot(self) -> Self {
         self.shutdown.cancel();
         self.restart().await;
@@ -83,13 +83,13 @@ impl Node {
         Self { shutdown, disks, hub, ..self }
     }
 
-    /// The same data plane over another connection, which makes the owners look.
+    /// Reconnects to the same data plane, which triggers a check of every disk.
     async fn reconnect(&self) {
         let plane = self.plane.lock().unwrap().clone();
         self.status.send_replace(connect(&plane).await);
     }
 
-    /// The lvstore of one file is now that of another.
+    /// Moves the lvstore from one file to another.
     fn move_store(&self, from: &str, to: &str) {
         let mut disks = self.fabric.disks.lock().unwrap();
         let key = |name: &str| self.file(name).display().to_string();
@@ -106,13 +106,14 @@ impl Node {
         work(&mut self.plane.lock().unwrap().state.lock().unwrap())
     }
 
-    /// Ends when the owner has done what it was doing.
+    /// Waits until the owner task is idle.
     async fn settled(&self) {
         self.settled_disk("d").await;
     }
 
     async fn settled_disk(&self, name: &str) {
-        // A command waits its turn behind the look that was begun; another one for what it asked for to be done.
+        // The first command queues behind the check in progress. The second waits for the work that the first
+        // triggered.
         let wish = self.hub.disk(name).unwrap().spec.unwrap();
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -135,7 +136,7 @@ async fn a_new_file_is_made_formatted_once_and_opened_again() {
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.restart().await;
     assert_eq!(node.until("d", "").await.uuid, disk.uuid);
-    // A new agent knows it too.
+    // The disk survives an agent restart.
     node.shutdown.cancel();
     let hub = Hub::default();
     let again = open(node.dir.path(), node.status.subscribe(), &hub, &CancellationToken::new());
@@ -169,7 +170,7 @@ async fn what_holds_anything_is_formatted_only_with_its_own_fingerprint() {
     let erase = |print: &str| pb::PutDiskRequest { erase: print.to_owned(), ..node.wish("d", true) };
     node.disks.put(erase("0123456789ab")).await.unwrap();
     node.until("d", "NotEmpty").await;
-    // What has changed since is not what was permitted.
+    // The permission does not cover contents that have since changed.
     file.write_all_at(b"more", 0).unwrap();
     node.disks.put(erase(&refused.fingerprint)).await.unwrap();
     let now = async {
@@ -208,7 +209,7 @@ async fn an_lvstore_that_is_there_is_imported_and_its_lvols_are_counted() {
     assert!(refused.message.contains("lvstore 'theirs'"), "{refused:?}");
     assert!(!refused.fingerprint.is_empty());
     node.disks.put(node.wish("d", false)).await.unwrap();
-    // Found, and used only once it is named.
+    // The lvstore is reported as found, and is used only once its UUID is given.
     let found = node.until("d", "LvstoreFound").await;
     assert_eq!((&found.uuid, node.calls("bdev_uring_create")), (&made.uuid, 1));
     node.disks.put(pb::PutDiskRequest { uuid: found.uuid, ..node.wish("d", false) }).await.unwrap();
@@ -230,7 +231,7 @@ async fn another_disk_in_its_place_is_neither_used_nor_formatted() {
         node.until(name, "").await;
     }
     let mine = node.hub.disk("d").unwrap().uuid;
-    // Pulled while the node is down, and then each other lying in its place: an empty one, and one with an lvstore.
+    // The disk is removed while the node is down, then replaced by an empty disk and by one with an lvstore.
     std::fs::rename(node.file("d"), node.file("kept")).unwrap();
     let node = node.reboot().await;
     node.until("d", "DeviceMissing").await;
@@ -332,7 +333,7 @@ async fn a_formatting_that_was_cut_short_is_not_gone_on_with_on_what_cannot_be_r
     node.with_plane(|plane| plane.failing.insert("bdev_lvol_create_lvstore".to_owned(), failure));
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "FormatFailed").await;
-    // Now another device lies there: it begins as a blobstore does.
+    // Replace the device with one that starts with a blobstore signature.
     let file = std::fs::File::options().write(true).open(node.file("d")).unwrap();
     file.write_all_at(b"SPDKBLOB precious", 0).unwrap();
     node.with_plane(|plane| plane.failing.clear());
@@ -341,7 +342,7 @@ async fn a_formatting_that_was_cut_short_is_not_gone_on_with_on_what_cannot_be_r
     assert!(!refused.fingerprint.is_empty(), "{refused:?}");
     node.restart().await;
     node.until("d", "Corrupted").await;
-    // Nor is anything formatted that is to be imported by now.
+    // A disk whose spec has changed to import is not formatted either.
     node.disks.put(node.wish("d", false)).await.unwrap();
     file.write_all_at(&[0; 17], 0).unwrap();
     node.reconnect().await;
@@ -370,7 +371,7 @@ async fn what_is_refused_is_not_opened() {
     assert_eq!(node.calls("bdev_uring_create"), opened);
     node.disks.put(named(&known.uuid)).await.unwrap();
     node.until("d", "").await;
-    // A copy of it is not opened beside it.
+    // A duplicate is not opened alongside the original.
     std::fs::copy(node.file("d"), node.file("e")).unwrap();
     let opened = node.calls("bdev_uring_create");
     node.disks.put(pb::PutDiskRequest { uuid: known.uuid, ..node.wish("e", false) }).await.unwrap();
@@ -434,7 +435,7 @@ async fn the_connection_of_a_disk_is_that_of_its_data_plane() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "").await;
-    // The same process, as far as its instance tells, and the old connection gone.
+    // The incarnation ID is unchanged, but the old connection is closed.
     let old = node.plane.lock().unwrap().clone();
     let instance = old.state.lock().unwrap().instance.clone();
     old.kill();
@@ -451,7 +452,7 @@ async fn a_removal_that_fails_or_is_given_up_leaves_the_disk_as_it_was() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "").await;
-    // Whether a data plane that is silent has the disk open is not known.
+    // An unresponsive data plane may still have the disk open.
     let up = node.status.send_replace(PlaneStatus { reason: "silent".to_owned(), ..PlaneStatus::default() });
     let refused = node.disks.remove("d").await.unwrap_err();
     assert!(matches!(&refused, AgentError::Unavailable(text) if text.contains("silent")), "{refused}");
@@ -463,7 +464,7 @@ async fn a_removal_that_fails_or_is_given_up_leaves_the_disk_as_it_was() {
     assert!(matches!(node.disks.remove("d").await, Err(AgentError::Forbidden(_))));
     node.disks.unregister("d", "r");
     node.with_plane(|plane| plane.failing.clear());
-    // Asked for, and given up before the owner saw it.
+    // The request is cancelled before the owner receives it.
     let (disks, other) = (node.disks.clone(), node.disks.clone());
     assert!(futures::FutureExt::now_or_never(disks.remove("d")).is_none());
     node.disks.register("d", "r").unwrap();
@@ -475,7 +476,7 @@ async fn a_removal_that_fails_or_is_given_up_leaves_the_disk_as_it_was() {
     assert!(node.hub.disk("d").is_none() && node.disks.register("d", "r").is_err());
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "NotEmpty").await;
-    // One that has ended has nothing open.
+    // An exited data plane has nothing open.
     node.status.send_replace(PlaneStatus { ended: true, ..PlaneStatus::default() });
     node.disks.remove("d").await.unwrap();
 }
@@ -502,7 +503,7 @@ async fn a_remote_disk_is_away_while_its_target_is() {
     node.disks.put(wish).await.unwrap();
     let known = node.until("far", "").await;
     node.with_plane(|plane| plane.lost = true);
-    // The first look may have met a connection that is being made anew.
+    // The first check may have coincided with a reconnect.
     let plane = node.plane.lock().unwrap().clone();
     let looks = node.calls("bdev_nvme_get_controllers");
     node.reconnect().await;

@@ -1,17 +1,18 @@
-//! What is seen of an array, and what follows from it: no I/O, no clock of its own.
+//! Observed state of a `raid1` array and the decisions based on it. This module performs no I/O and reads no clock.
 //!
-//! *What it is.* [`State`] is what is known of one volume's `raid1`; [`State::see`] takes a look in, and [`decide`] says
-//! what to do next.
+//! [`State`] holds what is known about one volume's array. [`State::see`] records an observation, and [`decide`]
+//! returns the next step.
 //!
 //! *Invariants.*
-//! - A joiner counts as rebuilt only when it has rested in the array for [`SETTLE`], and as many bytes were written to its
-//!   device as the volume has. SPDK shows a base device as part of the array, and no rebuild, also before the rebuild
-//!   begins, and after it has *failed*, until the device was reset and taken out.
-//! - Only time in which the array was looked at counts: two looks far apart prove no more than two looks.
-//! - Losses go before everything else; one swap at a time; the last member is never given up.
+//! - A rebuild target counts as rebuilt only after it has been idle (in the array, with no rebuild running) for
+//!   [`SETTLE`], and the bytes written to its device have reached the volume's size. SPDK also shows a base device as
+//!   idle before its rebuild starts, and after the rebuild has *failed* until the device is reset and removed.
+//! - Only time during which the array was polled counts. A long gap between two polls proves nothing.
+//! - Lost replicas are recorded first. Only one membership update is pending at a time, and the last in-sync replica is
+//!   never removed.
 //!
-//! *When things fail.* A joiner that rests without having been written in full leaves the record; so does a member that
-//! the array rebuilds, unless it is the last.
+//! *Failures.* A rebuild target that is idle but not fully written is removed from the membership record. So is an
+//! in-sync replica that the array is rebuilding, unless it is the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,15 +23,15 @@ use super::build::parse_leg;
 use crate::rpc::{MirrorConfig, MirrorLeg, MirrorState, PendingSwap, RaidBdev};
 use crate::state::BLOCK_SIZE;
 
-/// How often an array is looked at. It bounds how long a loss stays unrecorded; the data plane polls anyway.
+/// Polling interval of an array. It bounds how long a lost replica goes unrecorded.
 pub(super) const POLL: Duration = Duration::from_millis(200);
-/// How long a joiner has to rest. A rebuild that failed lets it rest until I/O to lost members ended, which takes as long as
-/// their controllers are waited for (2 s), and its own device was reset, which takes a few attempts to connect.
+/// How long a rebuild target must be idle. After a failed rebuild, the target looks idle until I/O to lost replicas has
+/// timed out (2 s) and its own device has been reset, which takes several connection attempts.
 const SETTLE: Duration = Duration::from_secs(10);
-/// The most that one look adds to a rest.
+/// Maximum idle time that one poll can add.
 const LOOK_COUNTS: Duration = Duration::from_millis(400);
 
-/// What is known of one array.
+/// Known state of one array.
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) config: MirrorConfig,
@@ -38,27 +39,27 @@ pub(super) struct State {
     next_swap: u64,
     /// Replicas to be added, with their devices.
     pub(super) joining: BTreeMap<String, String>,
-    /// Replicas to be taken out.
+    /// Replicas to be removed.
     pub(super) leaving: BTreeSet<String>,
     pub(super) closing: bool,
-    /// A swap was refused, or the array is gone.
+    /// Whether a membership update was rejected or the array no longer exists.
     pub(super) stopped: bool,
     pub(super) seen: Option<View>,
     looked: Option<Instant>,
-    /// For how long joiners have been seen in the array without a rebuild.
+    /// How long each rebuild target has been observed idle.
     rests: BTreeMap<String, Duration>,
 }
 
-/// An array as it was last seen, in the words of the volume.
+/// One observation of an array, in terms of replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
-    /// Replicas that are part of it, with their devices.
+    /// Replicas in the array, with their devices.
     pub(super) bases: BTreeMap<String, String>,
-    /// Devices that are part of it and are no replicas of this volume and epoch: places that an opening did not free.
+    /// Number of base devices that are not replicas of this volume and epoch: placeholders left by an interrupted open.
     strangers: usize,
-    /// The replica that is rebuilt, and blocks done.
+    /// The replica being rebuilt, and the number of blocks copied.
     rebuilding: Option<(String, u64)>,
-    /// Bytes written to the devices of joiners that rest.
+    /// Bytes written to the device of each idle rebuild target.
     written: BTreeMap<String, u64>,
 }
 
@@ -74,8 +75,8 @@ impl View {
         Self { bases, strangers, rebuilding, written: BTreeMap::new() }
     }
 
-    /// Whether the array may be taken over under this record: it serves, and from replicas alone. One that an interrupted
-    /// opening left has null devices for members, and reads of them give anything.
+    /// Returns whether the array can be adopted under this record: it must be serving, and only from replicas. An array
+    /// left by an interrupted open contains null devices, which return undefined data.
     pub(super) fn may_be_adopted(&self, config: &MirrorConfig) -> bool {
         self.strangers == 0 && !config.clean && config.in_sync.iter().any(|replica| self.bases.contains_key(replica))
     }
@@ -84,37 +85,37 @@ impl View {
         self.bases.contains_key(replica) && self.rebuilding.as_ref().is_none_or(|(busy, _)| busy != replica)
     }
 
-    /// Joiners that rest, with their devices.
+    /// Returns the idle rebuild targets, with their devices.
     pub(super) fn resting(&self, config: &MirrorConfig) -> Vec<(String, String)> {
         let joiners = config.rebuilding.iter().filter(|replica| self.rests(replica));
         joiners.filter_map(|replica| Some((replica.clone(), self.bases.get(replica)?.clone()))).collect()
     }
 
-    /// Bytes written to a joiner's device since it was connected.
+    /// Records the bytes written to a rebuild target's device since it was connected.
     pub(super) fn set_written(&mut self, replica: &str, bytes: u64) {
         self.written.insert(replica.to_owned(), bytes);
     }
 }
 
-/// What follows from what is seen.
+/// The next action for an array.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "a decision is acted on immediately, and never stored")]
 pub(super) enum Step {
     Nothing,
-    /// Ask for this swap.
+    /// Request this membership update.
     Swap(MirrorConfig, &'static str),
-    /// Put this replica's device in; it is rebuilt.
+    /// Add this replica's device, which starts its rebuild.
     Add(String, String),
-    /// Take this device out.
+    /// Remove this device.
     Remove(String),
-    /// There is no array any more, or none with a member.
+    /// The array no longer exists or has no in-sync replica.
     Stop,
 }
 
-/// How far a joiner in the array is.
+/// Rebuild state of a target in the array.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rebuild {
-    /// It is rebuilt, or it cannot be told yet how that ended.
+    /// The rebuild is running, or its outcome is not known yet.
     Runs,
     Done,
     Failed,
@@ -129,7 +130,7 @@ fn rebuild_of(state: &State, view: &View, joiner: &str) -> Rebuild {
     if written >= state.config.size { Rebuild::Done } else { Rebuild::Failed }
 }
 
-/// Decides. Losses go before everything else; one swap at a time.
+/// Returns the next step. Lost replicas are recorded first, with one membership update at a time.
 pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     if state.stopped || state.pending.is_some() || state.config.clean {
         return Step::Nothing;
@@ -142,10 +143,10 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     };
     let present = |replica: &String| view.bases.contains_key(replica);
     if let Some(lost) = config.in_sync.iter().find(|replica| !present(replica)) {
-        return Step::Swap(without(config, lost), "a member was lost");
+        return Step::Swap(without(config, lost), "an in-sync replica was lost");
     }
     if let Some((busy, _)) = view.rebuilding.as_ref().filter(|(busy, _)| member(busy) && config.in_sync.len() > 1) {
-        return Step::Swap(without(config, busy), "a member is being rebuilt");
+        return Step::Swap(without(config, busy), "an in-sync replica is being rebuilt");
     }
     if let Some(lost) = config.rebuilding.iter().find(|r| !present(r) && !state.joining.contains_key(*r)) {
         return Step::Swap(without(config, lost), "a rebuild failed");
@@ -153,10 +154,10 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     if let Some(replica) = state.leaving.iter().find(|replica| member(replica) || joiner(replica)) {
         let last = config.in_sync.len() == 1 && member(replica);
         if !last {
-            return Step::Swap(without(config, replica), "asked for");
+            return Step::Swap(without(config, replica), "removal requested");
         }
     }
-    // Whatever the record does not name has nothing to do in the array.
+    // Remove devices that the membership record does not list.
     if let Some((_, bdev)) = view.bases.iter().find(|(replica, _)| !member(replica) && !joiner(replica)) {
         return Step::Remove(bdev.clone());
     }
@@ -177,13 +178,14 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     let Some((replica, bdev)) = state.joining.iter().find(|(replica, _)| !present(replica)) else {
         return Step::Nothing;
     };
+    // Record the rebuild target before adding its device, or the check above would remove the device again.
     if !joiner(replica) {
         let mut next = config.clone();
         next.rebuilding.push(replica.clone());
         next.config_number += 1;
         return Step::Swap(next, "rebuild");
     }
-    // The array rebuilds one at a time, and whether it does cannot be seen at every moment.
+    // The array rebuilds one device at a time, and a running rebuild is not always visible.
     match joined.is_empty() && view.rebuilding.is_none() {
         true => Step::Add(replica.clone(), bdev.clone()),
         false => Step::Nothing,
@@ -214,7 +216,7 @@ impl State {
         }
     }
 
-    /// Takes what was seen in; true when anything but progress differs.
+    /// Records an observation. Returns true if anything other than progress has changed.
     pub(super) fn see(&mut self, view: Option<View>, now: Instant) -> bool {
         let target = |view: &View| view.rebuilding.as_ref().map(|(replica, _)| replica.clone());
         let shape = |view: &Option<View>| view.as_ref().map(|view| (view.bases.clone(), target(view)));
@@ -231,7 +233,7 @@ impl State {
     fn rest(&mut self, view: Option<&View>, passed: Duration) {
         let resting = view.map(|view| view.resting(&self.config)).unwrap_or_default();
         let rests = resting.into_iter().map(|(replica, _)| {
-            // The first look at a rest proves nothing of the time before.
+            // Idle time starts at the first idle observation, because the state before it is unknown.
             let rest = self.rests.get(&replica).map_or(Duration::ZERO, |rest| *rest + passed);
             (replica, rest)
         });
@@ -256,7 +258,7 @@ impl State {
                 self.config = pending.next;
             }
             "refused" => self.stopped = true,
-            // Unknown: asked for again, under another number.
+            // The outcome is unknown, so retry with a new request number.
             _ => self.ask(pending.next, &pending.reason),
         }
     }
@@ -337,14 +339,14 @@ mod tests {
         }
     }
 
-    /// As [`view`], with a joiner to which that many bytes were written.
+    /// Like [`view`], with `bytes` written to a rebuild target.
     fn written(bases: &[&str], joiner: &str, bytes: u64) -> View {
         let mut view = view(bases, None);
         view.set_written(joiner, bytes);
         view
     }
 
-    /// Looks for a while at what does not change.
+    /// Polls an unchanging array for the given duration.
     fn watch(state: &mut State, view: &View, now: &mut Instant, during: Duration) {
         let end = *now + during;
         while *now < end {
@@ -357,7 +359,7 @@ mod tests {
         State::new(config(in_sync, rebuilding), BTreeMap::new())
     }
 
-    /// The sets of a swap, or the step in a word.
+    /// Formats a step as the sets of its membership update, or as one word.
     fn step(state: &State, seen: Option<&View>) -> String {
         match decide(state, seen) {
             Step::Nothing => "nothing".to_owned(),
@@ -380,7 +382,7 @@ mod tests {
         assert_eq!(step(&all, Some(&view(&["a", "b", "c"], None))), "abc/ clean");
         assert_eq!(step(&all, Some(&view(&[], None))), "stop");
         assert_eq!(step(&all, None), "stop");
-        // A joiner alone is no source.
+        // A rebuild target alone cannot be a source.
         assert_eq!(step(&state(&["a"], &["b"]), Some(&view(&["b"], None))), "stop");
     }
 
@@ -399,11 +401,11 @@ mod tests {
         let rebuilt = written(&["a", "b"], "b", SIZE);
         watch(&mut state, &rebuilt, &mut now, SETTLE + 2 * POLL);
         assert_eq!(step(&state, Some(&rebuilt)), "ab/");
-        // Its device was lost meanwhile: the array has taken it out.
+        // The device was lost, and the array has removed it.
         assert_eq!(step(&state, Some(&view(&["a"], None))), "a/");
     }
 
-    /// SPDK shows the same of a rebuild that has not begun, of one that failed, and of one that is done.
+    /// SPDK reports the same state before a rebuild, after a failed one, and after a successful one.
     #[test]
     fn a_joiner_without_a_rebuild_is_no_member_before_it_has_rested_and_was_written_in_full() {
         let mut state = state(&["a"], &["b", "c"]);
@@ -416,7 +418,7 @@ mod tests {
         let rested = written(&["a", "b"], "b", SIZE);
         watch(&mut state, &rested, &mut now, SETTLE - POLL);
         assert_eq!(step(&state, Some(&rested)), "nothing", "it may be taken out yet; and no other one is added");
-        // Nobody looked: that is no rest.
+        // Time without polls does not count as idle time.
         now += 10 * SETTLE;
         let mut unseen = State::new(config(&["a"], &["b"]), BTreeMap::new());
         unseen.see(Some(rested.clone()), now);
@@ -425,12 +427,12 @@ mod tests {
         assert_eq!(step(&unseen, Some(&rested)), "nothing");
         watch(&mut state, &rested, &mut now, 2 * POLL);
         assert_eq!(step(&state, Some(&rested)), "ab/c");
-        // It failed half-way and is not taken out.
+        // The rebuild failed halfway, and the device is still in the array.
         let half = written(&["a", "b"], "b", SIZE / 2);
         state.see(Some(half.clone()), now);
         assert_eq!(step(&state, Some(&half)), "a/c");
         assert_eq!(state.describe("v.v", "v", SIZE / 4096).legs[1].copied_blocks, SIZE / 8192);
-        // A rebuild that begins after all ends the rest.
+        // A rebuild that starts late resets the idle time.
         watch(&mut state, &view(&["a", "b"], Some("b")), &mut now, POLL);
         watch(&mut state, &rested, &mut now, SETTLE / 2);
         assert_eq!(step(&state, Some(&rested)), "nothing");

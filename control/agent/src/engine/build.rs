@@ -1,13 +1,14 @@
-//! The data-plane objects of an engine: controllers to the replicas, the mirror or array. What hosts reach is in `frontend`.
+//! The data-plane objects of an engine: NVMe controllers for the replicas, and the mirror or array. Host access is in
+//! `frontend`.
 //!
-//! *What it is.* Names, and the steps that make and take away these objects.
+//! This module names, creates and deletes these objects.
 //!
-//! *Invariants.* A controller's name holds the epoch, so a new engine never uses a connection of an older one. A
-//! mirror's controller reconnects by itself only to a data plane that drains the old session first; to a stock `spdk_tgt`
-//! every new session goes through a promote (rules 13 and 14). An array's controller reconnects by itself for a moment; what
-//! that costs is in `raid`.
+//! *Invariants.* A controller's name includes the epoch, so a new engine never uses an older engine's connection. A
+//! mirror's controller reconnects automatically only to a data plane that drains the old session first. With upstream
+//! `spdk_tgt`, the replica is fenced before every new session (session rules 13 and 14). An array's controller
+//! reconnects automatically for a short time; `raid` describes the consequences.
 //!
-//! *When things fail.* All steps can be repeated. [`sweep`] removes whatever an earlier life left behind.
+//! *Failures.* All steps are idempotent. [`sweep`] removes anything left by an earlier engine.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use crate::supervise::Plane;
 /// Deadline of attaching to a replica.
 pub(super) const ATTACH_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Who an engine is: the volume, the epoch and the instance; and by what it proves that.
+/// Identity of an engine: its volume, epoch and instance, and the keys with which it authenticates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) volume: String,
@@ -40,7 +41,7 @@ impl Identity {
         engine_host_nqn(&self.volume, self.epoch, &self.instance)
     }
 
-    /// What a replica is asked to be promoted to, whatever its instance is.
+    /// Returns the request that admits this engine to a replica, regardless of the replica's boot ID.
     pub(super) fn promotion(&self) -> Promotion {
         Promotion {
             volume: self.volume.clone(),
@@ -74,7 +75,7 @@ pub(super) fn leg_bdev(identity: &Identity, replica: &str) -> String {
     format!("{}n1", controller_name(identity, replica))
 }
 
-/// Name of the device that is the meta area behind a controller.
+/// Name of the metadata-area device behind a controller.
 pub(super) fn meta_bdev(identity: &Identity, replica: &str) -> String {
     format!("{}n2", controller_name(identity, replica))
 }
@@ -91,14 +92,14 @@ pub(super) fn parse_leg(bdev: &str) -> Option<(&str, &str, u64)> {
     parse_controller(bdev.strip_suffix("n1")?)
 }
 
-/// Whether a replica's data plane is a stock one, where no new session may begin without a promote; the supervisor makes
-/// the instances of such ones up.
+/// Returns whether a replica's data plane is upstream SPDK, which must be fenced before every new session. The
+/// supervisor synthesizes the incarnation IDs of such processes.
 pub(super) fn is_stock(plane_instance: &str) -> bool {
     plane_instance.starts_with("pid-")
 }
 
-/// Connects to a replica that was promoted, and whose data plane is `plane_instance`. What is left of an earlier
-/// connection of this epoch is ended first. The answer says whether the replica has a meta area, its second namespace.
+/// Connects to a replica that has admitted this engine and whose data plane is `plane_instance`. Any earlier connection
+/// of this epoch is closed first. Returns whether the replica has a metadata area (its second namespace).
 pub(super) async fn attach(
     plane: &Plane,
     identity: &Identity,
@@ -112,7 +113,7 @@ pub(super) async fn attach(
     let (loss, delay) = match (plane.has_mirror(), is_stock(plane_instance)) {
         (true, false) => (-1, 1),
         (true, true) => (0, 0),
-        // An array knows of no grace: what does not come back soon is taken from it.
+        // An array has no grace period, so it drops a device that does not return quickly.
         (false, _) => (2, 1),
     };
     let is_ipv6 = member.traddr.contains(':');
@@ -127,7 +128,7 @@ pub(super) async fn attach(
         ctrlr_loss_timeout_sec: loss,
         reconnect_delay_sec: delay,
         fast_io_fail_timeout_sec: 0,
-        // The mirror itself sends again what is still wanted; done twice it would be a ghost write.
+        // The mirror replays the I/O that it still needs. A second replay by the controller would be a ghost write.
         addax_no_replay: plane.has_mirror(),
     };
     let keys = identity.keys.towards(peers.is_local(&member.replica));
@@ -146,7 +147,7 @@ pub(super) async fn detach(client: &Client, identity: &Identity, replica: &str) 
     client.bdev_nvme_detach_controller(&controller_name(identity, replica)).await
 }
 
-/// Ends the connections to a volume's replicas that are not wanted any more.
+/// Closes the connections to a volume's replicas for which `wanted` is false.
 pub(super) async fn detach_others(
     client: &Client,
     volume: &str,
@@ -167,13 +168,14 @@ pub(super) async fn detach_others(
 /// Removes all objects of a volume's engine, whatever state they are in.
 pub(super) async fn sweep(plane: &Plane, volume: &str) -> Result<(), RpcError> {
     let client = &plane.client;
-    // The device first: I/O of hosts that hangs in it would keep their sessions from ending.
+    // Delete the device first, because host I/O stuck in it would keep the hosts' sessions from ending.
     device::sweep(plane, volume).await?;
     client.nvmf_delete_subsystem(&volume_nqn(volume)).await?;
     detach_others(client, volume, |_, _| false).await
 }
 
-/// UUID of a volume's mirror device; not the namespace's, so that a loop-back connection could show both.
+/// UUID of a volume's mirror device. It differs from the namespace UUID, so that both can coexist on a loopback
+/// connection.
 pub(super) fn mirror_uuid(volume_uuid: &Uuid) -> Uuid {
     Uuid::new_v5(volume_uuid, b"mirror")
 }

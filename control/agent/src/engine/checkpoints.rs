@@ -1,11 +1,11 @@
-//! Copies the checkpoints that a mirror has confirmed to the membership record (rule 24).
+//! Copies the checkpoints that a mirror has confirmed to the membership record (rollback detection, rule 24).
 //!
-//! *What it is.* One task per open mirror. The mirror raises an event at most every 5 seconds while hosts write, once after
-//! the last write, and never while it is idle. Each event costs one read and one update of the Volume's status.
+//! One task runs per open mirror. The mirror raises an event at most every 5 seconds while hosts write, once after the
+//! last write, and never while it is idle. Each event costs one read and one update of the Volume's status.
 //!
 //! *Invariants.* Neither host I/O nor a membership update waits for this task.
 //!
-//! *When things fail.* The update is repeated with a growing backoff, each time with the mirror's latest checkpoints.
+//! *Failures.* The update is retried with exponential backoff, each time with the mirror's latest checkpoints.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! The device of a volume: the bundled data plane's mirror, or a stock one's `raid1`.
+//! The device of a volume: the bundled data plane's mirror, or upstream SPDK's `raid1`.
 //!
-//! *What it is.* One interface over both, so that the owner and the swap server do not tell them apart. What the second
-//! cannot promise is in [`super::raid`].
+//! Both have one interface, so the owner task and the membership update task treat them alike. [`super::raid`] lists
+//! the guarantees that `raid1` lacks.
 //!
-//! *When things fail.* [`AgentError`].
+//! *Failures.* [`AgentError`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::rpc::{Client, LegParams, MirrorParams, MirrorState, RpcError};
 use crate::state::EngineWish;
 use crate::supervise::Plane;
 
-/// A volume's device that runs; cheap to clone.
+/// A volume's running device; cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) enum Device {
     Mirror { client: Client, name: String },
@@ -27,7 +27,7 @@ pub(super) enum Device {
 }
 
 impl Device {
-    /// Makes the device.
+    /// Creates the device.
     pub(super) async fn create(
         plane: &Plane,
         params: &MirrorParams,
@@ -41,7 +41,7 @@ impl Device {
         Ok(Self::Raid(Raid::create(client, params, signals).await?))
     }
 
-    /// A device that runs already, made by an earlier life of this agent.
+    /// Finds a running device that this agent created before it restarted.
     pub(super) async fn find(
         plane: &Plane,
         wish: &EngineWish,
@@ -55,7 +55,7 @@ impl Device {
             let record = match arbiter.read(&wish.volume).await {
                 Ok(record) => config_to_mirror(&record),
                 Err(RecordError::NotFound) => return Ok(None),
-                Err(error) => return Err(AgentError::Unavailable(format!("the arbiter: {error}"))),
+                Err(error) => return Err(AgentError::Unavailable(format!("cannot read the membership record: {error}"))),
             };
             match Raid::adopt(client, record, &wish.volume, signals).await? {
                 Some(raid) => Self::Raid(raid),
@@ -76,12 +76,12 @@ impl Device {
         }
     }
 
-    /// Whether acknowledgements do not wait for the record.
+    /// Returns whether writes are acknowledged without waiting for the membership record.
     pub(super) fn is_best_effort(&self) -> bool {
         matches!(self, Self::Raid(_))
     }
 
-    /// Ends what runs beside the device, which stays.
+    /// Stops the device's background task. The device itself keeps running.
     pub(super) fn let_go(&self) {
         if let Self::Raid(raid) = self {
             raid.let_go();
@@ -105,7 +105,8 @@ impl Device {
         }
     }
 
-    /// What the next session of a leg will find (rule 1). An array loses legs for good.
+    /// Sets the boot ID that the leg's next session will see (acknowledgement, rule 1). An array never resumes a lost
+    /// leg and ignores it.
     pub(super) async fn set_instance(&self, replica: &str, instance: &str) -> Result<(), RpcError> {
         match self {
             Self::Mirror { client, name } => client.addax_mirror_set_boot_id(name, replica, instance).await,
@@ -113,7 +114,7 @@ impl Device {
         }
     }
 
-    /// No host is left that was attached before (rule 1).
+    /// Reports that all previously attached hosts have detached (acknowledgement, rule 1).
     pub(super) async fn hosts_detached(&self) -> Result<(), RpcError> {
         match self {
             Self::Mirror { client, name } => client.addax_mirror_hosts_detached(name).await,
@@ -146,7 +147,7 @@ impl Device {
         }
     }
 
-    /// The mirror, for what an array cannot do.
+    /// Returns the mirror's client and name, for operations that an array does not support.
     pub(super) fn mirror(&self) -> Option<(&Client, &str)> {
         match self {
             Self::Mirror { client, name } => Some((client, name)),
@@ -154,12 +155,12 @@ impl Device {
         }
     }
 
-    /// Closes in order: drains, flushes, records the clean stop.
+    /// Closes the device cleanly: drains, flushes, and records the clean shutdown.
     pub(super) async fn close(&self, client: &Client, volume: &str, deadline: Duration) -> Result<(), AgentError> {
         match self {
             Self::Mirror { client, name } => Ok(client.addax_mirror_close(name, deadline).await?),
             Self::Raid(raid) => {
-                // The end of the last session is the end of the last write; the array itself cannot be told to drain.
+                // An array cannot be drained, so end all host sessions to make sure that no write is in flight.
                 client.nvmf_delete_subsystem(&addax_api::nqn::volume_nqn(volume)).await?;
                 raid.close(deadline).await
             }

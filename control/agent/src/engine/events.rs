@@ -1,12 +1,13 @@
-//! Carries the data plane's events to the engines they are about.
+//! Dispatches the data plane's events to the engines that they concern.
 //!
-//! *What it is.* One task per agent. While a data plane with mirrors is up it long-polls `addax_wait_events` on a
-//! connection of its own and wakes the engines.
+//! One task runs per agent. While a data plane with mirror support is up, the task long-polls `addax_wait_events` on a
+//! dedicated connection and wakes the engines.
 //!
-//! *Invariants.* Events wake; state is read. So lost, repeated and late events do no harm: whenever some may be lost,
-//! and at each new data plane, all engines are woken. Only the progress of rebuilds is taken from the events themselves.
+//! *Invariants.* Events only wake an engine, which then reads the current state. Lost, duplicate and late events are
+//! therefore harmless. All engines are woken whenever events may have been lost, and for each new data plane. Only
+//! rebuild progress is taken from the events themselves.
 //!
-//! *When things fail.* A broken connection is made anew while the data plane is up.
+//! *Failures.* The task reconnects as long as the data plane is up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +20,9 @@ use super::build::volume_of;
 use crate::rpc::{Client, Event, RpcError};
 use crate::supervise::{Plane, PlaneStatus};
 
-/// How long one poll waits. It bounds how late a broken connection is noticed, and costs one wake-up each.
+/// Timeout of one long poll. It bounds how late a broken connection is detected, and each poll costs one wake-up.
 const WAIT: Duration = Duration::from_secs(30);
-/// Pause before a broken connection is made anew.
+/// Delay before reconnecting.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(engines: Engines, mut status: watch::Receiver<PlaneStatus>, shutdown: CancellationToken) {
@@ -41,12 +42,12 @@ pub(super) async fn run(engines: Engines, mut status: watch::Receiver<PlaneStatu
     }
 }
 
-/// Runs until the data plane is gone, which its status will tell.
+/// Runs until the caller cancels it after a change in the data plane's status.
 async fn pump(engines: &Engines, plane: &Arc<Plane>) {
     let mut after = 0;
     while !plane.client.is_closed() {
         if let Err(error) = poll(engines, plane, &mut after).await {
-            tracing::warn!(%error, "events of the data plane are interrupted");
+            tracing::warn!(%error, "the data plane's event stream was interrupted");
         }
         engines.wake_all();
         tokio::time::sleep(PAUSE).await;
@@ -78,7 +79,7 @@ fn dispatch(engines: &Engines, event: &Event) {
         Event::Checkpoint { .. } => signals.checkpoints.notify_one(),
         Event::Reservations { .. } => signals.reservations.notify_one(),
         _ => {
-            // A leg that is lost may be followed by a swap; looking costs one call.
+            // A lost leg may be followed by a membership update, and checking costs only one call.
             signals.swaps.notify_one();
             signals.stale();
         }

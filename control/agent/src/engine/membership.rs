@@ -1,13 +1,14 @@
-//! Carries out the swaps that a mirror asks for (rules 6, 7, 8 and 23).
+//! Performs the membership updates that a mirror requests (rules 6, 7, 8 and 23).
 //!
-//! *What it is.* One task per open mirror. It looks at the mirror's pending swap, does the compare-and-swap at the
-//! arbiter, and gives the truthful answer. Events only wake it; what counts is what the mirror says is pending.
+//! One task runs per open mirror. It reads the mirror's pending update, performs the compare-and-swap in the membership
+//! store, and reports the outcome. Events only wake the task; the mirror's state is authoritative.
 //!
-//! *Invariants.* One proposal at a time. A proposal of another lineage, epoch or instance than this engine's is never
-//! sent. The record must be the one that the mirror builds on: this engine's, with the configuration number it expects.
+//! *Invariants.* One proposal is in flight at a time. A proposal with a different lineage, epoch or instance from this
+//! engine's is never sent. The stored record must be this engine's and have the configuration number that the mirror
+//! expects.
 //!
-//! *When things fail.* An answer that does not reach the mirror does no harm: the swap stays pending there, and judging
-//! it again finds the record as proposed. When the data plane goes, the task ends.
+//! *Failures.* A response that does not reach the mirror is harmless: the update stays pending, and the retry finds the
+//! record already as proposed. The task ends when the data plane exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use super::device::Device;
 use crate::arbiter::{Arbiter, RecordParseError, config_to_mirror, mirror_to_config};
 use crate::rpc::{Client, MirrorState, PendingSwap};
 
-/// Pause after a failure that is not the data plane's end.
+/// Delay before a retry.
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) struct SwapServer {
@@ -42,7 +43,7 @@ impl SwapServer {
                     match self.serve(&config, &pending).await {
                         Ok(()) => continue,
                         Err(reason) => {
-                            tracing::warn!(volume = %self.identity.volume, swap = pending.update, %reason, "swap not settled");
+                            tracing::warn!(volume = %self.identity.volume, swap = pending.update, %reason, "the membership update did not complete");
                             pause = Some(PAUSE);
                         }
                     }
@@ -71,7 +72,7 @@ impl SwapServer {
         let next = mirror_to_config(&pending.next).map_err(|error| error.to_string())?;
         let expect = expected(now, pending).map_err(|error| error.to_string())?;
         if !self.is_ours(&next) || expect.lineage != next.lineage || expect.epoch != next.epoch {
-            return Err(format!("the proposal is not of this engine: {:?}", pending.next));
+            return Err(format!("the proposal does not belong to this engine: {:?}", pending.next));
         }
         let outcome = self.arbiter.swap(&self.identity.volume, &expect, &next).await;
         let (word, config) = match &outcome {
@@ -94,7 +95,7 @@ impl SwapServer {
     }
 }
 
-/// The version that the record must have: the mirror's present record's.
+/// Returns the version that the stored record must have: that of the mirror's current record.
 fn expected(now: &crate::rpc::MirrorConfig, pending: &PendingSwap) -> Result<ConfigVersion, RecordParseError> {
     let mut expect = mirror_to_config(now)?.version();
     if let Some(number) = pending.expect_config_number {

@@ -1,17 +1,17 @@
-//! Engines: volumes served by this node.
+//! Engines: the volumes that this node serves.
 //!
-//! *What it is.* [`Engines`] keeps one owner task (see `owner`) per volume that a manager asked for, remembers the
-//! wishes durably, and wakes owners by the data plane's events.
+//! [`Engines`] runs one owner task (see `owner`) per volume that a manager has requested. It persists the desired state
+//! and wakes the owners on data-plane events.
 //!
 //! ```text
-//! StartEngine ─▶ owner ─▶ open (record, CAS g+1, promotes, CAS, attach, mirror) ─▶ export ─▶ swaps, hosts, replicas
-//!                  ▲                                                                   │
-//!                  └── data plane restarted, while the record is still ours ───────────┘
+//! StartEngine ─▶ owner ─▶ open (record, CAS g+1, fence, CAS, attach, mirror) ─▶ export ─▶ membership, hosts, replicas
+//!                  ▲                                                                │
+//!                  └── data plane restarted, and the record is still this agent's ──┘
 //! ```
-//! *Invariants.* One owner per volume. What a manager asked for is durable before it is begun. An engine is opened
-//! without being asked only when the record at the arbiter is this agent's own: otherwise another node has taken over.
+//! *Invariants.* Each volume has one owner. A manager's request is durable before work on it starts. The agent reopens
+//! a volume on its own only if the membership record names one of its engines. Otherwise, another node has taken over.
 //!
-//! *When things fail.* [`AgentError`] for calls; the state of an engine carries the reason in its message.
+//! *Failures.* Calls return [`AgentError`]. An engine's status message gives the reason for its state.
 
 mod array;
 mod build;
@@ -56,65 +56,65 @@ use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
 
-/// Calls that may wait for one engine.
+/// Maximum number of queued calls per engine.
 const QUEUE_MAX: usize = 16;
 /// Deadline of a call. Closing drains and flushes first; see `owner::CLOSE_DEADLINE`.
 const CALL_DEADLINE: Duration = Duration::from_secs(90);
-/// Most replicas of a volume.
+/// Maximum number of replicas per volume.
 const MEMBERS_MAX: usize = mirror_core::LEGS_MAX;
-/// Longest name of a time that a volume is verified or trimmed, in bytes.
+/// Maximum length of the ID of a verification or trim, in bytes.
 const ID_MAX: usize = 64;
-/// Most hosts on an allow-list.
+/// Maximum number of hosts on an allow-list.
 const HOSTS_MAX: usize = 128;
 
-/// How often the progress of rebuilds is told; every step would be a stream of events up to the API.
+/// Minimum interval between rebuild progress reports. Reporting every step would flood the API server.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A revert that is asked for.
+/// A request to revert a volume to a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevertRequest {
     /// The snapshot.
     pub snapshot: Uuid,
-    /// What the volume holds then; never used before.
+    /// ID of the new head. It must not have been used before.
     pub head: Uuid,
     /// Replicas that have the snapshot.
     pub holders: BTreeSet<String>,
 }
 
-/// Replicas that may have a snapshot still, and why.
+/// Replicas that may still have a snapshot, each with the deletion error.
 pub type Left = Vec<(String, AgentError)>;
 
-/// What the owners of engines share.
+/// State shared by the owner tasks of all engines.
 #[derive(Clone, Debug)]
 pub struct EngineContext {
     /// The data plane.
     pub plane: watch::Receiver<PlaneStatus>,
-    /// Where changes are told.
+    /// The hub to which changes are published.
     pub hub: Hub,
-    /// Where the data plane listens.
+    /// NVMe/TCP listen address of the data plane.
     pub data_address: SocketAddr,
-    /// Gives volumes processes of their own; `None` when somebody else runs the data plane.
+    /// Starts dedicated processes for isolated volumes. `None` if the data plane is managed externally.
     pub isolator: Option<Isolator>,
-    /// Where records are kept.
+    /// The membership store.
     pub arbiter: Arc<dyn Arbiter>,
     /// The agents of replicas.
     pub peers: Peers,
     /// This machine.
     pub machine: Machine,
-    /// Ends the owners.
+    /// Stops the owner tasks.
     pub shutdown: CancellationToken,
 }
 
-/// How one engine is woken.
+/// Notifications for the tasks of one engine.
 #[derive(Debug, Default)]
 struct Signals {
-    /// The mirror may have a swap pending.
+    /// The mirror may have a pending membership update.
     swaps: Notify,
     /// The mirror may have checkpoints that the membership record lacks.
     checkpoints: Notify,
     /// The namespace may have a change of its reservations pending.
     reservations: Notify,
-    /// The owner should look.
+    /// The owner should refresh the engine's state.
     changes: Notify,
     state: Mutex<SignalState>,
 }
@@ -141,14 +141,14 @@ impl Signals {
         let mut state = self.lock();
         state.progress.insert(replica.to_owned(), (copied, total));
         let now = Instant::now();
-        // The end of a rebuild is told by another event, so the last of these may wait.
+        // A separate event reports the end of a rebuild, so the last progress update can be delayed.
         if state.progress_told.is_none_or(|told| now.duration_since(told) >= PROGRESS_INTERVAL) {
             state.progress_told = Some(now);
             self.changes.notify_one();
         }
     }
 
-    /// What happened since the last time: whether the mirror must be read, and how far rebuilds are.
+    /// Returns and clears the pending changes: whether the mirror must be read, and the rebuild progress.
     fn take(&self) -> (bool, BTreeMap<String, (u64, u64)>) {
         let mut state = self.lock();
         (std::mem::take(&mut state.stale), std::mem::take(&mut state.progress))
@@ -158,14 +158,14 @@ impl Signals {
 #[derive(Clone, Debug)]
 struct Handle {
     commands: mpsc::Sender<Command>,
-    /// Of its namespace.
+    /// UUID of the volume's namespace.
     uuid: Uuid,
-    /// The process of its own.
+    /// Status of the engine's dedicated process, if it has one.
     own: Option<watch::Receiver<PlaneStatus>>,
     signals: Arc<Signals>,
 }
 
-/// The durable wishes. Writes block, so they run away from the reactor threads.
+/// The durable desired state of the engines. Writes block, so they run outside the async worker threads.
 #[derive(Clone, Debug)]
 struct Wishes(Arc<Mutex<EngineStore>>);
 
@@ -199,7 +199,7 @@ pub struct Engines {
 }
 
 impl Engines {
-    /// Puts back the engines that the store tells of.
+    /// Restores the engines recorded in the store.
     pub fn open(store: EngineStore, context: EngineContext) -> Self {
         let wishes: Vec<EngineWish> = store.all().cloned().collect();
         if let Some(isolator) = &context.isolator {
@@ -233,7 +233,7 @@ impl Engines {
         self.context.hub.engine(volume).ok_or_else(|| not_found(volume))
     }
 
-    /// Opens a volume, or gives an engine that is there new members and hosts.
+    /// Opens a volume, or updates the replicas and hosts of an existing engine.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -243,7 +243,8 @@ impl Engines {
             .then(|| {
                 self.context.isolator.as_ref().ok_or_else(|| {
                     AgentError::Forbidden(
-                        "somebody else runs the data plane of this node: a volume cannot have one of its own"
+                        "the data plane of this node is managed externally, so a volume cannot have a \
+                         dedicated process"
                             .to_owned(),
                     )
                 })
@@ -253,7 +254,8 @@ impl Engines {
         isolator.map_or(Ok(()), |isolator| isolator.images.require(&wish.image))?;
         let status = self.context.plane.borrow().plane.clone();
         if status.is_some_and(|plane| !plane.can_serve()) {
-            let text = "the data plane of this node has neither a mirror nor a raid1: it holds replicas, not engines";
+            let text = "the data plane of this node has neither a mirror nor a raid1, so it can host replicas but not \
+             engines";
             return Err(AgentError::Forbidden(text.to_owned()));
         }
         let volume = wish.volume.clone();
@@ -264,6 +266,8 @@ impl Engines {
                 if let Some(isolator) = isolator {
                     wish.own_port = Some(isolator.reserve().await?);
                 }
+                // Persist the request before the owner starts, so that a restarted agent knows about everything the
+                // owner creates.
                 self.wishes.put(&wish).await?;
                 self.spawn(wish.clone(), true)
             }
@@ -271,7 +275,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::Start { wish: Box::new(wish), reply }).await
     }
 
-    /// Closes a volume. Absent is fine.
+    /// Closes a volume. Succeeds if it has no engine.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -303,7 +307,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::AddReplica { member, reply }).await
     }
 
-    /// Takes a replica out.
+    /// Removes a replica from a volume.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -313,7 +317,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::RemoveReplica { replica, reply }).await
     }
 
-    /// Replaces the allow-list and its terms.
+    /// Replaces the allow-list and the access policy.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -334,7 +338,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::SetReplicaCount { count, reply }).await
     }
 
-    /// Takes a snapshot of a volume on all its replicas in sync.
+    /// Takes a snapshot of a volume on all of its in-sync replicas.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -352,7 +356,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::Revert { request, reply }).await
     }
 
-    /// Deletes a snapshot of a volume on all its replicas; those that may have it still, and why.
+    /// Deletes a snapshot from all replicas of a volume. Returns the replicas that may still have it.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -361,7 +365,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::DeleteSnapshot { snapshot, reply }).await
     }
 
-    /// Makes a volume larger; the size that it has then.
+    /// Expands a volume and returns its new size.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -371,7 +375,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::Expand { size, reply }).await
     }
 
-    /// Has all replicas of a volume compared; see the proto file.
+    /// Starts a comparison of all replicas of a volume; see the proto file.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -403,7 +407,7 @@ impl Engines {
             let is_closed = owner.run(queue).await;
             stop.cancel();
             if let Some((port, isolator)) = own.filter(|_| is_closed) {
-                // Its supervisor has to end first, or it would start another one.
+                // Wait for the supervisor to exit first, or it would restart the process.
                 while plane.changed().await.is_ok() {}
                 isolator.release(port).await;
             }
@@ -439,11 +443,11 @@ impl Engines {
     ) -> Result<T, AgentError> {
         let (reply, answer) = oneshot::channel();
         let exchange = async {
-            let ended = || AgentError::Unavailable("the engine has just been stopped, or the agent ends".to_owned());
+            let ended = || AgentError::Unavailable("the engine has just been stopped, or the agent is shutting down".to_owned());
             handle.commands.send(command(reply)).await.map_err(|_| ended())?;
             answer.await.map_err(|_| ended())?
         };
-        let late = || AgentError::Unavailable(format!("not done within {CALL_DEADLINE:?}; it may still be under way"));
+        let late = || AgentError::Unavailable(format!("timed out after {CALL_DEADLINE:?}; the operation may still be in progress"));
         tokio::time::timeout(CALL_DEADLINE, exchange).await.map_err(|_| late())?
     }
 }
@@ -458,9 +462,9 @@ fn invalid(field: &'static str, value: impl ToString, allowed: impl ToString) ->
 
 fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError> {
     name::validate_volume_name(&request.volume).map_err(|error| invalid("volume", &request.volume, error))?;
-    let uuid = request.uuid.parse().map_err(|_| invalid("uuid", &request.uuid, "a UUID is allowed"))?;
+    let uuid = request.uuid.parse().map_err(|_| invalid("uuid", &request.uuid, "must be a UUID"))?;
     if request.replicas.is_empty() || request.replicas.len() > MEMBERS_MAX {
-        return Err(invalid("replicas", request.replicas.len(), format!("1 to {MEMBERS_MAX} members are allowed")));
+        return Err(invalid("replicas", request.replicas.len(), format!("1 to {MEMBERS_MAX} replicas are allowed")));
     }
     check_hosts(&request.allowed_hosts)?;
     let frontend = match pb::Frontend::try_from(request.frontend) {
@@ -508,7 +512,7 @@ fn parse_member(member: pb::ReplicaEndpoint) -> Result<MemberWish, AgentError> {
         .map_err(|error| invalid("replica", &member.replica, error))?;
     let address = member.address.unwrap_or_default();
     let traddr: std::net::IpAddr =
-        address.traddr.parse().map_err(|_| invalid("address.traddr", &address.traddr, "an IP address is allowed"))?;
+        address.traddr.parse().map_err(|_| invalid("address.traddr", &address.traddr, "must be an IP address"))?;
     let port = u16::try_from(address.trsvcid).ok().filter(|port| *port > 0);
     let trsvcid = port.ok_or_else(|| invalid("address.trsvcid", address.trsvcid, "1 to 65535 is allowed"))?;
     if address.nqn.is_empty() {
@@ -537,7 +541,7 @@ fn check_hosts(hosts: &[String]) -> Result<(), AgentError> {
     if hosts.len() > HOSTS_MAX {
         return Err(invalid("allowed_hosts", hosts.len(), format!("at most {HOSTS_MAX} hosts are allowed")));
     }
-    // The data plane would refuse it, but only after the volume was opened.
+    // The data plane would also reject an invalid NQN, but only after the volume was opened.
     match hosts.iter().find(|host| !host.starts_with("nqn.") || host.len() < 11 || host.len() > 223) {
         Some(bad) => Err(invalid("allowed_hosts", bad, "NQNs of 11 to 223 bytes beginning with 'nqn.' are allowed")),
         None => Ok(()),

@@ -1,24 +1,27 @@
-//! Runs the mirror core's opener: its actions become calls to the arbiter, to other agents and to the data plane.
+//! Drives the mirror's opener, turning its actions into calls to the membership store, other agents and the data plane.
 //!
-//! *What it is.* [`open`] is one attempt to open a volume, from the record to a mirror that runs. The decisions are all
-//! in [`mirror_core::Opener`]; here are the hands.
+//! [`open`] is one attempt to open a volume, from reading the record to a running mirror. [`mirror_core::Opener`] makes
+//! all decisions, and this module performs the I/O.
 //!
 //! *Invariants.*
-//! - A replica counts as promoted only when it is promoted *and* connected, so that a member which cannot be reached by
-//!   the data plane leaves `S` as one that cannot be promoted.
-//! - A replica has a meta area when the data plane that will run the mirror sees one, over the session of this epoch. A
-//!   data plane without mirrors keeps no bits, so it is told of none: what it leaves, the next one does not trust.
-//! - Engines are called dead (rule 16) only by what this agent saw itself: the one that served here last has ended, or is
-//!   swept away before anything else, and attempts since were raised on top of that one alone.
-//! - An attempt that fails before there is a mirror says what it raised in vain, so that the next one trusts the bits of
-//!   the last engine that served. From the moment at which a mirror may be made, nothing is said any more.
-//! - The instance is durable before the arbiter hears of it (the caller's duty).
-//! - A member of `S` that was never promoted holds no data although the record says so: its disk was emptied or
-//!   replaced. It is not promoted, unless this is the first epoch, or no member of `S` ever was (the first opening failed).
-//!   If the record has a checkpoint for it, the opener of a mirror finds it rolled back instead (rule 24).
+//! - A replica counts as fenced only when it is also connected. An in-sync replica that the data plane cannot reach
+//!   therefore leaves `S` like one that cannot be fenced.
+//! - A replica has a metadata area if the data plane that will run the mirror sees one over this epoch's session. A
+//!   data plane without mirror support keeps no write-intent bitmap, so no metadata areas are reported for it, and the
+//!   next engine does not trust what it leaves.
+//! - An engine is declared dead (read lease, rule 16) only on this agent's own evidence: the engine that last served
+//!   here has ended or is removed first, and all later attempts directly followed it.
+//! - An attempt that fails before a mirror exists reports the epoch that it raised but did not use, so that the next
+//!   attempt trusts the bitmap of the last engine that served. This report is cleared as soon as a mirror may be
+//!   created.
+//! - The caller makes the engine instance durable before it reaches the membership store.
+//! - A replica in `S` that has never admitted an engine holds no data despite the record, because its disk was wiped or
+//!   replaced. It is not used, unless this is the first epoch or no replica in `S` has admitted an engine (the first
+//!   open failed). If the record has a checkpoint for it, a mirror's opener detects it as rolled back instead (rule
+//!   24).
 //!
-//! *When things fail.* The attempt fails and everything attached is swept away; the caller tries again with a new
-//! instance. A failed attempt leaves a raised epoch behind, which is harmless.
+//! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
+//! failed attempt leaves a raised epoch, which is harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -47,32 +50,32 @@ use crate::rpc::{LegParams, MirrorParams};
 use crate::state::{EngineWish, MemberWish};
 use crate::supervise::Plane;
 
-/// What an attempt needs.
+/// Inputs of one attempt to open a volume.
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
     pub(super) plane: Arc<Plane>,
     pub(super) arbiter: Arc<dyn Arbiter>,
     pub(super) peers: Peers,
-    /// The wish as it is now; members may be told while the attempt runs.
+    /// The current desired state. Replica addresses may arrive while the attempt runs.
     pub(super) wish: watch::Receiver<EngineWish>,
     pub(super) instance: String,
     pub(super) signals: Arc<Signals>,
-    /// What the last attempts raised in vain; this one replaces it.
+    /// Epochs that earlier attempts raised but did not use. This attempt updates the value.
     pub(super) in_vain: InVain,
-    /// The record of the last mirror that ended by itself.
+    /// The record of the last mirror that stopped on its own.
     pub(super) previous: Option<Config>,
-    /// The engine that served here last, when it is known to have ended, or runs in `plane` and is swept away first.
+    /// The engine that last served here, if it is known to have ended, or runs in `plane` and will be removed first.
     pub(super) ended: Option<String>,
 }
 
-/// What attempts left behind, kept between them.
+/// State left by failed attempts, shared with later ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct InVain(Arc<Mutex<Vain>>);
 
 #[derive(Clone, Debug, Default)]
 struct Vain {
     raised: Option<RaisedInVain>,
-    /// Instances that never served, and that followed engines which have all ended: so all before them have.
+    /// Instances that never served and whose predecessors have all ended.
     dead: BTreeSet<EngineIncarnation>,
 }
 
@@ -81,7 +84,7 @@ impl InVain {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Takes what an opener says after each step; `None` when a mirror may follow, and write.
+    /// Records the opener's state after each step. `None` clears it, because a mirror may now start and write.
     fn note(&self, instance: &EngineIncarnation, opener: Option<&Opener>) {
         let mut vain = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match opener {
@@ -99,28 +102,28 @@ impl InVain {
     }
 }
 
-/// A mirror that runs.
+/// A running mirror.
 #[derive(Clone, Debug)]
 pub(super) struct Opened {
     pub(super) plane: Arc<Plane>,
     pub(super) device: Device,
     pub(super) identity: Identity,
     pub(super) config: Config,
-    /// Data-plane instance of each replica when it was promoted.
+    /// Incarnation ID of each replica's data plane when the replica was fenced.
     pub(super) planes: BTreeMap<String, String>,
-    /// No member is certain to hold every acknowledged write (rule 1).
+    /// No in-sync replica is certain to hold every acknowledged write (rule 1).
     pub(super) hosts_must_detach: bool,
-    /// Whether its closing has begun.
+    /// Whether the mirror has started to close.
     pub(super) closing: bool,
 }
 
 /// Why an attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum OpenFailure {
-    /// By the rules.
+    /// A consistency rule prevents the open.
     #[error(transparent)]
     Rule(#[from] OpenError),
-    /// By the data plane or a bad request.
+    /// The data plane failed, or the request is invalid.
     #[error(transparent)]
     Agent(#[from] AgentError),
 }
@@ -128,7 +131,7 @@ pub(super) enum OpenFailure {
 /// What is known of the replicas during one attempt.
 #[derive(Debug, Default)]
 struct Known {
-    /// Whether a member of `S` was never promoted.
+    /// For each replica in `S`, whether it has never admitted an engine.
     fresh: BTreeMap<String, bool>,
     planes: BTreeMap<String, String>,
 }
@@ -143,14 +146,14 @@ impl Attempt {
     }
 }
 
-/// How far an attempt has come.
+/// Progress of an attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// The epoch, once it is this engine's.
+    /// The epoch, once this engine has acquired it.
     pub(super) raised: u64,
-    /// It waits until the lease of an older engine is over (rule 16).
+    /// Whether the attempt is waiting for an older engine's read lease to expire (rule 16).
     pub(super) waits_for_lease: bool,
-    /// The replicas that it has found rolled back (rule 24).
+    /// The replicas found to be rolled back (rule 24).
     pub(super) rollbacks: BTreeMap<String, Rollback>,
 }
 
@@ -158,6 +161,7 @@ pub(super) struct Progress {
 pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<Opened, OpenFailure> {
     let volume = attempt.volume();
     let client = &attempt.plane.client;
+    // Remove any previous engine first: the opener treats `attempt.ended` as dead and does not wait for its read lease.
     build::sweep(&attempt.plane, &volume).await.map_err(AgentError::from)?;
     let steps = async {
         let (params, known) = run(attempt, progress).await?;
@@ -165,14 +169,14 @@ pub(super) async fn open(attempt: &Attempt, progress: &watch::Sender<Progress>) 
     };
     let opened = tokio::select! {
         opened = steps => opened,
-        // Nothing that was attached is left; waiting for members would only lose time.
-        () = client.closed() => Err(AgentError::Unavailable("the data plane ended meanwhile".to_owned()).into()),
+        // All connections ended with the data plane, so there is no point in waiting for replicas.
+        () = client.closed() => Err(AgentError::Unavailable("the data plane exited while the volume was opening".to_owned()).into()),
     };
     if opened.is_err()
         && let Err(error) = build::sweep(&attempt.plane, &volume).await
     {
-        // The next attempt sweeps again, or the data plane is gone and everything with it.
-        tracing::warn!(volume, %error, "cannot remove what a failed opening left behind");
+        // Either the next attempt cleans up, or the objects are gone with the data plane.
+        tracing::warn!(volume, %error, "cannot clean up after a failed open");
     }
     opened
 }
@@ -208,7 +212,7 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
         let mut actions = Vec::new();
         let now = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         opener.apply(now, input, &mut actions);
-        // A mirror may follow, and write: then this epoch was not in vain.
+        // Once the opener is ready, a mirror may write, so this epoch no longer counts as unused.
         let is_ready = actions.iter().any(|action| matches!(action, OpenAction::Ready(_)));
         attempt.in_vain.note(&instance, Some(&opener).filter(|_| !is_ready));
         for action in actions {
@@ -233,7 +237,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let Vain { raised: in_vain, dead } = attempt.in_vain.get();
     let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
     let served = served.map_err(OpenError::from)?;
-    // Attempts follow the engine that served; what is known of them is worth nothing without it.
+    // Failed attempts count as dead only if the engine that served before them is dead too.
     let dead_engines = if served.is_some() { dead.into_iter().chain(served).collect() } else { BTreeSet::new() };
     Ok(OpenerParams {
         volume: VolumeId::new(&wish.volume).map_err(OpenError::from)?,
@@ -267,7 +271,7 @@ impl<'a> Run<'a> {
             OpenAction::Promote { replica, epoch, head, member, confirmed, .. } => {
                 self.promote(replica, epoch.0, head_wish(head.as_ref(), member), confirmed);
             }
-            // It is connected: see the module's invariants.
+            // The replica was already connected when it was fenced; see the module's invariants.
             OpenAction::Connect { leg, replica } => {
                 self.legs.insert(leg, replica);
                 self.pending.push(Box::pin(async move { OpenInput::Connected { leg, up: true } }));
@@ -299,7 +303,7 @@ impl<'a> Run<'a> {
         self.pending.push(Box::pin(async move {
             let read = client.addax_mirror_read_metadata(&device, block, blocks).await;
             let result = read.map(Arc::from).map_err(|error| {
-                tracing::warn!(device, %error, "a meta area cannot be read");
+                tracing::warn!(device, %error, "cannot read the metadata area");
                 MetaUnreadable
             });
             OpenInput::MetaRead { leg, result }
@@ -333,7 +337,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// What a promoted replica has to serve.
+/// Returns the head that a fenced replica must serve.
 pub(super) fn head_wish(head: Option<&Head>, member: bool) -> HeadWish {
     let text = |name: Option<String>| name.unwrap_or_default();
     HeadWish { head: text(head.map(|h| h.id.to_string())), of: text(head.map(|h| h.of.to_string())), member }
@@ -346,26 +350,27 @@ async fn promote_and_attach(
     (members, head, confirmed): (&[String], HeadWish, Option<Checkpoint>),
     known: &Mutex<Known>,
 ) -> Result<ReplicaFacts, PromoteError> {
-    // A manager may yet tell where it is.
+    // A manager may still provide the replica's address.
     let member = attempt.member(replica).ok_or(PromoteError::Unreachable)?;
-    // Epoch 1 is a volume's first opening: nobody can have held data before.
+    // Epoch 1 is a volume's first open, so no replica can have held data before.
     let opener_verifies = confirmed.is_some() && attempt.plane.has_mirror();
     if identity.epoch > 1 && members.iter().any(|name| name == replica) && !opener_verifies {
         check_not_emptied(attempt, &member, members, known).await?;
     }
+    // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
     let (volatile, instance) = (promoted.volatile, power_instance(&promoted));
     let plane = promoted.data_plane_incarnation;
     let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
-        tracing::warn!(volume = %identity.volume, replica, %error, "promoted, but cannot be connected");
+        tracing::warn!(volume = %identity.volume, replica, %error, "the replica was fenced but cannot be connected");
         PromoteError::Unreachable
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
     Ok(ReplicaFacts { meta: has_meta && attempt.plane.has_mirror(), volatile, instance })
 }
 
-/// What a mirror is told as the instance of a replica: nothing, when its disk loses nothing with power (rule 1).
+/// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
 pub(super) fn power_instance(replica: &pb::Replica) -> String {
     match replica.volatile {
         false => String::new(),
@@ -377,7 +382,7 @@ pub(super) fn power_instance(replica: &pb::Replica) -> String {
     }
 }
 
-/// Refuses a member of `S` that was never promoted while another one was; see the module's invariants.
+/// Rejects a replica in `S` that has never admitted an engine if another one has; see the module's invariants.
 async fn check_not_emptied(
     attempt: &Attempt,
     member: &MemberWish,
@@ -400,14 +405,14 @@ async fn check_not_emptied(
     let known = lock(known);
     let others: Vec<Option<bool>> = members.iter().map(|name| known.fresh.get(name).copied()).collect();
     if others.contains(&Some(false)) {
-        tracing::error!(replica = %member.replica, "in sync by the record, but it never held data: not used");
+        tracing::error!(replica = %member.replica, "the membership record lists the replica as in sync, but it has never held data; not using it");
         return Err(PromoteError::Unusable);
     }
-    // As long as one was not asked, it may be the one that holds the data.
+    // A replica that has not responded yet may be the one that holds the data.
     if others.iter().all(|fresh| *fresh == Some(true)) { Ok(()) } else { Err(PromoteError::Unreachable) }
 }
 
-/// Makes the mirror that the opener decided on.
+/// Creates the mirror that the opener decided on.
 async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result<Opened, AgentError> {
     let wish = attempt.wish.borrow().clone();
     let config = &params.config;
@@ -428,8 +433,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         rolled_back: leg.rolled_back,
     };
     let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
-    // What was acknowledged of a volume that writes through was durable, so no host remembers more than the copies have.
-    // A stock data plane promises nothing of forced unit access.
+    // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
+    // Upstream SPDK does not guarantee forced unit access.
     let was_durable = wish.options.write_through && !known.planes.values().any(|plane| build::is_stock(plane));
     let hosts_must_detach = params.hosts_must_detach && !was_durable;
     let mut mirror = MirrorParams {
@@ -453,12 +458,14 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         && let Some(source) = mirror.resync_from.take()
     {
         let next = leave_unequal(config, &source);
+        // Commit this before the array exists, so that replicas that may differ are out of the in-sync set before any
+        // host I/O.
         settle(attempt, config, &next).await?;
         mirror.config = config_to_mirror(&next);
     }
     let config = mirror_to_config(&mirror.config).map_err(|error| AgentError::Internal(error.to_string()))?;
     let device = Device::create(&attempt.plane, &mirror, attempt.signals.clone()).await?;
-    // Connections that the decision has no use for.
+    // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();
     let wanted = |replica: &str, epoch| epoch == identity.epoch && legs.contains(replica);
     build::detach_others(&attempt.plane.client, &identity.volume, wanted).await?;
@@ -473,7 +480,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     })
 }
 
-/// An array cannot make its members equal before it serves hosts: all but the source leave the set and are rebuilt.
+/// Moves all in-sync replicas except the source to the rebuilding set, because an array cannot resynchronize them
+/// before it serves hosts.
 fn leave_unequal(config: &Config, source: &str) -> Config {
     let mut next = config.clone();
     let (stay, leave) = next.in_sync.into_iter().partition(|member| member.as_str() == source);
@@ -483,12 +491,12 @@ fn leave_unequal(config: &Config, source: &str) -> Config {
     next
 }
 
-/// Swaps the record, or fails the attempt.
+/// Updates the membership record, or fails the attempt.
 async fn settle(attempt: &Attempt, now: &Config, next: &Config) -> Result<(), AgentError> {
     match attempt.arbiter.swap(&attempt.volume(), &now.version(), next).await {
         SwapOutcome::Committed => Ok(()),
-        SwapOutcome::Refused { .. } => Err(AgentError::Superseded("the record has changed meanwhile".to_owned())),
-        SwapOutcome::Unknown => Err(AgentError::Unavailable("the arbiter did not answer a swap".to_owned())),
+        SwapOutcome::Refused { .. } => Err(AgentError::Superseded("the membership record has changed concurrently".to_owned())),
+        SwapOutcome::Unknown => Err(AgentError::Unavailable("the outcome of the membership update is unknown".to_owned())),
     }
 }
 

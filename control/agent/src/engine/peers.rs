@@ -1,12 +1,12 @@
-//! The agents that hold a volume's replicas, as an engine's agent sees them.
+//! Client through which an engine's agent reaches the agents of a volume's replicas.
 //!
-//! *What it is.* Promote a replica, and ask for a replica's state: at this node directly, at other nodes by gRPC.
+//! It fences replicas and queries their state, directly on this node and through gRPC on other nodes.
 //!
-//! *Invariants.* Connecting and calls have short deadlines ([`CONNECT_DEADLINE`], [`CALL_DEADLINE`]); channels are kept
-//! per address, so a promote needs no handshake. Nothing is retried here.
+//! *Invariants.* Connections and calls have short deadlines ([`CONNECT_DEADLINE`], [`CALL_DEADLINE`]). Channels are
+//! cached per address, so fencing needs no handshake. This module never retries.
 //!
-//! *When things fail.* [`PromoteError::Unreachable`] for everything that may pass, `Newer` when the replica knows a newer
-//! epoch, `Unusable` when it will never hold this volume's data by itself.
+//! *Failures.* [`PromoteError::Unreachable`] for transient errors, `Newer` if the replica has seen a newer epoch, and
+//! `Unusable` if it cannot hold this volume's data without intervention.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,7 +26,8 @@ use crate::state::MemberWish;
 
 /// Deadline of connecting to another agent.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
-/// Deadline of a call to another agent. A drain that takes longer goes on there; the next promote finds it done.
+/// Deadline of a call to another agent. A longer drain continues on that agent, and the next fence request finds it
+/// complete.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The agents of the replicas; cheap to clone.
@@ -38,7 +39,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// With the replicas of this node, and the certificates for other agents.
+    /// Creates a client from this node's replicas and the certificates for other agents.
     pub fn new(local: Replicas, tls: Option<TlsFiles>) -> Self {
         Self { local, tls, channels: Arc::default() }
     }
@@ -48,7 +49,7 @@ impl Peers {
         self.local.has(replica)
     }
 
-    /// Promotes a replica.
+    /// Fences a replica and admits the new engine.
     ///
     /// # Errors
     /// See [`PromoteError`].
@@ -95,10 +96,10 @@ impl Peers {
         }
     }
 
-    /// Has a replica take a snapshot.
+    /// Takes a snapshot on a replica.
     ///
     /// # Errors
-    /// Why it has not taken it, as far as is known.
+    /// Fails if the replica did not confirm the snapshot.
     pub async fn snapshot(&self, member: &MemberWish, request: SnapshotRequest) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.snapshot(&member.replica, request).await.map(drop);
@@ -113,10 +114,10 @@ impl Peers {
         called(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
     }
 
-    /// Has a replica make a head from a snapshot.
+    /// Creates a new head from a snapshot on a replica.
     ///
     /// # Errors
-    /// Why it has not made it, as far as is known.
+    /// Fails if the replica did not confirm the head.
     pub async fn prepare_head(&self, member: &MemberWish, request: HeadRequest) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.prepare_head(&member.replica, request).await;
@@ -132,10 +133,10 @@ impl Peers {
         called(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)
     }
 
-    /// Has a replica delete a head that it has prepared.
+    /// Deletes a prepared head on a replica.
     ///
     /// # Errors
-    /// Why it may still have it.
+    /// Fails if the replica may still have the head.
     pub async fn discard_head(&self, member: &MemberWish, head: Uuid) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.discard_head(&member.replica, head).await;
@@ -145,10 +146,10 @@ impl Peers {
         called(tokio::time::timeout(CALL_DEADLINE, client.discard_head(request)).await)
     }
 
-    /// Has a replica delete a snapshot.
+    /// Deletes a snapshot on a replica.
     ///
     /// # Errors
-    /// Why it may still have it.
+    /// Fails if the replica may still have the snapshot.
     pub async fn delete_snapshot(&self, member: &MemberWish, snapshot: Uuid) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.delete_snapshot(&member.replica, snapshot).await;
@@ -159,10 +160,10 @@ impl Peers {
         called(tokio::time::timeout(CALL_DEADLINE, client.delete_replica_snapshot(request)).await)
     }
 
-    /// Has a part of a replica's snapshot copied onto a namespace of this node.
+    /// Copies a range of a replica's snapshot to a namespace on this node.
     ///
     /// # Errors
-    /// Why it was not, as far as is known.
+    /// Fails if the source did not confirm the copy.
     pub async fn send_snapshot(
         &self,
         holder: &Holder,
@@ -183,7 +184,7 @@ impl Peers {
             keys: Some(request.keys.to_message()),
         };
         let mut client = self.client(&holder.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        // The caller has the deadline.
+        // The caller enforces the deadline.
         let sent = client.send_snapshot(request).await;
         sent.map(tonic::Response::into_inner).map_err(|status| AgentError::Unavailable(status.message().to_owned()))
     }
@@ -194,7 +195,7 @@ impl Peers {
             Some(channel) => channel,
             None => {
                 let channel = tls::channel(agent, self.tls.as_ref(), CONNECT_DEADLINE).inspect_err(|error| {
-                    tracing::error!(agent, %error, "cannot speak to the agent");
+                    tracing::error!(agent, %error, "cannot create a channel to the agent");
                 });
                 let channel = channel.map_err(|_| PromoteError::Unreachable)?;
                 self.lock().insert(agent.to_owned(), channel.clone());
@@ -209,7 +210,7 @@ impl Peers {
     }
 }
 
-/// What a call to another agent came to.
+/// Converts the result of a call to another agent.
 fn called<T>(
     call: Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>,
 ) -> Result<(), AgentError> {
@@ -224,7 +225,7 @@ fn called<T>(
                 _ => AgentError::Unavailable(text),
             })
         }
-        Err(_) => Err(AgentError::Unavailable(format!("no answer within {CALL_DEADLINE:?}"))),
+        Err(_) => Err(AgentError::Unavailable(format!("no response within {CALL_DEADLINE:?}"))),
     }
 }
 
@@ -238,7 +239,7 @@ fn local_error(error: &AgentError) -> PromoteError {
 
 fn remote_error(member: &MemberWish, status: &tonic::Status) -> PromoteError {
     tracing::warn!(replica = %member.replica, agent = %member.agent, code = ?status.code(), message = status.message(),
-        "the replica's agent refuses");
+        "the call to the replica's agent failed");
     match status.code() {
         Code::Aborted => PromoteError::Newer,
         Code::NotFound | Code::FailedPrecondition | Code::DataLoss | Code::InvalidArgument => PromoteError::Unusable,

@@ -1,25 +1,25 @@
-//! An engine on a stock data plane: SPDK's own `raid1` in the mirror's place, as best effort.
+//! A best-effort engine on upstream SPDK, with `raid1` in place of the mirror.
 //!
-//! *What it is.* [`Raid`] keeps, for one volume, what a mirror would keep itself: its record and the swap that waits. A
-//! task looks at the array every [`POLL`], and [`decide`] says what follows (see `array`): a swap to ask for, or a base
-//! device to add or to take out. To everybody else it looks like a mirror.
+//! [`Raid`] holds the state that a mirror would hold for one volume: its membership record and the pending update. A
+//! task polls the array every [`POLL`], and [`decide`] (see `array`) chooses a membership update to request, or a base
+//! device to add or remove. The rest of the agent treats it as a mirror.
 //!
-//! *What is lost.*
-//! - The array acknowledges a write as soon as the base devices that it still has have it. A loss is
-//!   recorded after that, not before (rule 6), and nothing freezes below `minInSync`. So when the array loses a member and
-//!   then fails itself before the swap, a member without the last acknowledged writes may be opened. `Volume.status` says
-//!   `consistency: bestEffort`.
-//! - A session that a replica lost comes back for two seconds without a promote (rules 13 and 14 want one). No write of the
-//!   lost session is sent again, if the data plane has the options of [`Client::set_stock_options`]: it fails, and the
-//!   array gives its base device up. Without them it is a ghost write.
-//! - An array cannot be told to flush, so a clean stop is recorded of members that may yet differ when they lose power.
+//! *Missing guarantees.*
+//! - The array acknowledges a write as soon as its remaining base devices have it. A lost replica is recorded
+//!   afterwards instead of before (loss, rule 6), and writes never freeze below `minInSync`. If the array loses a
+//!   replica and fails before the membership update, a replica without the last acknowledged writes may be opened.
+//!   `Volume.status` reports `consistency: bestEffort`.
+//! - A lost session can reconnect for two seconds without fencing, contrary to session rules 13 and 14. With the
+//!   options of [`Client::set_stock_options`], a write of the lost session is not replayed: it fails, and the array
+//!   drops the base device. Without them, it is a ghost write.
+//! - An array cannot be flushed, so a clean shutdown is recorded for replicas that may still diverge on power loss.
 //!
-//! *What holds all the same.* One engine at a time by epochs and promotes (rules 13 to 15); a joiner counts only after
-//! it was rebuilt in full (rule 10); a replica outside the set is never a source; after an unclean stop one member is the
-//! source and the others have left the record before any host is served.
+//! *Remaining guarantees.* Epochs and fencing allow only one engine at a time (rules 13 to 15). A rebuild target counts
+//! only after a full rebuild (join, rule 10). A replica outside the in-sync set is never a source. After an unclean
+//! shutdown, one replica is the source, and the others leave the in-sync set before any host is served.
 //!
-//! *When things fail.* A lost base device is forgotten by the array; it is rebuilt when it is added again. A refused swap
-//! stops the array, as a newer engine has the volume.
+//! *Failures.* The array drops a lost base device, and rebuilds it when it is added again. A rejected membership update
+//! stops the array, because a newer engine has the volume.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -37,7 +37,7 @@ use crate::error::AgentError;
 use crate::rpc::{Client, LegParams, MirrorConfig, MirrorParams, MirrorState, RaidBdev, RpcError};
 use crate::state::BLOCK_SIZE;
 
-/// Places of an array beyond those that it begins with: one to rebuild into, one for a move.
+/// Spare base device slots of an array: one for a rebuild and one for a move.
 const SPARE_PLACES: usize = 2;
 
 /// The array of one volume; cheap to clone.
@@ -52,7 +52,7 @@ pub(super) struct Raid {
 }
 
 impl Raid {
-    /// Makes the array of a volume. Legs in the record's `rebuilding` are added one by one.
+    /// Creates the array of a volume. Legs in the record's `rebuilding` set are added one at a time.
     pub(super) async fn create(
         client: Client,
         params: &MirrorParams,
@@ -63,14 +63,14 @@ impl Raid {
         let num_blocks = params.size_bytes / u64::from(BLOCK_SIZE);
         let mut bases: Vec<String> = members.iter().map(|leg| leg.bdev_name.clone()).collect();
         let places = params.legs.len().max(2) + SPARE_PLACES;
-        // An array begins with all its places taken; the spare ones are freed before any host is served.
+        // An array must be created with all slots filled. The spare slots are freed before any host is served.
         let pads: Vec<String> = (bases.len()..places).map(|place| pad_name(&params.volume, place)).collect();
         for pad in &pads {
             client.bdev_null_delete(pad).await?;
             client.bdev_null_create(pad, num_blocks, BLOCK_SIZE).await?;
         }
         bases.extend(pads.iter().cloned());
-        // Not the volume's: a guest who knows it could write a superblock that SPDK takes for this array's.
+        // Use a random UUID. A guest that knows the UUID could write a superblock that SPDK mistakes for this array's.
         client.create_raid1(&params.name, &bases, &Uuid::new_v4().to_string()).await?;
         for pad in &pads {
             client.bdev_raid_remove_base_bdev(pad).await?;
@@ -80,7 +80,7 @@ impl Raid {
         Ok(Self::over(client, &params.volume, num_blocks, State::new(params.config.clone(), joining), signals))
     }
 
-    /// Takes over an array that runs already, under the record that it was made for.
+    /// Adopts a running array under the record for which it was created.
     pub(super) async fn adopt(
         client: Client,
         config: MirrorConfig,
@@ -90,7 +90,7 @@ impl Raid {
         let Some(raid) = client.find_raid(&mirror_name(volume)).await? else { return Ok(None) };
         let view = View::of(volume, config.epoch, &raid);
         if raid.state != "online" || !view.may_be_adopted(&config) {
-            // It is swept away before the volume is opened anew.
+            // The array is deleted before the volume is reopened.
             return Ok(None);
         }
         let num_blocks = config.size / u64::from(BLOCK_SIZE);
@@ -112,13 +112,13 @@ impl Raid {
         raid
     }
 
-    /// Ends the looking; the array stays.
+    /// Stops polling. The array keeps running.
     pub(super) fn let_go(&self) {
         self.end.cancel();
     }
 
     async fn watch(self, signals: Arc<Signals>) {
-        // One that lasts is told once.
+        // Log a persistent error only once.
         let mut told = String::new();
         while !self.client.is_closed() {
             match self.look().await {
@@ -129,7 +129,7 @@ impl Raid {
                 Ok(false) => told.clear(),
                 Err(error) if error.to_string() == told => {}
                 Err(error) => {
-                    tracing::warn!(volume = %self.volume, %error, "cannot look at the array");
+                    tracing::warn!(volume = %self.volume, %error, "cannot poll the array");
                     told = error.to_string();
                 }
             }
@@ -142,7 +142,7 @@ impl Raid {
         }
     }
 
-    /// One look and what follows from it; whether somebody has to be told.
+    /// Polls the array once and takes the next step. Returns whether the engine's tasks must be notified.
     async fn look(&self) -> Result<bool, RpcError> {
         let found = self.client.find_raid(&mirror_name(&self.volume)).await?;
         let view = match found.filter(|raid| raid.state == "online") {
@@ -156,7 +156,7 @@ impl Raid {
             match &step {
                 Step::Swap(next, reason) => {
                     let view = state.seen.as_ref();
-                    tracing::info!(volume = %self.volume, reason, ?view, "the array needs a swap");
+                    tracing::info!(volume = %self.volume, reason, ?view, "the array needs a membership update");
                     state.ask(next.clone(), reason);
                 }
                 Step::Stop => state.stopped = true,
@@ -168,13 +168,13 @@ impl Raid {
             Step::Add(replica, bdev) => {
                 let added = self.client.bdev_raid_add_base_bdev(&mirror_name(&self.volume), bdev).await;
                 if let Err(error) = added {
-                    // Its device may be gone: it leaves the record, and is connected anew when it is asked for.
-                    tracing::warn!(volume = %self.volume, replica, %error, "cannot be rebuilt");
+                    // The device may be gone. The replica leaves the record, and is reconnected when it is added again.
+                    tracing::warn!(volume = %self.volume, replica, %error, "cannot start the rebuild");
                     self.lock().joining.remove(replica);
                 }
             }
             Step::Remove(bdev) => self.client.bdev_raid_remove_base_bdev(bdev).await?,
-            Step::Stop => tracing::warn!(volume = %self.volume, "the array has no member left"),
+            Step::Stop => tracing::warn!(volume = %self.volume, "the array has no in-sync replica left"),
             Step::Nothing | Step::Swap(..) => {}
         }
         if matches!(step, Step::Add(..) | Step::Remove(_)) {
@@ -183,14 +183,14 @@ impl Raid {
         Ok(differs || step != Step::Nothing)
     }
 
-    /// An array as it is, with what was written to the joiners that rest in it.
+    /// Returns the array's current state, including the bytes written to idle rebuild targets.
     async fn view(&self, raid: &RaidBdev) -> Result<View, RpcError> {
         let config = self.lock().config.clone();
         let mut view = View::of(&self.volume, config.epoch, raid);
         for (replica, bdev) in view.resting(&config) {
             match self.client.bdev_bytes_written(&bdev).await {
                 Ok(bytes) => view.set_written(&replica, bytes),
-                // It has just been lost, as the next look will show.
+                // The device was just lost, which the next poll will show.
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
             }
@@ -202,7 +202,7 @@ impl Raid {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    // --- as a mirror ---
+    // --- mirror interface ---
 
     pub(super) fn get(&self) -> MirrorState {
         self.lock().describe(&mirror_name(&self.volume), &self.volume, self.num_blocks)
@@ -229,7 +229,7 @@ impl Raid {
         self.changed.notify_one();
     }
 
-    /// Records the clean stop. Nobody may be connected any more.
+    /// Records the clean shutdown. All hosts must already be disconnected.
     pub(super) async fn close(&self, deadline: Duration) -> Result<(), AgentError> {
         self.lock().closing = true;
         self.changed.notify_one();
@@ -241,7 +241,7 @@ impl Raid {
                     return Err(AgentError::Unavailable("the array stopped before it could be closed".to_owned()));
                 }
                 _ if Instant::now() >= end => {
-                    return Err(AgentError::Unavailable(format!("not closed within {deadline:?}")));
+                    return Err(AgentError::Unavailable(format!("the array was not closed within {deadline:?}")));
                 }
                 _ => tokio::time::sleep(POLL / 4).await,
             }

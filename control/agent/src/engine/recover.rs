@@ -1,25 +1,27 @@
-//! Puts another record in a volume's place: by force, or rebuilt from what the replicas know (rules 11 and 21).
+//! Replaces a volume's membership record, by force or by rebuilding it from the replicas (lineage rule 11, recovery
+//! rule 21).
 //!
-//! *What it is.* One call, [`Engines::recover`], for a volume that no engine serves. The decisions are
-//! [`mirror_core::opener::recover`] and [`mirror_core::opener::force`]; here are the hands, as in `open`:
+//! [`Engines::recover`] works on a volume that no engine serves. [`mirror_core::recover`] and [`mirror_core::force`]
+//! make the decisions, and this module performs the I/O, as `open` does:
 //! ```text
-//! read record ─▶ ask every replica's agent ─▶ CAS of an epoch above all ─▶ promote ─▶ read superblocks ─▶ decide ─▶ conclude
+//! read record ─▶ query every replica's agent ─▶ CAS to a higher epoch ─▶ fence ─▶ read superblocks ─▶ decide ─▶ commit
 //! ```
 //! *Invariants.*
-//! - The epoch is raised at the arbiter first (where there is a record), then at the replicas, and only then anything is
-//!   read: an engine of before can neither carry a swap to a replica that was read nor have one committed.
-//! - The raised record does not say "closed in order" until the replicas were found to say so: whatever happens next, their
-//!   bits are looked at.
-//! - The record, its account and the list of what was set aside change in one update, and only if the record is still the one
-//!   that was decided on. A request is carried out once; one that was answered already is not carried out again.
-//! - Where replicas of before were not fenced (those that are set aside, those that are lost), an engine of before that nobody
-//!   can reach may still answer reads from them, as long as its lease lasts (rule 16). The new record stands only when
-//!   that is over, counted from the last fence: whoever opens by it finds all of its members promoted, and waits for
-//!   nothing. After an orderly close there is no such engine.
-//! - Nothing is written to a replica, and none is promoted that was never used or that was set aside.
-//! - A replica whose lineage an account says to be over knows nothing of the present record.
+//! - The epoch is raised in the membership store first (if there is a record), then on the replicas, and only then are
+//!   superblocks read. An older engine can therefore neither commit a membership update nor write one to a replica that
+//!   was read.
+//! - The raised record is not marked clean until the replicas confirm a clean shutdown, so their write-intent bitmaps
+//!   are consulted whatever happens next.
+//! - The record, the history entry and the quarantine list change in one update, and only if the record is still the
+//!   one on which the decision was based. Each request is executed at most once.
+//! - An unreachable older engine may still serve reads from unfenced (quarantined or lost) replicas until its read
+//!   lease expires (rule 16). The new record is committed only after the lease, counted from the last fence, has
+//!   expired, because the next engine will fence all in-sync replicas and not wait. After a clean shutdown, there is no
+//!   such engine.
+//! - No data is written to a replica, and unused or quarantined replicas are not fenced.
+//! - A replica whose lineage was ended by a history entry is not evidence about the current record.
 //!
-//! *When things fail.* Every refusal and failure leaves the record as it was, but for the epoch. The caller may ask again.
+//! *Failures.* A rejected or failed request leaves the record unchanged, except for the epoch. The caller may retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,27 +52,27 @@ use crate::keys::Keys;
 use crate::state::MemberWish;
 use crate::supervise::Plane;
 
-/// Deadline of a recovery as a whole, the wait for an old engine's lease included.
+/// Overall deadline of a recovery, including the wait for an old engine's read lease.
 const DEADLINE: Duration = Duration::from_secs(55);
-/// How often a promote is tried, as draining may take longer than one call.
+/// Number of attempts to fence a replica, because draining may outlast one call.
 const PROMOTES: u32 = 4;
-/// How often a swap of unknown outcome is sent again.
+/// Number of attempts of a membership update whose outcome is unknown.
 const SWAPS: u32 = 4;
-/// Pause before something is tried again.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Most replicas of a request: those in use and those set aside.
+/// Maximum number of replicas in a request, including quarantined ones.
 const REPLICAS_MAX: usize = 40;
 const NO_SUPERBLOCK: &str = "it has no superblock";
 
-/// A request, as it was understood.
+/// A validated recovery request.
 #[derive(Clone, Debug)]
 struct Request {
     volume: String,
     id: String,
     action: RecoveryAction,
-    /// The one that becomes the volume.
+    /// The replica from which a forced open recovers the volume.
     chosen: Option<ReplicaId>,
-    /// All that are known; without a place to reach them where there is none.
+    /// All known replicas, with their addresses if they have any.
     replicas: BTreeMap<ReplicaId, Option<MemberWish>>,
     lost: BTreeSet<ReplicaId>,
     /// Known to the manager as rolled back. Reading their superblocks would fence them, which a refused request must not do.
@@ -81,16 +83,16 @@ struct Request {
 }
 
 impl Request {
-    /// A confirmation is for now: whoever gave it may have gone away.
+    /// Rejects an expired request, because the operator who confirmed it may no longer be waiting.
     fn check_time(&self) -> Result<(), AgentError> {
         match self.not_after.filter(|time| *time < Timestamp::now()) {
-            Some(time) => Err(AgentError::Forbidden(format!("the request was meant until {time}: ask again"))),
+            Some(time) => Err(AgentError::Forbidden(format!("the request expired at {time}; submit it again"))),
             None => Ok(()),
         }
     }
 }
 
-/// What a recovery works with.
+/// Context of one recovery.
 struct Work<'a> {
     context: &'a EngineContext,
     plane: &'a Plane,
@@ -101,10 +103,10 @@ struct Work<'a> {
 }
 
 impl Engines {
-    /// Puts another record in a volume's place; see the module and the proto file.
+    /// Replaces a volume's membership record; see the module documentation and the proto file.
     ///
     /// # Errors
-    /// [`AgentError::Forbidden`] with the reason when it is not allowed or not needed.
+    /// [`AgentError::Forbidden`] with the reason if the recovery is not allowed or not needed.
     pub async fn recover(&self, request: pb::RecoverVolumeRequest) -> Result<pb::RecoverVolumeResponse, AgentError> {
         let request = parse(request)?;
         if self.handle(&request.volume).is_some() {
@@ -112,25 +114,25 @@ impl Engines {
             return Err(AgentError::Forbidden(text));
         }
         let context = self.context.clone();
-        // On its own: whoever asked may go away, and what was connected has to be let go all the same.
+        // Use a separate task, so that connections are closed even if the caller cancels.
         let task = tokio::spawn(async move {
-            let late = || AgentError::Unavailable(format!("not done within {DEADLINE:?}"));
+            let late = || AgentError::Unavailable(format!("the recovery timed out after {DEADLINE:?}"));
             let result = tokio::time::timeout(DEADLINE, run(&context, &request)).await.unwrap_or_else(|_| Err(late()));
             clean_up(&context, &request.volume).await;
             result
         });
-        let ended = task.await.map_err(|error| AgentError::Internal(format!("the recovery ended: {error}")))?;
+        let ended = task.await.map_err(|error| AgentError::Internal(format!("the recovery task failed: {error}")))?;
         ended.map(|message| pb::RecoverVolumeResponse { message })
     }
 }
 
-/// Lets go whatever is still connected.
+/// Closes all remaining connections to the volume's replicas.
 async fn clean_up(context: &EngineContext, volume: &str) {
     let plane = context.plane.borrow().plane.clone();
     if let Some(plane) = plane
         && let Err(error) = build::detach_others(&plane.client, volume, |_, _| false).await
     {
-        tracing::warn!(volume, %error, "cannot end what a recovery connected; the next opening does");
+        tracing::warn!(volume, %error, "cannot close the recovery's connections; the next open will close them");
     }
 }
 
@@ -159,7 +161,7 @@ fn parse(request: pb::RecoverVolumeRequest) -> Result<Request, AgentError> {
     let lost = request.lost.iter().map(|replica| id("lost", replica)).collect::<Result<BTreeSet<_>, _>>()?;
     if let Some(stranger) = lost.iter().find(|replica| !replicas.contains_key(*replica)) {
         let known = replicas.keys().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ");
-        return Err(invalid("lost", stranger, format!("the volume's replicas are allowed: {known}")));
+        return Err(invalid("lost", stranger, format!("must be one of the volume's replicas: {known}")));
     }
     let not_after = match request.not_after_unix_ms {
         0 => None,
@@ -184,12 +186,12 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
     let plane = context.plane.borrow().plane.clone();
     let plane = plane.ok_or_else(|| AgentError::Unavailable("the data plane of this node is down".to_owned()))?;
     if !plane.has_mirror() {
-        let text = format!("the data plane of this node ({}) cannot read superblocks: addax-engine can", plane.version);
+        let text = format!("the data plane of this node ({}) cannot read superblocks; use a node that runs addax-engine", plane.version);
         return Err(AgentError::Forbidden(text));
     }
     let history = context.arbiter.read_history(&request.volume).await.map_err(|error| match error {
         RecordError::NotFound => AgentError::NotFound { kind: "volume", name: request.volume.clone() },
-        RecordError::Unavailable => AgentError::Unavailable("the API does not answer".to_owned()),
+        RecordError::Unavailable => AgentError::Unavailable("the API server does not respond".to_owned()),
     })?;
     if let Some(account) = api::find(&history.accounts, &request.id) {
         return match account.outcome {
@@ -209,7 +211,7 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
 }
 
 impl Work<'_> {
-    // --- by force ---
+    // --- forced open ---
 
     async fn force(&self, chosen: &ReplicaId) -> Result<String, AgentError> {
         let Some(record) = &self.history.record else {
@@ -218,13 +220,14 @@ impl Work<'_> {
         };
         let refused = |refusal: ForceRefusal| AgentError::Forbidden(refusal.to_string());
         let mut found = self.look().await;
+        // Validate before raising the epoch, so that a rejected request fences nothing.
         self.decide_force(record, &found, chosen, None).map_err(refused)?;
         let epoch = self.epochs(&found).max().unwrap_or_default().next();
         let raised = self.raise(record, epoch).await?;
         let knows = self
             .fence_and_read(chosen, epoch)
             .await
-            .map_err(|reason| AgentError::Unavailable(format!("replica {chosen} cannot be taken: {reason}")))?;
+            .map_err(|reason| AgentError::Unavailable(format!("replica {chosen} cannot be used: {reason}")))?;
         let incomplete = knows.as_ref().is_some_and(|s| s.state == ReplicaState::Rebuilding);
         let rolled_back = Rollback::detect(chosen, Checkpoint::of(knows.as_ref()), &record.checkpoints).is_some();
         found.insert(chosen.clone(), Found::Used { promoted: epoch, incomplete, rolled_back });
@@ -257,11 +260,11 @@ impl Work<'_> {
         Ok(Some(Head { id, of }))
     }
 
-    /// Waits until an engine of before answers no read any more that an acknowledged write of the new record could contradict.
+    /// Waits until an older engine's read lease has expired, so that it cannot serve stale data under the new record.
     async fn outlast_lease(&self, fenced: Instant) {
         let (lease, margin) = (Options::default().lease_ns, OpenWaits::default().lease_margin_ns);
         let over = fenced + Duration::from_nanos(lease.saturating_add(margin));
-        tracing::info!(volume = self.request.volume, "waiting until the lease of an engine of before is over");
+        tracing::info!(volume = self.request.volume, "waiting for the previous engine's read lease to expire");
         tokio::time::sleep_until(over).await;
     }
 
@@ -282,13 +285,13 @@ impl Work<'_> {
         })
     }
 
-    // --- by what the replicas know ---
+    // --- recovery from the replicas' superblocks ---
 
     async fn rebuild(&self) -> Result<String, AgentError> {
         let found = self.look().await;
         self.check_all_there(&found)?;
         if let Some(record) = self.unused(&found) {
-            let message = "the record is right: no copy was ever used".to_owned();
+            let message = "the record is right: no replica was ever used".to_owned();
             let account = self.account(message, Some(record), record, Vec::new());
             return self.conclude(Some(record), record.clone(), account).await;
         }
@@ -305,17 +308,17 @@ impl Work<'_> {
             with_checkpoints(Config { clean: self.is_clean(&reports), ..raised.clone() }, &raised.lineage, &evidence)
         };
         let (next, message) = match (&raised, recover(&evidence)) {
-            (Some(raised), Recovery::Keep) => (keep(raised), "the record is right: no copy knows more".to_owned()),
-            // Nothing contradicts it: what there is is of before, or the operator does without its word.
+            (Some(raised), Recovery::Keep) => (keep(raised), "the record is right: no replica is newer".to_owned()),
+            // Nothing contradicts the record: the replicas are older, or the operator has excluded them.
             (Some(raised), Recovery::Ask(AskReason::NoData)) if self.is_ahead(raised, &found, &reports) => {
-                (keep(raised), "the record stays: no copy that was read contradicts it".to_owned())
+                (keep(raised), "the record stays: no replica that was read contradicts it".to_owned())
             }
-            // Somebody has promoted a replica beyond the fence meanwhile.
-            (_, Recovery::Raise(config)) => (*config, "the record is right: no copy knows more".to_owned()),
-            (_, Recovery::Keep) => return Err(AgentError::Internal("kept a record that is not there".to_owned())),
+            // A replica has since been fenced with a higher epoch.
+            (_, Recovery::Raise(config)) => (*config, "the record is right: no replica is newer".to_owned()),
+            (_, Recovery::Keep) => return Err(AgentError::Internal("cannot keep a membership record that does not exist".to_owned())),
             (_, Recovery::Rebuild(config)) => {
                 let message = format!(
-                    "the record was rebuilt from the copies: in sync {}, configuration {}",
+                    "the record was rebuilt from the replicas: in sync {}, configuration {}",
                     names(&config.in_sync),
                     config.config_number
                 );
@@ -326,17 +329,17 @@ impl Work<'_> {
         };
         let mut account = self.account(message, self.history.record.as_ref(), &next, lost);
         if account.from.is_none() {
-            // What is gone is what the copies remember.
+            // The old record is missing, so use the newest one stored on the replicas.
             account.from = newest_known(&reports);
         }
-        // Those that were all read were all fenced.
+        // Without lost replicas, all replicas were read and therefore fenced, so no wait is needed.
         if !self.request.lost.is_empty() && !self.is_clean(&reports) {
             self.outlast_lease(fenced).await;
         }
         self.conclude(raised.as_ref(), next, account).await
     }
 
-    /// Refuses before anything is changed when a replica cannot be read anyway.
+    /// Rejects the request, before anything changes, if a required replica cannot be read.
     fn check_all_there(&self, found: &BTreeMap<ReplicaId, Found>) -> Result<(), AgentError> {
         let missing = found.iter().filter(|(replica, _)| self.counts(replica)).filter_map(|(replica, found)| {
             let reason = missing_text(*found)?;
@@ -347,13 +350,13 @@ impl Work<'_> {
         if unread.is_empty() { Ok(()) } else { Err(AgentError::Forbidden(unread_text(&unread, &reasons))) }
     }
 
-    /// Whether the replica has to be read: it was not set aside, and is not done without.
+    /// Returns whether the replica must be read: it is neither quarantined nor declared lost.
     fn counts(&self, replica: &ReplicaId) -> bool {
         let aside = self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
         !aside && !self.request.lost.contains(replica)
     }
 
-    /// The record of a volume that was never opened, when all its replicas say so.
+    /// Returns the record if it and all in-sync replicas show that the volume was never opened.
     fn unused(&self, found: &BTreeMap<ReplicaId, Found>) -> Option<&Config> {
         let record = self.history.record.as_ref().filter(|record| record.epoch == Epoch(0))?;
         let fresh = |member: &ReplicaId| found.get(member) == Some(&Found::Fresh);
@@ -369,8 +372,9 @@ impl Work<'_> {
         }
     }
 
-    /// Whether nothing that was read is of the record's time or later, while a member is there: the record was made by a
-    /// recovery and not used yet, or the copies without superblocks (a stock engine writes none) were named as lost.
+    /// Returns whether an in-sync replica is present but no replica that was read is as recent as the record. This
+    /// happens if a recovery created the record and it is still unused, or if replicas without superblocks (upstream
+    /// SPDK engines write none) were declared lost.
     fn is_ahead(
         &self,
         record: &Config,
@@ -381,7 +385,7 @@ impl Work<'_> {
         reports.values().all(|report| *report == Report::Empty) && record.in_sync.iter().any(is_there)
     }
 
-    /// Whether the record says "closed in order", and all its members do.
+    /// Returns whether the record and all of its in-sync replicas show a clean shutdown.
     fn is_clean(&self, reports: &BTreeMap<ReplicaId, Report>) -> bool {
         let Some(record) = &self.history.record else { return false };
         let says_so = |member: &ReplicaId| {
@@ -395,7 +399,7 @@ impl Work<'_> {
         record.clean && record.in_sync.iter().all(says_so)
     }
 
-    /// Fences and reads every replica that counts; what it knows, and why it could not be read.
+    /// Fences and reads every required replica. Returns the reports, and the reasons for unreadable replicas.
     async fn read_all(
         &self,
         found: &BTreeMap<ReplicaId, Found>,
@@ -445,9 +449,9 @@ impl Work<'_> {
         Ok(Some(Report::Knows(Box::new(ReplicaKnows::of(&superblock, epoch)))))
     }
 
-    // --- the hands ---
+    // --- I/O ---
 
-    /// What every replica's agent says, without changing anything.
+    /// Queries every replica's agent without changing anything.
     async fn look(&self) -> BTreeMap<ReplicaId, Found> {
         let asks = self.request.replicas.iter().map(|(replica, place)| async move {
             let found = match place {
@@ -479,22 +483,22 @@ impl Work<'_> {
         promoted.chain(recorded)
     }
 
-    /// Makes the epoch the recovery's own, so that whatever engine there is or comes meanwhile loses.
+    /// Acquires a new epoch for the recovery, which supersedes any current or concurrently opening engine.
     async fn raise(&self, record: &Config, epoch: Epoch) -> Result<Config, AgentError> {
         let next = Config { epoch, engine_incarnation: self.author.clone(), clean: false, ..record.clone() };
         for _ in 0..SWAPS {
             match self.context.arbiter.swap(&self.request.volume, &record.version(), &next).await {
                 SwapOutcome::Committed => return Ok(next),
                 SwapOutcome::Refused { .. } => {
-                    return Err(AgentError::Superseded("the record has changed meanwhile: ask again".to_owned()));
+                    return Err(AgentError::Superseded("the membership record has changed concurrently; retry the request".to_owned()));
                 }
                 SwapOutcome::Unknown => tokio::time::sleep(PAUSE).await,
             }
         }
-        Err(AgentError::Unavailable("the API does not say whether the epoch was raised: ask again".to_owned()))
+        Err(AgentError::Unavailable("the API server did not confirm that the epoch was raised; retry the request".to_owned()))
     }
 
-    /// Promotes a replica and reads its superblock over the new session; `None` when there is none.
+    /// Fences a replica and reads its superblock over the new session. Returns `None` if it has none.
     async fn fence_and_read(&self, replica: &ReplicaId, epoch: Epoch) -> Result<Option<Superblock>, String> {
         let Some(Some(member)) = self.request.replicas.get(replica) else {
             return Err("it cannot be reached".to_owned());
@@ -504,7 +508,7 @@ impl Work<'_> {
             epoch: epoch.0,
             instance: self.author.as_str().to_owned(),
             lineage: self.lineage.as_str().to_owned(),
-            // Only superblocks are read.
+            // The session only reads superblocks, so it needs no encryption.
             keys: Keys::generate(false).map_err(|error| error.to_string())?,
         };
         let promoted = self.promote(member, &identity).await.map_err(|error| format!("not fenced: {error}"))?;
@@ -517,7 +521,7 @@ impl Work<'_> {
         let slots = u32::try_from(SUPERBLOCK_SLOTS).unwrap_or(u32::MAX);
         let bytes = client.addax_mirror_read_metadata(&device, 0, slots).await;
         if let Err(error) = build::detach(client, &identity, replica.as_str()).await {
-            tracing::warn!(volume = %identity.volume, %replica, %error, "not detached yet");
+            tracing::warn!(volume = %identity.volume, %replica, %error, "cannot detach from the replica yet");
         }
         let superblock = newest_superblock(&bytes.map_err(|error| format!("its superblock cannot be read: {error}"))?);
         let own = |s: &Superblock| s.volume.as_str() == identity.volume && s.replica == *replica;
@@ -574,26 +578,27 @@ impl Work<'_> {
         let (volume, message) = (self.request.volume.as_str(), account.message.clone());
         tracing::warn!(volume, request = %account.id, by = %account.requested_by, action = account.action.as_str(),
             lineage = %config.lineage, epoch = config.epoch.0, config_number = config.config_number.0,
-            in_sync = ?config.in_sync, quarantined = ?account.quarantined, "the record is put in place: {message}");
+            in_sync = ?config.in_sync, quarantined = ?account.quarantined, "replacing the membership record: {message}");
         let conclusion = Conclusion { config, account, generation: self.request.generation };
         let expect = expect.map(Config::version);
         for _ in 0..SWAPS {
             match self.context.arbiter.conclude(volume, expect.as_ref(), &conclusion).await {
                 Concluded::Done => return Ok(message),
                 Concluded::Refused => {
-                    let text = "the record has changed meanwhile, or the request was answered: ask again";
+                    let text = "the membership record has changed concurrently, or the request was already completed; \
+                     retry the request";
                     return Err(AgentError::Superseded(text.to_owned()));
                 }
                 Concluded::Unknown => tokio::time::sleep(PAUSE).await,
             }
         }
-        Err(AgentError::Unavailable("the API does not say whether the record was written: look at it".to_owned()))
+        Err(AgentError::Unavailable("the API server did not confirm that the membership record was written; check the volume's status".to_owned()))
     }
 }
 
-// --- words ---
+// --- messages ---
 
-/// The latest record that a replica remembers.
+/// Returns the newest record stored on any replica.
 fn newest_known(reports: &BTreeMap<ReplicaId, Report>) -> Option<RecordSummary> {
     let known = reports.values().filter_map(|report| match report {
         Report::Knows(knows) => Some(knows),
@@ -609,7 +614,7 @@ fn newest_known(reports: &BTreeMap<ReplicaId, Report>) -> Option<RecordSummary> 
     })
 }
 
-/// Why a replica cannot be read, if that is so.
+/// Returns the reason why a replica cannot be read, if any.
 fn missing_text(found: Found) -> Option<&'static str> {
     match found {
         Found::Gone => Some("its node does not have it"),
@@ -627,7 +632,7 @@ fn names(replicas: &BTreeSet<ReplicaId>) -> String {
 
 fn told_by_force(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>, forced: &Forced) -> String {
     let knew = match knows {
-        Some(s) => format!("it knew configuration {} of lineage {}", s.record.config_number, s.record.lineage),
+        Some(s) => format!("it had configuration {} of lineage {}", s.record.config_number, s.record.lineage),
         None => NO_SUPERBLOCK.to_owned(),
     };
     let loss = match forced.lossless {
@@ -635,7 +640,8 @@ fn told_by_force(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>
         false => "acknowledged writes that it missed are lost",
     };
     format!(
-        "replica {chosen} is the volume now: {knew}, the record was at {} of {}; {loss}; set aside: {}",
+        "the volume was recovered from replica {chosen}: {knew}, the record was at {} of {}; {loss}; \
+         quarantined: {}",
         record.config_number,
         record.lineage,
         names(&forced.discarded)
@@ -645,7 +651,7 @@ fn told_by_force(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>
 fn unread_text(unread: &BTreeSet<ReplicaId>, reasons: &BTreeMap<ReplicaId, String>) -> String {
     let why = |replica: &ReplicaId| format!("{replica}: {}", reasons.get(replica).map_or("not read", String::as_str));
     let why: Vec<String> = unread.iter().map(why).collect();
-    format!("every known replica has to be read, or named as lost; not read are {}", why.join("; "))
+    format!("every known replica must be read or declared lost; could not read {}", why.join("; "))
 }
 
 fn ask_text(reason: &AskReason, reports: &BTreeMap<ReplicaId, Report>) -> String {
@@ -654,9 +660,9 @@ fn ask_text(reason: &AskReason, reports: &BTreeMap<ReplicaId, Report>) -> String
         Report::Empty => format!("{replica} counts as empty"),
         Report::Knows(knows) => {
             let record = &knows.record;
-            format!("{replica} knows configuration {} of lineage {}", record.config_number, record.lineage)
+            format!("{replica} has configuration {} of lineage {}", record.config_number, record.lineage)
         }
     });
     let knows: Vec<String> = knows.collect();
-    format!("{reason}: {}; name those as lost that are to be done without", knows.join(", "))
+    format!("{reason}: {}; declare the replicas to exclude as lost", knows.join(", "))
 }

@@ -1,6 +1,6 @@
-//! What the data planes have counted of the I/O of volumes and of their replicas, asked for when somebody wants to know.
+//! I/O statistics of volumes and their replicas, collected from the data planes on demand.
 //!
-//! *When things fail.* A process that does not answer in time, or keeps no histograms, is left out.
+//! *Failures.* A process that does not respond in time, or keeps no histograms, is omitted.
 
 use std::time::Duration;
 

@@ -15,11 +15,11 @@ use uuid::Uuid;
 use super::{Engines, check_id, not_found};
 use crate::error::AgentError;
 
-/// How long one file system may take.
+/// Timeout for trimming one file system.
 const DEADLINE: Duration = Duration::from_secs(1800);
 
 impl Engines {
-    /// Begins a trim, unless that one is known; see the proto file.
+    /// Starts a trim, unless one with this ID is already known; see the proto file.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -31,7 +31,7 @@ impl Engines {
         match &state.trim {
             Some(known) if known.id == id => {}
             Some(other) if !other.finished => {
-                return Err(AgentError::Unavailable(format!("trim '{}' is under way", other.id)));
+                return Err(AgentError::Unavailable(format!("trim '{}' is in progress", other.id)));
             }
             _ => {
                 let mut done = state.trim.insert(pb::Trim { id, ..pb::Trim::default() }).clone();
@@ -73,7 +73,7 @@ fn mounts(root: &Path, uuid: Uuid) -> io::Result<Vec<PathBuf>> {
     let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut devices: Vec<PathBuf> =
         inside(root.join("sys/block")).filter(|device| read(device, "uuid") == Some(uuid.to_string())).collect();
-    // Numbers, and paths too: btrfs shows a number of its own.
+    // Match by device number and by path, because btrfs reports its own device number.
     let mut known = BTreeSet::new();
     while let Some(device) = devices.pop() {
         if known.insert(format!("/dev/{}", device.file_name().unwrap_or_default().display())) {

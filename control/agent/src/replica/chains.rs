@@ -1,19 +1,21 @@
-//! Snapshots that a replica missed, and data that begins as a snapshot of another disk.
+//! Copies snapshots that a replica missed, and initializes a replica from a snapshot on another disk.
 //!
-//! *What it is.* The owner's steps around a copy (see `copies`): the lvol that it goes into, what is noted of it, and its end. A
-//! snapshot that was missed is copied beside what the replica serves, onto a clone of the snapshot before it, and takes its place
-//! in the chain when it is whole: what grew out of the one before it is put over it.
+//! These are the owner's steps around a copy (see `copies`): creating the destination lvol, recording progress, and
+//! completing it. A missed snapshot is copied into a clone of its parent, separately from the data that the replica
+//! serves. Once complete, it is inserted into the chain by rebasing the parent's other children onto it.
 //!
 //! *Invariants.*
-//! - What is served is not touched, so no later write can get into an older snapshot (rule 19).
-//! - An lvol that is copied into has a name of its own. One under the name of a snapshot that the record calls copied is whole; any
-//!   other one there that the volume's record does not list is of an attempt that was given up, and goes when the copy is whole.
-//! - Whole is noted before the lvol gets its name. From the first note on nobody takes a snapshot of that name.
-//! - How far a copy is, is noted after that much was durable; what is noted too late is copied again.
+//! - The served data is not touched, so no later write can end up in an older snapshot (rule 19).
+//! - The destination lvol has a temporary name. An lvol with the name of a snapshot that the replica record marks as
+//!   copied is complete. Any other such lvol that the volume's record does not list is from an abandoned attempt, and
+//!   is deleted when the copy completes.
+//! - Completion is recorded before the lvol gets its final name. Once the copy is first recorded, no snapshot of that
+//!   name can be taken.
+//! - Progress is recorded only after the data is durable. Unrecorded progress is copied again.
 //!
-//! *When things fail.* What an attempt left is known by the record or by its name, and is used again or deleted. Whoever asked sees
-//! that nothing is copied, and asks again. Where the data plane cannot put a snapshot beneath an lvol (a stock one), both grow out of
-//! the one before, which can be deleted only when one of them has gone.
+//! *Failures.* Leftovers of an attempt are identified by the record or by name, and are reused or deleted. The caller
+//! sees that no copy is running and retries. Upstream SPDK cannot rebase an lvol, so both remain children of the
+//! parent, which can be deleted only after one of them is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,16 +32,16 @@ use crate::state::{
     Part, ReplicaRecord, head_of_lvol, part_lvol_name, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol,
 };
 
-/// Bytes that a copy goes on before that is noted.
+/// Number of bytes copied between progress records.
 const NOTE_EVERY: u64 = 256 << 20;
-/// Clusters that are copied at once to put a snapshot beneath an lvol: nothing else is done for the replica meanwhile.
+/// Number of clusters copied per rebase step. The owner does nothing else during a step.
 const REBASE_CLUSTERS: u64 = 16;
-/// Between two such steps.
+/// Pause between rebase steps.
 pub(super) const REBASE_PAUSE: Duration = Duration::from_millis(50);
-/// In so many steps it is told how far a copy is.
+/// Number of steps in which a copy's progress is reported.
 const STEPS: u64 = 20;
 
-/// An lvol that is to be put over a snapshot, by their names.
+/// A pending rebase of an lvol onto a snapshot, both given by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Over {
     lvol: String,
@@ -55,7 +57,7 @@ pub(super) struct Located {
 }
 
 impl Owner {
-    /// Begins a copy, or goes on with one.
+    /// Starts or resumes a copy.
     pub(super) async fn copy(&mut self, request: CopyRequest, copier: Copier) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
         let snapshot = request.snapshot;
@@ -64,12 +66,12 @@ impl Owner {
             return Ok(());
         }
         if let Some(copying) = &self.copying {
-            let other = || format!("replica '{}' is getting snapshot {} now", self.name, copying.snapshot);
+            let other = || format!("replica '{}' is currently copying snapshot {}", self.name, copying.snapshot);
             return if copying.snapshot == snapshot { Ok(()) } else { Err(AgentError::Unavailable(other())) };
         }
         if let Some((at, why)) = self.copy_failed.as_ref().filter(|(at, _)| at.elapsed() < PAUSE) {
             let wait = PAUSE.saturating_sub(at.elapsed()).as_secs();
-            return Err(AgentError::Unavailable(format!("{why}; it is tried again in {wait} s")));
+            return Err(AgentError::Unavailable(format!("{why}; retrying in {wait} s")));
         }
         let disk = self.require_disk()?;
         if let Some(part) = record.part.as_ref().filter(|part| part.whole && part.snapshot == snapshot) {
@@ -87,12 +89,12 @@ impl Owner {
         let ledger = (!is_data).then(|| self.ledger());
         let copy = Copy { replica, disk, ledger, lvol: part.lvol, address, request, done: part.done };
         self.copying = Some(copy.start(copier));
-        // From now on there is something to delete.
+        // Refresh the snapshot list, because there is now a partial copy that can be deleted.
         self.list_anew().await;
         Ok(())
     }
 
-    /// The lvol to copy into: the one that is known, else a new one.
+    /// Returns the destination lvol, reusing the recorded one if possible.
     async fn ready_part(
         &mut self,
         disk: &ReadyDisk,
@@ -101,7 +103,7 @@ impl Owner {
         is_data: bool,
     ) -> Result<Part, AgentError> {
         let client = &disk.plane.client;
-        // One on another base would need holders that have that one.
+        // A partial copy on another base cannot be resumed, because the sources may lack that base.
         let goes_on =
             |part: &Part| part.snapshot == request.snapshot && (part.base.is_none() || part.base == request.base);
         if let Some(part) = record.part.clone().filter(goes_on)
@@ -112,7 +114,7 @@ impl Owner {
         self.discard_part(disk).await?;
         let snapshot = request.snapshot;
         let name = if is_data { self.name.clone() } else { part_lvol_name(&self.name, &snapshot) };
-        // Begun by a call that did not end.
+        // Delete any lvol left by an interrupted call.
         client.bdev_lvol_delete(&disk.lvol_alias(&name)).await?;
         let size = if is_data { record.size.max(request.size) } else { request.size };
         let base_name = |base: &Uuid| disk.lvol_alias(&snapshot_lvol_name(&self.name, base));
@@ -137,7 +139,7 @@ impl Owner {
         self.save(ReplicaRecord { part, ..record }).await
     }
 
-    /// Deletes what is there of a snapshot that is not whole.
+    /// Deletes a partially copied snapshot.
     pub(super) async fn discard_part(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
         self.copying = None;
         let record = self.known_record()?.clone();
@@ -147,11 +149,11 @@ impl Owner {
         self.save_part(None).await
     }
 
-    /// A copy has told something.
+    /// Handles a progress report from the copy task.
     pub(super) async fn copy_told(&mut self) {
         let Some(copying) = &self.copying else { return };
         let now = copying.progress.borrow().clone();
-        // A task that ended without a word has failed.
+        // A task that ended without reporting a result has failed.
         let ended = now.ended.or(copying.progress.has_changed().is_err().then_some(false));
         let noted = match (ended, self.record.as_ref().and_then(|record| record.part.clone())) {
             (Some(true), Some(part)) => self.complete(part).await,
@@ -160,7 +162,7 @@ impl Owner {
             (_, None) => Ok(()),
         };
         if let Err(error) = noted {
-            tracing::warn!(replica = %self.name, %error, "a copied snapshot is not noted yet");
+            tracing::warn!(replica = %self.name, %error, "cannot record the snapshot copy yet");
             self.copy_failed = Some((Instant::now(), error.to_string()));
         }
         if ended.is_some() {
@@ -169,18 +171,18 @@ impl Owner {
         self.tell();
     }
 
-    /// Everything is there and nobody can write it any more.
+    /// Completes a copy whose data is all present and can no longer be written.
     async fn complete(&mut self, part: Part) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
         let disk = self.require_disk()?;
         if wants_data(&record, part.snapshot) {
             self.save(ReplicaRecord { lvol: Some(part.lvol), part: None, ..record }).await?;
-            tracing::info!(replica = %self.name, snapshot = %part.snapshot, "began as a copy of a snapshot");
+            tracing::info!(replica = %self.name, snapshot = %part.snapshot, "initialized from a copy of a snapshot");
             self.settle().await;
             return Ok(());
         }
         if !part.whole {
-            // What is there under the name does not count: it was taken when nobody waited for it any more.
+            // An existing snapshot of that name is invalid, because it was taken after its request had timed out.
             let alias = disk.lvol_alias(&snapshot_lvol_name(&self.name, &part.snapshot));
             disk.plane.client.bdev_lvol_delete(&alias).await?;
             self.save_part(Some(Part { whole: true, ..part.clone() })).await?;
@@ -190,7 +192,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Gives a whole copy the name of its snapshot; it may have been begun.
+    /// Gives a complete copy the name of its snapshot. Can resume an interrupted attempt.
     async fn name_copy(&mut self, disk: &ReadyDisk, part: &Part) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         let name = snapshot_lvol_name(&self.name, &part.snapshot);
@@ -201,7 +203,7 @@ impl Owner {
         let mut record = self.known_record()?.clone();
         record.copied.insert(part.snapshot);
         self.save(ReplicaRecord { part: None, ..record }).await?;
-        tracing::info!(replica = %self.name, snapshot = %part.snapshot, "has a snapshot that it missed");
+        tracing::info!(replica = %self.name, snapshot = %part.snapshot, "copied a missed snapshot");
         client.bdev_lvol_delete(&part.lvol.to_string()).await?;
         if let Some(base) = &part.base {
             self.find_over(disk, &snapshot_lvol_name(&self.name, base), Some(&name)).await?;
@@ -210,7 +212,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Where a copy grows beside others out of one snapshot, these belong over it: then each can be deleted.
+    /// Queues the siblings of a copied snapshot for a rebase onto it, so that each snapshot in the chain can be
+    /// deleted.
     async fn find_over(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
         if !disk.plane.has_mirror() {
             return Ok(());
@@ -232,7 +235,7 @@ impl Owner {
         Ok(())
     }
 
-    /// One step of putting an lvol over a snapshot.
+    /// Performs one rebase step.
     pub(super) async fn put_over(&mut self) {
         let (Some(next), Ok(disk)) = (self.over.first().cloned(), self.require_disk()) else { return };
         let (lvol, snapshot) = (disk.lvol_alias(&next.lvol), disk.lvol_alias(&next.snapshot));
@@ -251,18 +254,18 @@ impl Owner {
         let clusters = grant.as_ref().map_or(REBASE_CLUSTERS, |grant| grant.bytes() / cluster);
         match disk.plane.client.addax_lvol_rebase(&lvol, &snapshot, clusters).await {
             Ok(left) if left > 0 => return,
-            Ok(_) => tracing::info!(replica = %self.name, lvol, over = snapshot, "in its place"),
+            Ok(_) => tracing::info!(replica = %self.name, lvol, over = snapshot, "rebased"),
             Err(error) if error.is_busy() => return,
-            // It reads the same either way.
-            Err(error) => tracing::warn!(replica = %self.name, lvol, %error, "stays where it was in its chain"),
+            // The lvol's data is the same with or without the rebase.
+            Err(error) => tracing::warn!(replica = %self.name, lvol, %error, "cannot rebase the lvol"),
         }
         self.over.remove(0);
         if let Err(error) = self.find_over(&disk, &next.snapshot, None).await {
-            tracing::debug!(replica = %self.name, %error, "its chain is looked at when its disk is opened next");
+            tracing::debug!(replica = %self.name, %error, "the snapshot chain will be checked when the disk is next opened");
         }
     }
 
-    /// Ends what a crash has interrupted, once for each opening of the disk.
+    /// Finishes copies that a crash interrupted. Runs once each time the disk is opened.
     pub(super) async fn mend_copies(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
         if self.copying.is_some() || self.mended == Some(disk.opening) {
             return Ok(());
@@ -304,7 +307,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Where a snapshot and its base are, for another agent's copy.
+    /// Locates a snapshot and its base for a copy by another agent.
     pub(super) fn locate(&self, snapshot: &Uuid, base: Option<&Uuid>) -> Result<Located, AgentError> {
         let disk = self.require_disk()?;
         self.data_lvol(self.known_record()?)?;
@@ -312,18 +315,18 @@ impl Owner {
         Ok(Located { lvol: alias(snapshot), base: base.map(alias), disk: disk.clone() })
     }
 
-    /// How far it is with what it is getting.
+    /// Returns the progress of the current copy.
     pub(super) fn copying_now(&self) -> Option<pb::SnapshotCopy> {
         let copying = self.copying.as_ref()?;
         let now = copying.progress.borrow();
         let (snapshot, message) = (copying.snapshot.to_string(), now.message.clone());
-        // Who is told writes it down.
+        // Round the progress, because the manager writes every change to the API.
         let step = (now.total / STEPS).max(1);
         Some(pb::SnapshotCopy { snapshot, done_bytes: now.done / step * step, total_bytes: now.total, message })
     }
 }
 
-/// Whether the snapshot is what the replica's data is to begin as, by a copy, and it is not made yet.
+/// Returns whether the replica's data has yet to be initialized by copying this snapshot.
 pub(super) fn wants_data(record: &ReplicaRecord, snapshot: Uuid) -> bool {
     record.lvol.is_none() && record.source.as_ref().is_some_and(|of| of.replica.is_empty() && of.snapshot == snapshot)
 }

@@ -1,15 +1,14 @@
-//! Replicas whose data begins as a snapshot of another one.
+//! Replicas that are cloned from a snapshot of another replica.
 //!
-//! *What it is.* The owner's steps that make the lvol of such a replica: a clone of the lvol of that snapshot, on the
-//! same disk. From then on it is a replica like any; what the two share is the disk's to know, also when either of them
-//! goes.
+//! These steps create such a replica's lvol as a clone of the snapshot's lvol on the same disk. It is then an ordinary
+//! replica. The lvstore tracks the shared clusters, even if either replica is deleted.
 //!
-//! *Invariants.* The record says what the data begins as before the lvol is made, and names the lvol after it is whole.
-//! One that the record does not name yet is of a call that did not end: it was never exported, and is made again. It is
-//! never replaced by an empty one.
+//! *Invariants.* The replica record names the source before the lvol is created, and names the lvol once it is
+//! complete. An lvol that the record does not name is from an interrupted call: it was never exported, and is
+//! recreated. It is never replaced by an empty lvol.
 //!
-//! *When things fail.* Without the snapshot nothing is begun ([`AgentError::Forbidden`]). When it has gone since the
-//! record was made the replica is damaged, for good.
+//! *Failures.* If the snapshot is missing, nothing is started ([`AgentError::Forbidden`]). If it was deleted after the
+//! record was written, the replica is permanently damaged.
 
 use addax_proto::engine_v1 as pb;
 use uuid::Uuid;
@@ -20,13 +19,13 @@ use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::state::{ReplicaSource, snapshot_lvol_name};
 
-/// Takes a request's words.
+/// Validates the source in a request.
 pub(super) fn parse(source: pb::ReplicaSource) -> Result<ReplicaSource, AgentError> {
     if !source.replica.is_empty() {
         check_name("source.replica", &source.replica)?;
     }
     let snapshot = source.snapshot.parse();
-    let snapshot = snapshot.map_err(|_| invalid("source.snapshot", &source.snapshot, "a UUID is allowed"))?;
+    let snapshot = snapshot.map_err(|_| invalid("source.snapshot", &source.snapshot, "must be a UUID"))?;
     Ok(ReplicaSource { replica: source.replica, snapshot })
 }
 
@@ -35,11 +34,11 @@ fn alias(disk: &ReadyDisk, source: &ReplicaSource) -> String {
 }
 
 impl Owner {
-    /// Refuses a snapshot that is not there.
+    /// Fails if the source snapshot does not exist.
     pub(super) async fn check_source(&self, disk: &ReadyDisk, source: &ReplicaSource) -> Result<(), AgentError> {
         let ReplicaSource { replica, snapshot } = source;
         if replica.is_empty() {
-            // It is copied from elsewhere.
+            // The snapshot is copied from another disk.
             return Ok(());
         }
         if disk.plane.client.find_bdev(&alias(disk, source)).await?.is_some() {
@@ -49,7 +48,7 @@ impl Owner {
         Err(AgentError::Forbidden(text))
     }
 
-    /// Makes the lvol of a replica whose record names none yet.
+    /// Creates the lvol of a replica whose record does not name one yet.
     pub(super) async fn clone_lvol(
         &self,
         disk: &ReadyDisk,
@@ -59,13 +58,13 @@ impl Owner {
         let client = &disk.plane.client;
         let snapshot = alias(disk, source);
         if client.find_bdev(&snapshot).await?.is_none() {
-            let text = format!("lvol {snapshot}, as which replica '{}' was to begin, is gone", self.name);
+            let text = format!("lvol {snapshot}, the clone source of replica '{}', is gone", self.name);
             return Err(AgentError::Damaged(text));
         }
         client.bdev_lvol_delete(&disk.lvol_alias(&self.name)).await?;
         let lvol = client.bdev_lvol_clone(&snapshot, &self.name).await?;
         self.fit(disk, lvol, size).await?;
-        tracing::info!(replica = %self.name, of = source.replica, snapshot = %source.snapshot, "began as a snapshot");
+        tracing::info!(replica = %self.name, of = source.replica, snapshot = %source.snapshot, "cloned from a snapshot");
         Ok(lvol)
     }
 }

@@ -1,19 +1,19 @@
-//! Copying a snapshot from other replicas into an lvol of this node.
+//! Copies a snapshot from other replicas into an lvol on this node.
 //!
-//! *What it is.* The task of one copy, and the part of it that the agent of a source does. The task exports the lvol to the data
-//! plane of a source alone, asks that one's agent for one part after the other, and tells how far it is. Nobody else uses the lvol.
+//! This module has the copy task and the source agent's side of a copy. The task exports the lvol only to the source's
+//! data plane, requests one part after another from the source's agent, and reports progress. Nothing else uses the
+//! lvol.
 //!
 //! *Invariants.*
-//! - A part counts when it is durable here; any holder can go on after it, since all hold the same.
-//! - The export is gone before the end is told, so that nothing can reach the lvol any more.
-//! - One copy at a time runs on a node. Hosts come first: it rests as long as each part has taken, and sources keep their node's
-//!   limit on rebuilds.
-//! - A source keeps nothing between two parts: it connects for each, and lets go.
+//! - A part counts once it is durable here. Any source can resume after it, because all have the same data.
+//! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
+//! - One copy runs per node at a time. Host I/O has priority: the task pauses after each part for as long as the part
+//!   took, and sources obey their node's rebuild rate limit.
+//! - A source keeps no state between parts. It connects and disconnects for each one.
+//! - Nothing is copied while less than [`FREE_PERCENT`] of the disk is free, which leaves space for host writes. The
+//!   disk's [`Ledger`] admits each part.
 //!
-//! - The disk keeps room for what hosts write: below [`FREE_PERCENT`] nothing is copied. Each part is admitted by the
-//!   disk's [`Ledger`].
-//!
-//! *When things fail.* The next holder is asked. When none could do it, that is told after [`PAUSE`].
+//! *Failures.* The task tries the next source. If all fail, it reports the failure after [`PAUSE`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,16 +33,16 @@ use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, DifferencePart, Listener, NewSubsystem};
 
-/// Before a failure is told, and so before the next attempt.
+/// Delay before a failure is reported, and therefore before the next attempt.
 pub(super) const PAUSE: Duration = Duration::from_secs(5);
-/// Deadline of a part at its source, and here.
+/// Deadline of a part at its source, and the extra time allowed on this node.
 const PART_DEADLINE: Duration = Duration::from_secs(30);
 const PART_SLACK: Duration = Duration::from_secs(10);
-/// Bytes of a part: as many as take about this long.
+/// Limits of a part's size in bytes, and the duration to which the size adapts.
 const PART_MIN: u64 = 1 << 20;
 const PART_MAX: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(100);
-/// Of a disk's clusters so many in a hundred are left to others.
+/// Percentage of a disk's clusters that copies leave free.
 const FREE_PERCENT: u64 = 10;
 const ATTACH_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -55,65 +55,65 @@ pub struct Holder {
     pub agent: String,
 }
 
-/// What a replica is to get.
+/// A request to copy a snapshot to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyRequest {
     /// The snapshot.
     pub snapshot: Uuid,
-    /// One that the replica and all holders have, which it is copied onto.
+    /// A base snapshot that the replica and all sources have. Only the difference from it is copied.
     pub base: Option<Uuid>,
-    /// Size of the volume when it was taken.
+    /// Size of the volume when the snapshot was taken.
     pub size: u64,
-    /// Who has it.
+    /// Replicas that have the snapshot.
     pub holders: Vec<Holder>,
-    /// Whether it crosses the wire by TLS.
+    /// Whether the transfer uses TLS.
     pub encrypted: bool,
 }
 
-/// A part that another agent asks for.
+/// Another agent's request for one part of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartRequest {
     /// The snapshot.
     pub snapshot: Uuid,
-    /// What the target holds already.
+    /// The base snapshot that the target already has.
     pub base: Option<Uuid>,
-    /// Where the target listens.
+    /// Listen address of the target.
     pub target: SocketAddr,
-    /// Its subsystem.
+    /// NQN of the target's subsystem.
     pub nqn: String,
-    /// To connect as.
+    /// Host NQN with which to connect.
     pub host: String,
-    /// To connect with.
+    /// Keys with which to connect.
     pub keys: Keys,
-    /// Where the part begins.
+    /// Byte offset of the part.
     pub first: u64,
-    /// Bytes to copy.
+    /// Maximum number of bytes to copy.
     pub most: u64,
 }
 
-/// How far a copy is.
+/// Progress of a copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// Bytes from the beginning that are there.
+    /// Byte offset up to which the copy is complete.
     pub(super) done: u64,
-    /// Bytes in all; 0 until a source has told.
+    /// Total size in bytes, or 0 until a source has reported it.
     pub(super) total: u64,
-    /// Why it does not go on.
+    /// Why the copy is not making progress.
     pub(super) message: String,
-    /// It has ended: with everything, or without.
+    /// Whether the copy succeeded, or `None` while it runs.
     pub(super) ended: Option<bool>,
 }
 
-/// What a copy is made with.
+/// Resources that a copy needs.
 #[derive(Clone, Debug)]
 pub struct Copier {
     /// The agents of the sources.
     pub peers: Peers,
-    /// Held by the copy that runs.
+    /// Permit held by the running copy.
     pub turn: Arc<Semaphore>,
 }
 
-/// A copy under way; dropped, it ends.
+/// A copy in progress. Dropping it aborts the copy.
 #[derive(Debug)]
 pub(super) struct Copying {
     pub(super) snapshot: Uuid,
@@ -127,16 +127,16 @@ impl Drop for Copying {
     }
 }
 
-/// The next news of a copy, if there is one.
+/// Waits for the next progress report of a copy, or forever if there is no copy.
 pub(super) async fn news(copying: &mut Option<Copying>) {
     match copying {
-        // One that ended without a word has failed; that is seen then.
+        // A closed channel means that the task failed, which the caller detects.
         Some(copying) => drop(copying.progress.changed().await),
         None => std::future::pending().await,
     }
 }
 
-/// The task.
+/// State of the copy task.
 pub(super) struct Copy {
     pub(super) replica: String,
     pub(super) disk: Arc<ReadyDisk>,
@@ -171,7 +171,7 @@ impl Copy {
                 }
             }
         }
-        wait(&format!("no replica could give it: {}", failures.join("; ")));
+        wait(&format!("no replica could provide the snapshot: {}", failures.join("; ")));
         sleep(PAUSE).await;
         progress.send_modify(|now| now.ended = Some(false));
     }
@@ -199,10 +199,10 @@ impl Copy {
         if full { Err(AgentError::Unavailable(text())) } else { Ok(()) }
     }
 
-    /// Lets just that host write the lvol.
+    /// Exports the lvol to only the given host.
     async fn export(&self, host: &str, keys: &Keys) -> Result<(), AgentError> {
         let (client, nqn) = (&self.disk.plane.client, copy_nqn(&self.replica));
-        // Of an earlier attempt, whose source may still write.
+        // Remove the export of an earlier attempt, whose source may still be writing.
         client.nvmf_delete_subsystem(&nqn).await?;
         let (serial, model) = (serial(&self.lvol), "Addax Copy");
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model, max_namespaces: 1, path: None };
@@ -239,7 +239,7 @@ impl Copy {
             };
             let began = Instant::now();
             let asked = timeout(PART_DEADLINE + PART_SLACK, peers.send_snapshot(holder, request));
-            let late = || AgentError::Unavailable("no answer in time".to_owned());
+            let late = || AgentError::Unavailable("the source did not respond in time".to_owned());
             let sent = asked.await.map_err(|_| late())??;
             drop(grant);
             let took = began.elapsed();
@@ -259,7 +259,7 @@ impl Copy {
     }
 }
 
-/// Longer parts while they are quick, so that connecting costs little.
+/// Returns the size of the next part. Parts grow while they complete quickly, which amortizes the cost of connecting.
 fn next_part(bytes: u64, took: Duration) -> u64 {
     if took < PART_TIME {
         (bytes * 2).min(PART_MAX)
@@ -278,7 +278,7 @@ pub(super) async fn send(
     request: PartRequest,
 ) -> Result<pb::SendSnapshotResponse, AgentError> {
     let client = &disk.plane.client;
-    // One name for all copies to that target: what a call that was given up has left is ended first.
+    // Use one controller name per target, so that a connection left by a cancelled call is closed first.
     let target = Uuid::new_v5(&Uuid::NAMESPACE_OID, request.nqn.as_bytes());
     let name = format!("c.{}", target.simple());
     client.bdev_nvme_detach_controller(&name).await?;
@@ -307,7 +307,7 @@ pub(super) async fn send(
         Ok(_) => client.addax_lvol_copy_difference(&part, PART_DEADLINE).await.map_err(AgentError::from),
         Err(error) => Err(error),
     };
-    // Also a call that hangs ends by this.
+    // Detaching also ends a copy call that hangs.
     client.bdev_nvme_detach_controller(&name).await?;
     let sent = sent?;
     Ok(pb::SendSnapshotResponse {

@@ -1,13 +1,13 @@
-//! A replica's export: its subsystem, its listener, its allow-list.
+//! A replica's export: its subsystem, listener and allow-list.
 //!
-//! *What it is.* Steps on a data plane that make the wanted objects out of whatever is there, and the drain that comes
-//! before every new session. Namespace 1 is the data, namespace 2 the meta area of a replica that has one.
+//! These steps reconcile the export from any state, and drain old sessions before every new one. Namespace 1 is the
+//! data, and namespace 2 is the metadata area if the replica has one.
 //!
-//! *Invariants.* A subsystem is made without hosts. [`drain`] returns only when no session and no queue pair of the
-//! subsystem is left, so nothing of an older engine can reach the disk any more (rule 13). It asks the data plane
-//! for that itself as well as trusting `nvmf_subsystem_remove_host`, since not every `spdk_tgt` waits there.
+//! *Invariants.* A subsystem is created without hosts. [`drain`] returns only when the subsystem has no session or
+//! queue pair left, so no I/O of an older engine can still reach the disk (one session per replica, rule 13). It polls
+//! the data plane instead of relying on `nvmf_subsystem_remove_host`, which does not wait in every `spdk_tgt` version.
 //!
-//! *When things fail.* Every step can be repeated from any intermediate state.
+//! *Failures.* Every step can be repeated from any intermediate state.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub(super) struct Lvols {
     pub(super) meta: Option<Uuid>,
 }
 
-/// Makes the export of a replica, with only `keep` on its allow-list. Returns whether `keep` is on it.
+/// Creates the export of a replica and removes every host except `keep`. Returns whether `keep` is still allowed.
 pub(super) async fn make(
     plane: &Plane,
     record: &ReplicaRecord,
@@ -48,7 +48,7 @@ pub(super) async fn make(
     if let Some(found) = client.find_subsystem(&nqn).await?
         && found.namespaces.iter().any(|ns| ns.nsid == DATA_NSID && ns.bdev_name != lvols.data.to_string())
     {
-        // The replica's head has changed: nothing goes on with the old one.
+        // The replica's head has changed, so remove the export of the old one.
         drain(client, &nqn, found.hosts(), None).await?;
         unmake(plane, &record.replica).await?;
     }
@@ -60,13 +60,13 @@ pub(super) async fn make(
     }
     let found = client.find_subsystem(&nqn).await?;
     let found =
-        found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} is not there after its creation")))?;
-    // Sessions from before its device went: the engine behind them has to promote again.
+        found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))?;
+    // If the namespace disappeared with its device, the engine must fence the replica again, so keep no session.
     let has = |nsid| found.namespaces.iter().any(|namespace| namespace.nsid == nsid);
     let keep = keep.filter(|_| has(DATA_NSID));
     drain(client, &nqn, found.hosts(), keep).await?;
-    // UUIDs that differ from the devices': the data plane of this node may attach the namespaces itself.
-    // The meta area first: who finds the data finds it too.
+    // Use UUIDs that differ from the bdevs', because this node's data plane may attach the namespaces itself. Add the
+    // metadata area first, so that a host that sees the data sees it too.
     if let Some(meta) = lvols.meta
         && !has(META_NSID)
     {
@@ -84,12 +84,12 @@ pub(super) async fn make(
     Ok(keep.is_some_and(|host| found.hosts().contains(host)))
 }
 
-/// Takes the export away: nobody is left.
+/// Removes the export and ends all of its sessions.
 pub(super) async fn unmake(plane: &Plane, replica: &str) -> Result<(), AgentError> {
     Ok(plane.client.nvmf_delete_subsystem(&replica_nqn(replica)).await?)
 }
 
-/// Ends and drains every session of a replica and lets nobody in.
+/// Ends and drains every session of a replica, and empties its allow-list.
 pub(super) async fn drain_all(plane: &Plane, replica: &str) -> Result<(), AgentError> {
     let nqn = replica_nqn(replica);
     let found = plane.client.find_subsystem(&nqn).await?;
@@ -97,8 +97,8 @@ pub(super) async fn drain_all(plane: &Plane, replica: &str) -> Result<(), AgentE
     drain(&plane.client, &nqn, found.hosts(), None).await
 }
 
-/// Ends all sessions but those of `keep`. Sessions of hosts that were removed before count too: an agent that was killed
-/// between removing a host and the end of its sessions must not forget them.
+/// Ends all sessions except those of `keep`. This includes sessions of hosts that were already removed, in case the
+/// agent was killed between removing a host and the end of its sessions.
 async fn drain(client: &Client, nqn: &str, hosts: BTreeSet<String>, keep: Option<&str>) -> Result<(), AgentError> {
     let end = Instant::now() + DRAIN_DEADLINE;
     for host in hosts.iter().filter(|host| Some(host.as_str()) != keep) {
@@ -124,7 +124,7 @@ async fn is_drained(client: &Client, nqn: &str, keep: Option<&str>) -> Result<bo
     Ok(client.nvmf_subsystem_qpair_hosts(nqn).await?.iter().all(kept))
 }
 
-/// A serial number: NVMe has room for 20 characters.
+/// Derives a serial number from a UUID. NVMe allows 20 characters.
 pub(crate) fn serial(uuid: &Uuid) -> String {
     uuid.simple().to_string().chars().take(20).collect()
 }

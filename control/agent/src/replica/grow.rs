@@ -1,15 +1,15 @@
-//! Making a replica larger (rule 20).
+//! Expands a replica (expansion, rule 20).
 //!
-//! *What it is.* The owner's step that gives the replica's lvols room for a larger volume, while an engine uses them. What is new
-//! reads as zeroes (rule 5). The volume itself grows later, by its record.
+//! This step resizes the replica's lvols while an engine uses them. The new space reads as zeroes (holes, rule 5). The
+//! volume itself expands later, through its membership record.
 //!
 //! *Invariants.*
-//! - The record has the size only when every lvol has it durably: the meta area, the head that is served, and those beside it,
-//!   which a promote may change over to.
-//! - Nothing shrinks: a replica that is larger than asked stays so, and does no harm.
+//! - The replica record has the new size only after every lvol has it durably: the metadata area, the served head, and
+//!   any spare head to which the replica may switch.
+//! - Nothing shrinks. A replica that is larger than requested stays so, which is harmless.
 //!
-//! *When things fail.* [`AgentError`]; the replica serves on in its old size, and lvols that are larger already stay so. While its
-//! disk is away nothing is done: whoever asked sees the size that it has, and asks again.
+//! *Failures.* [`AgentError`]. The replica keeps serving at its old size, and lvols that were already resized stay so.
+//! While the disk is unavailable, nothing is done; the caller sees the current size and retries.
 
 use super::owner::Owner;
 use crate::disk::Claim;

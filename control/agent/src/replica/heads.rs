@@ -1,17 +1,18 @@
-//! The heads of a replica: what a revert changes.
+//! The heads of a replica, which a revert changes.
 //!
-//! *What it is.* The owner's steps that prepare a head from a snapshot beside the one that is served, change over to it at a
-//! promote, and delete heads that nothing can want any more. A head is an lvol; one that a revert has made is named after the
-//! replica and the head's UUID. When to change over and what may go is decided in [`mirror_core::ops::heads`].
+//! These steps prepare a head from a snapshot alongside the served head, switch to it when the replica is fenced, and
+//! delete obsolete heads. A head is an lvol. One created by a revert is named after the replica and the head's UUID.
+//! [`mirror_core::heads`] decides when to switch and what to delete.
 //!
 //! *Invariants.*
-//! - A head is prepared only for the engine that the replica was promoted to, and nothing that is served changes by it.
-//! - It is in the record before its lvol is made, and after that is deleted: so no lvol is ever left behind unknown.
-//! - Which head is served changes in the record together with the promoted epoch, in one step. The export follows: one that
-//!   still has another lvol behind it is made anew before anybody is let in.
+//! - Only the admitted engine can prepare a head, and doing so does not change the served data.
+//! - A head is added to the record before its lvol is created, and removed after its lvol is deleted, so no lvol is
+//!   leaked.
+//! - The served head and the admitted epoch change in one update of the record. An export of another lvol is recreated
+//!   before any host is admitted.
 //!
-//! *When things fail.* [`AgentError`]. What a failed call left is known by the record, and goes at the first promote of a
-//! higher epoch. A deletion that fails is tried again every [`TIDY`].
+//! *Failures.* [`AgentError`]. A head left by a failed call is in the record, and is deleted once an engine with a
+//! higher epoch is admitted. A failed deletion is retried every [`TIDY`].
 
 use std::time::Duration;
 
@@ -26,10 +27,10 @@ use crate::disk::{CLUSTER_BYTES, ReadyDisk};
 use crate::error::AgentError;
 use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, snapshot_lvol_name};
 
-/// How often heads that were left are looked after.
+/// Interval between attempts to delete obsolete heads.
 pub(super) const TIDY: Duration = Duration::from_secs(2);
 
-/// The core's name of a head.
+/// Converts a head's name to the mirror's ID type.
 fn named(head: &str) -> Result<Option<HeadId>, ConfigError> {
     if head.is_empty() { Ok(None) } else { HeadId::new(head).map(Some) }
 }
@@ -38,7 +39,7 @@ fn damaged(error: ConfigError) -> AgentError {
     AgentError::Damaged(error.to_string())
 }
 
-/// What a promote makes of a record; whether another lvol is served then.
+/// Updates the record for the head that a new engine requests. Returns whether the served lvol changes.
 pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u64) -> Result<bool, AgentError> {
     let place = record.heads.iter().position(|spare| spare.head == wish.head && spare.lvol.is_some());
     if std::mem::take(&mut record.head_unconfirmed) {
@@ -78,7 +79,7 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u6
 }
 
 impl Owner {
-    /// Makes a head from a snapshot.
+    /// Creates a head from a snapshot.
     pub(super) async fn prepare_head(&mut self, request: &HeadRequest) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
         self.check_owner(&record, request.epoch, &request.instance)?;
@@ -89,7 +90,7 @@ impl Owner {
         if record.head == head || spare.is_some_and(|spare| spare.left) {
             return Err(AgentError::Exists(format!("replica '{}' has served head {head}", self.name)));
         }
-        // One of an older epoch may be deleted at any moment: it is made anew.
+        // A head prepared in an older epoch may be deleted at any time, so it is recreated.
         if spare.is_some_and(|spare| spare.lvol.is_some() && spare.epoch == request.epoch) {
             return Ok(());
         }
@@ -102,7 +103,7 @@ impl Owner {
         let name = head_lvol_name(&self.name, &request.head);
         let mut spare = SpareHead { head, lvol: None, lvol_name: name, epoch: request.epoch, left: false };
         self.keep_spare(spare.clone()).await?;
-        // Begun by a call that did not end.
+        // Delete any lvol left by an interrupted call.
         client.bdev_lvol_delete(&disk.lvol_alias(&spare.lvol_name)).await?;
         let lvol = client.bdev_lvol_clone(&snapshot, &spare.lvol_name).await?;
         self.fit(&disk, lvol, record.size).await?;
@@ -112,7 +113,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Makes an lvol as large as that, if it is smaller: what is added reads as zeroes. One that is gone stays so.
+    /// Resizes an lvol to at least `size`. The new space reads as zeroes. A missing lvol is ignored.
     pub(super) async fn fit(&self, disk: &ReadyDisk, lvol: Uuid, size: u64) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         if client.find_bdev(&lvol.to_string()).await?.is_some_and(|bdev| bdev.size() < size) {
@@ -121,21 +122,21 @@ impl Owner {
         Ok(())
     }
 
-    /// Deletes a head that was prepared; absent is fine. Only for a revert that has failed for certain.
+    /// Deletes a prepared head, if it exists. Call this only after the revert has definitely failed.
     pub(super) async fn discard_head(&mut self, head: &Uuid) -> Result<(), AgentError> {
         let head = head.to_string();
         let spare = self.known_record()?.heads.iter().find(|spare| spare.head == head).cloned();
         match spare {
-            Some(spare) if spare.left => Err(AgentError::Forbidden(format!("head {head} was served once"))),
+            Some(spare) if spare.left => Err(AgentError::Forbidden(format!("head {head} has been served and cannot be discarded"))),
             Some(spare) => self.delete_head(&spare).await,
             None => Ok(()),
         }
     }
 
-    /// Deletes heads that nothing can want any more.
+    /// Deletes heads that can no longer be needed.
     pub(super) async fn tidy_heads(&mut self) {
         if let Err(error) = self.tidy().await {
-            tracing::debug!(replica = %self.name, %error, "heads of before stay for now");
+            tracing::debug!(replica = %self.name, %error, "cannot delete obsolete heads yet");
         }
     }
 
@@ -148,7 +149,7 @@ impl Owner {
         self.data_lvol(&record)?;
         let carried = match &record.meta {
             Some(_) => {
-                // What cannot be read carries nothing.
+                // An unreadable superblock does not confirm the head.
                 let superblock = read_superblock(&disk, &record).await.unwrap_or_default();
                 let head = superblock.map(|s| s.record.tree.head.map(|head| head.id.to_string()).unwrap_or_default());
                 Some(head.as_ref() == Some(&record.head))
@@ -182,7 +183,7 @@ impl Owner {
         self.save(record).await
     }
 
-    /// Deletes all heads of a replica that goes.
+    /// Deletes all heads of a replica that is being deleted.
     pub(super) async fn destroy_heads(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         let left = self.record.iter().flat_map(|record| &record.heads).map(|spare| disk.lvol_alias(&spare.lvol_name));

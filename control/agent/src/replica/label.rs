@@ -92,7 +92,7 @@ impl Owner {
 
     /// Makes a record durable. After a failure the disk is read again, because it may hold either version.
     pub(super) async fn save(&mut self, mut record: ReplicaRecord) -> Result<(), AgentError> {
-        // Whether the replica runs or waits for its deletion is the business of this node, not of the disk.
+        // Whether the replica is running or pending deletion is state of this node, and needs no label write.
         let is_local_change = self.record.as_ref().is_some_and(|old| {
             old.labeled && *old == ReplicaRecord { running: old.running, deleted: old.deleted, ..record.clone() }
         });

@@ -1,14 +1,14 @@
-//! Copies of volumes on this node.
+//! The volume replicas on this node.
 //!
-//! *What it is.* [`Replicas`] finds the replicas on every disk that is opened, and gives each an owner task (see `owner`), which
-//! alone changes its record, its lvol and its export. Calls are sent to the owner and answered by it, so two calls about one replica
-//! never run at once, and calls about different replicas never wait for each other.
+//! [`Replicas`] discovers the replicas on each disk that is opened, and gives each an owner task (see `owner`). Only
+//! that task changes the replica's record, lvols and export. Calls go through the owner, so calls for one replica never
+//! run concurrently, and calls for different replicas never wait for each other.
 //!
-//! *Invariants.* A name is used once on a node. Every call has a deadline. Nobody may connect to a replica until a
-//! promote (rules 13 and 14).
+//! *Invariants.* Replica names are unique on a node. Every call has a deadline. No host can connect to a replica until
+//! it has admitted an engine (session rules 13 and 14).
 //!
-//! *When things fail.* [`AgentError`]. A replica with damaged lvols has an owner as well: it is listed with its error,
-//! cannot be started, and can be deleted.
+//! *Failures.* [`AgentError`]. A replica with damaged lvols also has an owner. It is listed with its error and can be
+//! deleted, but cannot be started.
 
 mod chains;
 mod clones;
@@ -53,16 +53,16 @@ pub(crate) use export::serial;
 use owner::{Command, Owner};
 pub use permit::Permit;
 
-/// Calls that may wait for one replica.
+/// Maximum number of queued calls per replica.
 const QUEUE_MAX: usize = 16;
-/// Deadline of a call; a promote may have to drain sessions first.
+/// Deadline of a call. Fencing may have to drain sessions first.
 const CALL_DEADLINE: Duration = Duration::from_secs(40);
 /// Delay before a disk is searched again after a search has failed.
 const SEARCH_RETRY: Duration = Duration::from_secs(2);
 /// How long draining old sessions may take.
 pub const DRAIN_DEADLINE: Duration = Duration::from_secs(15);
 
-/// What the owners of replicas share.
+/// State shared by the owner tasks of all replicas.
 #[derive(Clone, Debug)]
 pub struct ReplicaContext {
     /// Name of the node.
@@ -73,17 +73,17 @@ pub struct ReplicaContext {
     pub folder: PathBuf,
     /// The data plane.
     pub plane: watch::Receiver<PlaneStatus>,
-    /// Where changes are told.
+    /// The hub to which changes are published.
     pub hub: Hub,
-    /// Where the data plane listens.
+    /// NVMe/TCP listen address of the data plane.
     pub data_address: SocketAddr,
-    /// What replicas say of their power.
+    /// This machine, whose boot ID the replicas report.
     pub machine: Machine,
-    /// Ends the owners.
+    /// Stops the owner tasks.
     pub shutdown: CancellationToken,
 }
 
-/// What is asked of a promote.
+/// A request to fence a replica and admit a new engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promotion {
     /// The volume.
@@ -94,31 +94,31 @@ pub struct Promotion {
     pub instance: String,
     /// The lineage.
     pub lineage: String,
-    /// When set: what the replica's instance has to be (consistency rule 1).
+    /// The boot ID that the replica must have, if set (acknowledgement, rule 1).
     pub expected: Option<String>,
-    /// What it is to serve from now on; `None` leaves that as it is.
+    /// The head to serve from now on. `None` keeps the current head.
     pub head: Option<HeadWish>,
-    /// What the engine has to show when it connects.
+    /// Keys with which the engine must authenticate.
     pub keys: Keys,
 }
 
-/// What a promoted replica is to serve.
+/// The head that a fenced replica must serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeadWish {
-    /// The head of the record; empty when the volume was never reverted.
+    /// The head in the membership record. Empty if the volume was never reverted.
     pub head: String,
-    /// The snapshot that it began as; empty then, too.
+    /// The head's parent snapshot. Empty if the volume was never reverted.
     pub of: String,
-    /// Whether the replica is in sync by the record.
+    /// Whether the membership record lists the replica as in sync.
     pub member: bool,
 }
 
-/// A head that an engine asks a replica for.
+/// An engine's request to prepare a head.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeadRequest {
-    /// Its name.
+    /// ID of the head.
     pub head: Uuid,
-    /// The snapshot that it begins as.
+    /// The head's parent snapshot.
     pub snapshot: Uuid,
     /// The engine's epoch.
     pub epoch: u64,
@@ -126,21 +126,21 @@ pub struct HeadRequest {
     pub instance: String,
 }
 
-/// What a replica is to be.
+/// Desired state of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ReplicaWish {
     volume: String,
     size: u64,
-    /// What its data begins as; `None` for empty.
+    /// The snapshot from which the data is initialized. `None` for an empty replica.
     source: Option<ReplicaSource>,
     /// The unmanaged lvol that becomes its data; empty for none.
     adopt_lvol: String,
 }
 
-/// A snapshot that an engine asks a replica for.
+/// An engine's request to take a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotRequest {
-    /// Its name.
+    /// ID of the snapshot.
     pub snapshot: Uuid,
     /// The engine's epoch.
     pub epoch: u64,
@@ -160,7 +160,7 @@ pub struct Replicas {
     disks: Disks,
     context: ReplicaContext,
     owners: Arc<Mutex<BTreeMap<String, Handle>>>,
-    /// Held by the one copy of a snapshot that runs.
+    /// Permit that allows one snapshot copy at a time.
     copy_turn: Arc<Semaphore>,
 }
 
@@ -231,7 +231,7 @@ impl Replicas {
         names.iter().filter_map(|name| self.context.hub.replica(name)).collect()
     }
 
-    /// Makes and exports a replica, or makes one that is there larger.
+    /// Creates and exports a replica, or expands an existing one.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -242,13 +242,14 @@ impl Replicas {
         let source = request.source.map(clones::parse).transpose()?;
         let known = self.has(&request.name);
         if !known && request.name.ends_with(state::META_SUFFIX) {
-            let allowed = format!("names that end in '{}' are those of meta areas", state::META_SUFFIX);
+            let allowed = format!("names that end in '{}' are reserved for metadata areas", state::META_SUFFIX);
             return Err(invalid("name", &request.name, allowed));
         }
         let handle = self.owner_on(&request.name, &request.disk)?;
         let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, .. } = request;
         let wish = ReplicaWish { volume, size, source, adopt_lvol };
-        // If nothing is made, the owner itself frees the name: this call may be given up before the answer.
+        // If nothing is created, the owner frees the name itself, because this call may be cancelled before the
+        // response.
         ask(&handle, |reply| Command::Start { wish, create, reply }).await
     }
 
@@ -265,7 +266,7 @@ impl Replicas {
         ask(&handle, |reply| Command::Describe { description, reply }).await
     }
 
-    /// Takes the export away.
+    /// Removes a replica's export.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -274,7 +275,7 @@ impl Replicas {
         ask(&handle, |reply| Command::Stop { reply }).await
     }
 
-    /// Removes a replica with its data, whatever it knows. Absent is fine.
+    /// Deletes a replica and its data unconditionally. Succeeds if the replica does not exist.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -282,10 +283,11 @@ impl Replicas {
         self.delete_by(name, disk, None).await
     }
 
-    /// Removes a replica with its data, by a record that it must not know as much as. Absent is fine.
+    /// Deletes a replica and its data if the record in `permit` is newer than the replica. Succeeds if the replica does
+    /// not exist.
     ///
     /// # Errors
-    /// [`AgentError::Forbidden`] when it does.
+    /// [`AgentError::Forbidden`] if the replica is at least as recent as the record.
     pub async fn delete_by(&self, name: &str, disk: &str, permit: Option<Permit>) -> Result<(), AgentError> {
         check_name("name", name)?;
         let handle = match self.owner_on(name, disk) {
@@ -323,7 +325,7 @@ impl Replicas {
         ask(&handle, |reply| Command::Promote { promotion, reply }).await
     }
 
-    /// Takes a snapshot of a replica's data for the engine that it was promoted to.
+    /// Takes a snapshot of a replica for its admitted engine.
     ///
     /// # Errors
     /// [`AgentError::Superseded`] for any other engine.
@@ -332,17 +334,17 @@ impl Replicas {
         ask(&handle, |reply| Command::Snapshot { request, reply }).await
     }
 
-    /// Has a replica make a head from a snapshot, beside the one that it serves.
+    /// Creates a head from a snapshot, alongside the served head.
     ///
     /// # Errors
-    /// [`AgentError::Superseded`] for an engine other than the one it was promoted to, [`AgentError::Forbidden`] when it does
+    /// [`AgentError::Superseded`] for any engine but the admitted one; [`AgentError::Forbidden`] if the replica does
     /// not have the snapshot.
     pub async fn prepare_head(&self, name: &str, request: HeadRequest) -> Result<(), AgentError> {
         let handle = self.owner(name)?;
         ask(&handle, |reply| Command::PrepareHead { request, reply }).await
     }
 
-    /// Has a replica delete a head that it has prepared. Absent is fine.
+    /// Deletes a prepared head. Succeeds if the head does not exist.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -351,10 +353,10 @@ impl Replicas {
         ask(&handle, |reply| Command::DiscardHead { head, reply }).await
     }
 
-    /// Has a replica get a snapshot that it missed, or that its data is to begin as. That goes on when this has answered.
+    /// Starts copying a snapshot that the replica missed or is initialized from. The copy continues in the background.
     ///
     /// # Errors
-    /// [`AgentError::Unavailable`] while it is getting another one.
+    /// [`AgentError::Unavailable`] while another snapshot is being copied.
     pub async fn copy_snapshot(&self, name: &str, request: CopyRequest, peers: Peers) -> Result<(), AgentError> {
         check_size(request.size)?;
         if request.holders.is_empty() {
@@ -376,12 +378,13 @@ impl Replicas {
     ) -> Result<pb::SendSnapshotResponse, AgentError> {
         let handle = self.owner(name)?;
         let (snapshot, base) = (request.snapshot, request.base);
-        // The replica has other things to do meanwhile.
+        // Copy outside the owner task, so that it stays responsive.
         let Located { disk, lvol, base } = ask(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
         copies::send(&disk, lvol, base, request).await
     }
 
-    /// Where a replica's snapshot may differ from another one, or from zeroes: a part of that, from a byte on.
+    /// Lists the clusters in which a snapshot may differ from a base snapshot or from zeroes. Returns one batch,
+    /// starting at byte `first`.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -395,7 +398,7 @@ impl Replicas {
         let Located { disk, lvol, base } = ask(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
         if !disk.plane.has_mirror() {
             return Err(AgentError::Forbidden(format!(
-                "replica '{name}' lies on a stock data plane, which cannot compare"
+                "replica '{name}' is on upstream SPDK, which cannot compare snapshots"
             )));
         }
         let cluster_bytes = disk.cluster_bytes.max(1);
@@ -408,7 +411,7 @@ impl Replicas {
         })
     }
 
-    /// Deletes a snapshot. Absent is fine.
+    /// Deletes a snapshot. Succeeds if it does not exist.
     ///
     /// # Errors
     /// See [`AgentError`].
@@ -463,11 +466,11 @@ async fn ask<T>(
 ) -> Result<T, AgentError> {
     let (reply, answer) = oneshot::channel();
     let exchange = async {
-        let ended = || AgentError::Unavailable("the replica is being deleted or the agent ends".to_owned());
+        let ended = || AgentError::Unavailable("the replica is being deleted, or the agent is shutting down".to_owned());
         handle.commands.send(command(reply)).await.map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     };
-    let late = || AgentError::Unavailable(format!("not done within {CALL_DEADLINE:?}; it may still be under way"));
+    let late = || AgentError::Unavailable(format!("timed out after {CALL_DEADLINE:?}; the operation may still be in progress"));
     tokio::time::timeout(CALL_DEADLINE, exchange).await.map_err(|_| late())?
 }
 
@@ -483,7 +486,7 @@ fn check_name(field: &'static str, value: &str) -> Result<(), AgentError> {
     name::validate_label(field, value, name::MAX_LABEL).map_err(|error| invalid(field, value, error))
 }
 
-/// Sizes that replicas, and so volumes, can have.
+/// Checks that a size is valid for a replica, and therefore for a volume.
 pub(crate) fn check_size(size: u64) -> Result<(), AgentError> {
     let max = u64::try_from(addax_api::volume::MAX_SIZE_BYTES).unwrap_or(u64::MAX);
     if size == 0 || !size.is_multiple_of(CLUSTER_BYTES) || size > max {
@@ -493,7 +496,7 @@ pub(crate) fn check_size(size: u64) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// The host that a promotion lets in.
+/// Returns the host NQN of an admitted engine.
 fn host_nqn(volume: &str, epoch: u64, instance: &str) -> String {
     nqn::engine_host_nqn(volume, epoch, instance)
 }

@@ -1,27 +1,28 @@
-//! The owner task of one replica: its record, its lvols, its export, its epoch.
+//! The owner task of one replica, which manages its record, lvols, export and epoch.
 //!
-//! *States.* `Stopped` (no export), `Starting` (wanted, but its disk is away or the data plane refused; tried again),
-//! `Running`, `Error` (damaged; a call has to act). Beside them *deleted*: told of no more; its lvol goes as soon as its
-//! disk is back.
+//! *States.* `Stopped` (not exported), `Starting` (the disk is unavailable or the export failed; retried), `Running`,
+//! and `Error` (damaged; needs a call to recover). A *deleted* replica is no longer reported, and its lvols are deleted
+//! when its disk returns.
 //!
 //! *Invariants.*
-//! - The order of a promote: check, end and drain all sessions, make `(g, e)` durable, let the new host in. A crash
-//!   between any two steps leaves nobody in, or the old host with the old record.
-//! - A promote that expects another instance of the replica than it has changes nothing: the engine has to learn first what
-//!   may be lost (rule 1).
-//! - Also a promote to the same `(g, e)` ends and drains what is there: every session begins on a quiet disk.
-//! - Whether it should run is durable, so that a restart of agent and data plane needs no manager.
-//! - A record is made only where no lvol of the name is, and before that lvol. So an lvol that its record does not name
-//!   yet was made for it and holds nothing. An lvol without a record or a meta lvol is unmanaged: it is never taken for a
-//!   replica, and never deleted (rule 22).
+//! - Fencing proceeds in this order: validate, end and drain all sessions, make `(g, e)` durable, admit the new host. A
+//!   crash between any two steps leaves either no host admitted, or the old host with the old record.
+//! - A fence request that expects another boot ID changes nothing, because the engine must first learn what may have
+//!   been lost (acknowledgement, rule 1).
+//! - A fence request for the same `(g, e)` also drains existing sessions, so every session starts with no I/O in
+//!   flight.
+//! - Whether the replica should run is durable, so the agent and data plane can restart without a manager.
+//! - A record is created before its lvol, and only if no lvol has that name. An lvol that its record does not name yet
+//!   was therefore created for it and is empty. An lvol without a record or a meta lvol is unmanaged: it is never used
+//!   as a replica and never deleted (deletion, rule 22).
 //! - A disk is not used until the record has been compared with it, once per opening (see `label`).
-//! - The meta lvol carries the label, so it is created after the data lvol and deleted last. It has to read as zeroes when it is new: one that the record
-//!   does not name yet is deleted and made again, since a thin lvol that was never written does.
-//! - The disk counts the replica from before its record is made. An owner without a record ends, and its name is
-//!   free; whoever asked need not be there any more.
+//! - The meta lvol carries the label, so it is created after the data lvol and deleted last. A new one must read as
+//!   zeroes, so one that the record does not name yet is deleted and recreated.
+//! - The replica is registered on its disk before its record is created. An owner without a record exits and frees the
+//!   name, even if the caller has gone.
 //!
-//! *When things fail.* A disk that is opened again (its device or its data plane was away) is given the export again,
-//! with nobody on its allow-list. Steps that fail are tried again every [`RETRY`].
+//! *Failures.* When a disk is reopened after its device or data plane was unavailable, the replica is exported again
+//! with an empty allow-list. Failed steps are retried every [`RETRY`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -54,7 +55,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
-/// What an owner is asked for.
+/// A request to the owner task.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "commands are rare, and their queue is short")]
 pub(super) enum Command {
@@ -73,16 +74,16 @@ pub(super) enum Command {
     Locate { snapshot: Uuid, base: Option<Uuid>, reply: Reply<Located> },
 }
 
-/// Where the export is.
+/// State of the export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Export {
     Stopped,
-    /// Wanted; why it is not there.
+    /// The export is requested but does not exist, for this reason.
     Waiting(String),
-    /// There, from this opening of its disk.
+    /// The replica is exported from this opening of its disk.
     Running {
         opening: Uuid,
-        /// The data plane's instance.
+        /// Incarnation ID of the data plane.
         instance: String,
     },
     /// Damaged.
@@ -105,17 +106,17 @@ pub(super) struct Owner {
     /// Whether the promoted epoch is known not to have rolled back (rule 25).
     fenced: bool,
     export: Export,
-    /// There may be an export that is not wanted: no data plane has yet said that it is gone.
+    /// Whether an unwanted export may still exist, because no data plane has confirmed its removal.
     may_linger: bool,
-    /// What it has under names of snapshots.
+    /// The replica's snapshots, as last listed.
     pub(super) listing: Listing,
-    /// The snapshot that it is getting.
+    /// The snapshot copy in progress.
     pub(super) copying: Option<Copying>,
-    /// When the last one could not be ended, and why.
+    /// Time and reason of the last failure to complete a copy.
     pub(super) copy_failed: Option<(Instant, String)>,
-    /// Lvols that are to be put over snapshots which it got.
+    /// Pending rebases onto copied snapshots.
     pub(super) over: Vec<Over>,
-    /// The opening of the disk in which copies were looked after.
+    /// The opening of the disk in which interrupted copies were last finished.
     pub(super) mended: Option<Uuid>,
 }
 
@@ -146,7 +147,7 @@ impl Owner {
 
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         self.load().await;
-        // The replica exists, or a command has asked for it: from then on an owner without a record has nothing to do.
+        // Set once the replica exists or a command has arrived. From then on, an owner without a record exits.
         let mut begun = self.record.is_some();
         self.disk_state.mark_unchanged();
         self.settle().await;
@@ -219,7 +220,7 @@ impl Owner {
                 let _ = reply.send(self.promote(promotion).await);
             }
             Command::Snapshot { request, reply } => {
-                // Hosts wait for this answer; those who are told of it do not.
+                // Reply before listing the snapshots, because host I/O is paused until the response arrives.
                 let _ = reply.send(self.take_snapshot(&request).await);
                 self.list_anew().await;
             }
@@ -230,7 +231,7 @@ impl Owner {
                 let _ = reply.send(self.discard_head(&head).await);
             }
             Command::DeleteSnapshot { snapshot, reply } => {
-                // A head that was left may be all that keeps it.
+                // An obsolete head may be all that blocks the deletion.
                 self.tidy_heads().await;
                 let _ = reply.send(self.delete_snapshot(&snapshot).await);
                 self.list_anew().await;
@@ -269,7 +270,7 @@ impl Owner {
         matches!(&*self.disk_state.borrow(), DiskState::Ready(disk) if self.restored != Some(disk.opening))
     }
 
-    /// Whether there is a replica that is to be stopped.
+    /// Whether the replica exists and should be stopped.
     fn is_unwanted(&self) -> bool {
         !self.is_damaged() && self.record.as_ref().is_some_and(|record| !record.running)
     }
@@ -298,13 +299,13 @@ impl Owner {
 
     async fn start(&mut self, wish: ReplicaWish, create: bool) -> Result<pb::Replica, AgentError> {
         if self.is_damaged() {
-            // What was damaged may have been repaired by hand.
+            // An operator may have repaired the damage.
             self.export = Export::Stopped;
         }
         let size = wish.size;
         let mut record = match &self.record {
             Some(record) if record.deleted => {
-                let text = format!("replica '{}' was deleted; its data goes when its disk is back", self.name);
+                let text = format!("replica '{}' was deleted; its data will be removed when its disk is back", self.name);
                 return Err(AgentError::Exists(text));
             }
             Some(record) => self.check_same(record, &wish, create)?.clone(),
@@ -322,7 +323,7 @@ impl Owner {
         self.grow(size).await?;
         match &self.export {
             Export::Damaged(reason) => Err(AgentError::Damaged(reason.clone())),
-            // The data plane may be down: the replica is wanted, and that is all that was asked.
+            // The data plane may be down. The request only sets the desired state.
             _ => Ok(self.describe()),
         }
     }
@@ -340,14 +341,13 @@ impl Owner {
         }
         // The source of a record that was derived from the lvols may differ from the original one.
         if create && record.source != *source {
-            let text = format!("replica '{}' began as {:?}, not as {source:?}", self.name, record.source);
+            let text = format!("replica '{}' was created from {:?}, not from {source:?}", self.name, record.source);
             return Err(AgentError::Exists(text));
         }
         Ok(record)
     }
 
-    /// The record of a replica that is to be made; refused where an lvol of its name is, or a snapshot that it is to
-    /// begin as is not.
+    /// Builds the record of a new replica. Fails if an lvol has the replica's name or the source snapshot is missing.
     async fn new_record(&mut self, wish: ReplicaWish) -> Result<ReplicaRecord, AgentError> {
         let disk = self.require_disk()?;
         if disk.block_bytes != BLOCK_SIZE {
@@ -359,8 +359,8 @@ impl Owner {
             let alias = disk.lvol_alias(&lvol);
             if let Some(found) = disk.plane.client.find_bdev(&alias).await? {
                 return Err(AgentError::Damaged(format!(
-                    "there is an lvol {alias} ({}) without a record: what it holds is unknown, so it is not used; \
-                     rename or delete it by hand",
+                    "lvol {alias} ({}) exists without a record, so its contents are unknown and it is not \
+                     used; rename or delete it by hand",
                     found.uuid
                 )));
             }
@@ -415,8 +415,8 @@ impl Owner {
         unmade
     }
 
-    /// Takes the export away where there may be one. A data plane that is known to have ended has none; one that cannot be
-    /// reached has it still, and sessions on it: that is remembered until it is gone.
+    /// Removes the export. An exited data plane has none. An unreachable one may still have the export and its
+    /// sessions, so the removal is retried until it succeeds.
     async fn unmake(&mut self) -> Result<(), AgentError> {
         self.may_linger = true;
         let status = self.context.plane.borrow().clone();
@@ -432,7 +432,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Removes the lvol and then the record. Of a disk that is gone for long the record stays, as deleted.
+    /// Deletes the lvols and then the record. If the disk is missing, the record is kept and marked as deleted.
     async fn delete(&mut self, permit: Option<Permit>) -> Result<(), AgentError> {
         if self.record.is_none() {
             // The disk may hold the replica, unless it has been searched or is gone.
@@ -467,7 +467,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Whether the record lets the data go (rule 22). Of a disk that is gone for long there is nothing to read.
+    /// Checks that the membership record allows the deletion (rule 22). A missing disk has no superblock to read.
     async fn check_permit(&self, permit: &Permit) -> Result<(), AgentError> {
         let Some(record) = &self.record else { return Ok(()) };
         let superblock = match self.disk_now() {
@@ -516,7 +516,7 @@ impl Owner {
         let record = self.check_promotion(&promotion)?;
         let (_, instance) = self.power();
         if promotion.expected.as_ref().is_some_and(|expected| *expected != instance) {
-            let text = format!("replica '{}' has the instance '{instance}', not {:?}", self.name, promotion.expected);
+            let text = format!("replica '{}' has the boot ID '{instance}', not {:?}", self.name, promotion.expected);
             return Err(AgentError::Unavailable(text));
         }
         match &self.export {
@@ -538,6 +538,8 @@ impl Owner {
             Some(wish) => promoted_to(&mut next, wish, promotion.epoch)?,
             None => false,
         };
+        // Drain before persisting the epoch, so that no write of an older engine can land once the new epoch is
+        // durable.
         export::drain_all(&plane, &self.name).await?;
         if next != record {
             self.save(next).await?;
@@ -546,6 +548,7 @@ impl Owner {
         if changes {
             self.export_anew().await?;
         }
+        // Admit the new engine last, when its epoch is durable and the export serves the requested head.
         let host = host_nqn(&promotion.volume, promotion.epoch, &promotion.instance);
         plane.add_host(&replica_nqn(&self.name), &host, &promotion.keys).await?;
         tracing::info!(replica = %self.name, epoch = promotion.epoch, instance = %promotion.instance, "promoted");
@@ -553,21 +556,21 @@ impl Owner {
         Ok(self.describe())
     }
 
-    /// The export gets the lvol that the record names now.
+    /// Recreates the export with the lvol that the record now names.
     async fn export_anew(&mut self) -> Result<(), AgentError> {
-        tracing::info!(replica = %self.name, lvol = self.record.as_ref().map(ReplicaRecord::data_name), "its head changes");
-        self.export = Export::Waiting("its head changes".to_owned());
+        tracing::info!(replica = %self.name, lvol = self.record.as_ref().map(ReplicaRecord::data_name), "switching to another head");
+        self.export = Export::Waiting("the replica is switching to another head".to_owned());
         self.look_at_disk();
         self.settle().await;
         match &self.export {
             Export::Running { .. } => Ok(()),
             Export::Damaged(reason) => Err(AgentError::Damaged(reason.clone())),
             Export::Waiting(reason) => Err(AgentError::Unavailable(reason.clone())),
-            Export::Stopped => Err(AgentError::Unavailable("it was stopped".to_owned())),
+            Export::Stopped => Err(AgentError::Unavailable("the replica was stopped".to_owned())),
         }
     }
 
-    /// What its lvols take has changed.
+    /// Schedules a measurement of the disk after the replica's space usage has changed.
     pub(super) fn look_at_disk(&self) {
         self.disks.look(&self.disk);
     }
@@ -598,7 +601,7 @@ impl Owner {
         let other = record.activated_incarnation != promotion.instance || record.lineage != promotion.lineage;
         if record.activated_epoch > promotion.epoch || (same && other) {
             return Err(AgentError::Superseded(format!(
-                "replica '{}' was promoted to epoch {} of engine '{}' (lineage '{}'); epoch {} of '{}' is too old",
+                "replica '{}' has admitted epoch {} of engine '{}' (lineage '{}'); epoch {} of '{}' is too old",
                 self.name,
                 record.activated_epoch,
                 record.activated_incarnation,
@@ -612,7 +615,7 @@ impl Owner {
 
     // --- the export ---
 
-    /// Brings the export to where it should be, as far as that can be done now.
+    /// Reconciles the export with the desired state as far as currently possible.
     pub(super) async fn settle(&mut self) {
         let state = self.disk_state.borrow().clone();
         if let DiskState::Ready(disk) = state
@@ -630,7 +633,7 @@ impl Owner {
         } else if self.may_linger && self.is_unwanted() {
             match self.unmake().await {
                 Ok(()) => self.export = Export::Stopped,
-                Err(error) => tracing::debug!(replica = %self.name, %error, "its export may be there still"),
+                Err(error) => tracing::debug!(replica = %self.name, %error, "the export may still exist"),
             }
         }
         if self.must_list() {
@@ -663,7 +666,7 @@ impl Owner {
             return self.export.clone();
         }
         if let Some(source) = record.source.as_ref().filter(|of| record.lvol.is_none() && of.replica.is_empty()) {
-            return Export::Waiting(format!("its data is copied from snapshot {}", source.snapshot));
+            return Export::Waiting(format!("the replica's data is being copied from snapshot {}", source.snapshot));
         }
         let host = host_nqn(&record.volume, record.activated_epoch, &record.activated_incarnation);
         let keep = (!record.is_fresh()).then_some(host.as_str());
@@ -673,7 +676,7 @@ impl Owner {
         };
         match made {
             Ok(kept) => {
-                // A data plane that still admits the promoted engine has been running since that promote.
+                // A data plane that still allows the admitted engine has been running since that engine was admitted.
                 self.fenced |= kept;
                 Export::Running { opening: disk.opening, instance: disk.plane.instance.clone() }
             }
@@ -694,8 +697,8 @@ impl Owner {
         Ok(Lvols { data, meta })
     }
 
-    /// The replica's meta lvol. When the one that the record names is gone a new one takes its place: an engine finds
-    /// that it holds nothing, and takes every region for one in which members may differ.
+    /// Returns the replica's meta lvol, creating it if necessary. A missing one is replaced by an empty one, so that
+    /// the next engine treats every region as dirty.
     async fn ensure_meta(&mut self, disk: &ReadyDisk, known: Option<Uuid>, size: u64) -> Result<Uuid, AgentError> {
         let damaged = |text: String| Err(AgentError::Damaged(text));
         let client = &disk.plane.client;
@@ -711,21 +714,21 @@ impl Owner {
                 return damaged(format!("lvol {alias} is {uuid}, not the replica's {lvol}"));
             }
             (Some(_), Some(_)) if has < least => {
-                return damaged(format!("lvol {alias} has {has} bytes; the replica's meta area needs {least}"));
+                return damaged(format!("lvol {alias} has {has} bytes; the replica's metadata area needs {least}"));
             }
             (Some(lvol), Some(_)) if has < bytes => {
-                // It is of a time without checksums. Engines do without them where there is no room.
+                // The metadata area predates checksums. Engines run without checksums if it cannot be resized.
                 if let Err(error) = self.fit(disk, lvol, bytes).await {
-                    tracing::warn!(replica = %self.name, %error, "the meta area has no room for checksums");
+                    tracing::warn!(replica = %self.name, %error, "the metadata area has no space for checksums");
                 }
                 return Ok(lvol);
             }
             (Some(lvol), Some(_)) => return Ok(lvol),
             (Some(lvol), None) => {
-                tracing::error!(replica = %self.name, %lvol, "the meta area is gone; an empty one takes its place");
+                tracing::error!(replica = %self.name, %lvol, "the metadata area is missing; replacing it with an empty one");
                 self.save_meta(None).await?;
             }
-            // Begun by a start that did not end.
+            // Delete the lvol left by an interrupted start.
             (None, Some(uuid)) => client.bdev_lvol_delete(&uuid.to_string()).await?,
             (None, None) => {}
         }
@@ -745,7 +748,7 @@ impl Owner {
         self.save(ReplicaRecord { meta: Some(MetaArea { lvol }), ..record }).await
     }
 
-    /// The replica's lvol. It is made only for a record that names none yet.
+    /// Returns the replica's data lvol. It is created only if the record does not name one yet.
     async fn ensure_lvol(&mut self, disk: &ReadyDisk, record: &ReplicaRecord) -> Result<Uuid, AgentError> {
         let damaged = |text: String| Err(AgentError::Damaged(text));
         if let (None, Some(foreign)) = (record.lvol, &record.foreign) {
@@ -786,19 +789,20 @@ impl Owner {
         Ok(lvol)
     }
 
-    // --- telling ---
+    // --- status ---
 
     pub(super) fn tell(&self) {
         if let Some(record) = self.record.as_ref().filter(|record| !record.deleted) {
             self.ledger().record(&self.name, record.data_name(), record.size);
         }
-        // A name that was asked for but never made is nothing to tell of.
+        // Do not publish a replica that was requested but never created.
         if self.record.is_some() && !self.is_deleted() {
             self.context.hub.set(Key::Replica(self.name.clone()), Object::Replica(self.describe()));
         }
     }
 
-    /// Whether the disk has a volatile cache, and its instance. Of one that is not open any more nothing is known.
+    /// Returns whether the disk has a volatile cache, and its boot ID. A disk that is no longer open counts as
+    /// volatile, with an unknown ID.
     fn power(&self) -> (bool, String) {
         match (&self.export, &*self.disk_state.borrow()) {
             (Export::Running { opening, .. }, DiskState::Ready(disk)) if *opening == disk.opening => {

@@ -1,11 +1,11 @@
-//! By which record the data of a replica may go (rule 22).
+//! Decides whether a membership record allows a replica's data to be deleted (deletion, rule 22).
 //!
-//! *What it is.* A caller that removes a replica because a volume does without it says by which record it judges. What the
-//! replica itself knows, its superblock and what it was promoted to, is then held against that record: one that knows as much
-//! stays, since the record may be an old copy. The decision is [`mirror_core::opener::recover::may_delete`].
+//! A caller that deletes a replica because the volume no longer uses it passes the record on which it based that
+//! decision. The replica's superblock and admitted epoch are compared with that record. A replica that is at least as
+//! recent is kept, because the record may be stale. [`mirror_core::recover::may_delete`] makes the decision.
 //!
-//! *When things fail.* A superblock that cannot be read keeps the data. Where there is none, because only a stock engine has used
-//! the replica or its data plane cannot read it, what the replica was promoted to is all there is to go by.
+//! *Failures.* If reading the superblock fails, the data is kept. If there is no superblock, because only upstream SPDK
+//! engines have used the replica or its data plane cannot read one, only the admitted epoch is compared.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::disk::ReadyDisk;
 use crate::error::AgentError;
 use crate::state::{BLOCK_SIZE, ReplicaRecord, meta_lvol_name};
 
-/// A record, and the lineages that it is known to have left behind.
+/// A membership record, and the lineages that it is known to supersede.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permit {
     record: Config,
@@ -30,10 +30,10 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// By the caller's words.
+    /// Parses the record that the caller sent.
     ///
     /// # Errors
-    /// [`AgentError::Invalid`] with what is wrong in the record.
+    /// [`AgentError::Invalid`] if the record is invalid.
     pub fn parse(record: pb::MembershipRecord) -> Result<Self, AgentError> {
         let over = record.former_lineages.into_iter().collect();
         let parsed = record_to_config(&VolumeConfig {
@@ -44,7 +44,7 @@ impl Permit {
             in_sync: record.in_sync,
             rebuilding: record.rebuilding,
             min_in_sync: 1,
-            // Not compared; a record has one.
+            // The size is not compared, but a valid record needs one.
             size: i64::from(BLOCK_SIZE),
             clean: false,
             snapshots: Default::default(),
@@ -54,10 +54,10 @@ impl Permit {
         Ok(Self { record, over })
     }
 
-    /// Whether the data of the replica may go, by what it knows.
+    /// Checks that the replica's data may be deleted.
     ///
     /// # Errors
-    /// [`AgentError::Forbidden`] with the reason why it stays.
+    /// [`AgentError::Forbidden`] with the reason why the data is kept.
     pub(super) fn check(&self, replica: &ReplicaRecord, superblock: Option<&Superblock>) -> Result<(), AgentError> {
         let name = replica.replica.as_str();
         let id = ReplicaId::new(name).map_err(|error| invalid("name", name, error))?;
@@ -88,7 +88,7 @@ impl Permit {
                 ReplicaKnows { record, promoted, checkpoint: Default::default() }
             }
         };
-        // Of a history that is over nothing is as new as the record, which came after it.
+        // Anything from a superseded lineage is older than the record.
         let known = &mut knows.record;
         if self.over.contains(known.lineage.as_str()) {
             (known.lineage, known.config_number) = (self.record.lineage.clone(), ConfigNumber(0));
@@ -97,8 +97,8 @@ impl Permit {
     }
 }
 
-/// The superblock in a replica's meta area, read by the data plane that has its disk; `None` when there is none that it could
-/// read.
+/// Reads the superblock in a replica's metadata area through the local data plane. Returns `None` if there is none that
+/// the data plane can read.
 pub(super) async fn read_superblock(
     disk: &ReadyDisk,
     replica: &ReplicaRecord,
@@ -160,7 +160,7 @@ mod tests {
         now.check(&used, Some(&superblock(6, "l"))).unwrap();
         now.check(&used, None).unwrap();
         now.check(&replica("c", 0, ""), None).unwrap();
-        // Of a history that is known to be over, whatever its numbers were.
+        // A replica of a superseded lineage may be deleted, whatever its numbers.
         permit(&["other"]).check(&used, Some(&superblock(9, "other"))).unwrap();
     }
 

@@ -1,12 +1,13 @@
-//! Comparing a replica's checkpoint with the membership record whenever its disk is opened (rule 24).
+//! Compares a replica's checkpoint with the membership record whenever its disk is opened (rollback detection, rule
+//! 24).
 //!
 //! An engine makes the same comparison. This one reveals a rollback while the volume is detached.
 //!
-//! *Invariant.* The record is read before the superblock, and a checkpoint is recorded only after it is durable. A replica that was
-//! not rolled back is therefore never found behind, whatever an engine does in between.
+//! *Invariants.* The record is read before the superblock, and a checkpoint is recorded only after it is durable. A
+//! replica that was not rolled back is therefore never found behind, whatever an engine does in between.
 //!
-//! *When things fail.* The comparison is repeated until it succeeds. It runs in the background, so no command waits for the API
-//! server. Upstream SPDK cannot read a superblock, and there nothing is compared.
+//! *Failures.* The comparison is retried until it succeeds. It runs in the background, so no command waits for the API
+//! server. It is skipped on upstream SPDK, which cannot read a superblock.
 
 use std::time::Duration;
 

@@ -1,17 +1,17 @@
-//! Snapshots of a replica's data.
+//! Takes, deletes and lists the snapshots of a replica.
 //!
-//! *What it is.* The owner's steps that take, delete and list them. A snapshot is an lvol of its own, named after the replica
-//! and the snapshot's UUID; the replica's lvol keeps its name and identity and goes on as a clone of it. The meta area has
-//! none.
+//! A snapshot is a separate lvol, named after the replica and the snapshot's UUID. The replica's lvol keeps its name
+//! and identity, and becomes a clone of the snapshot. The metadata area has no snapshots.
 //!
 //! *Invariants.*
-//! - A snapshot is taken only for the engine that the replica was promoted to: what an older one still asks for is refused.
-//! - A snapshot that is being copied from others is told of as soon as there is something to delete.
-//! - A name is used once: what is there under it is of an attempt that was given up, and holds another moment. Deleting a
-//!   snapshot that is not there changes nothing.
-//! - Whether a snapshot counts is not known here: a request that was given up may be carried out late (rule 19).
+//! - Only the admitted engine can take a snapshot. Late requests of an older engine are rejected.
+//! - A snapshot that is being copied is reported as soon as there is something to delete.
+//! - A name is used only once. An existing lvol of that name is from an abandoned attempt and captures another point in
+//!   time. Deleting a missing snapshot has no effect.
+//! - The replica does not know whether a snapshot was committed, because an abandoned request may run late (snapshots,
+//!   rule 19).
 //!
-//! *When things fail.* [`AgentError`]. What a failed call left is found by its name and can be deleted.
+//! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 
 use addax_api::nqn::copy_nqn;
 use addax_proto::engine_v1 as pb;
@@ -24,28 +24,28 @@ use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::{ReplicaRecord, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
 
-/// What the owner tells of snapshots.
+/// The snapshot list that the owner reports.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// What was found last; none when nobody has looked yet.
+    /// The last result, or `None` before the first listing.
     pub(super) told: Option<pb::ListReplicaSnapshotsResponse>,
-    /// The opening of the disk in which that was, if nothing has changed since.
+    /// The opening of the disk in which the list was taken, or `None` if the list is outdated.
     pub(super) of: Option<Uuid>,
 }
 
 impl Owner {
-    /// Whether what is told may be old.
+    /// Returns whether the reported list may be outdated.
     pub(super) fn must_list(&self) -> bool {
         self.opening().is_some_and(|opening| self.listing.of != Some(opening))
     }
 
-    /// Looks what there is, while the replica is exported. When that fails it is done again soon.
+    /// Refreshes the snapshot list while the replica is exported. A failure is retried soon.
     pub(super) async fn list(&mut self) {
         let Some(opening) = self.opening() else { return };
         if let Ok(disk) = self.require_disk()
             && let Err(error) = self.mend_copies(&disk).await
         {
-            tracing::warn!(replica = %self.name, %error, "what was being copied is not looked at yet");
+            tracing::warn!(replica = %self.name, %error, "cannot finish interrupted snapshot copies yet");
         }
         match self.list_snapshots().await {
             Ok(mut snapshots) => {
@@ -63,7 +63,7 @@ impl Owner {
         let disk = self.require_disk()?;
         let lvol = self.data_lvol(record)?;
         let there = || format!("replica '{}' has a snapshot {} of another attempt", self.name, request.snapshot);
-        // One that it gets from others was taken long ago: this request is as old.
+        // A snapshot that is copied from other replicas was taken long ago, so this request is stale.
         let gets = record.part.as_ref().is_some_and(|part| part.snapshot == request.snapshot);
         if gets || record.copied.contains(&request.snapshot) {
             return Err(AgentError::Exists(there()));
@@ -81,7 +81,7 @@ impl Owner {
         let disk = self.require_disk()?;
         let record = self.known_record()?.clone();
         self.data_lvol(&record)?;
-        // What is being copied onto it would keep it.
+        // A partial copy of the snapshot, or one based on it, would block the deletion.
         if record.part.is_some_and(|part| part.snapshot == *snapshot || part.base == Some(*snapshot)) {
             self.discard_part(&disk).await?;
         }
@@ -102,7 +102,7 @@ impl Owner {
             copied: record.copied.contains(&snapshot),
         };
         let mut told: Vec<pb::ReplicaSnapshot> = found.into_iter().map(told).collect();
-        // Of one that is not whole there is something to delete as well.
+        // Report a partial copy too, so that it can be deleted.
         let part = record.part.as_ref().map(|part| part.snapshot.to_string());
         if let Some(snapshot) = part.filter(|part| told.iter().all(|one| one.snapshot != *part)) {
             told.push(pb::ReplicaSnapshot { snapshot, ..pb::ReplicaSnapshot::default() });
@@ -110,8 +110,8 @@ impl Owner {
         Ok(told)
     }
 
-    /// Deletes all snapshots, after the lvol that is above them. One with several clones can go only after all but one of
-    /// these have gone, so it takes several rounds at most.
+    /// Deletes all snapshots, after the data lvol has been deleted. A snapshot can be deleted only when it has at most
+    /// one child, so this may take several rounds.
     pub(super) async fn destroy_snapshots(&self, disk: &ReadyDisk) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         client.nvmf_delete_subsystem(&copy_nqn(&self.name)).await?;
@@ -143,14 +143,14 @@ impl Owner {
         Ok(lvols.into_iter().filter_map(named).collect())
     }
 
-    /// Only the engine that the replica was promoted to has it do something.
+    /// Rejects a request from any engine other than the admitted one.
     pub(super) fn check_owner(&self, record: &ReplicaRecord, epoch: u64, instance: &str) -> Result<(), AgentError> {
         if record.activated_epoch == epoch && record.activated_incarnation == instance {
             return Ok(());
         }
         Err(AgentError::Superseded(format!(
-            "replica '{}' was promoted to epoch {} of engine '{}'; epoch {epoch} of '{instance}' takes no snapshots of it, nor \
-             prepares heads",
+            "replica '{}' has admitted epoch {} of engine '{}'; epoch {epoch} of '{instance}' may not take \
+             snapshots or prepare heads",
             self.name, record.activated_epoch, record.activated_incarnation
         )))
     }

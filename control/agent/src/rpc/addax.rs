@@ -1,12 +1,12 @@
-//! The methods that only `addax-engine` has: information, mirrors, events.
+//! RPC methods that only `addax-engine` has: information, mirrors and events.
 //!
-//! *What it is.* Types and calls of the `addax_*` methods. A stock `spdk_tgt` lacks them; the supervisor finds out by
-//! `rpc_get_methods`, and [`super::RpcError::Method`] with `METHOD_NOT_FOUND` is the answer of a data plane without.
+//! This module has the types and calls of the `addax_*` methods. Upstream `spdk_tgt` lacks them, which the supervisor
+//! detects with `rpc_get_methods`. Calling one there returns [`super::RpcError::Method`] with `METHOD_NOT_FOUND`.
 //!
-//! *Invariants.* Unknown fields and unknown event types are ignored, so that an older agent drives a newer engine.
+//! *Invariants.* Unknown fields and event types are ignored, so that an older agent can control a newer data plane.
 //!
-//! *When things fail.* A reader of events whose position is older than the engine's ring gets [`EventBatch::lost`] and
-//! takes the whole state by [`Client::addax_mirror_get`].
+//! *Failures.* An event reader that falls behind the data plane's ring buffer gets [`EventBatch::lost`], and rereads
+//! the full state with [`Client::addax_mirror_get`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,20 +20,20 @@ use serde_json::{Value, json};
 
 use super::{CALL_DEADLINE, Client, RpcError};
 
-/// What a data plane says about itself.
+/// Information about a data-plane process.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct PlaneInfo {
-    /// New at every start of the process.
+    /// Incarnation ID, which changes each time the process starts.
     pub engine_incarnation: String,
     /// Its version.
     #[serde(default)]
     pub version: String,
-    /// What it can do, `mirror` for example.
+    /// Supported features, such as `mirror`.
     #[serde(default)]
     pub features: Vec<String>,
 }
 
-/// The configuration record, in the engine's spelling. Sizes are in bytes.
+/// The membership record in its RPC representation. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorConfig {
     /// Lineage.
@@ -49,14 +49,14 @@ pub struct MirrorConfig {
     /// Rebuilding set `R`.
     #[serde(default)]
     pub rebuilding: Vec<String>,
-    /// Fewest members.
+    /// Minimum number of in-sync replicas.
     pub min_in_sync: u32,
     /// Size of the volume.
     pub size: u64,
-    /// Closed in order.
+    /// Whether the volume was closed cleanly.
     #[serde(default)]
     pub clean: bool,
-    /// What is recorded of snapshots; spelled as in the API.
+    /// The snapshot tree, in its API representation.
     #[serde(default)]
     pub snapshots: SnapshotTree,
     /// The confirmed checkpoint of each in-sync replica.
@@ -74,34 +74,34 @@ pub struct MirrorRollback {
     pub rebooted: bool,
 }
 
-/// Who is to take a snapshot, or to prepare a head, now.
+/// The replicas that must now take a snapshot or prepare a head.
 #[derive(Deserialize)]
 struct Held {
     in_sync: Vec<String>,
 }
 
-/// A snapshot, or a head, that the record names.
+/// The tree version at which a snapshot or head was committed.
 #[derive(Deserialize)]
 struct RecordedSnapshot {
     version: u64,
 }
 
-/// A leg at creation.
+/// Parameters of a new leg.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LegParams {
     /// The replica behind it.
     pub replica: String,
-    /// The device that reaches it.
+    /// The bdev of the replica's data.
     pub bdev_name: String,
-    /// The device that is its meta area, if it has one.
+    /// The bdev of the replica's metadata area, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub meta_bdev_name: Option<String>,
     /// Whether it is on this machine.
     pub local: bool,
-    /// The replica's instance, when its disk has a volatile cache (consistency rule 1).
+    /// The replica's boot ID, if its disk has a volatile cache (acknowledgement, rule 1).
     #[serde(skip_serializing_if = "String::is_empty")]
     pub boot_id: String,
-    /// It may lack acknowledged writes. Only of a mirror that is made.
+    /// Whether the replica may lack acknowledged writes. Used only when a mirror is created.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub changed: bool,
     /// The opener found it rolled back (consistency rule 24).
@@ -109,24 +109,24 @@ pub struct LegParams {
     pub rolled_back: bool,
 }
 
-/// What a volume has chosen.
+/// Per-volume mirror options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MirrorOptions {
-    /// Checksums are kept beside the data, and every read is compared.
+    /// Store checksums alongside the data, and verify every read.
     pub checksums: bool,
-    /// Every change is durable on all members when it is acknowledged.
+    /// Make every write durable on all in-sync replicas before acknowledging it.
     pub write_through: bool,
 }
 
-/// What a mirror is made of.
+/// Parameters of a new mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MirrorParams {
     /// Name of the device.
     pub name: String,
     /// Its UUID.
     pub uuid: String,
-    /// Bytes of a block.
+    /// Block size in bytes.
     pub block_size: u32,
     /// Size in bytes.
     pub size_bytes: u64,
@@ -136,24 +136,25 @@ pub struct MirrorParams {
     pub config: MirrorConfig,
     /// Its legs.
     pub legs: Vec<LegParams>,
-    /// The member that is copied over the others before any host is served; absent when members are equal.
+    /// The replica from which the others are resynchronized before any host is served. Absent if the replicas are
+    /// identical.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resync_from: Option<String>,
-    /// The regions in which members may differ, for legs with meta areas.
+    /// The dirty regions, for legs with metadata areas.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_base64")]
     pub dirty_regions: Option<RegionBits>,
-    /// Epoch of the last engine that may have served, by which region stamps are trusted.
+    /// Epoch of the last engine that may have served. It determines which region generations are trusted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub served_epoch: Option<u64>,
-    /// The volume was reverted since the stamps of some member were written.
+    /// Whether the volume was reverted after some replica's region generations were written.
     pub reverted: bool,
-    /// The superblock of some member still names one that has left.
+    /// Whether some in-sync replica's superblock still lists a replica that has left.
     pub outdated: bool,
-    /// The volume was closed in order before.
+    /// Whether the volume was last closed cleanly.
     pub flushed: bool,
-    /// No member is certain to hold every acknowledged write, and hosts that were attached are refused.
+    /// Whether previously attached hosts are denied, because no replica is certain to hold every acknowledged write.
     pub hosts_must_detach: bool,
-    /// What the volume has chosen.
+    /// Per-volume options.
     pub options: MirrorOptions,
 }
 
@@ -167,27 +168,27 @@ struct MetaBlocks {
     data: String,
 }
 
-/// A swap that waits for its answer.
+/// A pending membership update.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct PendingSwap {
-    /// Its number.
+    /// Request number.
     pub update: u64,
-    /// The record that it wants.
+    /// The proposed record.
     pub next: MirrorConfig,
     /// The configuration number that the record must have now.
     #[serde(default)]
     pub expect_config_number: Option<u64>,
-    /// Why.
+    /// Reason for the update.
     #[serde(default)]
     pub reason: String,
 }
 
-/// A leg as it is.
+/// State of a leg.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MirrorLeg {
     /// The replica behind it.
     pub replica: String,
-    /// The device that reaches it.
+    /// The bdev of the replica's data.
     #[serde(default)]
     pub bdev_name: String,
     /// `in_sync`, `rebuilding`, `lost` or `out`.
@@ -198,12 +199,12 @@ pub struct MirrorLeg {
     /// Blocks to copy.
     #[serde(default)]
     pub total_blocks: u64,
-    /// The replica's instance, as the mirror knows it.
+    /// The replica's boot ID, as known to the mirror.
     #[serde(default)]
     pub boot_id: String,
 }
 
-/// A mirror as it is.
+/// State of a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MirrorState {
     /// Name of the device.
@@ -218,28 +219,28 @@ pub struct MirrorState {
     /// Its legs.
     #[serde(default)]
     pub legs: Vec<MirrorLeg>,
-    /// The swap that waits.
+    /// The pending membership update.
     #[serde(default)]
     pub pending_update: Option<PendingSwap>,
     /// Acknowledgements wait because the in-sync set may not shrink further.
     #[serde(default)]
     pub frozen: bool,
-    /// Members are made equal before hosts are served.
+    /// Whether replicas are being resynchronized before hosts are served.
     #[serde(default)]
     pub resyncing: bool,
-    /// Hosts that were attached before it was made have to detach (consistency rule 1).
+    /// Whether hosts that were attached before the mirror was created must detach (acknowledgement, rule 1).
     #[serde(default)]
     pub hosts_must_detach: bool,
-    /// What it knows of damage; `None` of an older engine.
+    /// Detected data corruption. `None` from an older data plane.
     #[serde(default)]
     pub integrity: Option<MirrorIntegrity>,
     /// The latest rollback that it has found on each replica.
     #[serde(default)]
     pub rollbacks: BTreeMap<String, MirrorRollback>,
-    /// The requested number of replicas as it knows it, 0 if it was not set; `None` of an older engine.
+    /// The requested number of replicas, or 0 if it was not set. `None` from an older data plane.
     #[serde(default)]
     pub replica_count: Option<u32>,
-    /// Why replicas that have no leg now left.
+    /// Why replicas that no longer have a leg were removed.
     #[serde(default)]
     pub departures: Vec<Departure>,
 }
@@ -255,67 +256,67 @@ pub struct Departure {
     pub message: String,
 }
 
-/// What a mirror knows of its volume's integrity.
+/// Data integrity status of a mirror.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct MirrorIntegrity {
     /// Checksums are kept.
     pub checksums: bool,
-    /// Replicas whose meta area has no room for them.
+    /// Replicas whose metadata area has no space for checksums.
     #[serde(default)]
     pub without_checksums: Vec<String>,
     /// Name of the latest scrub; empty when there was none.
     #[serde(default)]
     pub scrub: String,
-    /// It came to the end of the volume.
+    /// Whether the scrub has reached the end of the volume.
     #[serde(default)]
     pub finished: bool,
-    /// How far it is, in bytes.
+    /// Byte offset that the scrub has reached.
     #[serde(default)]
     pub position: u64,
-    /// What it found.
+    /// Results of the scrub.
     #[serde(default)]
     pub pass: MirrorFound,
-    /// Something was found that could not be repaired.
+    /// Whether unrepairable corruption was found.
     #[serde(default)]
     pub corrupted: bool,
-    /// The latest places, the newest last.
+    /// The most recent corrupted ranges, oldest first.
     #[serde(default)]
     pub corruptions: Vec<MirrorPlace>,
 }
 
-/// What a scrub found, in bytes.
+/// Results of a scrub, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct MirrorFound {
-    /// Written anew.
+    /// Bytes that were repaired.
     pub repaired_bytes: u64,
-    /// On no replica as they were written.
+    /// Bytes that are corrupted on every replica.
     pub lost_bytes: u64,
-    /// Different on replicas, with nothing that tells who is right.
+    /// Bytes that differ between replicas, with no way to determine which is correct.
     pub undecided_bytes: u64,
 }
 
-/// A place where a replica held something else than was written.
+/// A corrupted range on a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct MirrorPlace {
     /// The replica.
     pub replica: String,
-    /// First byte.
+    /// Offset in bytes.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub length: u64,
     /// `repaired`, `lost` or `undecided`.
     pub outcome: String,
 }
 
-/// One thing that happened to a mirror.
+/// An event from a mirror.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Event {
-    /// The mirror asks for a swap.
+    /// The mirror requests a membership update.
     MembershipUpdate {
         /// The mirror.
         name: String,
-        /// The swap.
+        /// The requested update.
         #[serde(flatten)]
         swap: Box<PendingSwap>,
     },
@@ -325,7 +326,7 @@ pub enum Event {
         name: String,
         /// `open`, `stopped`, `closing` or `closed`.
         state: String,
-        /// Why.
+        /// Reason for the change.
         #[serde(default)]
         reason: String,
     },
@@ -337,11 +338,11 @@ pub enum Event {
         replica: String,
         /// `in_sync`, `rebuilding`, `lost` or `out`.
         state: String,
-        /// Why.
+        /// Reason for the change.
         #[serde(default)]
         reason: String,
     },
-    /// A rebuild went on.
+    /// A rebuild has made progress.
     Progress {
         /// The mirror.
         name: String,
@@ -357,17 +358,17 @@ pub enum Event {
         /// The mirror.
         name: String,
     },
-    /// A scrub went on, or has ended.
+    /// A scrub has made progress or finished.
     Scrub {
         /// The mirror.
         name: String,
     },
-    /// A replica held something else than was written.
+    /// Data corruption was detected on a replica.
     Corruption {
         /// The mirror.
         name: String,
     },
-    /// Hosts want the reservations of its namespace changed.
+    /// A host has requested a change to the namespace's reservations.
     Reservations {
         /// The mirror.
         name: String,
@@ -397,18 +398,18 @@ impl Event {
 /// Events since a position.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct EventBatch {
-    /// What happened, oldest first.
+    /// The events, oldest first.
     #[serde(default)]
     pub events: Vec<Event>,
-    /// The position to ask from next.
+    /// The position for the next request.
     pub next: u64,
-    /// Events between were lost: read the whole state.
+    /// Whether events were lost, in which case the caller must reread the full state.
     #[serde(default)]
     pub lost: bool,
 }
 
 impl Client {
-    /// What the data plane says about itself.
+    /// Returns information about the data-plane process.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -416,7 +417,7 @@ impl Client {
         self.call_as("addax_get_info", Value::Null, CALL_DEADLINE).await
     }
 
-    /// Limits what all rebuilds copy together, in bytes per second; 0 for no limit.
+    /// Sets the combined rate limit of all rebuilds, in bytes per second. 0 means no limit.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -425,7 +426,7 @@ impl Client {
         self.call("addax_set_rebuild_limit", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Makes a mirror.
+    /// Creates a mirror.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -436,7 +437,7 @@ impl Client {
         self.call(method, value, CALL_DEADLINE).await.map(drop)
     }
 
-    /// One mirror, if it is there.
+    /// Returns the state of a mirror, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -462,7 +463,7 @@ impl Client {
         self.call(method, params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Reads blocks of a meta area that no mirror uses yet.
+    /// Reads blocks of a metadata area that no mirror uses yet.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -478,7 +479,7 @@ impl Client {
         }
     }
 
-    /// Tells which instance of a replica the next session of its leg will find.
+    /// Sets the boot ID that the next session of a leg will see.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -487,7 +488,7 @@ impl Client {
         self.call("addax_mirror_set_boot_id", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Tells that all hosts which were attached before the mirror was made have detached.
+    /// Reports that all hosts that were attached before the mirror was created have detached.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -505,7 +506,7 @@ impl Client {
             .map(drop)
     }
 
-    /// Begins to compare all replicas, from a byte on.
+    /// Starts a scrub of all replicas at byte `position`.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -520,7 +521,7 @@ impl Client {
         self.call("addax_mirror_scrub_begin", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Takes a leg out.
+    /// Removes a leg.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -529,7 +530,7 @@ impl Client {
         self.call("addax_mirror_remove_leg", params, deadline).await.map(drop)
     }
 
-    /// Answers a swap. `outcome` is `committed`, `refused` or `unknown`; `config` is the record as it stands.
+    /// Reports the outcome of a membership update: `committed`, `refused` or `unknown`. `config` is the current record.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -547,10 +548,10 @@ impl Client {
         self.call("addax_mirror_complete_update", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Holds hosts back for a snapshot, at most so long; who is to take it now.
+    /// Pauses host I/O for at most `hold`, and returns the replicas that must take the snapshot.
     ///
     /// # Errors
-    /// See [`RpcError`]; one of the method means that there will be no such snapshot.
+    /// See [`RpcError`]. A method error means that the snapshot has failed.
     pub async fn addax_mirror_snapshot_begin(
         &self,
         name: &str,
@@ -563,10 +564,10 @@ impl Client {
         Ok(held.in_sync)
     }
 
-    /// These replicas have the snapshot; the version of the tree that names it.
+    /// Commits a snapshot that `replicas` have taken, and returns the new tree version.
     ///
     /// # Errors
-    /// See [`RpcError`]; one of the method other than "no such device" means that there will be no such snapshot.
+    /// See [`RpcError`]. A method error other than "no such device" means that the snapshot has failed.
     pub async fn addax_mirror_snapshot_commit(
         &self,
         name: &str,
@@ -579,7 +580,7 @@ impl Client {
         Ok(recorded.version)
     }
 
-    /// There will be no such snapshot.
+    /// Aborts a snapshot.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -588,10 +589,10 @@ impl Client {
         self.call("addax_mirror_snapshot_abort", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Keeps joiners and hosts out for a revert, at most so long; who is to prepare the head now.
+    /// Blocks rebuild targets and hosts for at most `within`, and returns the replicas that must prepare the head.
     ///
     /// # Errors
-    /// See [`RpcError`]; one of the method other than "no such device" means that the volume is not reverted.
+    /// See [`RpcError`]. A method error other than "no such device" means that the volume is not reverted.
     pub async fn addax_mirror_revert_begin(
         &self,
         name: &str,
@@ -605,10 +606,10 @@ impl Client {
         Ok(ready.in_sync)
     }
 
-    /// These replicas have prepared the head; the version of the tree that names it.
+    /// Commits a head that `replicas` have prepared, and returns the new tree version.
     ///
     /// # Errors
-    /// See [`RpcError`]; one of the method other than "no such device" means that the volume is not reverted.
+    /// See [`RpcError`]. A method error other than "no such device" means that the volume is not reverted.
     pub async fn addax_mirror_revert_commit(
         &self,
         name: &str,
@@ -621,7 +622,7 @@ impl Client {
         Ok(recorded.version)
     }
 
-    /// The volume is not to be reverted.
+    /// Aborts a revert.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -630,11 +631,11 @@ impl Client {
         self.call("addax_mirror_revert_abort", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Makes a mirror larger, whose members are named and have the room; hosts are held back at most so long before the record
-    /// is asked to change, and all may take `commit` more.
+    /// Expands a mirror. `replicas` lists the in-sync replicas, which must already be resized. Host I/O is paused for
+    /// at most `hold` before the membership update, which may take up to `commit`.
     ///
     /// # Errors
-    /// See [`RpcError`]; one of the method other than "no such device" means that the volume has its old size.
+    /// See [`RpcError`]. A method error other than "no such device" means that the volume has its old size.
     pub async fn addax_mirror_expand(
         &self,
         name: &str,
@@ -648,7 +649,7 @@ impl Client {
         self.call("addax_mirror_expand", params, hold + commit).await.map(drop)
     }
 
-    /// Closes a mirror in order; answered once the closing swap was answered.
+    /// Closes a mirror cleanly. Returns after the final membership update has completed.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -656,7 +657,7 @@ impl Client {
         self.call("addax_mirror_close", json!({"name": name}), deadline).await.map(drop)
     }
 
-    /// Deletes a mirror; absent is fine.
+    /// Deletes a mirror, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -667,7 +668,7 @@ impl Client {
         }
     }
 
-    /// Waits for events after a position, at most `wait`. Blocks this connection's answers: use one of its own.
+    /// Waits up to `wait` for events after a position. This blocks other responses, so use a dedicated connection.
     ///
     /// # Errors
     /// See [`RpcError`].

@@ -1,12 +1,13 @@
-//! One listing for all who ask at the same time.
+//! Coalesces concurrent list requests.
 //!
-//! A data plane with a thousand volumes needs milliseconds to list what it has. When each of them wants the list, as when a node
-//! starts, it would do nothing else. So a listing that began after somebody asked answers him, too.
+//! A data plane with a thousand volumes needs milliseconds to list its objects. If every volume requested the list
+//! separately, as when a node starts, it would do nothing else. One listing therefore serves every request that arrived
+//! before it started.
 //!
-//! *Invariants.* What is given back was begun after it was asked for: it knows everything that was done before. At most one
-//! listing of a kind is under way on a connection.
+//! *Invariants.* A returned list was started after the request, so it reflects all earlier changes. At most one listing
+//! of each kind is in flight on a connection.
 //!
-//! *When things fail.* An error goes to the one who asked the data plane; the next one asks it anew. Nobody waits for his turn
+//! *Failures.* Only the caller that made the RPC gets its error, and the next caller retries. No caller queues for
 //! longer than [`TURN_DEADLINE`].
 
 use std::collections::BTreeSet;
@@ -18,19 +19,19 @@ use tokio::time::timeout;
 
 use super::{Lvol, RpcError, TURN_DEADLINE};
 
-/// The lists of a connection that many want at once.
+/// The coalesced lists of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Looks {
     pub(super) controllers: Look<BTreeSet<String>>,
     pub(super) lvols: Look<Vec<Lvol>>,
 }
 
-/// One list.
+/// One coalesced list.
 #[derive(Debug)]
 pub(super) struct Look<T> {
-    /// Listings that were begun.
+    /// Number of listings started.
     begun: AtomicU64,
-    /// The latest one that has ended well, and its number. Held while one is under way: who waits for it wants the next one.
+    /// The latest successful listing and its number. The lock is held during a listing, so waiters get the next one.
     latest: Mutex<Option<(u64, Arc<T>)>>,
 }
 
@@ -41,7 +42,7 @@ impl<T> Default for Look<T> {
 }
 
 impl<T> Look<T> {
-    /// The list as it was at some time after this call.
+    /// Returns the list as of some time after this call started.
     pub(super) async fn get(&self, look: impl AsyncFnOnce() -> Result<T, RpcError>) -> Result<Arc<T>, RpcError> {
         let asked = self.begun.load(Ordering::Acquire);
         let turn = timeout(TURN_DEADLINE, self.latest.lock()).await;

@@ -1,29 +1,29 @@
-//! Framing of the JSON-RPC socket: JSON values one after the other, with or without white space between them.
+//! Framing of the JSON-RPC socket: consecutive JSON values, optionally separated by white space.
 //!
-//! *What it is.* An incremental scanner that finds where a top-level value ends, in one pass over the bytes however they
-//! arrive, and parses each complete value once.
+//! An incremental scanner finds the end of each top-level value in one pass, however the bytes are split, and parses
+//! each complete value once.
 //!
-//! *Invariants.* Only objects and arrays are values here (answers are never bare numbers). At most [`VALUE_BYTES_MAX`]
-//! bytes are kept.
+//! *Invariants.* Only objects and arrays are accepted, because responses are never bare scalars. At most
+//! [`VALUE_BYTES_MAX`] bytes are buffered.
 //!
-//! *When things fail.* The first error ends the stream: after it the place where the next value begins is unknown.
+//! *Failures.* The first error ends the stream, because the start of the next value is then unknown.
 
 use serde_json::Value;
 
-/// Largest answer: the bound of SPDK's own answer buffer (32 MiB).
+/// Maximum size of a response, equal to the limit of SPDK's response buffer (32 MiB).
 pub const VALUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The byte stream is not a sequence of JSON values.
 #[derive(Debug, thiserror::Error)]
 pub enum FramingError {
     /// A value is longer than [`VALUE_BYTES_MAX`].
-    #[error("an answer is longer than {VALUE_BYTES_MAX} bytes")]
+    #[error("a response is longer than {VALUE_BYTES_MAX} bytes")]
     TooLong,
     /// A byte that cannot begin a value.
-    #[error("byte {0:#04x} where '{{' or '[' should begin an answer")]
+    #[error("byte {0:#04x} where '{{' or '[' should begin a response")]
     Start(u8),
     /// The value is not JSON.
-    #[error("an answer is not JSON: {0}")]
+    #[error("a response is not JSON: {0}")]
     Json(#[from] serde_json::Error),
 }
 
@@ -38,12 +38,12 @@ pub struct Framer {
 }
 
 impl Framer {
-    /// A framer with nothing in it.
+    /// Creates an empty framer.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes bytes as they came.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
@@ -70,7 +70,7 @@ impl Framer {
         Ok(None)
     }
 
-    /// Accounts for one byte; true when it ends the value.
+    /// Scans one byte. Returns true if it ends the value.
     fn step(&mut self, byte: u8) -> bool {
         if self.in_string {
             match byte {

@@ -1,4 +1,5 @@
-//! Methods for limits and reservations, and for the frontends beside NVMe/TCP, typed. All can be repeated; errors are [`RpcError`].
+//! Typed RPC methods for QoS limits, reservations and node-local frontends. All are idempotent and fail with
+//! [`RpcError`].
 
 use std::time::Duration;
 
@@ -11,11 +12,11 @@ use uuid::Uuid;
 use super::lvol::absent_is_fine;
 use super::{CALL_DEADLINE, Client, RpcError};
 
-/// Deadline of a call that waits for I/O to end, or for the kernel to notice that a process has.
+/// Deadline of a call that waits for I/O to drain, or for the kernel to detect that a process has exited.
 const SETTLE_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Client {
-    /// Sets those limits of a device that SPDK has.
+    /// Sets the QoS limits that upstream SPDK supports.
     pub(crate) async fn bdev_set_qos_limit(&self, device: &str, limits: &pb::Limits) -> Result<(), RpcError> {
         let params = json!({"name": device, "rw_ios_per_sec": limits.iops, "rw_mbytes_per_sec": limits.mib_per_second,
             "r_mbytes_per_sec": limits.read_mib_per_second, "w_mbytes_per_sec": limits.write_mib_per_second});
@@ -32,7 +33,7 @@ impl Client {
         self.call("addax_set_qos", json!({"name": device, "limits": limits}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// The change of the reservations of a subsystem's first namespace that waits to be kept.
+    /// Returns the reservation change of a subsystem's first namespace that is waiting to be persisted.
     pub(crate) async fn proposed_reservations(&self, nqn: &str) -> Result<Option<Reservations>, RpcError> {
         #[derive(Deserialize)]
         struct Answer {
@@ -44,13 +45,13 @@ impl Client {
         }
     }
 
-    /// Says that it is kept.
+    /// Confirms that a reservation change has been persisted.
     pub(crate) async fn addax_nvmf_confirm_reservations(&self, nqn: &str, kept: &Reservations) -> Result<(), RpcError> {
         let params = json!({"nqn": nqn, "nsid": 1, "kept": kept});
         self.call("addax_nvmf_confirm_reservations", params, SETTLE_DEADLINE).await.map(drop)
     }
 
-    /// Makes a device the only export of a socket, unless it is.
+    /// Exports a device as the only NBD export of a socket, unless the export exists.
     pub(crate) async fn ensure_nbd_export(&self, socket: &str, device: &str) -> Result<(), RpcError> {
         let exports: Vec<Value> = self.call_as("addax_nbd_get_exports", Value::Null, CALL_DEADLINE).await?;
         if exports.iter().any(|export| export["address"] == socket) {
@@ -61,12 +62,12 @@ impl Client {
             .map(drop)
     }
 
-    /// Ends that export and its connections.
+    /// Removes an NBD export and closes its connections.
     pub(crate) async fn addax_nbd_remove_export(&self, socket: &str) -> Result<(), RpcError> {
         absent_is_fine(self.call("addax_nbd_remove_export", json!({"address": socket}), SETTLE_DEADLINE).await)
     }
 
-    /// Makes a device a disk of the kernel, or takes up the one that waits for it; its path.
+    /// Exposes a device through ublk, reusing a kernel device that is waiting for it. Returns the device path.
     pub(crate) async fn addax_ublk_attach_disk(&self, device: &str) -> Result<String, RpcError> {
         #[derive(Deserialize)]
         struct Disk {
@@ -76,19 +77,19 @@ impl Client {
         Ok(disk.ublk_device)
     }
 
-    /// Removes the kernel's disk of the device with that UUID.
+    /// Removes the ublk device of the bdev with that UUID.
     pub(crate) async fn addax_ublk_detach_disk(&self, device: Uuid) -> Result<(), RpcError> {
         self.call("addax_ublk_detach_disk", json!({"uuid": device}), SETTLE_DEADLINE).await.map(drop)
     }
 
-    /// Serves a device at a vhost-user socket, or goes on with it there.
+    /// Starts or resumes serving a device on a vhost-user socket.
     pub(crate) async fn addax_vhost_attach_controller(&self, socket: &str, device: &str) -> Result<(), RpcError> {
         self.call("addax_vhost_attach_controller", json!({"ctrlr": socket, "dev_name": device}), SETTLE_DEADLINE)
             .await
             .map(drop)
     }
 
-    /// Hangs up there, and removes the socket.
+    /// Closes the vhost-user connection and removes the socket.
     pub(crate) async fn addax_vhost_detach_controller(&self, socket: &str) -> Result<(), RpcError> {
         self.call("addax_vhost_detach_controller", json!({"ctrlr": socket}), SETTLE_DEADLINE).await.map(drop)
     }

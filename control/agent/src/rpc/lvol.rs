@@ -1,11 +1,12 @@
-//! Disks of a data plane: base devices, lvstores and lvols, typed.
+//! Typed RPC methods for base bdevs, lvstores and lvols.
 //!
-//! *What it is.* SPDK's `bdev_lvol_*` family and what carries it, as far as the agent uses it; a stock `spdk_tgt` and
-//! `addax-engine` are driven alike.
+//! This module covers the parts of SPDK's `bdev_lvol_*` family and its base devices that the agent uses, on both
+//! upstream `spdk_tgt` and `addax-engine`.
 //!
-//! *Invariants.* Lists are read whole and searched here. Nothing here decides what may be made or removed.
+//! *Invariants.* Lists are fetched in full and searched here. This module does not decide what may be created or
+//! deleted.
 //!
-//! *When things fail.* [`RpcError`]; nothing is retried here.
+//! *Failures.* [`RpcError`]. This module never retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,9 +17,9 @@ use uuid::Uuid;
 
 use super::{CALL_DEADLINE, Client, RpcError, code};
 
-/// Deadline of making an lvstore: a large device is cleared first.
+/// Deadline of creating an lvstore, which first clears a possibly large device.
 const FORMAT_DEADLINE: Duration = Duration::from_secs(180);
-/// Deadline of what reads or frees many clusters: examining a device, deleting an lvol, closing a device.
+/// Deadline of calls that read or free many clusters: examining a device, deleting an lvol, or closing a device.
 const SLOW_DEADLINE: Duration = Duration::from_secs(60);
 
 /// An lvstore.
@@ -28,13 +29,13 @@ pub struct Lvstore {
     pub uuid: Uuid,
     /// Its name.
     pub name: String,
-    /// The device that it is on.
+    /// Name of the base bdev.
     pub base_bdev: String,
-    /// Clusters that lvols can take.
+    /// Number of clusters available for data.
     pub total_data_clusters: u64,
-    /// Clusters that no lvol has.
+    /// Number of unallocated clusters.
     pub free_clusters: u64,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_size: u64,
 }
 
@@ -54,20 +55,20 @@ pub struct Lvol {
     /// Whether it is a snapshot.
     #[serde(default)]
     pub is_snapshot: bool,
-    /// Clusters that are its own.
+    /// Number of clusters allocated to this lvol.
     #[serde(default)]
     pub num_allocated_clusters: u64,
     lvs: LvolStore,
 }
 
-/// An lvstore to make.
+/// Parameters of a new lvstore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewLvstore<'a> {
-    /// The device, which holds nothing.
+    /// The base bdev, which must be empty.
     pub base_bdev: &'a str,
     /// Its name.
     pub name: &'a str,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_bytes: u64,
     /// Pages of metadata for every hundred clusters.
     pub md_pages_per_100_clusters: u32,
@@ -80,45 +81,45 @@ pub struct NewLvstore<'a> {
 pub struct DifferencePart {
     /// The snapshot.
     pub lvol_name: String,
-    /// What the device holds already; all that the snapshot holds is copied without one.
+    /// The base snapshot that the device already has. Without one, the whole snapshot is copied.
     pub base_name: Option<String>,
     /// The device.
     pub bdev_name: String,
-    /// Where to go on.
+    /// First cluster to copy.
     pub first_cluster: u64,
-    /// Clusters to copy at most.
+    /// Maximum number of clusters to copy.
     pub max_clusters: u64,
 }
 
-/// Where a part of a snapshot may differ from another one.
+/// One batch of the clusters in which a snapshot may differ from another.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Difference {
-    /// Where to go on.
+    /// Cluster at which to continue.
     pub next_cluster: u64,
-    /// Clusters in all.
+    /// Total number of clusters.
     pub clusters: u64,
-    /// In ascending order.
+    /// The differing clusters, in ascending order.
     pub differing_clusters: Vec<u64>,
 }
 
-/// What was copied of a snapshot.
+/// Result of copying one part of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct CopiedPart {
-    /// Where to go on.
+    /// Cluster at which to continue.
     pub next_cluster: u64,
-    /// Clusters in all.
+    /// Total number of clusters.
     pub clusters: u64,
     /// Clusters that were copied.
     pub copied_clusters: u64,
 }
 
-/// The neighbours of an lvol in its chain, by name.
+/// The parent and children of an lvol, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Kin {
-    /// The snapshot that it grew out of.
+    /// The parent snapshot.
     pub base_snapshot: Option<String>,
-    /// What grows out of it.
+    /// The children.
     pub clones: Vec<String>,
     /// Whether its parent is a device outside the lvstore.
     pub esnap_clone: bool,
@@ -128,7 +129,7 @@ pub struct Kin {
 }
 
 impl Client {
-    /// Copies a part of what makes a snapshot differ from another one. Only `addax-engine` can.
+    /// Copies one part of the difference between two snapshots. Requires `addax-engine`.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -143,7 +144,8 @@ impl Client {
         self.call_as(method, value, deadline).await
     }
 
-    /// Where a snapshot may differ from `base`, or from zeroes, from a cluster on. Only `addax-engine` can tell.
+    /// Lists the clusters from `first` in which a snapshot may differ from `base`, or from zeroes. Requires
+    /// `addax-engine`.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -157,8 +159,8 @@ impl Client {
         self.call_as("addax_lvol_get_difference", params, CALL_DEADLINE).await
     }
 
-    /// Puts a snapshot beneath an lvol, which goes on to read as it did, and copies so many clusters for that at most; how many
-    /// are left, 0 when it is done. Only `addax-engine` can.
+    /// Rebases an lvol onto a snapshot without changing its data, copying at most `max_clusters`. Returns the number of
+    /// clusters left, which is 0 when done. Requires `addax-engine`.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -171,7 +173,7 @@ impl Client {
         self.call_as::<Left>("addax_lvol_rebase", params, CALL_DEADLINE).await.map(|left| left.clusters_left)
     }
 
-    /// What an lvol, which is there, grew out of, and what grows out of it.
+    /// Returns the parent and children of an existing lvol.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -218,7 +220,7 @@ impl Client {
         self.call(method, json!({"old_name": lvol, "new_name": name}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// Opens a file or block device as the base of a disk. Holes of the file are made when clusters are freed.
+    /// Opens a file or block device as the base bdev of a disk. Freeing clusters punches holes in a file.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -226,13 +228,13 @@ impl Client {
         let mut params = json!({"name": name, "filename": path, "block_size": block_size});
         let method = if uring { "bdev_uring_create" } else { "bdev_aio_create" };
         if !uring {
-            // Otherwise it can neither free nor zero, and clusters that are used again show what they held.
+            // Without this, the bdev can neither unmap nor zero, and reused clusters would expose old data.
             params["fallocate"] = json!(true);
         }
         self.call(method, params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Closes the base of a disk, and with it the lvstore on it; absent is fine.
+    /// Closes the base bdev of a disk and its lvstore, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -241,7 +243,7 @@ impl Client {
         absent_is_fine(self.call(method, json!({"name": name}), SLOW_DEADLINE).await)
     }
 
-    /// Looks for lvstores on a device, and from now on whenever it is there. Nothing is to do where every device is looked at.
+    /// Examines a device for lvstores, now and whenever it reappears. Does nothing if automatic examination is enabled.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -254,7 +256,7 @@ impl Client {
         }
     }
 
-    /// Ends when all devices that are there have been examined, so that their lvstores are open.
+    /// Waits until all existing devices have been examined and their lvstores are open.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -278,7 +280,7 @@ impl Client {
         self.call_as("bdev_lvol_get_lvstores", Value::Null, CALL_DEADLINE).await
     }
 
-    /// Makes an lvstore; its UUID.
+    /// Creates an lvstore and returns its UUID.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -331,7 +333,7 @@ impl Client {
         Ok(all.iter().filter(|lvol| lvol.lvs.uuid == *store).cloned().collect())
     }
 
-    /// Makes an lvol that takes clusters when they are written; its UUID.
+    /// Creates a thin-provisioned lvol and returns its UUID.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -348,7 +350,7 @@ impl Client {
         self.call("addax_lvol_preallocate", json!({"name": lvol, "bytes": bytes}), SLOW_DEADLINE).await.map(drop)
     }
 
-    /// Makes what an lvol holds a snapshot of that name, and the lvol a clone of it; the snapshot's UUID.
+    /// Takes a snapshot of an lvol, which becomes a clone of it. Returns the snapshot's UUID.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -356,7 +358,7 @@ impl Client {
         self.call_as("bdev_lvol_snapshot", json!({"lvol_name": lvol, "snapshot_name": name}), CALL_DEADLINE).await
     }
 
-    /// Makes a clone of a snapshot; its UUID.
+    /// Clones a snapshot and returns the clone's UUID.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -364,7 +366,7 @@ impl Client {
         self.call_as("bdev_lvol_clone", json!({"snapshot_name": snapshot, "clone_name": name}), CALL_DEADLINE).await
     }
 
-    /// Makes an lvol larger.
+    /// Expands an lvol.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -372,7 +374,7 @@ impl Client {
         self.call("bdev_lvol_resize", json!({"name": lvol, "size_in_mib": size_mib}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// Deletes an lvol with its data; absent is fine.
+    /// Deletes an lvol and its data, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].

@@ -1,14 +1,14 @@
-//! The data plane's JSON-RPC socket: the only way in which the agent drives a data plane.
+//! Client for the data plane's JSON-RPC socket, the agent's only means of controlling a data plane.
 //!
-//! *What it is.* One connection carries many calls at a time; answers are matched by `id`, because asynchronous methods
-//! answer late. [`Client`] is a cheap handle; two tasks own the two halves of the socket.
+//! One connection carries many concurrent calls. Responses are matched by `id`, because asynchronous methods complete
+//! out of order. [`Client`] is a cheap handle, and two tasks own the two halves of the socket.
 //!
 //! *Invariants.* Every call has a deadline. At most [`CALLS_MAX`] calls are in flight on a connection. A client never
-//! reconnects: once its connection is gone, every call fails with [`RpcError::Disconnected`] and the supervisor decides
-//! what the new process is. So an answer can never come from another process than the one the caller looked at.
+//! reconnects: once its connection is closed, every call fails with [`RpcError::Disconnected`], and the supervisor
+//! identifies the new process. A response therefore always comes from the process that the caller expects.
 //!
-//! *When things fail.* [`RpcError::Timeout`] and [`RpcError::Disconnected`] mean that the outcome is unknown; callers
-//! read the state before they repeat anything. [`RpcError::Method`] is the data plane's own answer.
+//! *Failures.* After [`RpcError::Timeout`] or [`RpcError::Disconnected`], the outcome is unknown, and callers read the
+//! state before they retry. [`RpcError::Method`] is an error returned by the data plane.
 
 mod addax;
 mod coalesce;
@@ -43,53 +43,54 @@ use tokio_util::sync::CancellationToken;
 
 use self::coalesce::Looks;
 
-/// Calls in flight on one connection. The socket's own buffer takes 256 KiB of requests; ours are below 4 KiB, except large labels.
+/// Maximum number of calls in flight on one connection. The socket buffers 256 KiB of requests, and requests are below
+/// 4 KiB except for large labels.
 pub const CALLS_MAX: usize = 32;
-/// Deadline of calls that only read or make objects.
+/// Deadline of calls that only read or create objects.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a call may wait until fewer than [`CALLS_MAX`] others are in flight. Each of them has a deadline.
 pub const TURN_DEADLINE: Duration = Duration::from_secs(60);
 /// Deadline of connecting to the socket.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Why a call has no result.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RpcError {
-    /// The socket does not take connections.
+    /// The socket does not accept connections.
     #[error("cannot connect to the data plane's socket {path}: {source}")]
     Connect {
         /// The socket.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The connection ended before the answer came.
+    /// The connection closed before the response arrived.
     #[error("{method}: the data plane closed its socket")]
     Disconnected {
         /// The method called.
         method: String,
     },
-    /// No answer in time.
-    #[error("{method}: no answer from the data plane within {after:?}")]
+    /// The call timed out.
+    #[error("{method}: no response from the data plane within {after:?}")]
     Timeout {
         /// The method called.
         method: String,
         /// The deadline that passed.
         after: Duration,
     },
-    /// The data plane refused or failed.
+    /// The data plane returned an error.
     #[error("{method}: {message} (code {code})")]
     Method {
         /// The method called.
         method: String,
         /// JSON-RPC code, or a negated errno.
         code: i64,
-        /// The data plane's words.
+        /// The data plane's error message.
         message: String,
     },
-    /// The answer has another shape than the method's.
-    #[error("{method}: unexpected answer: {reason}")]
+    /// The response does not have the expected format.
+    #[error("{method}: unexpected response: {reason}")]
     Answer {
         /// The method called.
         method: String,
@@ -113,7 +114,7 @@ pub mod code {
 }
 
 impl RpcError {
-    /// The code of the data plane's own answer.
+    /// Returns the error code from the data plane, if any.
     pub fn code(&self) -> Option<i64> {
         match self {
             Self::Method { code, .. } => Some(*code),
@@ -121,7 +122,7 @@ impl RpcError {
         }
     }
 
-    /// Whether there is an object of the name that the call is to make. Some methods say so in words alone.
+    /// Returns whether the object to create already exists. Some methods report this only in the message.
     pub fn is_there_already(&self) -> bool {
         match self {
             Self::Method { code: code::EXISTS, .. } => true,
@@ -135,12 +136,12 @@ impl RpcError {
         matches!(self, Self::Method { message, .. } if message.contains("No space left"))
     }
 
-    /// Whether something else is being done with the object.
+    /// Returns whether the object is busy with another operation.
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Method { message, .. } if message.contains("busy"))
     }
 
-    /// Whether the object that the call names is not there.
+    /// Returns whether the object does not exist.
     pub fn is_not_found(&self) -> bool {
         match self {
             Self::Method { code: code::NO_DEVICE, .. } => true,
@@ -181,7 +182,7 @@ impl Client {
         Ok(Self::over(stream))
     }
 
-    /// Speaks over a connection that is already there.
+    /// Creates a client on an existing connection.
     pub fn over(stream: UnixStream) -> Self {
         let (read, write) = stream.into_split();
         let (requests, queue) = mpsc::channel(CALLS_MAX);
@@ -198,7 +199,7 @@ impl Client {
         client
     }
 
-    /// Ends when the connection is gone.
+    /// Waits until the connection is closed.
     pub async fn closed(&self) {
         self.closed.cancelled().await;
     }
@@ -208,8 +209,8 @@ impl Client {
         self.closed.is_cancelled()
     }
 
-    /// Calls a method and waits at most `deadline` for its result, from when its turn has come, which may take
-    /// [`TURN_DEADLINE`]. `params` of `Null` are left out.
+    /// Calls a method and waits at most `deadline` for its result. The deadline starts when the call is sent, after
+    /// queuing for up to [`TURN_DEADLINE`]. `params` is omitted if it is `Null`.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -255,7 +256,7 @@ impl Client {
     }
 }
 
-/// Takes a call's entry away however the call ends, so that abandoned calls leave nothing behind.
+/// Removes a call's waiter on drop, so that cancelled calls leave nothing behind.
 struct Forget<'a> {
     waiters: &'a Waiters,
     id: u64,
@@ -312,7 +313,7 @@ async fn read_answers(mut read: OwnedReadHalf, waiters: Waiters, closed: Cancell
         }
         framer.push(&chunk[..count]);
         if let Err(error) = deliver_all(&mut framer, &waiters) {
-            tracing::warn!(%error, "the data plane's socket is out of step; closing it");
+            tracing::warn!(%error, "invalid data on the data plane's socket; closing it");
             break;
         }
     }
@@ -323,7 +324,7 @@ async fn read_answers(mut read: OwnedReadHalf, waiters: Waiters, closed: Cancell
 fn deliver_all(framer: &mut Framer, waiters: &Waiters) -> Result<(), FramingError> {
     while let Some(mut value) = framer.next_value()? {
         let Some(id) = value.get("id").and_then(Value::as_u64) else {
-            tracing::warn!(answer = %value, "the data plane answered without an id");
+            tracing::warn!(answer = %value, "the data plane sent a response without an id");
             continue;
         };
         let answer = match value.get("error") {
@@ -333,7 +334,7 @@ fn deliver_all(framer: &mut Framer, waiters: &Waiters) -> Result<(), FramingErro
             )),
             None => Ok(value.get_mut("result").map(Value::take).unwrap_or_default()),
         };
-        // Nobody waits when the call's deadline has passed.
+        // There is no waiter if the call has timed out.
         if let Some(waiter) = lock(waiters).remove(&id) {
             let _ = waiter.send(answer);
         }

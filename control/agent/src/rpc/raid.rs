@@ -1,10 +1,10 @@
-//! SPDK's own mirror, `raid1`, and the null devices that hold its free places, typed.
+//! Typed RPC methods for SPDK's `raid1`, and for the null devices that fill its spare slots.
 //!
-//! *What it is.* The calls of `bdev_raid_*` that an engine on a stock `spdk_tgt` is made of.
+//! An engine on upstream `spdk_tgt` is built from these `bdev_raid_*` calls.
 //!
-//! *Invariants.* A base device that was lost is listed without a name: the array has forgotten it.
+//! *Invariants.* A lost base device is listed without a name, because the array has dropped it.
 //!
-//! *When things fail.* [`RpcError`]; nothing is retried here.
+//! *Failures.* [`RpcError`]. This module never retries.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -29,19 +29,19 @@ struct Base {
     is_configured: bool,
 }
 
-/// How far a rebuild is.
+/// Progress of a rebuild.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct RaidProgress {
     /// Blocks done.
     pub blocks: u64,
 }
 
-/// What runs on an array.
+/// A background process of an array.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct RaidProcess {
-    /// The base device that is rebuilt.
+    /// The base device being rebuilt.
     pub target: String,
-    /// How far.
+    /// Progress of the rebuild.
     pub progress: RaidProgress,
 }
 
@@ -53,7 +53,7 @@ pub struct RaidBdev {
     /// `online`, `configuring` or `offline`.
     pub state: String,
     base_bdevs_list: Vec<Base>,
-    /// The rebuild that runs.
+    /// The running rebuild.
     #[serde(default)]
     pub process: Option<RaidProcess>,
 }
@@ -81,7 +81,7 @@ impl Client {
         all.into_iter().map(read).collect()
     }
 
-    /// The array of that name, if it is there.
+    /// Returns the named array, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -89,7 +89,7 @@ impl Client {
         Ok(self.bdev_raid_get_bdevs().await?.into_iter().find(|raid| raid.name == name))
     }
 
-    /// Makes a `raid1` without a superblock.
+    /// Creates a `raid1` without a superblock.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -99,7 +99,7 @@ impl Client {
         self.call("bdev_raid_create", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Deletes an array; absent is fine.
+    /// Deletes an array, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -107,7 +107,7 @@ impl Client {
         absent_is_fine(self.call("bdev_raid_delete", json!({"name": name}), CALL_DEADLINE).await)
     }
 
-    /// Adds a base device in a free place; its rebuild begins.
+    /// Adds a base device to a free slot, which starts its rebuild.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -116,7 +116,7 @@ impl Client {
         self.call("bdev_raid_add_base_bdev", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Takes a base device out.
+    /// Removes a base device.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -124,20 +124,20 @@ impl Client {
         absent_is_fine(self.call("bdev_raid_remove_base_bdev", json!({"name": base}), CALL_DEADLINE).await)
     }
 
-    /// Bytes that were written to a device, with success, since it is there.
+    /// Returns the bytes successfully written to a device since it was created.
     ///
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_bytes_written(&self, name: &str) -> Result<u64, RpcError> {
         let method = "bdev_get_iostat";
-        // Of all devices: how one is named differs from version to version.
+        // Query all devices, because the parameter that selects one differs between versions.
         let stats: IoStats = self.call_as(method, Value::Null, CALL_DEADLINE).await?;
         let found = stats.bdevs.into_iter().find(|stat| stat.name == name);
-        let missing = || RpcError::Answer { method: method.to_owned(), reason: format!("nothing about {name}") };
+        let missing = || RpcError::Answer { method: method.to_owned(), reason: format!("no statistics for {name}") };
         found.map(|stat| stat.bytes_written).ok_or_else(missing)
     }
 
-    /// Makes a device that holds nothing.
+    /// Creates a null device.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -146,7 +146,7 @@ impl Client {
         self.call("bdev_null_create", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Deletes a device that holds nothing; absent is fine.
+    /// Deletes a null device, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -154,7 +154,7 @@ impl Client {
         absent_is_fine(self.call("bdev_null_delete", json!({"name": name}), CALL_DEADLINE).await)
     }
 
-    /// Ends the session of a controller, if there is one, and begins another.
+    /// Resets a controller, which replaces its session with a new one.
     ///
     /// # Errors
     /// See [`RpcError`].

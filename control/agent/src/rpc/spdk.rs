@@ -1,11 +1,12 @@
-//! SPDK's own methods, as far as the agent uses them, typed.
+//! Typed wrappers for the SPDK RPC methods that the agent uses.
 //!
-//! *What it is.* One function per method, named like it. Parameters and results have the shapes that SPDK gives them,
-//! so a stock `spdk_tgt` and `addax-engine` are driven alike.
+//! Each function is named after its method. Parameters and results follow SPDK's formats, so upstream `spdk_tgt` and
+//! `addax-engine` are controlled in the same way.
 //!
-//! *Invariants.* `find_*` read lists and look for themselves: SPDK's error texts for absent objects differ by family.
+//! *Invariants.* The `find_*` functions return `None` for a missing object, hiding SPDK's error messages, which differ
+//! between method families.
 //!
-//! *When things fail.* [`RpcError`]; nothing is retried here.
+//! *Failures.* [`RpcError`]. This module never retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,17 +19,17 @@ use serde_json::{Value, json};
 use super::lvol::absent_is_fine;
 use super::{CALL_DEADLINE, Client, RpcError, code};
 
-/// Slack over a timeout that the data plane keeps itself, so that its own answer comes first.
+/// Margin added to a timeout that the data plane enforces, so that its own response arrives first.
 const SLACK: Duration = Duration::from_secs(2);
 
-/// Subsystems that a stock data plane has room for: one for each volume and for each replica of a node.
+/// Maximum number of subsystems on upstream SPDK. A node needs one per volume and one per replica.
 const SUBSYSTEMS: u32 = 1 << 14;
 
-/// DH groups of connections to replicas. An exchange protects keys that can be guessed, which these cannot; it would cost every
-/// queue a tenth of a second, while hosts wait.
+/// DH groups for connections to replicas. A DH exchange protects guessable keys, and these keys are random. It would
+/// cost 0.1 s per queue while host I/O waits.
 const LEG_GROUPS: [&str; 1] = ["null"];
 
-/// Deadline of the start of a data plane's parts.
+/// Deadline of initializing a data plane's subsystems.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
 /// A block device.
@@ -38,7 +39,7 @@ pub struct Bdev {
     pub name: String,
     /// Its kind.
     pub product_name: String,
-    /// Bytes of a block.
+    /// Block size in bytes.
     pub block_size: u32,
     /// Blocks.
     pub num_blocks: u64,
@@ -95,17 +96,17 @@ pub struct Namespace {
     pub uuid: String,
 }
 
-/// Whether hosts are to use a path.
+/// ANA state of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PathUse {
-    /// They are.
+    /// Hosts should use the path.
     Optimized,
-    /// They keep their commands for other paths, or until this one may be used again.
+    /// Hosts use other paths, or queue their commands until this one is accessible again.
     Inaccessible,
 }
 
-/// A subsystem that is to be made.
+/// Parameters of a new subsystem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewSubsystem<'a> {
     /// Its NQN.
@@ -114,9 +115,9 @@ pub struct NewSubsystem<'a> {
     pub serial: &'a str,
     /// Model, the same on every path.
     pub model: &'a str,
-    /// Highest number of a namespace.
+    /// Highest namespace ID.
     pub max_namespaces: u32,
-    /// Controller numbers of one of several paths, which reports ANA states; none for a subsystem that has no other path.
+    /// Controller ID range of a multipath subsystem, which reports ANA states. `None` for a single-path subsystem.
     pub path: Option<std::ops::RangeInclusive<u16>>,
 }
 
@@ -184,13 +185,13 @@ pub struct AttachParams {
     pub subnqn: String,
     /// Host NQN to connect as.
     pub hostnqn: String,
-    /// Seconds until a lost controller is given up; -1 never, 0 at once.
+    /// Seconds until a lost controller is deleted. -1 means never, and 0 means immediately.
     pub ctrlr_loss_timeout_sec: i32,
     /// Seconds between attempts to reconnect.
     pub reconnect_delay_sec: u32,
-    /// Seconds until I/O fails while the connection is lost; 0: not before the controller is given up.
+    /// Seconds until I/O fails while the connection is lost. With 0, I/O waits until the controller is deleted.
     pub fast_io_fail_timeout_sec: u32,
-    /// Only `addax-engine` knows it: I/O of a lost connection is failed at once and never sent again by itself.
+    /// Fail the I/O of a lost connection immediately and never replay it. Requires `addax-engine`.
     #[serde(skip_serializing_if = "is_false")]
     pub addax_no_replay: bool,
 }
@@ -213,7 +214,7 @@ impl Client {
         self.call_as("rpc_get_methods", Value::Null, CALL_DEADLINE).await
     }
 
-    /// The names of the methods that can be called in the phase in which it is.
+    /// Returns the methods that can be called in the current phase.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -221,10 +222,11 @@ impl Client {
         self.call_as("rpc_get_methods", json!({"current": true}), CALL_DEADLINE).await
     }
 
-    /// What a stock data plane must be told before it starts. By itself it looks into every device for an lvstore or an
-    /// array, those with the data of guests among them, who may write one there. And it sends the writes of a lost
-    /// connection again over the next one, when an earlier copy of them may still be on its way. It also drops the flushes
-    /// that it should send to replicas (rule 28).
+    /// Sets the options that upstream SPDK needs before it starts.
+    ///
+    /// By default, it examines every device for lvstores and arrays, including volumes to which a guest could write
+    /// such metadata. It replays the writes of a lost connection while the originals may still be in flight. It also
+    /// drops the flushes that it should send to replicas (rule 28).
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -238,7 +240,7 @@ impl Client {
             Err(RpcError::Method { .. }) => self.call("bdev_nvme_set_options", initiator, CALL_DEADLINE).await?,
             result => result?,
         };
-        // By itself it has room for 1024. It takes the number once, so a refusal says that it was told before.
+        // The default limit is 1024. It can be set only once, so an error means that it was already set.
         let room = json!({"max_subsystems": SUBSYSTEMS});
         match self.call("nvmf_set_max_subsystems", room, CALL_DEADLINE).await {
             Ok(_) | Err(RpcError::Method { .. }) => Ok(()),
@@ -246,7 +248,7 @@ impl Client {
         }
     }
 
-    /// What the bundled data plane is told before it starts.
+    /// Sets the options that the bundled data plane needs before it starts.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -254,7 +256,7 @@ impl Client {
         self.call("bdev_nvme_set_options", json!({"dhchap_dhgroups": LEG_GROUPS}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// Whether it has the options of [`Self::set_stock_options`]; of one that does not tell, no.
+    /// Returns whether the options of [`Self::set_stock_options`] are set. Unreported options count as unset.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -270,7 +272,7 @@ impl Client {
             && option("bdev_nvme_set_options", "enable_flush") == json!(true))
     }
 
-    /// Ends the phase in which options are set; answered when the runtime phase is reached.
+    /// Ends the startup phase, in which options are set, and waits for the runtime phase.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -278,7 +280,7 @@ impl Client {
         self.call("framework_start_init", Value::Null, START_DEADLINE).await.map(drop)
     }
 
-    /// The version text. With `deadline` it is the sign of life that the supervisor asks for.
+    /// Returns the version string. The supervisor uses this call as a liveness probe.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -287,7 +289,7 @@ impl Client {
         Ok(version.version)
     }
 
-    /// Ends when the data plane has reached its runtime state.
+    /// Waits until the data plane has reached its runtime phase.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -295,10 +297,10 @@ impl Client {
         self.call("framework_wait_init", Value::Null, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Makes the data plane stop itself in order.
+    /// Shuts the data plane down gracefully.
     ///
     /// # Errors
-    /// See [`RpcError`]; that it closes the connection instead of answering is no error.
+    /// See [`RpcError`]. A connection that closes without a response is not an error.
     pub async fn spdk_kill_instance(&self, signal: &str) -> Result<(), RpcError> {
         match self.call("spdk_kill_instance", json!({"sig_name": signal}), CALL_DEADLINE).await {
             Ok(_) | Err(RpcError::Disconnected { .. }) => Ok(()),
@@ -319,7 +321,7 @@ impl Client {
         self.call("nvmf_create_transport", json!({"trtype": "TCP"}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// The device of that name, if it is there.
+    /// Returns the named bdev, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -332,7 +334,7 @@ impl Client {
         }
     }
 
-    /// Bytes of every device, by name.
+    /// Returns the size of every bdev in bytes, by name.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -341,7 +343,7 @@ impl Client {
         Ok(all.into_iter().map(|bdev| (bdev.name.clone(), bdev.size())).collect())
     }
 
-    /// The subsystem of that NQN, if it is there.
+    /// Returns the subsystem with that NQN, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -363,7 +365,7 @@ impl Client {
         self.call_as("nvmf_get_subsystems", Value::Null, CALL_DEADLINE).await
     }
 
-    /// Makes a subsystem that lets nobody in yet.
+    /// Creates a subsystem with an empty allow-list.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -378,7 +380,7 @@ impl Client {
         self.call("nvmf_create_subsystem", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Deletes a subsystem with all its sessions; absent is fine.
+    /// Deletes a subsystem and its sessions, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -401,7 +403,7 @@ impl Client {
         self.add_namespace(nqn, nsid, bdev, uuid, None).await
     }
 
-    /// The same, with reservations that the caller keeps; only `addax-engine` knows these.
+    /// Adds a namespace with reservations that the caller persists. Reservations require `addax-engine`.
     pub(crate) async fn add_namespace(
         &self,
         nqn: &str,
@@ -428,7 +430,7 @@ impl Client {
         self.call("nvmf_subsystem_add_listener", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Says whether hosts are to use the path by a listener of a subsystem that reports ANA states.
+    /// Sets the ANA state of a subsystem's listener.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -442,7 +444,7 @@ impl Client {
         self.call("nvmf_subsystem_listener_set_ana_state", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Takes a host from the allow-list and waits until its sessions are drained, at most `drain`.
+    /// Removes a host from the allow-list and waits up to `drain` for its sessions to drain.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -470,7 +472,7 @@ impl Client {
         Ok(qpairs.into_iter().map(|qpair| qpair.hostnqn).collect())
     }
 
-    /// Ends a connection to a remote subsystem; absent is fine.
+    /// Closes a connection to a remote subsystem, if it exists.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -478,7 +480,7 @@ impl Client {
         absent_is_fine(self.call("bdev_nvme_detach_controller", json!({"name": name}), CALL_DEADLINE).await)
     }
 
-    /// Whether a controller has lost its target, by each of its paths; one that is not attached has not.
+    /// Returns whether a controller has lost all paths to its target. Returns false if it is not attached.
     ///
     /// # Errors
     /// See [`RpcError`].

@@ -1,11 +1,12 @@
-//! The gRPC services of `addax.engine.v1`, as the proto file describes them.
+//! The gRPC services of `addax.engine.v1`, as described in the proto file.
 //!
-//! *What it is.* Thin: requests go to [`Replicas`] and [`Engines`], answers come from them and from the [`Hub`].
+//! This thin layer forwards requests to [`Replicas`] and [`Engines`], and returns their responses or state from the
+//! [`Hub`].
 //!
-//! *Invariants.* The mapping of errors to gRPC codes is in `status` and nowhere else. A watcher is told the whole state,
-//! then `synced`, then changes; its buffer here is [`WATCH_BUFFER`] messages, and a slow one slows only itself.
+//! *Invariants.* Only `status` maps errors to gRPC codes. A watcher receives the full state, then `synced`, then
+//! changes. It has a buffer of [`WATCH_BUFFER`] messages, and a slow watcher delays only itself.
 //!
-//! *When things fail.* A watcher that is too far behind gets `OUT_OF_RANGE` and watches again.
+//! *Failures.* A watcher that falls too far behind gets `OUT_OF_RANGE` and must restart its watch.
 
 pub(crate) mod authorize;
 mod declarations;
@@ -37,12 +38,12 @@ use crate::supervise::images::Images;
 pub use declarations::Declarations;
 use status::to_status;
 
-/// Messages that wait for one watcher.
+/// Maximum number of queued messages per watcher.
 const WATCH_BUFFER: usize = 64;
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// What the services need.
+/// State shared by the gRPC services.
 #[derive(Clone, Debug)]
 pub struct Services {
     /// The disks.
@@ -51,13 +52,13 @@ pub struct Services {
     pub replicas: Replicas,
     /// The engines.
     pub engines: Engines,
-    /// What is there.
+    /// The current state of all objects.
     pub hub: Hub,
-    /// Bytes per second that the data plane's rebuilds are to keep to; 0 for any.
+    /// Rebuild rate limit of the data plane, in bytes per second. 0 means no limit.
     pub rebuild_limit: watch::Sender<u64>,
-    /// The programs that data planes can be.
+    /// The engine images on this node.
     pub images: Images,
-    /// Where they are.
+    /// Location of the data planes, for diagnostics.
     pub whereabouts: Whereabouts,
     /// The API's view of this node. With `None`, which is for tests, requests are not verified against it.
     pub declarations: Option<Declarations>,
@@ -66,7 +67,7 @@ pub struct Services {
 }
 
 fn parse_uuid(field: &'static str, value: &str) -> Result<Uuid, AgentError> {
-    let allowed = || "a UUID is allowed".to_owned();
+    let allowed = || "must be a UUID".to_owned();
     value.parse().map_err(|_| AgentError::Invalid { field, value: value.to_owned(), allowed: allowed() })
 }
 
@@ -93,7 +94,7 @@ fn parse_copy(request: pb::CopySnapshotRequest) -> Result<(String, CopyRequest),
 fn parse_part(request: pb::SendSnapshotRequest) -> Result<(String, PartRequest), AgentError> {
     let pb::Address { traddr, trsvcid, nqn } = request.target.unwrap_or_default();
     let invalid = |field, value, allowed: &str| AgentError::Invalid { field, value, allowed: allowed.to_owned() };
-    let ip = traddr.parse::<IpAddr>().map_err(|_| invalid("target.traddr", traddr, "an IP address is allowed"))?;
+    let ip = traddr.parse::<IpAddr>().map_err(|_| invalid("target.traddr", traddr, "must be an IP address"))?;
     let port = u16::try_from(trsvcid).ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| invalid("target.trsvcid", trsvcid.to_string(), "1 to 65535 is allowed"))?;
     let part = PartRequest {
@@ -380,7 +381,7 @@ impl pb::data_planes_server::DataPlanes for Services {
     async fn use_image(&self, request: Request<pb::ImageRequest>) -> Answer<pb::ImageResponse> {
         if self.program().is_none() {
             return answer(Err(AgentError::Forbidden(
-                "the data plane is no addax-engine that this agent runs".to_owned(),
+                "the data plane is not an addax-engine process managed by this agent".to_owned(),
             )));
         }
         answer(self.images.want(request.into_inner().name).await.map(|()| pb::ImageResponse {}))
@@ -422,7 +423,7 @@ impl pb::events_server::Events for Services {
     }
 }
 
-/// Tells one watcher everything, until it goes.
+/// Streams the state and all changes to one watcher until it disconnects.
 async fn feed(hub: Hub, watcher: &mpsc::Sender<Result<pb::Event, Status>>) {
     let mut version = hub.subscribe();
     let (mut objects, mut seen) = hub.all();
@@ -439,7 +440,7 @@ async fn feed(hub: Hub, watcher: &mpsc::Sender<Result<pb::Event, Status>>) {
         (objects, seen) = match hub.after(seen) {
             Ok(changes) => changes,
             Err(behind) => {
-                // The watcher may be gone as well; then nobody minds.
+                // Ignore the error if the watcher has already disconnected.
                 let _ = watcher.send(Err(Status::out_of_range(behind.to_string()))).await;
                 return;
             }

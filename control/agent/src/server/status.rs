@@ -1,4 +1,4 @@
-//! What a caller over gRPC is told: the only place where errors become codes.
+//! Maps errors to gRPC status codes. No other module does this.
 
 use tonic::{Code, Status};
 

@@ -1,8 +1,8 @@
-//! On what terms an engine serves its hosts, as the agent keeps them: with their keys, so that a volume is served again after a
-//! crash while no manager is there.
+//! The access policy of an engine. The agent persists it with the hosts' keys, so that it can serve the volume after a
+//! crash without a manager.
 //!
-//! *Invariants.* A host that is to show keys is never let in without. A Secret that goes, or is spoilt, locks nobody out: its
-//! last keys hold until the host is given another Secret, or none.
+//! *Invariants.* A host that must authenticate is never admitted without keys. A deleted or invalid Secret does not
+//! lock a host out: its last valid keys apply until the host is given another Secret, or none.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::keys::Keys;
 
-/// See the module.
+/// Host secrets and QoS limits of an attached volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessPolicy {
-    /// By the NQNs of the hosts.
+    /// Secrets by host NQN.
     secrets: BTreeMap<String, HostSecret>,
-    /// The limits.
+    /// QoS limits.
     pub limits: pb::Limits,
 }
 
@@ -24,18 +24,18 @@ pub struct AccessPolicy {
 struct HostSecret {
     name: String,
     version: String,
-    /// The last ones that could be used.
+    /// The last valid keys.
     keys: Option<Keys>,
-    /// Why these are not those of `version`.
+    /// Why the keys of `version` cannot be used.
     problem: Option<String>,
 }
 
 impl AccessPolicy {
-    /// As a manager gives them. Keys that cannot be used are no error: the other hosts are not to suffer for them.
+    /// Parses a policy from a manager. Invalid keys are not an error, so that they do not affect other hosts.
     pub fn parse(access_policy: pb::AccessPolicy) -> Self {
         let secret = |pb::HostSecret { host, name, version, keys }| {
             let keys = match Keys::parse(keys.unwrap_or_default()) {
-                _ if version.is_empty() => Err("is not there".to_owned()),
+                _ if version.is_empty() => Err("does not exist".to_owned()),
                 Ok(keys) if keys == Keys::default() => Err("has neither a dhchapKey nor a psk".to_owned()),
                 parsed => parsed.map_err(|error| format!("cannot be used: {error}")),
             };
@@ -47,7 +47,7 @@ impl AccessPolicy {
         }
     }
 
-    /// These in the place of `old`, with its keys where they have none.
+    /// Returns this policy with missing keys filled in from the same Secrets in `old`.
     pub fn after(mut self, old: &Self) -> Self {
         for (host, secret) in self.secrets.iter_mut().filter(|(_, secret)| secret.keys.is_none()) {
             secret.keys = old.secrets.get(host).filter(|old| old.name == secret.name).and_then(|old| old.keys.clone());
@@ -55,20 +55,20 @@ impl AccessPolicy {
         self
     }
 
-    /// What a host has to show, which may be nothing; `None` when that is not known.
+    /// Returns the keys with which a host must authenticate, which may be empty. Returns `None` if they are unknown.
     pub fn keys_of(&self, host: &str) -> Option<Keys> {
         self.secrets.get(host).map_or(Some(Keys::default()), |secret| secret.keys.clone())
     }
 
-    /// For people: which Secrets cannot be used, and what follows.
+    /// Describes the Secrets that cannot be used, and the effect on their hosts.
     pub fn problems(&self) -> impl Iterator<Item = String> {
         self.secrets.iter().filter_map(|(host, secret)| {
-            let follows = if secret.keys.is_some() { "its last keys hold for" } else { "refused is" };
+            let follows = if secret.keys.is_some() { "its last keys still apply to" } else { "access is denied to" };
             Some(format!("Secret '{}' {}; {follows} {host}", secret.name, secret.problem.as_ref()?))
         })
     }
 
-    /// As they were given, without keys.
+    /// Returns the policy as the manager sent it, without keys.
     pub fn describe(&self) -> pb::AccessPolicy {
         let secret = |(host, HostSecret { name, version, .. }): (&String, &HostSecret)| pb::HostSecret {
             host: host.clone(),

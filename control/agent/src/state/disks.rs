@@ -1,14 +1,14 @@
-//! Which disks this node has, and what each was found to be.
+//! The disks of this node and their recorded identities.
 //!
-//! *What it is.* `disks` (two slots, see [`super::slots`]) in the runtime folder: the wishes as managers gave them, and
-//! the identity of each disk: the UUID of its lvstore and that of its device.
+//! The `disks` file (two slots, see [`super::slots`]) in the runtime directory holds each disk's spec as a manager sent
+//! it, and its identity: the UUID of its lvstore and the ID of its device.
 //!
-//! *Invariants.* Once an identity is recorded under a name, nothing is ever formatted under that name. The name of an
-//! lvstore that is being made, and the device that it is made on, are durable before it is begun, so that after a crash it
-//! is known as one's own, and nothing else is taken for it. What is told here is what was written.
+//! *Invariants.* A disk with a recorded identity is never formatted. The name and device of a new lvstore are durable
+//! before formatting starts, so that the agent recognizes exactly that lvstore as its own after a crash. The table in
+//! memory matches what was written.
 //!
-//! *When things fail.* A file that cannot be read stops the agent's start: without it a disk might be mistaken. A write
-//! that fails changes nothing here, so that the same change is written when it is asked for again.
+//! *Failures.* An unreadable file counts as empty, and managers declare the disks again (rule 25). A failed write
+//! leaves the table unchanged, so a repeated request writes the change again.
 
 use std::path::PathBuf;
 
@@ -17,15 +17,15 @@ use uuid::Uuid;
 
 use super::table::{Row, Table};
 
-/// Where a disk's bytes are.
+/// Location of a disk's storage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub enum Place {
-    /// A file, which is made with that many bytes if it is absent and may be made.
+    /// A file. If it is missing and creation is allowed, it is created with the given size.
     File {
         /// Its path.
         path: PathBuf,
-        /// Bytes of a new one; 0: it must be there.
+        /// Size of a new file in bytes. 0 means that the file must exist.
         size: u64,
     },
     /// A block device of this machine.
@@ -41,31 +41,31 @@ pub enum Place {
         trsvcid: u16,
         /// Subsystem.
         subnqn: String,
-        /// Number of the namespace.
+        /// Namespace ID.
         nsid: u32,
     },
 }
 
-/// A disk that a manager asked for.
+/// Desired state of a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskWish {
     /// Its name on this node.
     pub name: String,
-    /// Where its bytes are.
+    /// Location of the disk's storage.
     pub place: Place,
     /// Whether an empty device may be formatted.
     pub create: bool,
-    /// Fingerprint of what may be destroyed.
+    /// Fingerprint of the contents that may be erased.
     #[serde(default)]
     pub erase: String,
-    /// The lvstore that must be there.
+    /// UUID of the lvstore that the disk must hold.
     #[serde(default)]
     pub uuid: Option<Uuid>,
-    /// Identity that the device must have; empty: the one recorded.
+    /// Identity that the device must have. If empty, the recorded identity applies.
     #[serde(default)]
     pub device: String,
-    /// Bytes that are set aside for others.
+    /// Bytes reserved for other uses.
     #[serde(default)]
     pub reserved: u64,
     /// Percentage of the remaining capacity that replicas and snapshots may reserve; `None` for no limit.
@@ -73,36 +73,36 @@ pub struct DiskWish {
     pub over_provisioning: Option<u32>,
 }
 
-/// What a disk was found to be.
+/// Observed identity of a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskIdentity {
-    /// Its lvstore.
+    /// UUID of the lvstore.
     pub lvstore: Uuid,
-    /// Its device; empty when that has no identity of its own.
+    /// Identity of the device. Empty if it has none.
     pub device: String,
 }
 
-/// A formatting that was begun.
+/// A format in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Forming {
-    /// Name of the lvstore that is being made.
+    /// Name of the lvstore being created.
     pub lvstore: String,
-    /// Identity of the device that it is made on; empty when that has none of its own.
+    /// Identity of the device being formatted. Empty if it has none.
     pub device: String,
 }
 
-/// A disk as it is remembered.
+/// The durable record of a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DiskRecord {
-    /// What was asked for.
+    /// The desired state.
     pub wish: DiskWish,
-    /// What was found, once that was decided.
+    /// The identity, once the disk has been opened.
     #[serde(default)]
     pub identity: Option<DiskIdentity>,
-    /// The formatting under way; none before and after.
+    /// The format in progress, if any.
     #[serde(default)]
     pub forming: Option<Forming>,
 }

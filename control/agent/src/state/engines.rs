@@ -1,13 +1,13 @@
-//! Which engines this node holds, so that they are put back after a restart of the agent.
+//! The engines of this node, persisted so that they are restored after an agent restart.
 //!
-//! *What it is.* `engines` (two slots, see [`super::slots`]) in the runtime folder: the wishes as managers gave them, and
-//! the instances that this agent used last for each volume.
+//! The `engines` file (two slots, see [`super::slots`]) in the runtime directory holds each engine's desired state as a
+//! manager sent it, and the engine instances that this agent last used for the volume.
 //!
-//! *Invariants.* An engine instance is in the file before the arbiter hears of it. So an agent knows after a crash
-//! whether the record at the arbiter is its own: only then does it open the volume again without being asked.
+//! *Invariants.* An engine instance is in the file before it reaches the membership store. After a crash, the agent can
+//! therefore tell whether the membership record is its own, and only then reopens the volume without a request.
 //!
-//! *When things fail.* A file that cannot be read stops the agent's start: without it an engine might be forgotten.
-//! Engines that managers still want are asked for again.
+//! *Failures.* An unreadable file counts as empty, and managers request the engines that they still need again (rule
+//! 25).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,8 @@ use super::table::{Row, Table};
 use crate::keys::Keys;
 use crate::rpc::MirrorOptions;
 
-/// Instances remembered per volume; older ones cannot be at the arbiter any more, as each opens on top of the last.
+/// Number of instances kept per volume. Older ones can no longer be in the membership record, because each open
+/// replaces the previous instance.
 const INSTANCES_MAX: usize = 8;
 
 /// A replica that an engine may use.
@@ -38,7 +39,7 @@ pub struct MemberWish {
     pub nqn: String,
 }
 
-/// An engine that a manager asked for.
+/// Desired state of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct EngineWish {
@@ -52,25 +53,25 @@ pub struct EngineWish {
     pub members: BTreeMap<String, MemberWish>,
     /// Hosts that may connect.
     pub allowed_hosts: Vec<String>,
-    /// On what terms they are served.
+    /// Access policy for the hosts.
     #[serde(default, rename = "terms")]
     pub access_policy: AccessPolicy,
-    /// How they reach it.
+    /// The frontend through which hosts reach the volume.
     #[serde(default)]
     pub frontend: Frontend,
-    /// Whether it offers them reservations.
+    /// Whether the volume supports NVMe reservations.
     #[serde(default)]
     pub reservations: bool,
-    /// What the volume has chosen.
+    /// Per-volume mirror options.
     #[serde(default)]
     pub options: MirrorOptions,
     /// The number of replicas that the volume should have; 0 if no manager has reported it.
     #[serde(default)]
     pub replica_count: u32,
-    /// By which all engines of this attachment and their replicas prove themselves to each other.
+    /// Keys with which all engines of this attachment and their replicas authenticate each other.
     #[serde(default)]
     pub leg_keys: Keys,
-    /// The port of the process of its own; `None` in the node's process.
+    /// Port of the engine's dedicated process. `None` if it runs in the node's process.
     #[serde(default)]
     pub own_port: Option<u16>,
     /// The image of that process.
@@ -79,34 +80,35 @@ pub struct EngineWish {
     /// Engine instances that this agent used for it, newest last.
     #[serde(default)]
     pub instances: Vec<String>,
-    /// The last one of them that served.
+    /// The last of these instances that served the volume.
     #[serde(default)]
     pub served: Option<Served>,
-    /// Hosts that may hold acknowledged writes which no copy has (consistency rule 1): refused until they have detached.
+    /// Hosts that may have seen acknowledged writes that no replica has (acknowledgement, rule 1). They are denied
+    /// until they have detached.
     #[serde(default)]
     pub must_detach: BTreeSet<String>,
 }
 
-/// An engine that served here, and when: see [`crate::machine::Machine`].
+/// An engine that served on this node, and the boot in which it ran; see [`crate::machine::Machine`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Served {
     /// Its instance.
     pub instance: String,
-    /// Identity of the machine.
+    /// Machine ID.
     pub machine: String,
-    /// Boot of the machine.
+    /// Boot ID.
     pub boot: String,
 }
 
 impl EngineWish {
-    /// Hosts that are let in, each with what it has to show.
+    /// Returns the admitted hosts, each with the keys with which it must authenticate.
     pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
         let welcome = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
         welcome.filter_map(|host| Some((host.as_str(), self.access_policy.keys_of(host)?))).collect()
     }
 
-    /// Hosts that are not wanted any more have detached.
+    /// Treats hosts that are no longer on the allow-list as detached.
     pub fn forget_detached(&mut self) {
         let allowed = &self.allowed_hosts;
         self.must_detach.retain(|host| allowed.contains(host));

@@ -33,18 +33,18 @@ use slots::{Slots, SlotsError, remove_file, sync_folder};
 /// Replica sizes are multiples of this.
 pub const BLOCK_SIZE: u32 = 4096;
 
-/// Ends the names of meta lvols; replicas may not be called so.
+/// Name suffix of meta lvols. Replica names must not end with it.
 pub const META_SUFFIX: &str = "-meta";
-/// Stands between the name of a replica and that of its snapshot.
+/// Separates the replica name from the UUID in the name of a snapshot lvol.
 const SNAPSHOT_INFIX: &str = "-snap-";
-/// Stands between the name of a replica and that of a head which a revert has made.
+/// Separates the replica name from the UUID in the name of a head created by a revert.
 const HEAD_INFIX: &str = "-head-";
-/// Stands between the name of a replica and that of a snapshot of which it has a part only.
+/// Separates the replica name from the UUID in the name of a partially copied snapshot.
 const PART_INFIX: &str = "-part-";
-/// The longest name of an lvol.
+/// Maximum length of an lvol name.
 const LVOL_NAME_MAX: usize = 63;
 
-/// Name of the meta lvol of a replica: its own with a suffix, or, where that is too long for an lvol, one made from it.
+/// Returns the name of a replica's meta lvol: the replica name, or its hash if it is too long, plus a suffix.
 #[must_use]
 pub fn meta_lvol_name(replica: &str) -> String {
     if replica.len() + META_SUFFIX.len() <= LVOL_NAME_MAX {
@@ -53,13 +53,13 @@ pub fn meta_lvol_name(replica: &str) -> String {
     format!("{}{META_SUFFIX}", Uuid::new_v5(&Uuid::NAMESPACE_OID, replica.as_bytes()).simple())
 }
 
-/// What snapshots of a replica's data are called: this, and the snapshot's UUID.
+/// Returns the name prefix of a replica's snapshot lvols. The snapshot's UUID follows it.
 #[must_use]
 pub fn snapshot_lvol_prefix(replica: &str) -> String {
     lvol_prefix(replica, SNAPSHOT_INFIX)
 }
 
-/// The name of a replica, or what stands for one that is too long, and what follows.
+/// Returns the replica name, or its hash if it is too long, followed by `infix`.
 fn lvol_prefix(replica: &str, infix: &str) -> String {
     let fits = replica.len() + infix.len() + uuid::fmt::Simple::LENGTH <= LVOL_NAME_MAX;
     if fits {
@@ -69,19 +69,19 @@ fn lvol_prefix(replica: &str, infix: &str) -> String {
     format!("{}{infix}", &made[..16])
 }
 
-/// Name of the lvol of a head that a revert has made.
+/// Returns the lvol name of a head created by a revert.
 #[must_use]
 pub fn head_lvol_name(replica: &str, head: &Uuid) -> String {
     format!("{}{}", lvol_prefix(replica, HEAD_INFIX), head.simple())
 }
 
-/// What the lvols of a replica are called that are not its own: its snapshots, whole and in part, and heads, each with a UUID behind this.
+/// Returns the name prefixes of a replica's snapshots, heads and partial copies. A UUID follows each prefix.
 #[must_use]
 pub fn lvol_prefixes(replica: &str) -> [String; 3] {
     [SNAPSHOT_INFIX, HEAD_INFIX, PART_INFIX].map(|infix| lvol_prefix(replica, infix))
 }
 
-/// The head that an lvol of a replica is, if a revert has made it.
+/// Returns the head's UUID if the lvol is a head of this replica created by a revert.
 #[must_use]
 pub fn head_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&lvol_prefix(replica, HEAD_INFIX))?.parse().ok()
@@ -93,97 +93,97 @@ pub fn snapshot_lvol_name(replica: &str, snapshot: &Uuid) -> String {
     format!("{}{}", snapshot_lvol_prefix(replica), snapshot.simple())
 }
 
-/// Name of the lvol into which a snapshot is copied that a replica missed.
+/// Returns the name of the lvol into which a missed snapshot is copied.
 #[must_use]
 pub fn part_lvol_name(replica: &str, snapshot: &Uuid) -> String {
     format!("{}{}", lvol_prefix(replica, PART_INFIX), snapshot.simple())
 }
 
-/// The snapshot that is copied into an lvol of a replica, if it is such a one.
+/// Returns the snapshot's UUID if the lvol is a partial copy for this replica.
 #[must_use]
 pub fn part_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&lvol_prefix(replica, PART_INFIX))?.parse().ok()
 }
 
-/// Whether an lvol of a replica is one into which a snapshot is copied.
+/// Returns whether an lvol is a partial copy of a snapshot.
 #[must_use]
 pub fn is_part_lvol(lvol: &str) -> bool {
     lvol.rsplit_once(PART_INFIX).is_some_and(|(_, id)| id.parse::<Uuid>().is_ok())
 }
 
-/// The snapshot that an lvol of a replica is, if it is one.
+/// Returns the snapshot's UUID if the lvol is a snapshot of this replica.
 #[must_use]
 pub fn snapshot_of_lvol(replica: &str, lvol: &str) -> Option<Uuid> {
     lvol.strip_prefix(&snapshot_lvol_prefix(replica))?.parse().ok()
 }
 
-/// The meta area of a replica: a small lvol beside the data's, for the engine.
+/// The metadata area of a replica: a small, separate lvol that the engine uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MetaArea {
-    /// Its lvol; `None` until that was made.
+    /// UUID of the lvol, or `None` until it is created.
     #[serde(default)]
     pub lvol: Option<Uuid>,
 }
 
 impl MetaArea {
-    /// Bytes that the meta area of a volume of `size` bytes has, with room for checksums.
+    /// Returns the size in bytes of the metadata area for a volume of `size` bytes, including checksums.
     ///
     /// # Errors
-    /// What is wrong with the size.
+    /// Fails if the volume size is invalid.
     pub fn bytes_for(size: u64) -> Result<u64, MetaError> {
         let geometry = Geometry::for_volume(size / u64::from(BLOCK_SIZE), BLOCK_SIZE)?;
         let sums = SumsArea::new(&geometry, sum_blocks(BLOCK_SIZE));
         Ok(sums.end().saturating_mul(META_BLOCK_BYTES as u64))
     }
 
-    /// Bytes that it must have at least: without checksums.
+    /// Returns the minimum size in bytes of the metadata area, without checksums.
     ///
     /// # Errors
-    /// What is wrong with the size.
+    /// Fails if the volume size is invalid.
     pub fn least_for(size: u64) -> Result<u64, MetaError> {
         let geometry = Geometry::for_volume(size / u64::from(BLOCK_SIZE), BLOCK_SIZE)?;
         Ok(geometry.blocks().saturating_mul(META_BLOCK_BYTES as u64))
     }
 }
 
-/// A head that a replica has beside the one that it serves: prepared for a revert, or left by one.
+/// A head other than the served one: prepared for a revert, or replaced by one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct SpareHead {
-    /// Its name; empty for the one that the replica was made with.
+    /// ID of the head. Empty for the replica's original head.
     pub head: String,
-    /// Its lvol; `None` until that was made.
+    /// UUID of the lvol, or `None` until it is created.
     #[serde(default)]
     pub lvol: Option<Uuid>,
     /// Name of the lvol.
     pub lvol_name: String,
-    /// Epoch of the engine that had it prepared, or that had it left.
+    /// Epoch of the engine that prepared or replaced the head.
     pub epoch: u64,
-    /// It was served once.
+    /// Whether the head was served before.
     #[serde(default)]
     pub left: bool,
 }
 
-/// A snapshot that a replica is getting from others.
+/// A snapshot that is being copied from other replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Part {
     /// The snapshot.
     pub snapshot: Uuid,
-    /// The one that the copy began as, if any.
+    /// The base snapshot of the copy, if any.
     #[serde(default)]
     pub base: Option<Uuid>,
-    /// The lvol that it is copied into.
+    /// The destination lvol.
     pub lvol: Uuid,
-    /// Bytes from the beginning that are there, durably.
+    /// Byte offset up to which the copy is durable.
     pub done: u64,
-    /// All of it is there: from now on an lvol under the snapshot's name is that copy.
+    /// Whether the copy is complete. From then on, an lvol with the snapshot's name is this copy.
     #[serde(default)]
     pub whole: bool,
 }
 
-/// A snapshot of another replica, on the same disk unless that has no name.
+/// A snapshot from which a replica is initialized. It is on the same disk, unless `replica` is empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaSource {
@@ -209,7 +209,7 @@ pub struct ForeignLvol {
 pub struct ReplicaRecord {
     /// Its name.
     pub replica: String,
-    /// The volume that it is a copy of.
+    /// The volume to which the replica belongs.
     pub volume: String,
     /// Size in bytes.
     pub size: u64,
@@ -217,51 +217,51 @@ pub struct ReplicaRecord {
     pub disk: String,
     /// The lvstore that it is in.
     pub lvstore: Uuid,
-    /// Its lvol; `None` until that was made.
+    /// UUID of the data lvol, or `None` until it is created.
     #[serde(default)]
     pub lvol: Option<Uuid>,
-    /// What its data began as; `None` when it began empty.
+    /// The snapshot from which the data was initialized. `None` if the replica was created empty.
     #[serde(default)]
     pub source: Option<ReplicaSource>,
-    /// Its meta area; `None` for replicas from before there were any.
+    /// The metadata area. `None` for replicas that predate metadata areas.
     #[serde(default)]
     pub meta: Option<MetaArea>,
-    /// Identity of the copy; its namespace's UUID comes from it.
+    /// UUID of the replica, from which its namespace UUID is derived.
     pub uuid: Uuid,
-    /// The lineage under which it was promoted; empty before the first promote.
+    /// Lineage of the admitted engine. Empty before the first engine is admitted.
     #[serde(default)]
     pub lineage: String,
-    /// The promoted epoch; 0 before the first promote.
+    /// Epoch of the admitted engine. 0 before the first engine is admitted.
     #[serde(default, rename = "promotedEpoch")]
     pub activated_epoch: u64,
-    /// The promoted engine instance.
+    /// Instance of the admitted engine.
     #[serde(default, rename = "promotedInstance")]
     pub activated_incarnation: String,
-    /// Seconds since 1970 when it was made.
+    /// Creation time, in seconds since the Unix epoch.
     #[serde(default)]
     pub created: u64,
-    /// Whether it is to be exported.
+    /// Whether the replica should be exported.
     #[serde(default)]
     pub running: bool,
-    /// It was deleted while its disk was away: the lvol goes as soon as the disk is back.
+    /// Whether the replica was deleted while its disk was unavailable. Its lvols are deleted when the disk returns.
     #[serde(default)]
     pub deleted: bool,
-    /// The head that it serves; empty for the one that it was made with.
+    /// ID of the served head. Empty for the original head.
     #[serde(default)]
     pub head: String,
-    /// The snapshot that this began as; empty for the one that it was made with.
+    /// Parent snapshot of the served head. Empty for the original head.
     #[serde(default, rename = "headOf")]
     pub head_parent: String,
-    /// Name of the lvol of its data, when that is not the replica's.
+    /// Name of the data lvol, if it differs from the replica's name.
     #[serde(default)]
     pub lvol_name: Option<String>,
-    /// Heads beside that.
+    /// Heads other than the served one.
     #[serde(default)]
     pub heads: Vec<SpareHead>,
-    /// The snapshot that it is getting.
+    /// The snapshot being copied.
     #[serde(default)]
     pub part: Option<Part>,
-    /// Snapshots that it missed and got later.
+    /// Missed snapshots that were copied later.
     #[serde(default)]
     pub copied: BTreeSet<Uuid>,
     /// The description of its volume as JSON; see [`addax_api::description`].
@@ -282,12 +282,12 @@ pub struct ReplicaRecord {
 }
 
 impl ReplicaRecord {
-    /// Whether it never was promoted, so that it holds no data of any volume.
+    /// Returns whether the replica has never admitted an engine, and therefore holds no volume data.
     pub fn is_fresh(&self) -> bool {
         self.activated_epoch == 0
     }
 
-    /// The snapshot that its data began as, once it is made.
+    /// Returns the snapshot from which the data was initialized, once the data lvol exists.
     pub fn began_as(&self) -> Option<Uuid> {
         self.lvol.and(self.source.as_ref()).map(|source| source.snapshot)
     }
@@ -408,7 +408,7 @@ pub(crate) mod tests {
             assert_eq!((part_of_lvol(replica, &part), part_of_lvol(replica, &name)), (Some(snapshot), None));
         }
         assert_ne!(snapshot_lvol_name(&long, &snapshot), snapshot_lvol_name(&other, &snapshot));
-        // Two superblock slots, one block of bits, one of stamps.
+        // Two superblock slots, one bitmap block, and one block of region generations.
         assert_eq!(
             (MetaArea::least_for(1 << 20).unwrap(), MetaArea::bytes_for(1 << 20).unwrap()),
             (4 * 4096, 5 * 4096)

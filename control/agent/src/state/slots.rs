@@ -1,15 +1,16 @@
-//! A small durable record in two files that are written in turn.
+//! A small durable record, stored in two files that are written alternately.
 //!
-//! *What it is.* `<name>.a` and `<name>.b`; each holds one header line (format, sequence, length, SHA-256) and the
-//! payload. A write goes to the file that does not hold the latest record.
+//! `<name>.a` and `<name>.b` each hold one header line (format, sequence, length, SHA-256) and the payload. A write
+//! goes to the file that does not hold the latest record.
 //!
-//! *Invariants.* [`Slots::write`] returns only when file and folder are on the disk. A crash at any point of a write
-//! leaves the other file, hence the record before. A record counts only when its checksum fits. The first record is
-//! renamed into place, so that an interrupted first write leaves no record rather than a damaged one. Later records overwrite
-//! their file in place, which needs no free space; a file that has to grow can use the [`reserve`].
+//! *Invariants.* [`Slots::write`] returns only after the file and its directory are synced. A crash during a write
+//! leaves the other file, and therefore the previous record, intact. A record is valid only if its checksum matches.
+//! The first record is renamed into place, so that an interrupted first write leaves no record rather than a corrupted
+//! one. Later records overwrite their file in place, which needs no free space; a file that must grow can use the
+//! [`reserve`].
 //!
-//! *When things fail.* One bad file: the other counts, and the next write replaces the bad one. Without a good file there is no
-//! record: the agent can restore everything that it stores here (rule 25).
+//! *Failures.* If one file is corrupted, the other is used, and the next write replaces the corrupted one. If neither
+//! is valid, there is no record; the agent can restore everything that it stores here (rule 25).
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -30,9 +31,9 @@ pub enum SlotsError {
     /// The file system failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -51,7 +52,7 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Opens the record `name` in `folder`; `None` as payload when neither file holds a record.
+    /// Opens the record `name` in `folder`. The payload is `None` if neither file holds a valid record.
     pub fn open(folder: &Path, name: &str) -> (Self, Option<Vec<u8>>) {
         let mut slots = Self { folder: folder.to_owned(), name: name.to_owned(), sequence: 0, next: 0 };
         let whole = (0..SUFFIXES.len()).filter_map(|slot| Some((slots.read(slot)?, slot)));
@@ -109,7 +110,7 @@ impl Slots {
     /// # Errors
     /// [`SlotsError::Io`].
     pub fn remove(&mut self) -> Result<(), SlotsError> {
-        // The older one first: a crash between the two must not bring an older record to light.
+        // Remove the older file first, so that a crash in between cannot expose an older record.
         for slot in [self.next, 1 - self.next] {
             remove_file(&self.path(slot))?;
         }
@@ -130,7 +131,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Removes a file; absent is fine.
+/// Removes a file, if it exists.
 pub(super) fn remove_file(path: &Path) -> Result<(), SlotsError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(path)(error)),
@@ -138,7 +139,7 @@ pub(super) fn remove_file(path: &Path) -> Result<(), SlotsError> {
     }
 }
 
-/// Makes the names in a folder durable.
+/// Syncs a directory, which makes its entries durable.
 pub(super) fn sync_folder(folder: &Path) -> Result<(), SlotsError> {
     File::open(folder).and_then(|file| file.sync_all()).map_err(io_error(folder))
 }

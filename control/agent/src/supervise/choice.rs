@@ -1,9 +1,10 @@
-//! Which image a process is started as next.
+//! Chooses the engine image for the next data-plane process.
 //!
-//! An image that is wanted is on trial until it has stayed up for a while; then it is *proven*. One that ends [`TRIES`] times on trial
-//! is given up for the last proven one, until another one is wanted.
+//! A requested image is on trial until it has stayed up for a while, after which it is *proven*. If it exits [`TRIES`]
+//! times on trial, the agent rolls back to the last proven image until another one is requested.
 //!
-//! *Invariant.* Both verdicts outlive the agent: its restart neither tries a bad image again, nor puts a good one on trial.
+//! *Invariants.* Both outcomes are persisted, so an agent restart neither retries a bad image nor puts a good one on
+//! trial.
 
 use std::path::Path;
 
@@ -15,21 +16,21 @@ use crate::state::slots::Slots;
 const TRIES: u32 = 2;
 const FILE: &str = "image";
 
-/// Names of images; empty for the installed program.
+/// Image selection state. An empty image name means the installed binary.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Choice {
     wanted: String,
     proven: String,
     error: String,
     failures: u32,
-    /// Or the one that ran last.
+    /// The image that is running, or that ran last.
     pub(super) running: String,
-    /// What runs is no `addax-engine`.
+    /// Whether the running process is upstream SPDK.
     pub(super) is_stock: bool,
 }
 
 impl Choice {
-    /// What was kept in a folder. When nothing can be read, what is wanted goes on trial.
+    /// Reads the persisted state from a directory. If it is unreadable, the requested image goes on trial.
     pub(super) fn read(folder: &Path) -> Self {
         let kept = || serde_json::from_slice(&Slots::open(folder, FILE).1?).ok();
         kept().unwrap_or_default()
@@ -39,7 +40,7 @@ impl Choice {
         let (folder, bytes) = (folder.to_owned(), serde_json::to_vec(self).unwrap_or_default());
         let kept = tokio::task::spawn_blocking(move || Slots::open(&folder, FILE).0.write(&bytes)).await;
         if !matches!(kept, Ok(Ok(()))) {
-            tracing::warn!(?kept, "the verdict on an image is not kept: the next agent tries it anew");
+            tracing::warn!(?kept, "cannot persist the outcome of an image's trial; the next agent repeats the trial");
         }
     }
 
@@ -61,12 +62,12 @@ impl Choice {
         self.proven = self.next().to_owned();
     }
 
-    /// The process has ended by itself; says whether its image is given up by that.
+    /// Records an unexpected exit of the process. Returns whether this causes a rollback.
     pub(super) fn ended(&mut self, reason: &str) -> bool {
         self.failures += u32::from(self.is_on_trial());
         let gives_up = self.is_on_trial() && self.failures >= TRIES;
         if gives_up {
-            self.error = format!("'{}' was given up: {reason}", self.wanted);
+            self.error = format!("'{}' was rolled back: {reason}", self.wanted);
         }
         gives_up
     }

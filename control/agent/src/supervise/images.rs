@@ -1,12 +1,12 @@
-//! The versions of `addax-engine` that this node keeps, and which one its own process is to be.
+//! The versions of `addax-engine` stored on this node, and the one selected for the node's process.
 //!
 //! ```text
-//! images/<name>/addax-engine   the agent's own copy: a package that is upgraded or removed changes nothing
+//! images/<name>/addax-engine   the agent's own copy, unaffected by package upgrades or removal
 //! images/<name>/about.json     digest and version
-//! images/.wanted               the name for the node's process; absent for the installed program
+//! images/.wanted               image of the node's process; absent for the installed binary
 //! ```
-//! *Invariants.* An image is whole or absent: it is made beside its place, and renamed. Nothing is executed before its digest
-//! was compared. One change at a time.
+//! *Invariants.* An image is complete or absent, because it is staged and then renamed into place. No binary runs
+//! before its digest is verified. Only one change runs at a time.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -25,28 +25,28 @@ use crate::error::{AgentError, blocking};
 const PROGRAM: &str = "addax-engine";
 const ABOUT: &str = "about.json";
 const WANTED: &str = ".wanted";
-/// The largest program, in bytes.
+/// Maximum size of a binary, in bytes.
 const BYTES_MAX: u64 = 1 << 30;
-/// How long a program may take to tell its version.
+/// Timeout for a binary to print its version.
 const PROBE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The images of this node; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Images {
     folder: PathBuf,
-    /// Those that are there.
+    /// The images that are present.
     pub present: watch::Sender<Vec<pb::Image>>,
-    /// The one for the node's process.
+    /// The image selected for the node's process.
     pub wanted: watch::Sender<String>,
     turn: Arc<Semaphore>,
 }
 
-/// Where the program of an image is.
+/// Returns the path of an image's binary.
 pub(super) fn program(folder: &Path, image: &str) -> PathBuf {
     folder.join(image).join(PROGRAM)
 }
 
-/// The image that a process is; empty for any other program.
+/// Returns the image that a process runs, or an empty string for any other binary.
 pub(super) fn image_of(folder: &Path, process: &ProcessId) -> String {
     let named = || {
         let line = fs::read_to_string(format!("/proc/{}/cmdline", process.pid)).ok()?;
@@ -57,7 +57,7 @@ pub(super) fn image_of(folder: &Path, process: &ProcessId) -> String {
 }
 
 impl Images {
-    /// Looks what the folder holds. What cannot be read counts as absent, and is put there again.
+    /// Scans the image directory. An unreadable image counts as absent, and is deployed again.
     pub fn open(folder: PathBuf) -> Self {
         let read = |entry: fs::DirEntry| {
             let (sha256, version) = serde_json::from_slice(&fs::read(entry.path().join(ABOUT)).ok()?).ok()?;
@@ -74,7 +74,7 @@ impl Images {
         self.present.borrow().iter().find(|image| image.name == name).cloned()
     }
 
-    /// Refuses a name that is neither empty nor of an image here.
+    /// Fails unless the name is empty or that of an image on this node.
     pub(crate) fn require(&self, name: &str) -> Result<(), AgentError> {
         let is_here = name.is_empty() || self.find(name).is_some();
         is_here.then_some(()).ok_or_else(|| AgentError::NotFound { kind: "engine image", name: name.to_owned() })
@@ -84,7 +84,7 @@ impl Images {
         self.turn.try_acquire().map_err(|_| AgentError::Unavailable("another image is being changed".to_owned()))
     }
 
-    /// Takes a copy of a program, in the place of another one of that name unless that `is_used`.
+    /// Copies a binary into an image. An existing image of that name is replaced unless it `is_used`.
     pub(crate) async fn put(&self, request: pb::PutImageRequest, is_used: bool) -> Result<(), AgentError> {
         let pb::PutImageRequest { name, binary: program, sha256 } = request;
         if addax_api::name::validate_node_name(&name).is_err() {
@@ -116,7 +116,7 @@ impl Images {
         Ok(())
     }
 
-    /// Deletes an image, unless it `is_used`. Absent is fine.
+    /// Deletes an image, unless it `is_used`. Succeeds if the image does not exist.
     pub(crate) async fn remove(&self, name: &str, is_used: bool) -> Result<(), AgentError> {
         let _turn = self.turn()?;
         if self.find(name).is_none() {
@@ -136,7 +136,7 @@ impl Images {
         Ok(())
     }
 
-    /// Makes it durable that the node's process is to be that image, and tells its supervisor.
+    /// Persists the image for the node's process, and notifies the supervisor.
     pub(crate) async fn want(&self, name: String) -> Result<(), AgentError> {
         let _turn = self.turn()?;
         self.require(&name)?;
@@ -149,7 +149,7 @@ impl Images {
         };
         blocking(keep)
             .await?
-            .map_err(|error| AgentError::Internal(format!("the choice of the image cannot be kept: {error}")))?;
+            .map_err(|error| AgentError::Internal(format!("cannot persist the selected engine image: {error}")))?;
         self.wanted.send_replace(name);
         Ok(())
     }
@@ -158,7 +158,7 @@ impl Images {
 fn copy(from: &Path, folder: &Path, wanted: &str) -> io::Result<()> {
     let found = fs::metadata(from)?;
     if !found.is_file() || found.len() > BYTES_MAX {
-        return Err(io::Error::other("a plain file of at most 1 GiB is allowed"));
+        return Err(io::Error::other("must be a regular file of at most 1 GiB"));
     }
     let bytes = fs::read(from)?;
     if digest(&bytes) != wanted {
@@ -169,17 +169,17 @@ fn copy(from: &Path, folder: &Path, wanted: &str) -> io::Result<()> {
     write(&folder.join(PROGRAM), &bytes)
 }
 
-/// SHA-256 as images have it: in lower-case hexadecimal.
+/// Returns the SHA-256 digest in lower-case hexadecimal, the format that images use.
 pub fn digest(program: &[u8]) -> String {
     Sha256::digest(program).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The version of an `addax-engine`, which shows that it runs on this machine.
+/// Returns the version of an `addax-engine` binary, which also verifies that it runs on this machine.
 async fn probe(program: &Path) -> io::Result<String> {
     let run = tokio::process::Command::new(program).arg("--version").kill_on_drop(true).output();
     let said = String::from_utf8(tokio::time::timeout(PROBE_DEADLINE, run).await??.stdout).unwrap_or_default();
     let version = said.trim().strip_prefix("addax-engine ").filter(|version| version.len() <= 64);
-    version.map(str::to_owned).ok_or_else(|| io::Error::other("it does not say that it is an addax-engine (--version)"))
+    version.map(str::to_owned).ok_or_else(|| io::Error::other("the output of --version does not identify it as addax-engine"))
 }
 
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {

@@ -1,28 +1,31 @@
-//! The data-plane process of this node: started, watched, restarted, adopted.
+//! Starts, monitors, restarts and adopts the data-plane process of this node.
 //!
-//! *What it is.* One task owns the process. Everybody else sees a [`PlaneStatus`] through a watch channel and talks to
-//! the data plane through the [`Client`] in it.
+//! One task owns the process. Other tasks see a [`PlaneStatus`] through a watch channel, and call the data plane
+//! through its [`Client`].
 //!
 //! *Flow.*
 //! ```text
-//!        ┌──────────▶ look: socket answers? pid file names a live process?
-//!        │                 │ yes: adopt           │ no: start the program
+//!        ┌──────────▶ check: does the socket respond, or the PID file name a live process?
+//!        │                 │ yes: adopt           │ no: start the binary
 //!        │                 ▼                      ▼
-//!        │            greet: methods, instance, transport ──▶ Up ──▶ pings
-//!        └── pause (back-off, never gives up) ◀── Down ◀──── exit, closed socket, missed pings (then SIGKILL)
+//!        │       initialize: methods, instance, transport ──▶ Up ──▶ pings
+//!        └── backoff (retries forever) ◀───────── Down ◀──── exit, closed socket, missed pings (then SIGKILL)
 //! ```
-//! *Invariants.* The data plane outlives the agent: it is never ended because the agent ends (unless asked to). A data
-//! plane that still runs is adopted, not replaced. `instance` is new exactly when the process is: the engine's own
-//! instance id, or pid and start time for a stock `spdk_tgt`. A data plane that somebody else runs is never started and
-//! never sent a signal; one that hangs only counts as down. One that waits for its start (`--wait-for-rpc`, as all do that
-//! the agent starts) is started, a stock one with the options of [`Client::set_stock_options`].
+//! *Invariants.*
+//! - The data plane outlives the agent. It is not stopped when the agent exits, except on request, and a running one is
+//!   adopted rather than replaced.
+//! - `instance` changes exactly when the process does. It is the incarnation ID of `addax-engine`, or the PID and start
+//!   time of upstream `spdk_tgt`.
+//! - An externally managed data plane is never started or signaled. If it hangs, it only counts as down.
+//! - A data plane that waits for initialization (`--wait-for-rpc`, which the agent always passes) is initialized.
+//!   Upstream SPDK first gets the options of [`Client::set_stock_options`].
 //!
-//! *When things fail.* A process that does not answer [`Supervision::ping_misses`] pings, each within
-//! [`Supervision::ping_deadline`], is ended by SIGKILL and started anew. A program that cannot start is tried again with
-//! growing pauses up to [`Supervision::pause_max`], for ever; the reason is in the status.
+//! *Failures.* A process that misses [`Supervision::ping_misses`] pings, each with a timeout of
+//! [`Supervision::ping_deadline`], is killed with SIGKILL and restarted. A binary that cannot start is retried
+//! indefinitely with a backoff of up to [`Supervision::pause_max`], and the status gives the reason.
 //!
-//! *Images.* When another [image](images) is wanted the process is ended, and the next one is that image. One that does not come
-//! up, or does not stay up, is given up for the one before it (see `choice`).
+//! *Images.* When another [image](images) is selected, the process is killed and restarted from that image. An image
+//! that fails to start or stay up is rolled back (see `choice`).
 
 mod choice;
 pub mod images;
@@ -51,22 +54,23 @@ const POLL: Duration = Duration::from_millis(20);
 /// How long an image has to stay up until it counts as proven.
 const TRIAL: Duration = Duration::from_secs(10);
 
-/// How the data plane is run and watched.
+/// Configuration of the supervisor.
 #[derive(Clone, Debug)]
 pub struct Supervision {
-    /// The program: `addax-engine` or `spdk_tgt`. `None`: somebody else runs it, and it is only used through its socket.
+    /// The binary: `addax-engine` or `spdk_tgt`. If `None`, the process is managed externally and only used through its
+    /// socket.
     pub program: Option<PathBuf>,
-    /// Folder of the images.
+    /// Directory of the engine images.
     pub images: PathBuf,
-    /// The image that is to run in the stead of the program; empty for none.
+    /// The image to run instead of the installed binary. Empty for none.
     pub image: watch::Receiver<String>,
-    /// Its arguments.
+    /// Command-line arguments of the process.
     pub args: Vec<String>,
     /// Its JSON-RPC socket.
     pub socket: PathBuf,
-    /// Folder for pid file and log.
+    /// Directory for the PID file and the log.
     pub runtime_dir: PathBuf,
-    /// How long a started process may take until it answers.
+    /// Time within which a started process must respond.
     pub start_deadline: Duration,
     /// Time between two pings.
     pub ping_interval: Duration,
@@ -74,14 +78,15 @@ pub struct Supervision {
     pub ping_deadline: Duration,
     /// Pings missed in a row after which the process counts as hung.
     pub ping_misses: u32,
-    /// First pause before a restart. It doubles up to [`Self::pause_max`], and begins anew after a life longer than that.
+    /// Initial backoff before a restart. It doubles up to [`Self::pause_max`], and resets once a process has run longer
+    /// than that.
     pub pause_min: Duration,
-    /// Longest pause before a restart.
+    /// Maximum backoff before a restart.
     pub pause_max: Duration,
 }
 
 impl Supervision {
-    /// The usual times for a program.
+    /// Creates a configuration with the default timeouts.
     pub fn new(program: Option<PathBuf>, args: Vec<String>, socket: PathBuf, runtime_dir: PathBuf) -> Self {
         Self {
             program,
@@ -91,7 +96,7 @@ impl Supervision {
             socket,
             runtime_dir,
             start_deadline: Duration::from_secs(30),
-            // Two wake-ups a second at both ends would already show in the idle budget; one every two seconds does not.
+            // Two wake-ups per second at both ends would show in idle CPU usage. One every two seconds does not.
             ping_interval: Duration::from_secs(2),
             ping_deadline: Duration::from_secs(5),
             ping_misses: 3,
@@ -101,14 +106,14 @@ impl Supervision {
     }
 }
 
-/// A data plane that answers.
+/// A running data plane.
 #[derive(Clone, Debug)]
 pub struct Plane {
     /// The connection for calls.
     pub client: Client,
-    /// Its socket, for connections of one's own.
+    /// The RPC socket, for opening dedicated connections.
     pub socket: PathBuf,
-    /// Which run of the process this is.
+    /// Incarnation ID of the process.
     pub instance: String,
     /// Its name and version.
     pub version: String,
@@ -141,35 +146,37 @@ impl Plane {
         self.has_mirror() || self.has("bdev_raid_create")
     }
 
-    /// Whether it is the bundled one.
+    /// Returns whether this is the bundled data plane, `addax-engine`.
     pub fn is_own(&self) -> bool {
         self.has("addax_get_info")
     }
 
-    /// Whether files are opened by io_uring, otherwise by Linux AIO. SPDK's io_uring device cannot free what a file holds.
+    /// Returns whether files are opened with io_uring instead of Linux AIO. SPDK's io_uring bdev cannot punch holes in
+    /// a file.
     pub fn has_uring(&self) -> bool {
         self.is_own() && self.has("bdev_uring_create")
     }
 
-    /// Whether a write that finds no free cluster is answered as such; SPDK calls that an error of the device.
+    /// Returns whether a write that finds no free cluster is reported as out of space. SPDK reports a device error
+    /// instead.
     pub fn tells_full(&self) -> bool {
         self.is_own()
     }
 }
 
-/// What is known of the data plane.
+/// Status of the data plane.
 #[derive(Clone, Debug, Default)]
 pub struct PlaneStatus {
     /// The data plane; `None` while it is down.
     pub plane: Option<Arc<Plane>>,
     /// Why it is down.
     pub reason: String,
-    /// Down, and its process is known to have ended: nothing of what it had open or exported is left. False while a process
-    /// may be there that cannot be reached.
+    /// Whether the process is known to have exited, so that none of its devices or exports remain. False while an
+    /// unreachable process may still exist.
     pub ended: bool,
-    /// Processes started after the first.
+    /// Number of restarts.
     pub restarts: u32,
-    /// Which image it is; `None` when it is a stock data plane, or somebody else runs it.
+    /// Engine image status. `None` for upstream SPDK or an externally managed process.
     pub program: Option<pb::ImageState>,
 }
 
@@ -177,48 +184,48 @@ pub struct PlaneStatus {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SuperviseError {
-    /// The program could not be executed.
+    /// The binary could not be executed.
     #[error("cannot start {program}: {source}")]
     Spawn {
-        /// The program.
+        /// Path of the binary.
         program: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Somebody else is to run it, and does not.
-    #[error("nothing answers at {socket}, where somebody else is to run the data plane")]
+    /// The externally managed data plane is not running.
+    #[error("the externally managed data plane does not respond at {socket}")]
     NotRunning {
         /// The socket.
         socket: PathBuf,
     },
-    /// It ended before it answered.
-    #[error("the data plane (pid {pid}) ended while starting; its log ends with: {log}")]
+    /// The process exited before it responded.
+    #[error("the data plane (pid {pid}) exited while starting; its log ends with: {log}")]
     Ended {
         /// Its pid.
         pid: i32,
-        /// The last words.
+        /// The last lines of its log.
         log: String,
     },
-    /// It did not answer in time.
-    #[error("the data plane did not answer on {socket} within {after:?}")]
+    /// The process did not respond in time.
+    #[error("the data plane did not respond on {socket} within {after:?}")]
     Silent {
         /// The socket.
         socket: PathBuf,
         /// The deadline.
         after: Duration,
     },
-    /// One that was killed is still there.
-    #[error("the data plane (pid {pid}) was killed and does not die: is its disk stuck? None is started beside it")]
+    /// A killed process has not exited.
+    #[error("the data plane (pid {pid}) was killed but has not exited, so no new one can start; check for a hung disk")]
     Undead {
         /// Its pid.
         pid: i32,
     },
-    /// It answered something unusable.
+    /// An RPC failed during initialization.
     #[error(transparent)]
     Rpc(#[from] RpcError),
 }
 
-/// Starts the supervisor. It runs until `shutdown` and then leaves the process alone.
+/// Starts the supervisor. It runs until `shutdown`, and then leaves the process running.
 pub fn start(config: Supervision, shutdown: CancellationToken) -> watch::Receiver<PlaneStatus> {
     let (status, receiver) = watch::channel(PlaneStatus { reason: "starting".to_owned(), ..PlaneStatus::default() });
     let choice = Choice::read(&config.runtime_dir);
@@ -227,7 +234,7 @@ pub fn start(config: Supervision, shutdown: CancellationToken) -> watch::Receive
     receiver
 }
 
-/// Ends the data planes of a runtime folder, in order if they can within `grace`. True when none runs any more.
+/// Stops the data planes of a runtime directory, gracefully if they exit within `grace`. Returns true if none is left.
 pub async fn stop_data_plane(runtime_dir: &std::path::Path, grace: Duration) -> bool {
     let mut ended = true;
     for folder in isolated::folders(runtime_dir).into_iter().map(|(_, folder)| folder).chain([runtime_dir.to_owned()]) {
@@ -278,7 +285,8 @@ impl Supervisor {
         self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program });
     }
 
-    /// Whether no process of the data plane is left. One that somebody else runs must have been seen, to know that it ended.
+    /// Returns whether no data-plane process is left. An externally managed one counts as exited only if it was seen
+    /// before.
     fn has_ended(&self) -> bool {
         let last_ended = self.last.map(|process| !process.is_alive());
         match self.config.program {
@@ -287,14 +295,14 @@ impl Supervisor {
         }
     }
 
-    /// From bringing it up to its end; why it ended.
+    /// Runs one process from start to exit, and returns the reason for the exit.
     async fn one_life(&mut self) -> String {
         self.choice.want(&self.config.image.borrow_and_update());
         let plane = match self.bring_up().await {
             Ok(plane) => Arc::new(plane),
             Err(error) => {
                 let reason = self.judge(error.to_string()).await;
-                // One that answers with errors would be adopted for ever.
+                // Kill a process of the wrong image, or one that responds with errors would be adopted forever.
                 if let Some(process) =
                     self.last.filter(|last| images::image_of(&self.config.images, last) != self.choice.next())
                 {
@@ -319,12 +327,13 @@ impl Supervisor {
                 Ok(()) = wanted.changed() => self.choice.want(&wanted.borrow_and_update()),
             }
         }
-        // An orderly end would take disks from under commands, and hosts would see errors. A death is a pause (ADR 23).
+        // A graceful shutdown would close disks under in-flight commands, and hosts would see errors. A kill only
+        // pauses I/O (ADR 23).
         self.kill(&plane.process).await;
-        format!("pid {} makes way for another image", plane.process.pid)
+        format!("pid {} was stopped to switch to another image", plane.process.pid)
     }
 
-    /// Holds the end of a process against its image.
+    /// Counts the exit of a process against its image.
     async fn judge(&mut self, reason: String) -> String {
         if self.choice.ended(&reason) {
             self.choice.keep(&self.config.runtime_dir).await;
@@ -346,7 +355,7 @@ impl Supervisor {
         self.greet(client, process).await
     }
 
-    /// A data plane that runs already. One that runs but does not answer is ended.
+    /// Finds a running data plane. One that runs but does not respond is killed.
     async fn find(&self) -> Option<(Client, ProcessId)> {
         if let Some(found) = connect(&self.config.socket).await {
             if self.config.program.is_none() {
@@ -365,7 +374,8 @@ impl Supervisor {
         None
     }
 
-    /// One that is stuck in its disk does not die at once, and what it was writing may still land: no other beside it.
+    /// Fails if a previous process is still alive. One that is stuck in disk I/O does not exit immediately, and its
+    /// writes may still land.
     fn check_none_lives(&self) -> Result<(), SuperviseError> {
         let known = self.last.into_iter().chain(process::read_pid_file(&self.config.runtime_dir));
         match known.into_iter().find(ProcessId::is_alive) {
@@ -413,7 +423,7 @@ impl Supervisor {
         }
     }
 
-    /// Learns what this data plane is and gives it its transport.
+    /// Initializes the data plane, queries its capabilities, and creates its transport.
     async fn greet(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
         let greeting = async {
             let methods = client.rpc_get_methods().await?;
@@ -437,13 +447,13 @@ impl Supervisor {
                 instance = info.engine_incarnation;
                 version = format!("addax-engine {}", info.version);
             } else {
-                tracing::warn!(%version, "this data plane has no mirror: engines here are its raid1, as best effort");
-                // Older ones than the agent, and those that somebody else started.
+                tracing::warn!(%version, "this data plane has no mirror: its engines use raid1, as best effort");
+                // The options are missing if the process predates this agent or was started externally.
                 if !client.has_stock_options().await.unwrap_or(false) {
                     tracing::warn!(
-                        "this data plane was started without one of bdev_auto_examine=false, bdev_retry_count=0 and \
-                         enable_flush=true: what a guest writes may be taken for an lvstore or an array, writes may be sent \
-                         twice, and flushes may be dropped"
+                        "this data plane was started without one of bdev_auto_examine=false, \
+                         bdev_retry_count=0 and enable_flush=true: guest data may be mistaken for an \
+                         lvstore or an array, writes may be sent twice, and flushes may be dropped"
                     );
                 }
             }
@@ -484,14 +494,14 @@ impl Supervisor {
         }
         process.signal(Signal::SIGKILL);
         if !process.wait_gone(self.config.ping_deadline).await {
-            tracing::error!(pid = process.pid, "the data plane does not die; is its disk stuck?");
+            tracing::error!(pid = process.pid, "the data plane has not exited after SIGKILL; check for a hung disk");
         }
     }
 
-    /// Ends when the data plane does, or when it has to be ended.
+    /// Returns when the data plane exits, or is killed for missing pings.
     async fn watch(&mut self, plane: &Plane) -> String {
         let mut misses = 0;
-        // A connection of their own: a thousand calls that wait their turn say nothing against the data plane.
+        // Ping on a dedicated connection, so that a long queue of calls is not mistaken for a hang.
         let mut pings: Option<Client> = None;
         loop {
             tokio::select! {
@@ -508,7 +518,7 @@ impl Supervisor {
             }
             if misses >= self.config.ping_misses {
                 self.kill(&plane.process).await;
-                return format!("pid {} did not answer {misses} pings", plane.process.pid);
+                return format!("pid {} missed {misses} pings", plane.process.pid);
             }
         }
     }
@@ -535,7 +545,7 @@ impl Supervisor {
     }
 }
 
-/// Connects to the socket and learns whose it is.
+/// Connects to the socket and identifies the process that listens on it.
 async fn connect(socket: &std::path::Path) -> Option<(Client, ProcessId)> {
     let stream = timeout(crate::rpc::CONNECT_DEADLINE, UnixStream::connect(socket)).await.ok()?.ok()?;
     let pid = stream.peer_cred().ok()?.pid()?;

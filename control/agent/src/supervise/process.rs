@@ -1,12 +1,13 @@
-//! One data-plane process: its identity, its pid file, how it is started and ended.
+//! Identity, PID file, start and termination of one data-plane process.
 //!
-//! *What it is.* A process is named by pid *and* start time, so that a reused pid is never taken for it. The pid file
-//! lets an agent that was restarted find a data plane that hangs or has not opened its socket yet.
+//! A process is identified by PID *and* start time, so that a reused PID is never mistaken for it. The PID file lets a
+//! restarted agent find a data plane that hangs or has not opened its socket yet.
 //!
-//! *Invariants.* The process gets a process group of its own, no terminal and a log file, so it outlives the agent and
-//! whatever started the agent. A signal is sent only after the start time was compared.
+//! *Invariants.* The process gets its own process group, no terminal, and a log file, so it outlives the agent and the
+//! agent's parent. A signal is sent only after the start time has been verified.
 //!
-//! *When things fail.* A missing or broken pid file means "no known process"; the socket is the other way to find it.
+//! *Failures.* A missing or corrupted PID file means that no process is known. The process can still be found through
+//! its socket.
 
 use std::fs;
 use std::io::{self, Write};
@@ -22,29 +23,29 @@ use tokio::time::{Instant, sleep};
 
 use crate::state::reserve;
 
-/// Name of the pid file in the runtime folder.
+/// Name of the PID file in the runtime directory.
 pub const PID_FILE: &str = "data-plane.pid";
-/// Name of the data plane's log in the runtime folder.
+/// Name of the data plane's log in the runtime directory.
 pub const LOG_FILE: &str = "data-plane.log";
-/// A log longer than this is put aside as `data-plane.log.1` at the next start.
+/// A log larger than this is rotated to `data-plane.log.1` at the next start.
 pub const LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// A process that is or was a data plane.
+/// Identity of a current or former data-plane process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Process number.
+    /// Process ID.
     pub pid: i32,
     /// Start time in clock ticks since boot.
     pub start_time: u64,
 }
 
 impl ProcessId {
-    /// The process that has that number now; `None` when there is none, or only its remains.
+    /// Returns the process that currently has this PID, or `None` if there is none or it is a zombie.
     pub fn of(pid: i32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name may hold anything, brackets and blanks too; what follows the last ')' is fixed.
+        // The command name may contain parentheses and spaces, so parse the fields after the last ')'.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
         if matches!(state, "Z" | "X") {
@@ -59,7 +60,7 @@ impl ProcessId {
         Self::of(self.pid) == Some(*self)
     }
 
-    /// Sends a signal; a process that is gone is no error.
+    /// Sends a signal. Does nothing if the process has exited.
     pub fn signal(&self, signal: Signal) {
         if self.is_alive()
             && let Err(error) = kill(Pid::from_raw(self.pid), signal)
@@ -68,7 +69,7 @@ impl ProcessId {
         }
     }
 
-    /// Waits until it is gone; false when `deadline` passed first.
+    /// Waits until the process has exited. Returns false if `deadline` passes first.
     pub async fn wait_gone(&self, deadline: Duration) -> bool {
         let end = Instant::now() + deadline;
         while self.is_alive() {
@@ -88,10 +89,10 @@ pub fn read_pid_file(runtime_dir: &Path) -> Option<ProcessId> {
     process.is_alive().then_some(process)
 }
 
-/// Writes the pid file.
+/// Writes the PID file.
 ///
 /// # Errors
-/// The file system's.
+/// Fails if the file cannot be written.
 pub fn write_pid_file(runtime_dir: &Path, process: &ProcessId) -> io::Result<()> {
     let new = runtime_dir.join(format!("{PID_FILE}.new"));
     let bytes = serde_json::to_vec(process)?;
@@ -103,10 +104,10 @@ pub fn write_pid_file(runtime_dir: &Path, process: &ProcessId) -> io::Result<()>
     fs::rename(new, runtime_dir.join(PID_FILE))
 }
 
-/// Starts the program and records it.
+/// Starts the binary and writes the PID file.
 ///
 /// # Errors
-/// The program cannot be executed, or the runtime folder cannot be written.
+/// Fails if the binary cannot be executed or the runtime directory cannot be written.
 pub fn spawn(runtime_dir: &Path, program: &Path, args: &[String]) -> io::Result<(Child, ProcessId)> {
     let log = open_log(runtime_dir)?;
     let mut child = Command::new(program)
@@ -120,8 +121,8 @@ pub fn spawn(runtime_dir: &Path, program: &Path, args: &[String]) -> io::Result<
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(ProcessId::of);
     let Some(process) = pid else {
         return Err(io::Error::other(match child.try_wait() {
-            Ok(Some(status)) => format!("it ended at once: {status}"),
-            _ => "it ended at once".to_owned(),
+            Ok(Some(status)) => format!("the process exited immediately: {status}"),
+            _ => "the process exited immediately".to_owned(),
         }));
     };
     write_pid_file(runtime_dir, &process)?;
@@ -136,7 +137,7 @@ fn open_log(runtime_dir: &Path) -> io::Result<fs::File> {
     fs::OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Ends a process: in order if it can within `grace`, otherwise by SIGKILL. False when it is there even then.
+/// Stops a process with SIGTERM, and with SIGKILL after `grace`. Returns false if it is still alive.
 pub async fn end(process: &ProcessId, grace: Duration) -> bool {
     process.signal(Signal::SIGTERM);
     // A stopped process takes no notice of SIGTERM until it is continued.

@@ -4,7 +4,7 @@ use crate::testing::data_plane::{Fabric, FakePlane};
 use std::path::Path;
 use tokio::time::timeout;
 
-/// Bounds what has to happen.
+/// Timeout for events that must happen.
 const LONG: Duration = Duration::from_secs(30);
 
 /// Connects to a fake data plane as the supervisor does.
@@ -16,7 +16,7 @@ pub(crate) async fn greet(socket: &Path) -> Plane {
     supervisor.greet(client, process).await.unwrap()
 }
 
-/// What a guest writes must never be taken for an lvstore, and no write be sent twice.
+/// Guest data must never be mistaken for an lvstore, and no write may be sent twice.
 #[tokio::test]
 async fn a_stock_data_plane_is_told_its_options_before_it_starts() {
     for stock in [true, false] {
@@ -40,7 +40,7 @@ async fn a_stock_data_plane_is_told_its_options_before_it_starts() {
                     start
                 ]
             ),
-            // It leaves guests' devices alone by itself.
+            // The bundled data plane never examines guest devices.
             false => assert_eq!(calls, ["bdev_nvme_set_options {\"dhchap_dhgroups\":[\"null\"]}", start]),
         }
     }
@@ -69,7 +69,7 @@ async fn whether_an_old_process_has_ended_is_told() {
     assert!(!PlaneStatus::default().ended, "nobody has looked yet");
 }
 
-/// The program of the tests below: this very test binary, serving a fake data plane until it is killed.
+/// Entry point of the data plane for the tests below: this test binary serves a fake data plane until it is killed.
 #[test]
 #[ignore = "child process of other tests"]
 fn fake_plane_main() {
@@ -123,7 +123,7 @@ async fn a_killed_or_hung_data_plane_is_restarted_and_a_living_one_adopted() {
     let third = up(&mut status, &second.instance).await;
     assert!(!second.process.is_alive(), "the hung process was not ended");
 
-    // The agent ends; the data plane does not; the next agent finds it.
+    // The data plane outlives the agent, and the next agent adopts it.
     shutdown.cancel();
     let again = CancellationToken::new();
     let mut status = start(supervision(dir.path()), again.clone());
@@ -162,7 +162,7 @@ async fn one_that_somebody_else_runs_is_used_and_never_started_or_ended() {
     let config = Supervision { program: None, ..supervision(dir.path()) };
     let shutdown = CancellationToken::new();
     let mut status = start(config, shutdown.clone());
-    let down = |status: &PlaneStatus| status.plane.is_none() && status.reason.contains("somebody else");
+    let down = |status: &PlaneStatus| status.plane.is_none() && status.reason.contains("externally managed");
     timeout(LONG, status.wait_for(down)).await.unwrap().unwrap();
     let plane = FakePlane::serve(dir.path(), false, Fabric::default());
     timeout(LONG, status.wait_for(|status| status.plane.is_some())).await.unwrap().unwrap();
@@ -174,7 +174,7 @@ async fn one_that_somebody_else_runs_is_used_and_never_started_or_ended() {
     shutdown.cancel();
 }
 
-/// What a process that is stuck in its disk was writing may still land.
+/// Writes of a process that is stuck in disk I/O may still land.
 #[tokio::test]
 async fn none_is_started_beside_one_that_does_not_die() {
     let dir = tempfile::tempdir().unwrap();

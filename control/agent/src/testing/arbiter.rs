@@ -1,10 +1,11 @@
-//! An arbiter in memory, for tests: correct, but as unreliable as asked.
+//! An in-memory membership store with fault injection, for tests.
 //!
-//! *What it is.* Records in a map. Faults are queued and each takes the next swap: its request may be dropped, delayed
-//! beyond the answer (the *queued request* of rule 7), committed without an answer, or lose against another writer.
+//! Each queued fault applies to the next membership update. The request may be dropped, delayed until after the
+//! response (the *queued request* of the unknown outcome rule, rule 7), committed without a response, or lose against
+//! another writer.
 //!
-//! *Invariants.* A delayed request is a compare-and-swap like any other when it is let go: it fails if the record
-//! changed in between, even if it changed back.
+//! *Invariants.* A delayed request is an ordinary compare-and-swap when it is released: it fails if the record changed
+//! in between, even if it changed back.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,14 +16,14 @@ use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 
 use crate::arbiter::{Arbiter, Concluded, Conclusion, History, Judgement, judge, judge_checkpoints};
 
-/// How the next swap goes wrong.
+/// A fault injected into the next membership update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The request is lost; the caller does not know.
+    /// The request is lost. The caller sees an unknown outcome.
     Lost,
-    /// The request is committed; the caller does not know.
+    /// The request is committed. The caller sees an unknown outcome.
     CommittedSilently,
-    /// The request is held back until [`MemoryArbiter::release`]; the caller does not know.
+    /// The request is delayed until [`MemoryArbiter::release`]. The caller sees an unknown outcome.
     Held,
 }
 
@@ -38,24 +39,24 @@ struct Store {
     placements: BTreeMap<String, (String, String)>,
 }
 
-/// See the module.
+/// In-memory membership store for tests.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryArbiter {
     store: Arc<Mutex<Store>>,
 }
 
 impl MemoryArbiter {
-    /// Puts a record in, as its maker or a foreign engine does.
+    /// Stores a record, as the volume's creator or another engine would.
     pub fn put(&self, volume: &str, config: Config) {
         self.lock().write(volume, config);
     }
 
-    /// Sets the node and the disk that a replica's object names.
+    /// Sets the node and disk of a Replica object.
     pub fn place(&self, replica: &str, node: &str, disk: &str) {
         self.lock().placements.insert(replica.to_owned(), (node.to_owned(), disk.to_owned()));
     }
 
-    /// The record as it is.
+    /// Returns the current record.
     pub fn get(&self, volume: &str) -> Option<Config> {
         self.lock().records.get(volume).map(|(_, config)| config.clone())
     }
@@ -66,22 +67,22 @@ impl MemoryArbiter {
         store.history.iter().filter(|(name, _)| name == volume).map(|(_, config)| config.clone()).collect()
     }
 
-    /// Takes a record away, as somebody who removes the status.
+    /// Removes a record, as if the status had been deleted.
     pub fn lose(&self, volume: &str) {
         self.lock().records.remove(volume);
     }
 
-    /// Makes the next swap go wrong; several are used in turn.
+    /// Queues a fault for the next membership update. Faults apply in order.
     pub fn fault(&self, fault: Fault) {
         self.lock().faults.push_back(fault);
     }
 
-    /// Makes it unreachable, or reachable again.
+    /// Sets whether the store is unreachable.
     pub fn set_away(&self, away: bool) {
         self.lock().away = away;
     }
 
-    /// Lets the held requests reach the store now; how many of them were committed.
+    /// Delivers the delayed requests and returns how many were committed.
     pub fn release(&self) -> usize {
         let mut store = self.lock();
         let held = std::mem::take(&mut store.held);
@@ -256,7 +257,7 @@ mod tests {
         record_to_config(&record).unwrap()
     }
 
-    /// Rule 7: a request still queued must not be committed after a later one settled the matter.
+    /// Unknown outcome (rule 7): a queued request must not commit after a later request has settled the outcome.
     #[tokio::test]
     async fn a_queued_request_fails_after_the_matter_was_settled() {
         let arbiter = MemoryArbiter::default();

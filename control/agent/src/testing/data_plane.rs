@@ -1,10 +1,11 @@
-//! A data plane for tests: answers the methods that the agent uses, keeps what it was told, and can be made to fail.
+//! A fake data plane for tests. It implements the methods that the agent uses, records calls, and supports fault
+//! injection.
 //!
-//! What disks hold is kept in the [`Fabric`], by the paths of their files, so that it outlives a fake data plane; the files
-//! themselves get what names their lvstores, and nothing else.
+//! Disk contents are kept in the [`Fabric`], keyed by file path, so that they outlive a fake data plane. Only the
+//! metadata that identifies the lvstore is written to the files themselves.
 //!
-//! Sessions are put in by tests ([`FakePlane::connect`]) or by `bdev_nvme_attach_controller` of any fake data plane in
-//! the same [`Fabric`], which obeys allow-lists as a real target does.
+//! Sessions are created by tests ([`FakePlane::connect`]) or by `bdev_nvme_attach_controller` on any fake data plane in
+//! the same [`Fabric`]. Allow-lists are enforced as on a real target.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,14 +33,14 @@ use crate::state::meta_lvol_name;
 
 type Answer = Result<Value, (i64, String)>;
 
-/// By parameter, the name and the text of a key.
+/// Name and text of each key, by RPC parameter.
 pub(crate) type FakeKeys = BTreeMap<&'static str, (String, String)>;
 
 /// A subsystem of a fake data plane.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FakeSubsystem {
     pub(crate) hosts: BTreeSet<String>,
-    /// What each host has to show.
+    /// Keys with which each host must authenticate.
     pub(crate) keys: BTreeMap<String, FakeKeys>,
     pub(crate) sessions: Vec<String>,
     pub(crate) listeners: Vec<Value>,
@@ -76,7 +77,7 @@ pub(crate) struct FakeStore {
 }
 
 impl FakeStore {
-    /// How a store lies on a device of that size.
+    /// Returns the lvstore layout for a device of the given size.
     pub(crate) fn geometry(device_size: u64) -> Geometry {
         let plan = Plan {
             device_size,
@@ -89,7 +90,7 @@ impl FakeStore {
         Geometry::plan(&plan).unwrap()
     }
 
-    /// Puts into a file what names the store.
+    /// Writes the metadata that identifies the lvstore to a file.
     pub(crate) fn write_names(&self, path: &Path) {
         use std::os::unix::fs::FileExt;
         let file = std::fs::File::options().write(true).open(path).unwrap();
@@ -104,7 +105,7 @@ impl FakeStore {
     }
 }
 
-/// Has a disk `d` made in a file, and waits until it can be used.
+/// Creates a file-backed disk named `d` and waits until it is ready.
 pub(crate) async fn ready_disk(disks: &Disks, path: &Path) {
     let put = pb::PutDiskRequest {
         name: "d".to_owned(),
@@ -120,7 +121,7 @@ pub(crate) async fn ready_disk(disks: &Disks, path: &Path) {
     tokio::time::timeout(Duration::from_secs(30), ready).await.unwrap().unwrap();
 }
 
-/// What disks hold, by the paths of their files.
+/// Disk contents, by file path.
 pub(crate) type FakeDisks = Arc<Mutex<BTreeMap<String, FakeStore>>>;
 
 #[derive(Debug, Default)]
@@ -132,7 +133,7 @@ pub(crate) struct FakeState {
     pub(crate) bdevs: BTreeMap<String, Value>,
     pub(crate) subsystems: BTreeMap<String, FakeSubsystem>,
     pub(crate) controllers: BTreeMap<String, Value>,
-    /// The change of reservations that waits; null for none.
+    /// The pending reservation change, or null.
     pub(crate) proposed_reservations: Value,
     /// Paths of keys, by their names.
     pub(crate) keyring: BTreeMap<String, String>,
@@ -140,33 +141,34 @@ pub(crate) struct FakeState {
     pub(crate) events: Vec<Value>,
     /// Every call, in order: method and parameters.
     pub(crate) calls: Vec<(String, Value)>,
-    /// Methods that fail, with code and words.
+    /// Methods that fail, with their error code and message.
     pub(crate) failing: BTreeMap<String, (i64, String)>,
     /// Methods whose next call fails.
     pub(crate) failing_once: BTreeSet<String>,
-    /// Whether removing a host answers at once and leaves its sessions to drain later, as some `spdk_tgt` do.
+    /// Whether removing a host returns immediately and leaves its sessions to drain later, as in some versions of
+    /// `spdk_tgt`.
     pub(crate) lingering: bool,
     /// Whether its initiators have lost their targets.
     pub(crate) lost: bool,
-    /// Whether it waits for its start.
+    /// Whether the data plane is waiting for `framework_start_init`.
     pub(crate) starting: bool,
     /// Whether it lacks the `addax_*` methods.
     pub(crate) stock: bool,
-    /// What meta areas hold that are reached from here, by replica or by the lvol's UUID; zeroes otherwise.
+    /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
     pub(crate) metas: BTreeMap<String, Vec<u8>>,
 }
 
-/// Which fake data plane listens at which port.
+/// A fake network that maps listen addresses to fake data planes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Fabric {
     pub(crate) disks: FakeDisks,
-    /// What engines wrote into the meta areas of replicas.
+    /// Superblocks that engines wrote to the metadata areas of replicas.
     superblocks: Arc<Mutex<BTreeMap<String, Superblock>>>,
     targets: Arc<Mutex<BTreeMap<String, FakePlane>>>,
 }
 
 impl Fabric {
-    /// As of replicas that only engines without meta areas have used.
+    /// Clears all superblocks, as if the replicas had only been used by engines without metadata areas.
     pub(crate) fn forget_superblocks(&self) {
         self.superblocks.lock().unwrap().clear();
     }
@@ -200,7 +202,7 @@ impl FakePlane {
         plane
     }
 
-    /// Ends all its connections, as a death of the process does.
+    /// Closes all connections, as a process crash does.
     pub(crate) fn kill(&self) {
         self.life.cancel();
         let _ = std::fs::remove_file(&self.socket);
@@ -282,7 +284,7 @@ impl FakePlane {
         answer
     }
 
-    /// Superblocks as a mirror leaves them; bits are never written, so that every region counts as set.
+    /// Writes superblocks as a mirror would. The write-intent bitmap is never written, so every region counts as dirty.
     fn write_superblocks(&self, params: &Value) {
         let config: MirrorConfig = serde_json::from_value(params["config"].clone()).unwrap();
         let record = mirror_to_config(&config).unwrap();
@@ -307,7 +309,7 @@ impl FakePlane {
         }
     }
 
-    /// What a test has put there, or else what engines wrote.
+    /// Returns the metadata set by a test or, if there is none, the superblock written by an engine.
     fn read_meta(&self, method: &str, params: &Value) -> Answer {
         let mut state = self.state.lock().unwrap();
         // `m.<volume>.<replica>.<epoch>n2`; anything else is an lvol.
@@ -349,7 +351,7 @@ impl FakePlane {
         Ok(json!(devices))
     }
 
-    /// A host connects; false when it is not allowed.
+    /// Connects a host. Returns false if the host is not allowed.
     pub(crate) fn connect(&self, nqn: &str, host: &str) -> bool {
         let mut state = self.state.lock().unwrap();
         match state.subsystems.get_mut(nqn) {
@@ -361,24 +363,24 @@ impl FakePlane {
         }
     }
 
-    /// The last session of a subsystem ends by itself.
+    /// Ends the remaining sessions of a subsystem.
     pub(crate) fn drain(&self, nqn: &str) {
         self.state.lock().unwrap().subsystems.get_mut(nqn).unwrap().sessions.clear();
         self.changed.notify_waiters();
     }
 
-    /// Registers where it listens, so that other fake data planes reach it.
+    /// Registers a listen address, so that other fake data planes can reach this one.
     pub(crate) fn listen_at(&self, traddr: &str, trsvcid: u16) {
         let key = format!("{traddr}:{trsvcid}");
         self.fabric.targets.lock().unwrap().insert(key, self.clone());
     }
 
-    /// Lets this one reach a target that is not of its fabric.
+    /// Makes a target from another fabric reachable from this data plane.
     pub(crate) fn reach(&self, target: &Self, traddr: &str, trsvcid: u16) {
         self.fabric.targets.lock().unwrap().insert(format!("{traddr}:{trsvcid}"), target.clone());
     }
 
-    /// Waits until something holds.
+    /// Waits until a condition is true.
     pub(crate) async fn wait_until(&self, what: &str, mut holds: impl FnMut(&FakeState) -> bool) {
         let wait = async {
             loop {
@@ -393,7 +395,7 @@ impl FakePlane {
         assert!(late.is_ok(), "never: {what}; state {:#?}", self.state.lock().unwrap());
     }
 
-    /// The mirror asks for a swap.
+    /// Makes the mirror request a membership update.
     pub(crate) fn ask_swap(&self, name: &str, change: impl FnOnce(&mut Value)) {
         {
             let mut state = self.state.lock().unwrap();
@@ -432,7 +434,7 @@ impl FakePlane {
         Ok(json!(true))
     }
 
-    /// As the core: all members must be named, and the record has the size before the answer.
+    /// Like the real mirror, requires all in-sync replicas to be listed, and records the new size before responding.
     async fn expand_mirror(&self, params: &Value) -> Answer {
         let name = params["name"].as_str().unwrap();
         let config = self.state.lock().unwrap().mirrors.get(name).map(|mirror| mirror.config.clone());
@@ -452,7 +454,7 @@ impl FakePlane {
         }
     }
 
-    /// Waits until the mirror's swap was answered.
+    /// Waits until the mirror's membership update has completed.
     async fn swapped<T>(&self, name: &str, then: impl FnOnce(&mut FakeMirror) -> T) -> T {
         loop {
             let notified = self.changed.notified();
@@ -524,7 +526,7 @@ const OWN_METHODS: &[&str] = &[
 ];
 
 impl FakeState {
-    /// A mirror asks for a swap.
+    /// Queues a mirror's request for a membership update.
     fn propose(&mut self, name: &str, next: Value) {
         let mirror = self.mirrors.get_mut(name).unwrap();
         let pending = json!({"update": mirror.next_swap, "next": next, "reason": "test"});
@@ -541,7 +543,7 @@ impl FakeState {
         self.events.push(event);
     }
 
-    /// Methods called so far that contain a part of a name.
+    /// Returns the methods called so far whose names contain `part`.
     pub(crate) fn called(&self, part: &str) -> Vec<String> {
         self.calls.iter().map(|(method, _)| method.clone()).filter(|method| method.contains(part)).collect()
     }
@@ -554,7 +556,7 @@ impl FakeState {
         ["dhchap_key", "dhchap_ctrlr_key", "psk"].into_iter().filter_map(key).collect()
     }
 
-    /// A stock data plane holds on to the keys of its hosts.
+    /// Counts references to a key. Upstream SPDK keeps a reference to the keys of its hosts.
     fn uses_of(&self, key: &str) -> usize {
         let all = self.subsystems.values().flat_map(|subsystem| subsystem.keys.values()).flat_map(FakeKeys::values);
         all.filter(|(name, _)| self.stock && name == key).count()
@@ -614,7 +616,7 @@ impl FakeState {
                 let bdev =
                     json!({"name": name, "product_name": "file", "block_size": 4096, "num_blocks": length / 4096});
                 self.bdevs.insert(name.clone(), bdev);
-                // Disks are kept by path; a handle in /proc names the path that its file had last.
+                // Disks are keyed by path. A /proc file descriptor link resolves to the file's most recent path.
                 let target = std::fs::read_link(path).map_or(path.to_owned(), |target| target.display().to_string());
                 self.bases.insert(name.clone(), target.trim_end_matches(" (deleted)").to_owned());
                 Ok(json!(name))
@@ -654,7 +656,8 @@ impl FakeState {
     fn all_bdevs(&self) -> BTreeMap<String, Value> {
         let mut all = self.bdevs.clone();
         let disks = self.disks.lock().unwrap();
-        // What is reached over the network is as large as the lvol there: `m.<volume>.<replica>.<epoch>n1`, and `n2` its meta area.
+        // A remote device has the size of its lvol. `m.<volume>.<replica>.<epoch>n1` is the data and `n2` is the
+        // metadata area.
         for (name, bdev) in &mut all {
             let Some(replica) = name.strip_prefix("m.").and_then(|rest| rest.split('.').nth(1)) else { continue };
             let lvol = if name.ends_with("n2") { meta_lvol_name(replica) } else { replica.to_owned() };
@@ -903,7 +906,7 @@ impl FakeState {
                 let bytes = params["blocks"].as_u64().unwrap() as usize * 4096;
                 let is_of = |of: &String| device == of || device.contains(&format!(".{of}."));
                 let held = self.metas.iter().find(|(of, _)| is_of(of));
-                // As of a replica whose engine never wrote there.
+                // Default to zeroes, as on a replica whose metadata area was never written.
                 let mut held = held.map(|(_, held)| held.clone()).unwrap_or_default();
                 held.resize(bytes, 0);
                 Ok(json!({"data": base64::Engine::encode(&base64::engine::general_purpose::STANDARD, held)}))
@@ -939,7 +942,7 @@ impl FakeState {
                 let mirror = self.mirrors.get_mut(name).ok_or_else(absent)?;
                 let had = mirror.legs.len();
                 mirror.legs.retain(|leg| leg["replica"] != params["replica"]);
-                // One that has no leg leaves by a swap alone.
+                // A replica without a leg is removed by a membership update alone.
                 let mut next = mirror.config.clone();
                 let Some(rebuilding) = next["rebuilding"].as_array_mut() else { return yes };
                 rebuilding.retain(|replica| *replica != params["replica"]);
@@ -955,7 +958,7 @@ impl FakeState {
                 match params["outcome"].as_str().unwrap() {
                     "committed" => mirror.config = pending["next"].clone(),
                     "refused" => mirror.state = "stopped".to_owned(),
-                    // Asked again under a new number, as the core does.
+                    // Retry with a new request number, as the real mirror does.
                     _ => {
                         let mut again = pending;
                         again["update"] = json!(mirror.next_swap);

@@ -1,5 +1,5 @@
-//! The agent's gRPC as callers see it: mutual TLS, codes, the watch stream, health. There is no data plane here: its
-//! program does not exist, so a disk that is asked for stays wanted.
+//! The agent's gRPC interface as clients see it: mutual TLS, status codes, the watch stream and health. The data
+//! plane's binary does not exist, so a declared disk stays pending.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tonic::Code;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic_health::pb::health_client::HealthClient;
 
-/// An authority and a node's certificate, as files.
+/// Writes a CA and a node certificate to files.
 fn certificates(dir: &Path) -> TlsFiles {
     std::fs::create_dir_all(dir).unwrap();
     let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -169,7 +169,7 @@ async fn watchers_see_what_is_there_and_then_what_changes() {
     tokio::time::timeout(Duration::from_secs(30), gone).await.unwrap();
     let info = events.get_info(pb::GetInfoRequest {}).await.unwrap().into_inner();
     assert!(info.data_plane_incarnation.is_empty() && !info.has_mirror);
-    // The agent's end ends the stream.
+    // Stopping the agent ends the stream.
     running.shutdown.cancel();
     running.served.await.unwrap().unwrap();
     while let Ok(Some(_)) = stream.message().await {}
@@ -192,7 +192,7 @@ async fn errors_have_the_codes_of_the_interface() {
     disks.put_disk(disk()).await.unwrap();
     let twice = pb::PutDiskRequest { name: "e".to_owned(), ..disk() };
     assert_eq!(code(disks.put_disk(twice).await.unwrap_err()), Code::AlreadyExists);
-    // Its disk is not there without a data plane.
+    // The disk is unavailable without a data plane.
     let status = replicas.start_replica(replica(true)).await.unwrap_err();
     assert!(status.code() == Code::Unavailable && status.message().contains("data plane"), "{status}");
     let promote = pb::ActivateReplicaRequest {

@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    /// Declares the disk and waits until it is ready, or away for a reason.
+    /// Declares the disk and waits until it is ready or reports the given reason.
     async fn put_disk(&mut self, create: bool, reason: &str) -> pb::Disk {
         let wish = self.disk(create);
         self.put(wish, reason).await
@@ -123,9 +123,9 @@ impl Node {
 }
 
 impl Drop for Node {
-    /// Also a test that fails leaves no process behind.
+    /// Leaves no process behind, even if the test fails.
     fn drop(&mut self) {
-        // The agent first, or it would start another one.
+        // Stop the agent first, or it would restart the data plane.
         self.shutdown.cancel();
         std::thread::sleep(Duration::from_millis(100));
         if let Some(pid) = pid(self.dir.path()) {
@@ -150,7 +150,7 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
             address,
             rpc_socket: dir.join("rpc.sock"),
             cores: "0x1".to_owned(),
-            // Its iSCSI pools do not fit into less.
+            // The iSCSI pools of spdk_tgt need this much memory.
             memory_mib: 1024,
             hugepages: false,
             // Other tests run spdk_tgt on the same core; addax-engine takes no locks on cores.
@@ -209,7 +209,7 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     assert_eq!(node.promote(1, "e1").await.unwrap_err().code(), Code::Aborted);
     assert_eq!(node.promote(2, "other").await.unwrap_err().code(), Code::Aborted);
 
-    // kill -9: back by itself, with nobody on the allow-list.
+    // After kill -9, the data plane restarts with an empty allow-list.
     let pid = pid(node.dir.path()).unwrap();
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL).unwrap();
     let first = info.data_plane_incarnation.clone();
@@ -221,7 +221,7 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     node.promote(2, "e2").await.unwrap();
     assert!(node.is_let_in(2, "e2").await);
 
-    // A new agent adopts the process and keeps what it had promoted.
+    // A new agent adopts the process and keeps the admitted engine.
     node.shutdown.cancel();
     let (shutdown, channel) = run_agent(node.dir.path(), &node.program, node.address).await;
     node.shutdown = shutdown;
@@ -243,7 +243,7 @@ async fn finish(mut node: Node) {
     assert_eq!(std::fs::read_dir(node.dir.path().join("run/replicas")).unwrap().count(), 0);
     let uuid = node.put_disk(true, "").await.uuid;
     node.disks.remove_disk(remove.clone()).await.unwrap();
-    // Its lvstore stays: not formatted again, but imported.
+    // The lvstore remains, and is imported instead of being formatted again.
     assert!(node.put_disk(true, "NotEmpty").await.message.contains(&uuid));
     assert_eq!(node.put_disk(false, "LvstoreFound").await.uuid, uuid);
     let named = pb::PutDiskRequest { uuid: uuid.clone(), ..node.disk(false) };

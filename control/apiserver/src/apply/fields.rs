@@ -1,7 +1,7 @@
-//! The fields of an object as things that can be owned: their paths, and merging and removing by them.
+//! Field paths for ownership tracking, and merging and removal by path.
 //!
-//! A path's steps are spelled as in Kubernetes' `FieldsV1`: `f:name` in a map, `k:{"key":…}` in a list of type map, `v:…` in
-//! one of type set. Any other list is one field.
+//! Path elements use the `FieldsV1` syntax of Kubernetes: `f:name` in a map, `k:{"key":…}` in a list of type map, and
+//! `v:…` in a list of type set. Any other list is a single field.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::rest::meta;
 use crate::schema::{Additional, ListType, Schema};
 
-/// Where a field is.
+/// The path of a field.
 pub(super) type Path = Vec<String>;
 /// Fields, without what is below them.
 pub(super) type Set = BTreeSet<Path>;
@@ -20,13 +20,13 @@ pub(super) type Set = BTreeSet<Path>;
 pub(super) struct Field<'a> {
     /// Its value; `None` when it is made of other fields.
     pub(super) leaf: Option<&'a Value>,
-    /// It is in a list or in a map with free names, so that it is there only because somebody wants just it.
+    /// It is an entry of a list or of a free-form map, so it exists only because a manager set it.
     pub(super) is_entry: bool,
     /// It is a map with nothing in it.
     pub(super) is_empty: bool,
 }
 
-/// What the schema says at some place of an object.
+/// The schema at one position of an object.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape<'s> {
     schema: Option<&'s Schema>,
@@ -97,7 +97,7 @@ impl<'s> Shape<'s> {
         }
     }
 
-    /// Puts what is wanted into a value, and leaves the rest of it. New items of a list come last.
+    /// Merges `wanted` into a value and keeps its other fields. New list items are appended.
     pub(super) fn merge(self, value: &mut Value, wanted: &Value) {
         let has_parts = self.has_parts(value);
         match (value, wanted) {
@@ -146,7 +146,7 @@ pub(super) fn reaches(set: &Set, path: &Path) -> bool {
 /// A set as `FieldsV1`: a tree, in which `.` marks a member that has members below it.
 pub(super) fn encode(set: &Set) -> Value {
     let mut tree = json!({});
-    // Backwards, what is below a field comes before it.
+    // In reverse order, a field's children come before it.
     for path in set.iter().rev() {
         let node = path.iter().fold(&mut tree, |node, step| &mut node[step]);
         *(if node.is_null() { node } else { &mut node["."] }) = json!({});
@@ -169,7 +169,7 @@ pub(super) fn decode(tree: &Value) -> Set {
     set
 }
 
-/// A path as messages have it: `.spec.hosts[="a"]`, `.status.conditions[type="Ready"].reason`.
+/// Formats a path for messages: `.spec.hosts[="a"]`, `.status.conditions[type="Ready"].reason`.
 pub(super) fn show(path: &Path) -> String {
     let step = |step: &String| match step.split_once(':') {
         Some(("f", name)) => format!(".{name}"),

@@ -1,14 +1,14 @@
-//! Server-side apply: who owns which field of an object (`metadata.managedFields`), and what an applied manifest makes of it.
+//! Server-side apply: tracks field ownership (`metadata.managedFields`) and merges applied manifests.
 //!
-//! *Rules.* Who applies owns just the fields of the manifest, also together with others who want the same values. To change a
-//! field of another owner is a conflict, unless it is forced. A field that its last owner leaves out is removed. Any other
-//! write takes over what it changes, and never conflicts.
+//! *Rules.* A manager that applies a manifest owns exactly its fields, and shares them with other managers that set the
+//! same values. Changing another manager's field is a conflict unless forced. A field that its last owner omits is
+//! removed. Any other write takes ownership of the fields that it changes and never conflicts.
 //!
-//! *Other than in kube-apiserver.* Owners are written down from the first write that names a `fieldManager` which is not one
-//! of Addax's own: the many objects that no person touches stay half as large. What was there until then belongs to
-//! `before-first-apply`.
+//! *Difference from kube-apiserver.* Ownership is recorded only from the first write with a `fieldManager` that is not
+//! one of Addax's own. This halves the size of the many objects that no user edits. Fields that existed before that
+//! write belong to `before-first-apply`.
 //!
-//! *Invariant.* A write that changes nothing changes no owner's time either, so it commits nothing.
+//! *Invariant.* A no-op write does not update any manager's timestamp, so it commits nothing.
 
 mod fields;
 
@@ -21,18 +21,19 @@ use crate::error::{ApiError, Cause, CauseReason};
 use crate::registry::Kind;
 use crate::rest::{Subresource, meta};
 
-/// Owners by other writes than apply that an object names; older ones are folded into [`ANCIENT`].
+/// Maximum number of non-apply managers per object. Older ones are merged into [`ANCIENT`].
 const UPDATERS_MAX: usize = 10;
 const ANCIENT: &str = "ancient-changes";
 /// Where `kubectl apply` without `--server-side` keeps its manifest.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Deepest nesting of an object. Its owners repeat it some levels further down, and the store must be able to read that again.
+/// Maximum nesting depth of an object. `managedFields` repeats the structure a few levels deeper, and the store must
+/// still be able to parse it.
 const DEPTH_MAX: usize = 100;
-/// Most bytes that the paths of all its fields take in memory.
+/// Maximum total size in bytes of an object's field paths in memory.
 const PATH_BYTES_MAX: usize = 64 << 20;
 
-/// Refuses an object whose owners could not be kept: a small one can have very many long paths.
+/// Rejects an object whose ownership would be too large to track. Even a small object can have many long paths.
 ///
 /// # Errors
 /// 400, with the limits.
@@ -50,10 +51,10 @@ pub(crate) fn check_bounds(object: &Value) -> Result<(), ApiError> {
     })
 }
 
-/// Who owns fields.
+/// A field manager.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Owner {
-    /// Not by apply.
+    /// The operation is Update rather than Apply.
     updates: bool,
     manager: String,
     of_status: bool,
@@ -76,7 +77,7 @@ struct Owned {
 pub(crate) struct Owners(BTreeMap<Owner, Owned>);
 
 impl Owners {
-    /// Those that the object names; `None` when it does not say. Entries that make no sense own nothing.
+    /// Reads the object's `managedFields`; `None` if it has none. Invalid entries own nothing.
     pub(crate) fn of(object: &Value) -> Option<Self> {
         let entries = object["metadata"]["managedFields"].as_array().filter(|entries| !entries.is_empty())?;
         let entry = |entry: &Value| {
@@ -126,7 +127,7 @@ impl Owners {
         }
     }
 
-    /// Nobody keeps what was changed or is gone.
+    /// Removes changed and deleted fields from all owners.
     fn release(&mut self, changed: &Set, left: &Fields<'_>) {
         for owned in self.0.values_mut() {
             owned.fields.retain(|path| left.contains_key(path) && !changed.contains(path));
@@ -141,7 +142,7 @@ type Fields<'a> = BTreeMap<Path, Field<'a>>;
 pub(crate) struct Writer<'a> {
     pub(crate) kind: &'a Kind,
     pub(crate) part: Subresource,
-    /// Empty when the request names none.
+    /// The field manager; empty if the request has none.
     pub(crate) manager: &'a str,
     pub(crate) now: &'a str,
 }
@@ -156,7 +157,7 @@ impl Writer<'_> {
         Owner { updates, manager: manager.to_owned(), of_status: self.part == Subresource::Status }
     }
 
-    /// The fields that can be owned: not what names the object, nor what the server writes.
+    /// The fields that can be owned, which excludes identifying and server-set fields.
     fn fields<'v>(&self, object: &'v Value) -> Fields<'v> {
         const OWNED: [&str; 5] = ["f:labels", "f:annotations", "f:finalizers", "f:ownerReferences", "f:generateName"];
         let mut all = self.shape().fields(object);
@@ -173,7 +174,8 @@ impl Writer<'_> {
         Owners([(Owner::updater("before-first-apply"), owned)].into())
     }
 
-    /// The owners after a write that is no apply. `old` is null for a new object; `told` is what the writer's object named.
+    /// Returns the owners after a non-apply write. `old` is null for a new object; `told` is the `managedFields` of the
+    /// submitted object.
     pub(crate) fn update(&self, old: &Value, new: &Value, told: Option<Owners>) -> Owners {
         let known = told.filter(|_| self.part == Subresource::Main).or_else(|| Owners::of(old));
         let is_stranger = !self.manager.is_empty() && !self.manager.starts_with("addax");
@@ -223,7 +225,8 @@ impl Writer<'_> {
         Ok((new, owners))
     }
 
-    /// What `kubectl` has applied by itself before, and is still so: going over to the server's apply is no conflict.
+    /// The unchanged fields of an earlier client-side `kubectl apply`. They do not conflict when migrating to
+    /// server-side apply.
     fn applied_by_client(&self, old: &Value, before: &Fields<'_>) -> Set {
         let text = old["metadata"]["annotations"][LAST_APPLIED].as_str().filter(|_| self.manager == "kubectl");
         let manifest: Value = text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();

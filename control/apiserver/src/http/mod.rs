@@ -1,8 +1,7 @@
-//! HTTP: requests in, answers out. [`ApiService`] is a `tower` service, so it serves sockets and in-process clients alike.
+//! The HTTP layer. [`ApiService`] is a `tower` service, so it serves both sockets and in-process clients.
 //!
-//! *Invariants.* Every request but a watch ends within its deadline; a watch ends with its timeout, its reader or the
-//! server. The number of requests in flight, of watches per client, and the size of bodies are bounded: over the bound
-//! the answer is 429 or 413. Every refusal is a `Status` object.
+//! *Invariants.* Every request except a watch ends within its deadline; a watch ends on timeout, client disconnect or
+//! shutdown. In-flight requests, watches per client and body sizes are limited, and exceeding a limit yields 429 or 413. Every error response is a `Status` object.
 
 mod negotiate;
 mod protobuf;
@@ -41,13 +40,13 @@ use crate::{discovery, error::ApiError, fault::FaultHook, openapi, rest::Api};
 pub struct Limits {
     /// Longest time for a request that is not a watch.
     pub request_timeout: Duration,
-    /// Duration of a watch that does not ask for one.
+    /// Default duration of a watch.
     pub watch_timeout: Duration,
     /// Time between bookmarks.
     pub bookmark_interval: Duration,
-    /// Most requests at once, watches apart.
+    /// Maximum number of concurrent requests, excluding watches.
     pub requests_max: usize,
-    /// Most watches of one client at once.
+    /// Maximum number of concurrent watches per client.
     pub watches_per_client_max: usize,
     /// Largest body.
     pub body_bytes_max: usize,
@@ -66,7 +65,7 @@ impl Default for Limits {
     }
 }
 
-/// Who sends a request; put into its extensions by whoever accepts connections.
+/// Identity of the client. The connection handler stores it in the request's extensions.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Client(pub String);
 

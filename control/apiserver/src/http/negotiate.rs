@@ -1,10 +1,10 @@
-//! In which form the client wants an answer.
+//! Content negotiation.
 
 use axum::http::{HeaderMap, header::ACCEPT};
 
 use crate::error::ApiError;
 
-/// The form of an answer.
+/// The representation of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Form {
     /// The objects themselves.

@@ -1,8 +1,9 @@
-//! Bodies in Kubernetes' protobuf form, which `kubectl create namespace|secret|configmap` sends for built-in kinds.
+//! Decodes Kubernetes protobuf request bodies, which `kubectl create namespace|secret|configmap` sends for built-in
+//! kinds.
 //!
-//! Only reading, and only of the built-in kinds: answers are always JSON, which every client accepts. A body is an
-//! envelope (`k8s\0`, then a message with type and raw object); the object is read by the field tables below, whose
-//! numbers are those of the published `generated.proto` files. Unknown fields are skipped, as protobuf asks for.
+//! Only built-in kinds are decoded. Responses are always JSON, which every client accepts. A body is an envelope
+//! (`k8s\0`, then a message with the type and the raw object). The field numbers in the tables below come from the
+//! published `generated.proto` files. Unknown fields are skipped.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;

@@ -32,7 +32,7 @@ use crate::{
 /// Longest duration of a watch that a client can ask for.
 const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// A request to an object or a collection, taken apart.
+/// A parsed request for an object or a collection.
 struct Call {
     kind: Arc<Kind>,
     path: ResourcePath,

@@ -1,8 +1,8 @@
-//! The kinds of Kubernetes itself that Addax needs on a single machine: namespaces, events, secrets, config maps, leases
-//! and, to be read only, the CRDs.
+//! The built-in Kubernetes kinds that Addax needs on a single machine: namespaces, events, secrets, config maps, leases
+//! and (read-only) CRDs.
 //!
-//! They are written as definitions too, so that one code serves all kinds; what a definition cannot say (no generation,
-//! counted columns) is adjusted afterwards. [`admit`] holds the few rules of these kinds beyond their schemas.
+//! They are declared as CRDs, so that the same code serves all kinds. Properties that a CRD cannot express (no
+//! generation, counted columns) are adjusted afterwards. [`admit`] implements their few rules beyond the schemas.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Map, Value, json};
@@ -16,7 +16,7 @@ pub const NAMESPACES: &str = "namespaces";
 pub const EVENTS: &str = "events";
 /// Where the CRDs are stored.
 pub const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
-/// Namespaces that are made at start and cannot be deleted.
+/// Namespaces that are created at startup and cannot be deleted.
 pub const LASTING_NAMESPACES: [&str; 3] = ["default", "kube-system", "addax-system"];
 
 /// All built-in kinds.

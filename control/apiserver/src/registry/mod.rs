@@ -47,7 +47,7 @@ pub enum RegistryError {
         /// Why.
         source: JsonPathError,
     },
-    /// Two kinds claim one place.
+    /// Two kinds have the same group, version and plural.
     #[error("{0} is defined twice")]
     Twice(String),
 }
@@ -72,7 +72,7 @@ pub struct Column {
     pub value_type: String,
     /// OpenAPI format, may be empty.
     pub format: String,
-    /// What the column says.
+    /// Description of the column.
     pub description: String,
     /// Columns above 0 are shown in wide output only.
     pub priority: i64,
@@ -80,7 +80,7 @@ pub struct Column {
     pub source: CellSource,
 }
 
-/// What may be done with a kind from outside.
+/// The operations that clients may perform on a kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Everything.
@@ -111,7 +111,7 @@ pub struct Kind {
     pub list_kind: String,
     /// Name in paths.
     pub plural: String,
-    /// Name for one.
+    /// Singular name.
     pub singular: String,
     /// Abbreviations.
     pub short_names: Vec<String>,
@@ -123,7 +123,7 @@ pub struct Kind {
     pub status_subresource: bool,
     /// Whether `metadata.generation` is kept.
     pub has_generation: bool,
-    /// What may be done.
+    /// Allowed operations.
     pub access: Access,
     /// How objects are read and written in this version.
     pub conversion: Conversion,
@@ -161,12 +161,12 @@ impl Kind {
         Key::new(self.storage(), namespace, name)
     }
 
-    /// An object of this kind, for refusals.
+    /// Identifies an object of this kind in errors, by resource name.
     pub fn about(&self, name: &str) -> About {
         About { group: self.group.clone(), kind: self.plural.clone(), name: name.to_owned(), uid: String::new() }
     }
 
-    /// An object of this kind, for refusals that name the kind itself.
+    /// Identifies an object of this kind in errors, by kind.
     pub fn about_kind(&self, name: &str) -> About {
         About { kind: self.kind.clone(), ..self.about(name) }
     }
@@ -262,7 +262,7 @@ impl Registry {
         self.kinds.values().find(|candidate| candidate.group == group && candidate.kind == kind)
     }
 
-    /// A kind that reads and writes a place in the store as it is.
+    /// The kind that reads and writes a storage location without conversion.
     pub fn by_storage(&self, storage: &str) -> Option<&Arc<Kind>> {
         self.kinds.values().find(|kind| {
             kind.conversion == Conversion::ApiVersion

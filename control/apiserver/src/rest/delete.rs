@@ -14,10 +14,10 @@ use crate::{
 
 /// Finalizer of a deletion that waits for the object's dependents.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// Finalizer of a deletion that leaves the object's dependents behind.
+/// Finalizer of a deletion that orphans the object's dependents.
 pub const ORPHAN: &str = "orphan";
 
-/// What becomes of the dependents of a deleted object.
+/// Deletion propagation policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Propagation {
     /// They are deleted afterwards.
@@ -35,13 +35,13 @@ pub struct DeleteOptions {
     pub uid: Option<String>,
     /// Delete only the object at this version.
     pub resource_version: Option<String>,
-    /// What becomes of dependents; background when not given.
+    /// Propagation policy. Defaults to background.
     pub propagation: Option<Propagation>,
     /// Do everything but commit.
     pub dry_run: bool,
 }
 
-/// The answer to a deletion.
+/// The result of a deletion.
 #[derive(Debug)]
 pub struct Deleted {
     /// The object: as it was, or marked and waiting for its finalizers.
@@ -108,10 +108,10 @@ impl Api {
         object
     }
 
-    /// Deletes every object of a kind that is selected. Returns them.
+    /// Deletes and returns all selected objects of a kind.
     ///
     /// # Errors
-    /// The first refusal; objects before it are deleted.
+    /// The first error. Objects before it stay deleted.
     pub async fn delete_collection(
         &self,
         kind: &Kind,
@@ -125,7 +125,7 @@ impl Api {
                 self.delete(kind, meta::text(&object, "namespace"), meta::text(&object, "name"), options).await;
             match result {
                 Ok(done) => deleted.push(done.object),
-                // Someone else was quicker.
+                // The object was deleted concurrently.
                 Err(error) if error.code() == 404 => {}
                 Err(error) => return Err(error),
             }
@@ -152,9 +152,10 @@ fn check_preconditions(kind: &Kind, name: &str, object: &Value, options: &Delete
     Ok(())
 }
 
-/// Changes that the garbage collector makes, past the checks for changes from outside.
+/// Writes of the garbage collector, which bypass the checks for client requests.
 impl Api {
-    /// Changes an object as it was read; one that waited only for the finalizer just removed goes.
+    /// Modifies an object if it is unchanged since it was read. A terminating object is removed with its last
+    /// finalizer.
     pub(crate) async fn edit(&self, key: &Key, entry: &Entry, change: impl FnOnce(&mut Value)) -> Result<(), ApiError> {
         let mut object = entry.value.as_ref().clone();
         change(&mut object);
@@ -168,7 +169,7 @@ impl Api {
         self.commit_exact(key, entry, Some(object)).await
     }
 
-    /// Removes an object as it was read.
+    /// Removes an object if it is unchanged since it was read.
     pub(crate) async fn remove(&self, key: &Key, entry: &Entry) -> Result<(), ApiError> {
         self.commit_exact(key, entry, None).await
     }

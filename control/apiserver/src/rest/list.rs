@@ -13,7 +13,7 @@ use crate::{
     store::{Key, Scope},
 };
 
-/// How a list's `resourceVersion` is meant.
+/// How a list's `resourceVersion` is interpreted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum VersionMatch {
     /// At this version or any later one.
@@ -28,13 +28,13 @@ pub enum VersionMatch {
 pub struct ListOptions {
     /// Which objects.
     pub selector: Selector,
-    /// Most objects in one page; 0 for all.
+    /// Maximum number of objects per page; 0 for no limit.
     pub limit: usize,
     /// Where the page before ended.
     pub continue_token: String,
     /// A version, see [`VersionMatch`]; empty for the newest.
     pub resource_version: String,
-    /// How the version is meant.
+    /// How the version is interpreted.
     pub version_match: VersionMatch,
 }
 
@@ -69,7 +69,7 @@ impl Api {
     /// Lists the objects of a kind, in one namespace or in all.
     ///
     /// # Errors
-    /// 400 for options that make no sense, 410 when the version asked for is no longer there.
+    /// 400 for invalid options, 410 if the requested version has expired.
     pub fn list(&self, kind: &Kind, namespace: Option<&str>, options: &ListOptions) -> Result<List, ApiError> {
         let scope = Scope::resource(kind.storage(), namespace.map(str::to_owned));
         let (after, at) = self.place(kind, options)?;
@@ -95,7 +95,7 @@ impl Api {
         Ok(page)
     }
 
-    /// After which key, and at which revision.
+    /// Returns the key after which the page starts, and the revision to list at.
     fn place(&self, kind: &Kind, options: &ListOptions) -> Result<(Option<Key>, Option<u64>), ApiError> {
         if !options.continue_token.is_empty() {
             let (revision, key) = decode_continue(kind, &options.continue_token)

@@ -1,4 +1,4 @@
-//! `metadata`: its own schema, names, and what the server alone writes in it.
+//! Object `metadata`: its schema, name validation, and server-set fields.
 
 use std::sync::LazyLock;
 
@@ -10,7 +10,7 @@ use crate::{
     schema::{Schema, format::is_dns_label, prune::prune, validate::validate},
 };
 
-/// Most bytes of all annotations together.
+/// Maximum total size of all annotations in bytes.
 const ANNOTATIONS_BYTES_MAX: usize = 256 << 10;
 /// Fields that the server alone writes, and that an update takes from the stored object.
 const SYSTEM_FIELDS: [&str; 8] = [
@@ -54,10 +54,10 @@ pub(crate) fn schema() -> Option<&'static Schema> {
     SCHEMA.as_ref()
 }
 
-/// Brings `metadata` into shape: unknown fields are dropped and returned, empty ones and managed fields removed.
+/// Normalizes `metadata`: drops and returns unknown fields, and removes empty fields and managed fields.
 ///
 /// # Errors
-/// 400 when a field has a wrong type, as kube-apiserver fails to decode such objects.
+/// 400 if a field has the wrong type, because kube-apiserver fails to decode such objects.
 pub fn normalize(object: &mut Value) -> Result<Vec<String>, ApiError> {
     let Some(object) = object.as_object_mut() else {
         return Err(ApiError::bad_request("the object is not a JSON object"));
@@ -73,7 +73,7 @@ pub fn normalize(object: &mut Value) -> Result<Vec<String>, ApiError> {
         return Err(ApiError::internal("the schema of metadata does not compile"));
     };
     let dropped = prune(schema, metadata).into_iter().map(|field| format!("metadata.{field}")).collect();
-    // The types of its lists are for apply: kube-apiserver takes a finalizer twice.
+    // The list types only matter for apply: kube-apiserver accepts duplicate finalizers.
     if let Some(cause) = validate(schema, metadata).into_iter().find(|cause| cause.reason != CauseReason::Duplicate) {
         return Err(ApiError::bad_request(format!("metadata.{}: {}", cause.field, cause.message)));
     }
@@ -137,7 +137,7 @@ pub fn keep_system_fields(object: &mut Value, old: &Value) {
     }
 }
 
-/// What is wrong with the metadata of an object about to be stored; `old` is the object before an update.
+/// Validates the metadata of an object about to be stored. `old` is the object before an update.
 pub fn check(kind: &Kind, object: &Value, old: Option<&Value>) -> Vec<Cause> {
     let metadata = &object["metadata"];
     let mut causes = Vec::new();

@@ -1,11 +1,12 @@
-//! What the API does, without HTTP: create, read, update, patch and delete objects of a [`Kind`] on a [`Store`].
+//! The API operations, independent of HTTP: create, read, update, patch and delete objects of a [`Kind`] in a
+//! [`Store`].
 //!
-//! *Flow* of a write: read the stored object → make the new one → bring it into shape → check it → compare → commit with
-//! the revision that was read. A commit that loses against another one starts over, unless the writer named a
-//! `resourceVersion`: then it is the writer's to start over (409).
+//! *Flow* of a write: read the stored object → build the new one → normalize → validate → compare → commit against the
+//! revision that was read. A conflicting commit is retried, unless the client specified a `resourceVersion`, in which
+//! case it receives 409.
 //!
-//! *Invariants.* A write that changes nothing commits nothing. The status subresource changes only `status`, the object
-//! itself everything else. An object with finalizers is never removed, only marked.
+//! *Invariants.* A no-op write commits nothing. The status subresource changes only `status`, and the main resource
+//! everything else. An object with finalizers is marked for deletion but not removed.
 
 mod delete;
 mod list;
@@ -28,7 +29,7 @@ use crate::{
     store::{Entry, Expect, Store, StoreError},
 };
 
-/// How often a write that loses against others starts over before it gives up.
+/// Maximum number of attempts of a conflicting write.
 const ATTEMPTS_MAX: usize = 64;
 
 /// The API on a store. Cloning is cheap.
@@ -38,17 +39,17 @@ pub struct Api {
     pub registry: Arc<Registry>,
     /// The objects.
     pub store: Arc<Store>,
-    /// The date.
+    /// Source of timestamps.
     pub clock: Clock,
     /// Admission.
     pub hooks: Hooks,
 }
 
 impl Api {
-    /// Makes the lasting namespaces and brings the stored CRDs in line with the registry.
+    /// Creates the protected namespaces and updates the stored CRDs to match the registry.
     ///
     /// # Errors
-    /// When the store cannot be written.
+    /// If the store cannot be written.
     pub async fn seed(&self) -> Result<(), StoreError> {
         for name in builtin::LASTING_NAMESPACES {
             let key = crate::store::Key::new(builtin::NAMESPACES, "", name);
@@ -95,7 +96,7 @@ impl Api {
         Ok(())
     }
 
-    /// Gives a new object its uid and date.
+    /// Sets the UID and creation timestamp of a new object.
     fn give_identity(&self, object: &mut Value) {
         object["metadata"]["uid"] = json!(uuid::Uuid::new_v4().to_string());
         object["metadata"]["creationTimestamp"] = json!(self.clock.now_text());
@@ -113,7 +114,7 @@ impl Api {
         self.store.get(&kind.key(namespace, name)).ok_or_else(|| ApiError::not_found(kind.about(name)))
     }
 
-    /// Refuses new content in a namespace that is not there or is going away.
+    /// Rejects new objects in a namespace that is missing or terminating.
     fn check_namespace(&self, kind: &Kind, namespace: &str, name: &str) -> Result<(), ApiError> {
         let about = crate::error::About {
             kind: builtin::NAMESPACES.to_owned(),

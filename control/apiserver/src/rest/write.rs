@@ -23,7 +23,7 @@ const GENERATED_PREFIX_MAX: usize = 58;
 /// What happens to fields that the schema does not know.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FieldValidation {
-    /// They are dropped in silence.
+    /// They are dropped silently.
     Ignore,
     /// They are dropped with a warning.
     #[default]
@@ -45,7 +45,7 @@ pub enum Subresource {
 /// How to write.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriteOptions<'a> {
-    /// Who comes to own the fields that are written; empty when the request names nobody.
+    /// The manager that will own the written fields; empty if the request has none.
     pub field_manager: &'a str,
     /// Do everything but commit.
     pub dry_run: bool,
@@ -53,12 +53,12 @@ pub struct WriteOptions<'a> {
     pub field_validation: FieldValidation,
 }
 
-/// The answer to a write.
+/// The result of a write.
 #[derive(Debug)]
 pub struct Written {
     /// The object after the write.
     pub object: Arc<Value>,
-    /// Sentences for `Warning` headers.
+    /// Messages for `Warning` headers.
     pub warnings: Vec<String>,
 }
 
@@ -185,7 +185,7 @@ impl Api {
     ) -> Result<Written, ApiError> {
         let object = self.take_envelope(kind, object)?;
         check_identity(kind, &object, namespace, name)?;
-        // As in Kubernetes, only the kinds of the core group may be replaced unseen.
+        // As in Kubernetes, only core kinds allow an update without a `resourceVersion`.
         let unseen = !kind.group.is_empty() && meta::text(&object, "resourceVersion").is_empty();
         self.modify(kind, namespace, name, part, options, |_| {
             if unseen {
@@ -221,10 +221,11 @@ impl Api {
         self.modify(kind, namespace, name, part, options, apply).await
     }
 
-    /// Applies a manifest to an object or its status, by force or not; says also whether that has made the object.
+    /// Applies a manifest to an object or its status, optionally with force. Also returns whether the object was
+    /// created.
     ///
     /// # Errors
-    /// As [`Api::create`] and [`Api::update`]; 409 also when others own fields that it changes.
+    /// As [`Api::create`] and [`Api::update`]; also 409 if it changes fields that other managers own.
     pub async fn apply(
         &self,
         kind: &Kind,
@@ -254,7 +255,7 @@ impl Api {
                 Err(error) if error.code() == 404 && part == Subresource::Main => {}
                 result => return result.map(|written| (written, false)),
             }
-            // A manifest with a uid or a version means an object that was there.
+            // A manifest with a UID or a version refers to an existing object.
             check_preconditions(kind, name, &manifest, &Value::Null)?;
             match self.create_owned(kind, namespace, make(&Value::Null)?, options).await {
                 Err(error) if error.reason() == "AlreadyExists" => {}
@@ -264,7 +265,7 @@ impl Api {
         Err(ApiError::stale(kind.about(name)))
     }
 
-    /// Makes a new object from the stored one and commits it, starting over when another write comes first.
+    /// Builds a new object from the stored one and commits it, retrying on conflict.
     async fn modify(
         &self,
         kind: &Kind,
@@ -308,7 +309,7 @@ impl Api {
         Err(ApiError::stale(kind.about(name)))
     }
 
-    /// Checks that the object is of the kind that the path says, and within bounds.
+    /// Checks that the object's kind matches the path and that its size is within limits.
     fn take_envelope(&self, kind: &Kind, object: Value) -> Result<Value, ApiError> {
         check_bounds(&object)?;
         let field = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -396,13 +397,13 @@ fn prepare_update(
     Ok((new, warnings))
 }
 
-/// Fills in defaults and checks everything there is to check.
+/// Applies defaults and validates the object.
 fn check_object(kind: &Kind, object: &mut Value, old: Option<&Value>) -> Result<(), ApiError> {
     apply_defaults(&kind.schema.root, object);
     let mut causes = meta::check(kind, object, old);
     causes.extend(validate(&kind.schema.root, object));
     causes.extend(builtin::admit(kind, object, old));
-    // Rules rely on the structure; on a broken one their errors would only repeat it.
+    // CEL rules assume a valid structure; otherwise they would only repeat its errors.
     if causes.is_empty()
         && let Some(rules) = &kind.schema.rules
     {
@@ -429,7 +430,7 @@ fn field_warnings(kind: &Kind, unknown: &[String], validation: FieldValidation) 
     }
 }
 
-/// A manifest without what a write to that part leaves alone; its preconditions stay.
+/// Strips the fields that a write to `part` does not affect. Preconditions are kept.
 fn only_part(kind: &Kind, mut manifest: Value, part: Subresource) -> Value {
     if part == Subresource::Status {
         let (uid, version) = (meta::text(&manifest, "uid"), meta::text(&manifest, "resourceVersion"));
@@ -475,7 +476,7 @@ fn same_content(new: &Value, old: &Value) -> bool {
     new == old
 }
 
-/// A name that nobody else is likely to have: the prefix and five letters.
+/// Generates a probably unique name: the prefix and five random characters.
 fn generated_name(prefix: &str) -> String {
     // As in Kubernetes: no vowels, so that no words come out.
     const LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";

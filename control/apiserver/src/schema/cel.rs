@@ -33,7 +33,7 @@ impl CelRules {
         }
     }
 
-    /// Everything the rules say against an object; `old` is the object before an update.
+    /// Evaluates the rules and returns all violations. `old` is the object before an update.
     pub fn check(&self, object: &Value, old: Option<&Value>) -> Vec<Cause> {
         let result = VALIDATOR.with(|validator| validator.validate_compiled(&self.0, object, old));
         result
@@ -69,7 +69,7 @@ fn cause(schema: &CompiledSchema, error: &ValidationError, object: &Value) -> Ca
     Cause::new(field, reason, message)
 }
 
-/// A path as rules tell it, with entries of maps in brackets as those of lists are, and what is there.
+/// Formats a rule's field path with map keys in brackets, like list indices, and returns the value at that path.
 fn place<'a>(schema: &CompiledSchema, object: &'a Value, path: &str) -> (String, Option<&'a Value>) {
     let (mut schema, mut value, mut rest, mut told) = (Some(schema), Some(object), path, String::new());
     while !rest.is_empty() {

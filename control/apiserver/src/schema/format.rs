@@ -1,4 +1,4 @@
-//! Named forms of texts. An unknown form is no constraint, as in Kubernetes.
+//! String formats. As in Kubernetes, an unknown format accepts any value.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -8,7 +8,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use regex::Regex;
 
-/// Whether the text has the form.
+/// Whether the string matches the format.
 pub fn holds(format: &str, text: &str) -> bool {
     match format {
         "date-time" => text.parse::<jiff::Timestamp>().is_ok(),

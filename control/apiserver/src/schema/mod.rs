@@ -94,7 +94,7 @@ impl Type {
     }
 }
 
-/// What a map may hold beside its named fields.
+/// What an object may contain in addition to its named fields.
 #[derive(Debug)]
 pub enum Additional {
     /// Nothing: unknown fields are pruned.
@@ -105,10 +105,10 @@ pub enum Additional {
     Schema(Box<Schema>),
 }
 
-/// How a list's entries are told apart.
+/// How the entries of a list are identified.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ListType {
-    /// They are not.
+    /// The list is treated as a whole.
     Atomic,
     /// By their whole value.
     Set,
@@ -119,7 +119,7 @@ pub enum ListType {
 /// One node of a compiled schema.
 #[derive(Debug)]
 pub struct Schema {
-    /// `None` only with `int_or_string`, `preserve_unknown`, or inside `allOf` and its kin.
+    /// `None` only with `int_or_string`, `preserve_unknown`, or inside `allOf` and similar keywords.
     pub value_type: Option<Type>,
     /// Whether `null` is a value.
     pub nullable: bool,
@@ -149,31 +149,31 @@ pub struct Schema {
     pub maximum: Option<(Number, bool)>,
     /// Numbers are multiples of this.
     pub multiple_of: Option<Number>,
-    /// Fewest characters.
+    /// Minimum length in characters.
     pub length_min: Option<u64>,
-    /// Most characters.
+    /// Maximum length in characters.
     pub length_max: Option<u64>,
-    /// Texts match this.
+    /// Pattern that strings must match.
     pub pattern: Option<Regex>,
-    /// Named form of a text or number.
+    /// Format of a string or number.
     pub format: Option<String>,
-    /// Fewest entries of a list.
+    /// Minimum number of list entries.
     pub items_min: Option<u64>,
-    /// Most entries of a list.
+    /// Maximum number of list entries.
     pub items_max: Option<u64>,
-    /// Fewest fields of a map.
+    /// Minimum number of fields.
     pub properties_min: Option<u64>,
-    /// Most fields of a map.
+    /// Maximum number of fields.
     pub properties_max: Option<u64>,
-    /// How entries of a list are told apart.
+    /// How list entries are identified.
     pub list_type: ListType,
-    /// All must hold.
+    /// All must match.
     pub all_of: Vec<Schema>,
-    /// At least one must hold.
+    /// At least one must match.
     pub any_of: Vec<Schema>,
-    /// Exactly one must hold.
+    /// Exactly one must match.
     pub one_of: Vec<Schema>,
-    /// Must not hold.
+    /// Must not match.
     pub not: Option<Box<Schema>>,
 }
 

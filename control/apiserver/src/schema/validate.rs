@@ -7,10 +7,10 @@ use serde_json::{Number, Value};
 use super::{Additional, ListType, Schema, Type, format, join};
 use crate::error::{Cause, CauseReason};
 
-/// Most causes in one answer; a broken list of thousands of entries needs no thousands of sentences.
+/// Maximum number of causes in one response.
 const CAUSES_MAX: usize = 64;
 
-/// Everything that is wrong with an object.
+/// Returns all validation errors of an object.
 pub fn validate(schema: &Schema, object: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
     check(schema, object, "", &mut causes);

@@ -35,7 +35,7 @@ const REWRITE_BACKOFF: Duration = Duration::from_secs(60);
 const REVISION_GAP: u64 = 1_000_000_000;
 /// The unit in which a file with unreadable sectors is read.
 const SECTOR_BYTES: usize = 4096;
-/// Space that is allocated behind the end of each file: enough for some thousand changes.
+/// Space reserved after the end of each file, enough for a few thousand changes.
 const RESERVE_BYTES: u64 = 8 << 20;
 const EIO: i32 = 5;
 
@@ -164,7 +164,7 @@ impl DataFile {
         shared.published.send_modify(|_| ());
     }
 
-    /// Writes each part as one frame and publishes it. A part that fails takes back all parts behind it too.
+    /// Writes each part as one frame and publishes it. If a part fails, it and all later parts are rolled back.
     fn flush(&mut self, shared: &Shared, parts: Vec<Vec<Staged>>) {
         let mut parts = parts.into_iter();
         while let Some(part) = parts.next() {
@@ -388,7 +388,7 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<File> {
 /// Writes and syncs `<path>.new`.
 fn write_new(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let temporary = beside(path, "new");
-    // Secrets are in it: for the owner's eyes only.
+    // The file contains Secrets, so only its owner may read it.
     let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
     if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
         // The file system is probably full, and the partial file would take the space that commits need.

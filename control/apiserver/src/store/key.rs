@@ -59,7 +59,7 @@ impl Scope {
             && self.namespace.as_ref().is_none_or(|namespace| *namespace == key.namespace)
     }
 
-    /// The place in key order where the scope starts, or the place after `after`.
+    /// The start of the scope in key order, or the position after `after`.
     pub(super) fn start(&self, after: Option<&Key>) -> Bound<Key> {
         match after {
             Some(key) => Bound::Excluded(key.clone()),

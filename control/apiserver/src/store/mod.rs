@@ -1,23 +1,22 @@
 //! The object store: a crash-safe, ordered, watchable map from [`Key`] to JSON object, on disk or in memory.
 //!
-//! *What it is.* One global revision counter; every change takes the next revision and is compared with the revision the
-//! writer expects. The store stamps `metadata.resourceVersion` with the revision, so stored values must be objects that
-//! have a `metadata` object.
+//! There is one global revision counter. Every change takes the next revision and is conditional on the revision that
+//! the writer expects. The store writes the revision into `metadata.resourceVersion`, so stored values must be objects
+//! with a `metadata` object.
 //!
-//! *Flow.* [`Store::commit`] checks the expectation, stages the change and waits. One flusher thread takes everything
-//! staged so far, writes it as one frame, syncs the file, and only then publishes it to readers, watchers and writers
-//! (group commit). In memory, a change is published at once.
+//! *Flow.* [`Store::commit`] checks the expected revision, stages the change and waits. One flusher thread writes all
+//! staged changes as one frame, syncs the file, and only then publishes them to readers, watchers and writers (group
+//! commit). An in-memory store publishes immediately.
 //!
 //! *Invariants.*
-//! - An answered commit is on disk. Readers and watchers see nothing that a crash could take back.
-//! - Revisions only grow, across restarts too.
-//! - A watcher sees each change of its scope once, in order, or is told that it lost its place ([`StoreError::Expired`]).
-//!   Watchers have no buffer: each is a position in one bounded history, so a slow one costs nothing and is cut when the
-//!   history leaves it behind.
+//! - An acknowledged commit is on disk. Readers and watchers never see a change that a crash could undo.
+//! - Revisions only increase, even across restarts.
+//! - A watcher sees each change in its scope once and in order, or receives [`StoreError::Expired`]. A watcher has no
+//!   buffer, only a position in one bounded history, so a slow one uses no memory and expires when it falls behind.
 //!
-//! *When things fail.* A failed write is rolled back by truncation and reported to its writers; the store goes on. A
-//! failed sync, or a failed rollback, leaves the file unknown: every later write is refused until the store is reopened.
-//! A data file that is corrupt, missing or older than its second copy is salvaged when it is opened: see [`Salvage`].
+//! *Failures.* A failed write is rolled back by truncation and reported to its writers, and the store continues. After
+//! a failed sync or rollback the file's state is unknown, and all writes are rejected until the store is reopened. A
+//! data file that is corrupt, missing or older than its second copy is salvaged when it is opened: see [`Salvage`].
 
 mod file;
 mod key;
@@ -40,14 +39,14 @@ use serde_json::Value;
 use state::{Staged, State};
 use tokio::sync::{oneshot, watch};
 
-/// Most changes that may wait for the disk; more are refused with [`StoreError::Busy`].
+/// Maximum number of staged changes. Further ones fail with [`StoreError::Busy`].
 const STAGED_MAX: usize = 4096;
-/// Largest object, in bytes of JSON, as a cluster's database has it.
+/// Maximum object size in bytes of JSON, as in etcd.
 pub const OBJECT_BYTES_MAX: usize = 3 << 19;
-/// Most events one call of [`Watcher::next`] returns, so that no watcher holds the lock for long.
+/// Maximum number of events per call of [`Watcher::next`], so that no watcher holds the lock for long.
 const WATCH_BATCH_MAX: usize = 256;
 
-/// What went wrong in the store.
+/// Errors of the store.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
@@ -57,7 +56,7 @@ pub enum StoreError {
         /// Its latest revision, 0 when it does not exist. It may not be published yet: see [`Store::published`].
         current: u64,
     },
-    /// The asked revision is older than the history, or was never given out.
+    /// The requested revision is older than the history or was never assigned.
     #[error("revision {asked} is not in the history, which spans {oldest} to {newest}")]
     Expired {
         /// The revision asked for.
@@ -73,7 +72,7 @@ pub enum StoreError {
     /// The change could not be made durable; it was rolled back.
     #[error("writing the data file failed and was rolled back: {0}")]
     Write(String),
-    /// The data file is in an unknown state; only a restart helps.
+    /// The data file is in an unknown state; the store must be reopened.
     #[error("the store refuses writes until it is reopened: {0}")]
     Failed(String),
     /// The data file is damaged.
@@ -206,9 +205,9 @@ pub type SalvageHook = fn(&mut BTreeMap<Key, Value>, &Salvage);
 /// Limits and thresholds, with defaults fit for a single machine.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// Most events kept for watchers and for paged lists.
+    /// Maximum number of events kept for watchers and paginated lists.
     pub history_events_max: usize,
-    /// Most bytes of objects kept in the history.
+    /// Maximum bytes of objects kept in the history.
     pub history_bytes_max: usize,
     /// The file is compacted when its log part is larger than this and than four times the live objects.
     pub compact_bytes_min: u64,
@@ -217,7 +216,7 @@ pub struct StoreOptions {
 }
 
 impl Default for StoreOptions {
-    /// In memory an object takes several times its JSON: the history tens of MiB at most.
+    /// An object in memory is several times the size of its JSON, so these limits bound the history to tens of MiB.
     fn default() -> Self {
         Self {
             history_events_max: 4096,
@@ -291,10 +290,10 @@ impl Store {
         self.shared.lock().published
     }
 
-    /// The published objects of a scope, after a key if given, as of a past revision if given.
+    /// Lists the published objects of a scope, optionally after a key and as of a past revision.
     ///
     /// # Errors
-    /// [`StoreError::Expired`] when `at` is not in the history.
+    /// [`StoreError::Expired`] if `at` is not in the history.
     pub fn list(&self, scope: &Scope, after: Option<&Key>, at: Option<u64>) -> Result<Listing, StoreError> {
         self.shared.lock().list(scope, after, at)
     }
@@ -325,7 +324,7 @@ impl Store {
         durable.await.unwrap_or(Err(StoreError::Closed))
     }
 
-    /// Waits while `revision` is on its way to the disk, so that a writer that lost against it can read again.
+    /// Waits while `revision` is staged, so that a writer that conflicted with it can read the new state.
     pub async fn published(&self, revision: u64) {
         let mut published = self.shared.published.subscribe();
         while self.shared.lock().is_staged(revision) {
@@ -344,7 +343,7 @@ impl Store {
         Ok(Watcher { shared: self.shared.clone(), wake: self.shared.published.subscribe(), scope, position: since })
     }
 
-    /// Forgets the history up to now, as a compaction of a real cluster's database does. For tests and for operators.
+    /// Discards the current history, like an etcd compaction. For tests and operators.
     pub fn compact_history(&self) {
         let mut state = self.shared.lock();
         let published = state.published;
@@ -426,7 +425,7 @@ impl Watcher {
         }
     }
 
-    /// The changes that are there already; empty when there are none.
+    /// Returns the available changes without waiting; empty if there are none.
     ///
     /// # Errors
     /// [`StoreError::Expired`] as for [`Watcher::next`].

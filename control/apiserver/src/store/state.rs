@@ -1,8 +1,9 @@
-//! The store's memory: published objects, staged changes, history. No I/O, no waiting; owned by the store's lock.
+//! In-memory state of the store: published objects, staged changes and history. It is protected by the store's lock and
+//! never blocks or performs I/O.
 //!
-//! A change goes through two steps: [`State::stage`] checks it against the newest staged or published object and gives
-//! it a revision; [`State::publish`] makes it visible once it is durable. Between the two it can be taken back
-//! ([`State::roll_back`]), and nobody has seen it.
+//! A change has two steps. [`State::stage`] checks it against the newest staged or published object and assigns a
+//! revision. [`State::publish`] makes it visible once it is durable. In between, it is invisible and can be rolled back
+//! ([`State::roll_back`]).
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -15,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::{Durable, Entry, Event, Expect, Key, Listing, STAGED_MAX, Scope, StoreError, StoreOptions};
 
-/// A change on its way to the disk.
+/// A change that is not yet durable.
 #[derive(Debug)]
 pub(super) struct Staged {
     pub(super) revision: u64,
@@ -33,7 +34,7 @@ impl Staged {
     }
 }
 
-/// See the module's text.
+/// See the module documentation.
 #[derive(Debug)]
 pub(super) struct State {
     options: StoreOptions,
@@ -41,7 +42,7 @@ pub(super) struct State {
     pub(super) closed: bool,
     /// Why writes are refused, once the file is in an unknown state.
     pub(super) failed: Option<String>,
-    /// The last revision given out.
+    /// The last assigned revision.
     assigned: u64,
     /// The last revision made visible.
     pub(super) published: u64,
@@ -123,7 +124,7 @@ impl State {
         !self.staged.is_empty()
     }
 
-    /// Makes durable changes visible and answers their writers.
+    /// Publishes durable changes and notifies their writers.
     pub(super) fn publish(&mut self, batch: Vec<Staged>) {
         for staged in batch {
             if self.newest_staged.get(&staged.key).is_some_and(|&(revision, _)| revision == staged.revision) {
@@ -131,23 +132,23 @@ impl State {
             }
             let bytes = staged.encoded.as_ref().map_or(0, Vec::len);
             let entry = self.apply(staged.revision, staged.key, staged.value, bytes, true);
-            // The writer may have given up waiting; the change stands all the same.
+            // The writer may have stopped waiting; the change is committed regardless.
             let _ = staged.answer.send(Ok(entry));
         }
     }
 
-    /// Takes back changes that could not be made durable, and all that were staged behind them and may build on them.
+    /// Rolls back changes that could not be made durable, and all later staged changes, which may depend on them.
     pub(super) fn roll_back(&mut self, batch: impl Iterator<Item = Staged>, error: &StoreError) {
         let behind = self.take_staged();
         self.newest_staged.clear();
-        // Nobody saw these revisions, and the file does not hold them: give them out again.
+        // These revisions were never published and are not in the file, so they can be reused.
         self.assigned = self.published;
         for staged in batch.chain(behind) {
             let _ = staged.answer.send(Err(error.clone()));
         }
     }
 
-    /// Whether the revision was given out and is neither published nor taken back.
+    /// Whether the revision is assigned but neither published nor rolled back.
     pub(super) fn is_staged(&self, revision: u64) -> bool {
         revision > self.published && revision <= self.assigned
     }
@@ -217,7 +218,7 @@ impl State {
         self.forgotten = self.forgotten.max(revision);
     }
 
-    /// Fails when what happened after `revision` is not all known.
+    /// Fails unless the history contains all changes after `revision`.
     pub(super) fn check_history(&self, revision: u64) -> Result<(), StoreError> {
         if revision < self.forgotten || revision > self.published {
             return Err(StoreError::Expired { asked: revision, oldest: self.forgotten, newest: self.published });

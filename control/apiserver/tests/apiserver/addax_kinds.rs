@@ -1,4 +1,4 @@
-//! The kinds of Addax themselves: that the server can serve them as they are defined.
+//! Checks that the server can serve Addax's own CRDs.
 
 use crate::common::start;
 use addax_apiserver::ServerConfig;

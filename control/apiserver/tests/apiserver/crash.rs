@@ -23,7 +23,7 @@ fn key(number: u64) -> Key {
     Key::new("things.test", "default", format!("k{}", number % KEYS))
 }
 
-/// In the child: writes for ever and prints each write once it is acknowledged. In the parent: nothing.
+/// In the child process, writes forever and prints each acknowledged write. Does nothing in the parent.
 #[tokio::test]
 async fn child() {
     let Ok(path) = std::env::var(CHILD) else { return };

@@ -26,7 +26,7 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-/// Longest wait for what must happen in the end.
+/// Timeout for eventual conditions.
 const WAIT: Duration = Duration::from_secs(20);
 
 fn refusal<T: std::fmt::Debug>(result: Result<T, kube::Error>) -> Box<Status> {

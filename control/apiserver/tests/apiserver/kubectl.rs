@@ -61,7 +61,7 @@ impl Kubectl {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What a command that must fail says.
+    /// Runs a command that must fail and returns its error output.
     async fn refused(&self, arguments: &[&str], input: &str) -> String {
         let output = self.output(arguments, input).await;
         assert!(!output.status.success(), "kubectl {arguments:?} succeeded");

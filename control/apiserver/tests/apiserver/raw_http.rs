@@ -1,4 +1,4 @@
-//! Requests that no good client sends, and their refusals.
+//! Malformed requests and their error responses.
 
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ async fn requests_have_a_deadline_and_their_number_is_bounded() {
     let path = format!("{GADGETS}/slow");
     let slow = send(&embedded, "GET", &path, Body::empty());
     let other = async {
-        // The slow request was polled first, so it holds the only place.
+        // The slow request was polled first, so it holds the only permit.
         refusal(send(&embedded, "GET", GADGETS, Body::empty()).await).await
     };
     let (slow, other) = tokio::join!(biased; slow, other);

@@ -70,7 +70,7 @@ pub async fn lock(dir: &Path, quiet: bool) -> Result<Option<File>> {
     }
 }
 
-/// Makes an empty directory private, and refuses one in which another user could replace the cluster's files.
+/// Makes an empty directory private, and rejects one in which another user could replace the cluster's files.
 ///
 /// A directory with other contents keeps its mode, because those contents may be shared on purpose.
 pub fn make_private(dir: &Path) -> Result<()> {

@@ -1,16 +1,18 @@
-//! Where a local cluster keeps everything: one folder, written by `addax up`.
+//! Directory layout of a local cluster, as created by `addax up`.
 //!
 //! ```text
 //! <dir>/cluster.json        nodes, addresses, ports
-//! <dir>/kubeconfig          for kubectl and for this program
-//! <dir>/pki/                certificate authority, one certificate per party
-//! <dir>/api/objects.log     the embedded API server's file, with a second copy in objects.log.copy
-//! <dir>/nodes/<n>/disks/    its disks: files with an lvstore each
-//! <dir>/nodes/<n>/agent/    the agent's own state
+//! <dir>/kubeconfig          for kubectl and addax
+//! <dir>/pki/                certificate authority and one certificate per component
+//! <dir>/api/objects.log     data file of the embedded API server, duplicated in objects.log.copy
+//! <dir>/nodes/<n>/disks/    disk files of the node, each with an lvstore
+//! <dir>/nodes/<n>/agent/    state of the agent
 //! <dir>/run/*.pid, *.sock   running processes
-//! <dir>/log/*.log           their output
+//! <dir>/log/*.log           process output
 //! ```
-//! *When things fail.* A `cluster.json` that cannot be read is an error that names it; nothing is guessed over it.
+//!
+//! *Failures.* An unreadable `cluster.json` results in an error that names the file. It is never replaced with
+//! defaults.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,17 +24,17 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Most nodes of a local cluster: each has an address 127.0.0.n of its own.
+/// Maximum number of nodes in a local cluster. Each node has its own address, 127.0.0.n.
 pub const NODES_MAX: u32 = 32;
 
 /// The file that marks a directory as a cluster.
 pub const CLUSTER_FILE: &str = "cluster.json";
 
-/// Limits of the size of a disk that nobody gave a size, in bytes.
+/// Bounds of the default disk size, in bytes.
 const DISK_SIZE_MIN: i64 = 1 << 30;
 const DISK_SIZE_MAX: i64 = 256 << 30;
 
-/// A local cluster as it was laid out.
+/// Configuration of a local cluster, stored in `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Cluster {
@@ -40,12 +42,12 @@ pub struct Cluster {
     pub api_port: u16,
     /// Port of every agent on its node's address.
     pub agent_port: u16,
-    /// Port of NVMe/TCP on every node's address.
+    /// NVMe/TCP port on every node's address.
     pub data_port: u16,
-    /// Port of the metrics on every node's address.
+    /// Metrics port on every node's address.
     #[serde(default = "metrics_port")]
     pub metrics_port: u16,
-    /// Bytes of each node's disk, a sparse file.
+    /// Size of each node's sparse disk file, in bytes.
     pub disk_size: i64,
     /// The nodes.
     pub nodes: Vec<NodeLayout>,
@@ -54,7 +56,7 @@ pub struct Cluster {
     pub preexisting: BTreeSet<PathBuf>,
 }
 
-/// The usual port of metrics.
+/// Default metrics port.
 pub fn metrics_port() -> u16 {
     9808
 }
@@ -63,16 +65,16 @@ pub fn metrics_port() -> u16 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct NodeLayout {
-    /// Its name.
+    /// Name of the node.
     pub name: String,
-    /// Its loopback address.
+    /// Loopback address of the node.
     pub address: IpAddr,
-    /// The program of its data plane, if that is not the bundled one.
+    /// Data-plane executable, if the node does not use the bundled one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_plane: Option<PathBuf>,
 }
 
-/// A program for the data plane of one node, or of all.
+/// A data-plane executable for one node or for all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataPlaneChoice {
     node: Option<String>,
@@ -90,17 +92,17 @@ impl std::str::FromStr for DataPlaneChoice {
         let path = Path::new(program);
         match path.canonicalize() {
             Ok(program) if program.is_file() => Ok(Self { node, program }),
-            Ok(_) => Err(format!("{program} is not a program")),
-            Err(error) => Err(format!("{program}: {error}; [NODE=]BINARY is allowed")),
+            Ok(_) => Err(format!("{program} is not a regular file")),
+            Err(error) => Err(format!("{program}: {error}; expected [NODE=]BINARY")),
         }
     }
 }
 
 impl Cluster {
-    /// A cluster of `count` nodes, on ports that are free now.
+    /// Plans a cluster of `count` nodes on ports that are currently free.
     pub fn plan(count: u32, data_port: u16, disk_size: i64) -> Result<Self> {
         if !(1..=NODES_MAX).contains(&count) {
-            bail!("--nodes {count}: 1 to {NODES_MAX} are allowed");
+            bail!("--nodes {count}: must be in the range 1 to {NODES_MAX}");
         }
         let nodes: Vec<NodeLayout> = (1..=count)
             .map(|n| NodeLayout {
@@ -116,7 +118,7 @@ impl Cluster {
         Ok(Self { api_port, agent_port, data_port, metrics_port, disk_size, nodes, preexisting: BTreeSet::new() })
     }
 
-    /// Gives nodes other data planes.
+    /// Assigns the chosen data-plane executables to the nodes.
     pub fn choose_data_planes(&mut self, choices: &[DataPlaneChoice]) -> Result<()> {
         for DataPlaneChoice { node, program } in choices {
             if let Some(name) = node {
@@ -133,36 +135,36 @@ impl Cluster {
         format!("https://127.0.0.1:{}", self.api_port)
     }
 
-    /// The agent's address of a node.
+    /// Address of a node's agent.
     pub fn agent_address(&self, node: &NodeLayout) -> SocketAddr {
         SocketAddr::new(node.address, self.agent_port)
     }
 
-    /// The node of that name.
+    /// Finds a node by name.
     pub fn node(&self, name: &str) -> Result<&NodeLayout> {
         self.nodes.iter().find(|n| n.name == name).with_context(|| format!("node {name:?} is not in this cluster"))
     }
 }
 
-/// The first port from `wanted` on that can be bound on every node's address.
+/// Returns the first port, starting at `wanted`, that can be bound on every node's address.
 fn free_port(nodes: &[NodeLayout], wanted: u16) -> Result<u16> {
     let free = |port: &u16| nodes.iter().all(|n| std::net::TcpListener::bind((n.address, *port)).is_ok());
     let last = wanted.saturating_add(1000);
     (wanted..=last).find(free).with_context(|| format!("no free port between {wanted} and {last}"))
 }
 
-/// The folder of a local cluster.
+/// Paths in the directory of a local cluster.
 #[derive(Debug, Clone)]
 pub struct Layout {
     dir: PathBuf,
 }
 
 impl Layout {
-    /// The folder given, or the user's default.
+    /// Uses `dir`, or the user's default state directory.
     pub fn new(dir: Option<PathBuf>) -> Result<Self> {
         let dir = match dir {
             Some(dir) => dir,
-            None => default_dir().context("--dir is needed: neither XDG_STATE_HOME nor HOME is set")?,
+            None => default_dir().context("--dir is required because neither XDG_STATE_HOME nor HOME is set")?,
         };
         let dir = if dir.is_absolute() { dir } else { std::env::current_dir()?.join(dir) };
         Ok(Self { dir })
@@ -189,7 +191,7 @@ impl Layout {
     pub fn node_dir(&self, node: &str) -> PathBuf {
         self.dir.join("nodes").join(node)
     }
-    /// The file that is a node's disk.
+    /// Path of a node's default disk file.
     pub fn disk_file(&self, node: &str) -> PathBuf {
         self.node_dir(node).join("disks").join("disk-1")
     }
@@ -203,15 +205,15 @@ impl Layout {
         };
         (1..=NODES_MAX).flat_map(of_node).collect()
     }
-    /// Bytes for a disk of a new cluster: what the file system has now, within limits. The file takes only what is
-    /// written.
+    /// Default disk size of a new cluster, in bytes: the free space of the file system, within bounds. The file is
+    /// sparse.
     pub fn disk_size_default(&self) -> i64 {
         let there = self.dir.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
         let free = there.map_or(0, |stat| stat.blocks_available().saturating_mul(stat.fragment_size()));
         let free = i64::try_from(free).unwrap_or(i64::MAX).clamp(DISK_SIZE_MIN, DISK_SIZE_MAX);
         free / addax_api::MIB * addax_api::MIB
     }
-    /// Path of a Unix socket; kept short, since such paths end at 107 bytes.
+    /// Path of a node's data-plane RPC socket. It is short because Unix socket paths are limited to 107 bytes.
     pub fn engine_socket(&self, node: &str) -> PathBuf {
         self.run().join(format!("{node}.sock"))
     }
@@ -220,24 +222,24 @@ impl Layout {
         self.dir.join(CLUSTER_FILE)
     }
 
-    /// The cluster laid out here, if there is one.
+    /// Loads the cluster configuration, if there is one.
     pub fn load(&self) -> Result<Option<Cluster>> {
         let path = self.cluster_file();
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
         serde_json::from_str(&text).map(Some).with_context(|| format!("{} is damaged", path.display()))
     }
 
-    /// The cluster laid out here.
+    /// Loads the cluster configuration, and fails if there is none.
     pub fn require(&self) -> Result<Cluster> {
         let dir = self.dir.display();
-        self.load()?.with_context(|| format!("there is no cluster in {dir}: `addax up --dir {dir}` makes one"))
+        self.load()?.with_context(|| format!("there is no cluster in {dir}; create one with `addax up --dir {dir}`"))
     }
 
-    /// Checks that the directory's path leaves room for the names of the cluster's sockets.
+    /// Checks that the directory's path is short enough for the cluster's sockets.
     pub fn check_length(&self, cluster: &Cluster) -> Result<()> {
         let longest = cluster.nodes.iter().map(|n| self.engine_socket(&n.name).as_os_str().len()).max().unwrap_or(0);
         if longest > 100 {
@@ -260,7 +262,7 @@ impl Layout {
     }
 }
 
-/// Writes a file so that after a crash it is there whole or not at all.
+/// Writes a file atomically and durably.
 pub fn write_durable(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     use std::os::unix::fs::OpenOptionsExt;
     let part = path.with_extension("part");
@@ -271,7 +273,7 @@ pub fn write_durable(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
         fs::rename(&part, path)?;
         fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
     };
-    write().with_context(|| format!("write {}", path.display()))
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn default_dir() -> Option<PathBuf> {

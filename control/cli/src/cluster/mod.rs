@@ -1,13 +1,14 @@
-//! A local cluster: several nodes on one machine, each with its own manager, agent and engine process.
+//! A local cluster: several nodes on one machine, each with its own manager, agent and data-plane process.
 //!
-//! *Flow of `up`.* Lock ─▶ lay out (once) ─▶ certificates ─▶ API server ─▶ wait until it responds ─▶ agents and managers of
-//! every node ─▶ wait until every node is ready. It can be repeated at any time: running processes are left alone, and missing
-//! ones are started. `down` stops all processes and keeps the data; `--delete` also deletes the files that the cluster created.
+//! *Flow of `up`.* Lock the directory ─▶ create the layout (once) ─▶ issue certificates ─▶ start the API server and
+//! wait for it ─▶ start all agents and managers ─▶ wait until every node is ready. `up` is idempotent: it starts only
+//! the processes that are not running. `down` stops all processes and keeps the data; `--delete` also deletes the files
+//! that the cluster created.
 //!
-//! *Invariants.* One `up` or `down` runs at a time in a directory. `up` never reports a node as ready from the status that an
-//! earlier manager or agent left behind.
+//! *Invariants.* One `up` or `down` runs at a time in a directory. `up` never reports a node as ready from the status
+//! that an earlier manager or agent left behind.
 //!
-//! *When things fail.* A process that does not come up is named, with the end of its log.
+//! *Failures.* If a process fails to start, the error names it and includes the tail of its log.
 
 mod directory;
 pub mod layout;
@@ -36,28 +37,28 @@ use self::process::{Daemon, Role};
 
 /// How long the API server, and then all nodes, may take to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
-/// Patience with a process that was asked to end. A data plane closes its volumes in that time.
+/// Grace period between SIGTERM and SIGKILL. A data plane closes its volumes during this time.
 const STOP_PATIENCE: Duration = Duration::from_secs(20);
 
 /// Percentage of the disk that new replicas leave free in a local cluster.
 const MINIMAL_AVAILABLE_PERCENTAGE: &str = "1";
-/// Nodes of a new cluster.
+/// Default number of nodes in a new cluster.
 const NODES_DEFAULT: u32 = 3;
 
-/// What `up` was asked for.
+/// Options of `up`.
 #[derive(Debug, Clone)]
 pub struct UpOptions {
-    /// Number of nodes; what the cluster has already, or [`NODES_DEFAULT`], unless given.
+    /// Number of nodes. Defaults to the current number, or to [`NODES_DEFAULT`] for a new cluster.
     pub nodes: Option<u32>,
     pub data_port: u16,
-    /// Bytes of each node's disk in a new cluster.
+    /// Size of each node's disk in a new cluster, in bytes.
     pub disk_size: Option<i64>,
-    /// Other data planes than the bundled one.
+    /// Data planes to use instead of the bundled one.
     pub data_planes: Vec<DataPlaneChoice>,
     pub quiet: bool,
 }
 
-/// Starts what is missing of the cluster in `layout`, and waits until it is ready.
+/// Starts the processes of the cluster in `layout` that are not running, and waits until the cluster is ready.
 pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     let (_lock, is_new_directory) = loop {
         let is_new = !layout.dir().exists();
@@ -76,12 +77,14 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         Some(cluster) => {
             let (dir, nodes) = (layout.dir().display(), cluster.nodes.len());
             if let Some(wanted) = options.nodes.filter(|wanted| *wanted as usize != nodes) {
-                bail!("the cluster in {dir} has {nodes} nodes: --nodes {wanted} is not allowed for it");
+                bail!("the cluster in {dir} has {nodes} nodes: --nodes {wanted} is not allowed for an existing \
+                 cluster");
             }
             let size = cluster.disk_size;
             if let Some(wanted) = options.disk_size.filter(|wanted| *wanted != size) {
                 bail!(
-                    "the disks of the cluster in {dir} have {size} bytes: --disk-size {wanted} is not allowed for it"
+                    "the disks of the cluster in {dir} have {size} bytes: --disk-size {wanted} is not \
+                     allowed for an existing cluster"
                 );
             }
             cluster
@@ -127,7 +130,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         manager.start().await?;
     }
     for node in &cluster.nodes {
-        progress.set_message(format!("node {} becomes ready", node.name));
+        progress.set_message(format!("node {} (waiting until it is ready)", node.name));
         wait_for(&progress, &daemons(&node.name), &node.name, || node_ready(client.clone(), node.name.clone())).await?;
     }
     progress.finish_and_clear();
@@ -194,16 +197,16 @@ async fn mark_not_ready(client: &Client, name: &str, reason: &str) -> Result<()>
     }
 }
 
-/// The nodes of a local cluster share a disk with everything else on the machine, which is often nearly full: a share of
-/// it to stay free, good on a disk of a node's own, would refuse the smallest volume. Comes before the managers, who leave
-/// a setting that is there alone; so does this.
+/// Lowers the percentage of disk space that must stay free. A local cluster shares a file system that is often nearly
+/// full, where the default would reject even the smallest volume. This must run before the managers create the default
+/// setting. An existing setting is left unchanged.
 async fn share_disk(client: &Client) -> Result<()> {
     let spec = SettingSpec { value: MINIMAL_AVAILABLE_PERCENTAGE.to_owned() };
     let setting = Setting::new(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE, spec);
     let settings: Api<Setting> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
     match settings.create(&PostParams::default(), &setting).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-        made => made.map(drop).context("set what must stay free on disks"),
+        made => made.map(drop).context("cannot create the setting for minimum free disk space"),
     }
 }
 
@@ -231,12 +234,12 @@ pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<Path
     }
 }
 
-/// Live processes that were started with `argument`.
+/// Returns the running processes that have `argument` on their command line.
 pub fn processes_with_argument(argument: &str) -> Vec<nix::unistd::Pid> {
     processes(|arg| arg == argument.as_bytes())
 }
 
-/// Live processes that were started with an argument that names `folder` or something in it.
+/// Returns the running processes that have an argument starting with the path `folder`.
 pub fn processes_of_folder(folder: &str) -> Vec<nix::unistd::Pid> {
     processes(|arg| arg.starts_with(folder.as_bytes()))
 }
@@ -259,23 +262,23 @@ fn ensure_certificates(layout: &Layout, cluster: &Cluster) -> Result<bool> {
     layout::write_durable(&layout.kubeconfig(), text.as_bytes(), 0o600).map(|()| is_replaced)
 }
 
-/// Refuses a cluster whose API server does not run, and says what to do.
+/// Fails with a hint if the cluster's API server is not running.
 pub fn require_running(layout: &Layout) -> Result<()> {
     let dir = layout.dir().display();
     match Daemon::api_server(layout).find() {
         Some(_) => Ok(()),
-        None => bail!("the cluster in {dir} is not up: `addax up --dir {dir}` starts it"),
+        None => bail!("the cluster in {dir} is not up; start it with `addax up --dir {dir}`"),
     }
 }
 
-/// A client of the cluster's API, as the administrator.
+/// Returns an API client with the administrator's credentials.
 pub async fn client(layout: &Layout) -> Result<Client> {
     let path = layout.kubeconfig();
-    let config = kube::config::Kubeconfig::read_from(&path).with_context(|| format!("read {}", path.display()))?;
+    let config = kube::config::Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
     client_from(config).await
 }
 
-/// A client by a kubeconfig.
+/// Returns an API client for a kubeconfig.
 pub async fn client_from(config: kube::config::Kubeconfig) -> Result<Client> {
     let options = kube::config::KubeConfigOptions::default();
     let config = kube::Config::from_custom_kubeconfig(config, &options).await?;
@@ -304,9 +307,9 @@ where
         let exited = daemons.iter().find(|daemon| daemon.has_exited());
         if exited.is_some() || tokio::time::Instant::now() > until {
             bar.finish_and_clear();
-            let how = if exited.is_some() { "has ended" } else { "did not become ready in time" };
+            let how = if exited.is_some() { "exited" } else { "did not become ready in time" };
             let log = exited.or(daemons.last()).map(Daemon::log_tail).unwrap_or_default();
-            bail!("{what} {how}; the end of its log:\n{log}");
+            bail!("{what} {how}; last lines of its log:\n{log}");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -326,7 +329,7 @@ async fn node_ready(client: Client, name: String) -> bool {
     let nodes: Api<Node> = Api::namespaced(client, addax_api::NAMESPACE);
     let Ok(node) = nodes.get(&name).await else { return false };
     let status = node.status.unwrap_or_default();
-    // A disk that is refused has its reason, and waiting does not help.
+    // Do not wait for a disk that was permanently rejected. Its condition reports the reason.
     let decided = |disk: &String| {
         let conditions = status.disk_status.get(disk).map(|disk| disk.conditions.as_slice()).unwrap_or_default();
         condition::get(conditions, CONDITION_READY).is_some_and(|ready| !addax_api::node::is_transient(ready))

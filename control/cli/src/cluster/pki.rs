@@ -1,8 +1,9 @@
-//! Certificates of a local cluster: one authority, one certificate per party, all made by `addax up`.
+//! Certificates of a local cluster: one certificate authority (CA) and one certificate per component, all issued by
+//! `addax up`.
 //!
-//! *Invariants.* Keys are readable by their owner only. Every certificate is for servers and clients both, since agents
-//! are either. Their validity does not depend on the clock at the time of issue. Valid certificates are kept; those that are
-//! missing, not valid now or not signed by the CA are issued again.
+//! *Invariants.* Keys are readable only by their owner. Every certificate is valid for both server and client
+//! authentication, because agents act as both. Validity does not depend on the clock at the time of issue. Valid
+//! certificates are kept; those that are missing, not currently valid or not signed by the CA are reissued.
 
 use std::fs;
 use std::net::IpAddr;
@@ -34,19 +35,19 @@ fn identity(party: &str) -> Option<Identity> {
     }
 }
 
-/// Issues the CA, and a certificate for each party with its addresses, where there is no valid one.
+/// Issues the CA, and a certificate for each named component with its addresses, unless a valid one exists.
 ///
 /// Returns whether an existing certificate was replaced, in which case running processes have to be restarted.
 pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
-    fs::create_dir_all(pki).with_context(|| format!("make folder {}", pki.display()))?;
+    fs::create_dir_all(pki).with_context(|| format!("cannot create directory {}", pki.display()))?;
     let (ca_cert, ca_key) = (pki.join("ca.crt"), pki.join("ca.key"));
     let mut is_replaced = false;
     if !ca_key.exists() || !fs::read_to_string(&ca_cert).is_ok_and(|pem| is_valid_at(&pem, Timestamp::now())) {
         make_ca(&ca_cert, &ca_key)?;
     }
     let ca_pem = fs::read_to_string(&ca_cert)?;
-    let key = KeyPair::from_pem(&fs::read_to_string(&ca_key)?).context("the authority's key is damaged")?;
-    let issuer = Issuer::from_ca_cert_pem(&ca_pem, key).context("the authority's certificate is damaged")?;
+    let key = KeyPair::from_pem(&fs::read_to_string(&ca_key)?).context("cannot parse the CA key")?;
+    let issuer = Issuer::from_ca_cert_pem(&ca_pem, key).context("cannot parse the CA certificate")?;
     for (party, addresses) in parties {
         let files = TlsFiles::named(pki, party);
         if verify(&files, party).is_err() {
@@ -108,7 +109,7 @@ fn make_party(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issu
     write_durable(&files.cert, made.pem().as_bytes(), 0o600)
 }
 
-/// A kubeconfig for `party`, with everything in it.
+/// Returns a kubeconfig for `party` with embedded credentials.
 pub fn kubeconfig(pki: &Path, party: &str, url: &str) -> Result<String> {
     use base64::Engine;
     let encode = |text: String| base64::engine::general_purpose::STANDARD.encode(text);

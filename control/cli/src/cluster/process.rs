@@ -84,7 +84,7 @@ pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> b
     results.into_iter().collect()
 }
 
-/// Removes a node's data-plane PID files that name a process of something else, which its agent would otherwise adopt or kill.
+/// Removes a node's data-plane PID files that name an unrelated process, which the agent would otherwise adopt or kill.
 pub fn forget_foreign_data_planes(layout: &Layout, node: &str) -> Result<()> {
     let agent = layout.node_dir(node).join("agent");
     let isolated = addax_agent::supervise::isolated::folders(&agent).into_iter().map(|(_, dir)| dir);
@@ -170,7 +170,7 @@ impl Daemon {
         let mut command = Command::new(std::env::current_exe().context("cannot locate the addax binary")?);
         command.arg(&self.args[0]).arg("--dir").arg(self.layout.dir()).args(&self.args[1..]);
         command.current_dir(self.layout.dir()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // A group of its own: a signal to the shell's group must not end the data plane.
+        // Use a separate process group, so that a signal to the shell's group does not stop the data plane.
         command.process_group(0);
         let child = command.spawn().with_context(|| format!("cannot start {}", self.name))?;
         let ProcessId { pid, start_time } = ProcessId::of(i32::try_from(child.id())?)
@@ -183,7 +183,7 @@ impl Daemon {
         let _ = fs::remove_file(self.pid_file());
     }
 
-    /// The end of its log, for error messages.
+    /// Returns the last lines of the log, for error messages.
     pub fn log_tail(&self) -> String {
         let text = fs::read_to_string(self.log_file()).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
@@ -191,7 +191,7 @@ impl Daemon {
     }
 }
 
-/// Takes the exit status of children that have ended, so that they do not stay as zombies.
+/// Reaps exited children, so that they do not remain as zombies.
 pub fn reap() {
     use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
     while let Ok(status) = waitpid(None::<nix::unistd::Pid>, Some(WaitPidFlag::WNOHANG)) {

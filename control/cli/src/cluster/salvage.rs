@@ -17,7 +17,7 @@ pub fn store_options() -> StoreOptions {
     StoreOptions { on_salvage: hold, ..StoreOptions::default() }
 }
 
-/// What happened, and what the operator should do.
+/// Describes what happened and what the operator should do.
 pub fn message(salvage: &Salvage) -> String {
     format!(
         "{salvage} Each volume stays in recovery hold until its membership record has been checked against all of its \

@@ -1,9 +1,10 @@
-//! `addax volume adopt`: creates a Volume with `spec.adoption` for data that is already on disks, and waits for the result.
+//! `addax volume adopt`: creates a Volume with `spec.adoption` for data that is already on disks, and waits for the
+//! result.
 //!
-//! The Volume carries a recovery request from the start, so that the replicas named by `--lost` are never used, and the volume's
-//! history records who adopted it.
+//! The Volume carries a recovery request from the start, so that the replicas named by `--lost` are never used, and the
+//! volume's history records who adopted it.
 //!
-//! *When things fail.* No data is deleted. A volume whose adoption was rejected stays on hold, and the command can be repeated.
+//! *Failures.* No data is deleted. A volume whose adoption was rejected stays on hold, and the command can be repeated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -44,7 +45,7 @@ pub struct AdoptArgs {
     /// UUID of the volume, if the disks hold several volumes of that name.
     #[arg(long, requires = "name")]
     uuid: Option<String>,
-    /// Replica that will not come back; writes that only it has are lost. May be repeated.
+    /// Permanently lost replica to exclude. Writes that only this replica has are lost. May be repeated.
     #[arg(long, requires = "name", value_name = "REPLICA")]
     lost: Vec<String>,
     /// Confirm --lost in a script, by repeating the volume's name.
@@ -53,10 +54,10 @@ pub struct AdoptArgs {
     /// Unmanaged lvol that becomes the volume, as listed by `addax disk show`. It is renamed, and so are its snapshots.
     #[arg(long, requires = "name", conflicts_with_all = ["uuid", "lost"], value_name = "NODE/DISK/LVOL", value_parser = parse_lvol)]
     lvol: Option<LvolReference>,
-    /// Number of replicas of a volume that is made from an lvol, 1 to 20. Defaults to 1.
+    /// Number of replicas of a volume that is adopted from an lvol, 1 to 20. Defaults to 1.
     #[arg(long, requires = "lvol", value_parser = clap::value_parser!(u32).range(1..=20))]
     replicas: Option<u32>,
-    /// Seconds to wait for each volume.
+    /// Maximum time to wait for each volume, in seconds.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
     timeout: u64,
 }

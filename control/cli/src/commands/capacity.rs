@@ -1,8 +1,9 @@
-//! Whether a new or a larger volume has room, before it is declared: so a command that cannot succeed changes nothing.
+//! Capacity checks that run before a volume is created or expanded, so that a command that cannot succeed changes
+//! nothing.
 //!
-//! The question is answered by the scheduler itself, on the objects as they are now, so that command and controllers
-//! never disagree about the rules. Between the answer and the placement the room may be taken; then the volume waits for
-//! room like any that was declared without asking.
+//! The checks run the real scheduler on the current objects, so the command and the controllers apply the same rules.
+//! The space may be taken between the check and the placement. The volume then waits for free space, like one that was
+//! created without a check.
 
 use addax_api::setting::Settings;
 use addax_api::{Node, Replica, Setting, Snapshot, VolumeSpec};
@@ -16,27 +17,27 @@ use kube::api::ListParams;
 
 use super::{api, api_error};
 
-/// Refuses a volume whose copies would find no place.
+/// Rejects a volume whose replicas cannot be scheduled.
 ///
 /// # Errors
-/// Why each disk was refused, or that the objects cannot be read.
+/// Returns the reason why each disk is ineligible, or the error from reading the objects.
 pub async fn require(client: &Client, volume: &str, spec: &VolumeSpec) -> Result<()> {
     let (observed, now) = observe(client).await?;
     check(&observed, &observed.settings_in_force(), volume, spec, now)
 }
 
-/// Refuses a size for which a copy of the volume has no room where it is.
+/// Rejects a size for which the disk of one of the volume's replicas lacks space.
 ///
 /// # Errors
-/// Which disk is too small, or that the objects cannot be read.
+/// Names the disk that is too small, or returns the error from reading the objects.
 pub async fn require_growth(client: &Client, volume: &str, size: i64) -> Result<()> {
     let (observed, now) = observe(client).await?;
     let settings = observed.settings_in_force();
     let grown = Scheduler::new(&observed, &settings, now).grow_volume(volume, size);
-    grown.map_err(|why| anyhow!("{volume}: it stays as it is: {why}"))
+    grown.map_err(|why| anyhow!("volume {volume} was not expanded: {why}"))
 }
 
-/// The objects that decide about room.
+/// Reads the objects that the scheduler needs.
 pub(super) async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
     let everything = ListParams::default();
     let nodes = api::<Node>(client).list(&everything).await.map_err(api_error)?.items;
@@ -47,24 +48,24 @@ pub(super) async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
     Ok((Observed::in_advance(nodes, replicas, snapshots, settings, now), now))
 }
 
-/// Places all copies in thought.
+/// Simulates the placement of all replicas.
 fn check(observed: &Observed, settings: &Settings, volume: &str, spec: &VolumeSpec, now: Timestamp) -> Result<()> {
     let copies = spec.number_of_replicas;
     let nodes = observed.nodes.len();
     let mut request = Request::new(volume, spec, settings);
     if copies as usize > nodes && !request.may_share.node {
-        bail!("--replicas {copies}: at most one for each of the {nodes} nodes is allowed");
+        bail!("--replicas {copies}: each replica needs its own node, but the cluster has only {nodes} nodes");
     }
     if spec.source.is_some() {
-        // Those that are not made on the disks of the snapshot wait for room like any that are replaced.
+        // Replicas that are not created on the snapshot's disks wait for space later, like replacement replicas.
         let places = source::places(observed, settings, volume, spec, &[], now);
-        return places.map(drop).map_err(|why| anyhow!("{volume}: nothing was declared: {}", why.message));
+        return places.map(drop).map_err(|why| anyhow!("volume {volume} was not created: {}", why.message));
     }
     let mut scheduler = Scheduler::new(observed, settings, now);
     for copy in 1..=copies {
         match scheduler.place(&request) {
             Ok(place) => request.beside.push(place),
-            Err(why) => bail!("{volume}: copy {copy} of {copies} has no room, so nothing was declared: {why}"),
+            Err(why) => bail!("volume {volume} was not created because replica {copy} of {copies} cannot be scheduled: {why}"),
         }
     }
     Ok(())

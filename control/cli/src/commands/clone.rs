@@ -1,7 +1,7 @@
-//! Volumes that begin as a snapshot of another one: `addax volume create --from-snapshot` and `addax volume clone`.
+//! Volumes created from a snapshot: `addax volume create --from-snapshot` and `addax volume clone`.
 //!
-//! *When things fail.* Whatever can be refused is refused before anything is declared. A clone whose snapshot was taken
-//! and that cannot be made leaves the snapshot, and says so.
+//! *Failures.* Arguments are validated before any object is created. If a clone fails after its snapshot was taken, the
+//! snapshot is kept and the error names it.
 
 use std::time::Duration;
 
@@ -13,30 +13,31 @@ use kube::Client;
 use super::{api, api_error, capacity, snapshot, volume};
 use crate::output;
 
-/// The size of a volume: as given, and at least that of the snapshot that it begins as.
+/// Returns the size of a new volume, which defaults to the size of its source snapshot.
 ///
 /// # Errors
-/// When the snapshot is not there, or is larger.
+/// Fails if the snapshot does not exist, has not been taken yet, or is larger than the requested size.
 pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -> Result<i64> {
     let Some(snapshot) = snapshot else { return given.context("--size is required without --from-snapshot") };
     let found = api::<Snapshot>(client).get_opt(snapshot).await.map_err(api_error)?;
     let found = found.with_context(|| format!("--from-snapshot {snapshot}: there is no such snapshot"))?;
     let Some(status) = found.status.filter(|status| status.is_taken()) else {
-        bail!("--from-snapshot {snapshot}: it was not taken yet; `addax snapshot list` says why");
+        bail!("--from-snapshot {snapshot}: the snapshot has not been taken yet; see `addax snapshot list` for the \
+         reason");
     };
     let (least, size) = (status.size, given.unwrap_or(status.size));
     if size < least {
         let (size, text) = (output::bytes(size), output::bytes(least));
-        bail!("--size {size}: at least the {text} of snapshot {snapshot} are required");
+        bail!("--size {size}: must be at least {text}, the size of snapshot {snapshot}");
     }
     Ok(size)
 }
 
-/// Takes a snapshot of a volume and makes a new volume of it, of so many copies and a full one or not; waits until that can be
-/// attached. The snapshot of a full one goes again.
+/// Takes a snapshot of a volume, creates a linked or full clone from it, and waits until the clone can be attached.
+/// After a full clone, the snapshot is deleted.
 ///
 /// # Errors
-/// When one of both cannot be done in time; with what is left.
+/// Fails if either step fails or times out. The error names the snapshot if it was kept.
 pub async fn run(
     client: &Client,
     source: &str,
@@ -70,5 +71,5 @@ pub async fn run(
         volume::wait_created(client, new, limit).await?;
         if full { snapshot::delete(client, &taken, None).await } else { Ok(()) }
     };
-    made.await.with_context(|| format!("snapshot {taken} stays: `addax snapshot delete {taken}` removes it"))
+    made.await.with_context(|| format!("snapshot {taken} was kept; remove it with `addax snapshot delete {taken}`"))
 }

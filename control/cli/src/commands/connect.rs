@@ -150,7 +150,7 @@ pub fn unauthenticated(host: &str) -> String {
 fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<String> {
     let path = quote(&endpoint.path);
     Ok(match frontend {
-        Frontend::Nbd => format!("attached; on its node:\n  qemu-img info {path}\n"),
+        Frontend::Nbd => format!("attached; to access it, run on its node:\n  qemu-img info '{path}'\n"),
         Frontend::Ublk => format!("attached; on its node it is the block device {path}\n"),
         Frontend::Vhost => format!(
             "attached; for a QEMU on its node, with the guest's memory as RAM:\n  \
@@ -161,7 +161,7 @@ fn commands(frontend: Frontend, endpoint: &Endpoint, hosts: &[Host]) -> Result<S
         ),
         Frontend::None => "attached; with frontend none no host can reach it\n".to_owned(),
         Frontend::Nvmf if hosts.is_empty() => {
-            "attached; no host may connect yet: give its NQN with --host-nqn\n".to_owned()
+            "attached; no host may connect yet: allow one with --host-nqn\n".to_owned()
         }
         Frontend::Nvmf => {
             hosts.iter().map(|host| nvme_commands(endpoint, host)).collect::<Result<Vec<_>>>()?.join("\n")

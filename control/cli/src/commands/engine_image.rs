@@ -18,37 +18,37 @@ use tokio::time::Instant;
 use super::{api, api_error, explained, given, patch_spec, progress, wait_until};
 use crate::output::{self, Format};
 
-/// How long nodes may take to copy or to delete an image.
+/// Maximum time for the nodes to deploy or delete an image.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Subcommand)]
 pub enum EngineImageVerb {
-    /// List images, and who uses them.
+    /// List engine images and their users.
     #[command(after_help = "Example: addax engine-image ls")]
     Ls,
-    /// Have every node keep a copy of an addax-engine. Nothing runs it yet.
-    #[command(after_help = "Example: addax engine-image add v0.2 --program /opt/addax-0.2/addax-engine")]
+    /// Deploy an addax-engine executable to every node as an engine image, without running it.
+    #[command(after_help = "Example: addax engine-image add v0.2 --binary /opt/addax-0.2/addax-engine")]
     Add {
         /// Name of the image.
         name: String,
-        /// Where the program is on every node.
+        /// Path of the executable, which must be the same on every node.
         #[arg(long)]
         binary: PathBuf,
-        /// Its SHA-256; that of the file on this machine unless given.
+        /// SHA-256 digest of the executable. Defaults to the digest of the file on this machine.
         #[arg(long)]
         sha256: Option<String>,
     },
-    /// Change all nodes over to an image, one after the other. Hosts see pauses, and no error.
-    #[command(after_help = "Example: addax engine-image use v0.2\n\n\
-        Exit code 0: all nodes that are up run it. 1: one has gone back to what it ran, or the time is over.")]
+    /// Roll out an engine image to all nodes, one at a time. Hosts see short I/O pauses, but no errors.
+    #[command(after_help = "Example: addax engine-image use v0.2\n\nExits with 0 when all running nodes use the image, and with 1 \
+     if a node rolled back or the timeout expired.")]
     Use {
-        /// Name of the image; '' for the program that is installed with the agents.
+        /// Name of the image. Pass '' for the executable that is installed with the agents.
         name: String,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 3600)]
         timeout: u32,
     },
-    /// Delete an image that nobody uses.
+    /// Delete an unused engine image.
     #[command(after_help = "Example: addax engine-image remove v0.1")]
     Remove {
         /// Name of the image.
@@ -62,7 +62,7 @@ pub async fn run(client: &Client, verb: EngineImageVerb, format: Format, quiet: 
         EngineImageVerb::Ls => {}
         EngineImageVerb::Add { name, binary, sha256 } => {
             let read = || {
-                std::fs::read(&binary).with_context(|| format!("read {}, since no --sha256 is given", binary.display()))
+                std::fs::read(&binary).with_context(|| format!("cannot read {} to compute its digest; pass --sha256 if the file exists only on the nodes", binary.display()))
             };
             let sha256 =
                 sha256.map_or_else(|| read().map(|bytes| addax_agent::supervise::images::digest(&bytes)), Ok)?;
@@ -71,13 +71,13 @@ pub async fn run(client: &Client, verb: EngineImageVerb, format: Format, quiet: 
                 EngineImageSpec { binary: std::path::absolute(&binary)?.display().to_string(), sha256 },
             );
             images.patch(&name, &PatchParams::apply("addax").force(), &Patch::Apply(image)).await.map_err(api_error)?;
-            let _bar = progress(quiet, format!("{name}: nodes take their copies"));
-            let (reason, message) = wait_until(&images, &name, PATIENCE, "on all nodes", |image| {
+            let _bar = progress(quiet, format!("{name}: deploying to the nodes"));
+            let (reason, message) = wait_until(&images, &name, PATIENCE, "deployed on all nodes", |image| {
                 let told = explained(&image?.status.as_ref()?.conditions, CONDITION_DEPLOYED);
                 (told.0 == DeploymentReason::Deployed || told.0 == DeploymentReason::Rejected).then_some(told)
             })
             .await?;
-            ensure!(reason == DeploymentReason::Deployed, "{name}: {message}; nodes go on trying until it is removed");
+            ensure!(reason == DeploymentReason::Deployed, "{name}: {message}; the nodes keep retrying until the image is removed");
         }
         EngineImageVerb::Use { name, timeout } => {
             if !name.is_empty() {
@@ -107,17 +107,17 @@ async fn follow(client: &Client, image: &str, seconds: u32, quiet: bool) -> Resu
         let next = agents.iter().find_map(|agent| {
             let status = agent.status.as_ref().filter(|status| status.current_state == InstanceState::Running)?;
             let (reason, message) = explained(&status.conditions, CONDITION_CURRENT);
-            // A failure may still be that of the image before.
+            // The condition may still report a failure of the previous image.
             (!reason.is_empty() && (status.image != image || reason != RolloutReason::Current))
                 .then(|| (agent.name_any(), reason == RolloutReason::Failed && status.desired_image == image, message))
         });
         let Some((node, has_failed, message)) = next else { return Ok(()) };
         if has_failed {
-            bail!("{node} runs what it ran before, and no other node changes over: {message}");
+            bail!("{node} rolled back to its previous image, and the rollout has stopped: {message}");
         }
         ensure!(
             Instant::now() < until,
-            "{node} has not changed over within {seconds} s, and goes on trying: {message}"
+            "{node} did not switch to the image within {seconds} s and is still retrying: {message}"
         );
         bar.set_message(format!("{node}: {message}"));
         tokio::time::sleep(Duration::from_millis(250)).await;

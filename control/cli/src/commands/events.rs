@@ -1,4 +1,4 @@
-//! `addax events` and `addax volume events`: what has happened, from the API's events.
+//! `addax events` and `addax volume events`: list Kubernetes events.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ use crate::output::{self, Format};
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Only those about which somebody may worry.
+    /// Show only events of type Warning.
     #[arg(long)]
     warnings: bool,
 }
 
-/// Prints events, the latest last: all, or those about a volume with its engine, copies and snapshots.
+/// Prints events, oldest first. With `volume`, prints only those of that volume and its engine, replicas and snapshots.
 pub async fn run(client: &Client, volume: Option<&str>, args: &EventsArgs, format: Format) -> Result<()> {
     let events: Api<Event> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
     let mut found = events.list(&ListParams::default()).await.map_err(api_error)?.items;
@@ -33,7 +33,7 @@ pub async fn run(client: &Client, volume: Option<&str>, args: &EventsArgs, forma
     output::print(format, &["last seen", "type", "reason", "object", "count", "message"], &found, row)
 }
 
-/// The objects of a volume.
+/// Selects the events of the objects that belong to a volume.
 struct About {
     volume: String,
     snapshots: BTreeSet<String>,
@@ -53,7 +53,7 @@ impl About {
         match kind.as_str() {
             "Volume" | "VolumeAttachment" => name == self.volume,
             "Engine" => name == name::engine_name(&self.volume),
-            // Also one that is gone.
+            // Match by name, so that deleted replicas are included.
             "Replica" => {
                 let suffix = name.len().saturating_sub(name::REPLICA_SUFFIX_LEN);
                 name.get(suffix..).is_some_and(|suffix| name == name::replica_name(&self.volume, suffix))

@@ -1,6 +1,6 @@
-//! `addax volume expand`: wants a larger volume, and waits until hosts see it.
+//! `addax volume expand`: requests a larger size and waits until hosts can see it.
 //!
-//! *Invariant.* A size that cannot be, or for which a disk has no room, is refused before anything is changed.
+//! *Invariants.* An invalid size, or one for which a disk lacks space, is rejected before anything is changed.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar:
     waited.map_err(|error| because(error, Some(&last)).context("the expansion is still pending"))
 }
 
-/// Refuses what is not larger than the volume is.
+/// Rejects a size that would not expand the volume.
 fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
     if volume.metadata.deletion_timestamp.is_some() {
         bail!("volume {name} is being removed");
@@ -56,9 +56,9 @@ fn check(name: &str, volume: &Volume, size: i64) -> Result<()> {
     if size < has {
         bail!("size {}: volume {name} has {} and cannot shrink", bytes(size), bytes(has));
     }
-    // Taking back a size that it does not have yet is fine.
+    // The current size is accepted if it cancels a pending expansion.
     if size == has && volume.spec.size == has {
-        bail!("size {}: volume {name} has that already; more is required", bytes(size));
+        bail!("size {}: volume {name} already has this size; specify a larger one", bytes(size));
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ mod tests {
             volume
         };
         for (spec, has, size, said) in [
-            (4 << 20, 4 << 20, 4 << 20, "4 MiB: volume v has that already"),
+            (4 << 20, 4 << 20, 4 << 20, "4 MiB: volume v already has this size"),
             (4 << 20, 4 << 20, 3 << 20, "has 4 MiB and cannot shrink"),
             (9 << 20, 4 << 20, 3 << 20, "cannot shrink"),
         ] {

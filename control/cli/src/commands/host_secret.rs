@@ -1,6 +1,7 @@
-//! `addax host-secret create|rotate|export|ls|rm`: Secrets with the keys that hosts have to show.
+//! `addax host-secret create|rotate|export|ls|rm`: manages the Secrets with which hosts authenticate.
 //!
-//! *Invariant.* No key is printed, and none is taken from the command line: `export` writes files that are their owner's alone.
+//! *Invariants.* Keys are never printed or accepted on the command line. `export` writes files that only their owner
+//! can read.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, Permissions};
@@ -23,25 +24,25 @@ use super::connect::KeyStore;
 use super::{api, api_error};
 use crate::output::{self, Format};
 
-/// All entries that count.
+/// Secret entries that hold host keys.
 pub(super) const ENTRIES: [&str; 3] = [ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK];
 
 #[derive(Debug, Subcommand)]
 pub enum HostSecretVerb {
-    /// Make a Secret with new keys, by which a host and a volume prove themselves to each other (DH-HMAC-CHAP).
+    /// Create a Secret with new keys for bidirectional DH-HMAC-CHAP authentication between a host and a volume.
     #[command(after_help = "Example: addax host-secret create db1 --tls\n         \
                             addax volume attach data --node node-1 --host-nqn NQN --host-secret db1")]
     Create {
         /// Name of the Secret.
         name: String,
-        /// Also a key for TLS, without which the host is refused then.
+        /// Also generate a TLS pre-shared key. The host must then connect with TLS.
         #[arg(long)]
         tls: bool,
-        /// Only the host proves itself.
+        /// Use unidirectional authentication: the host authenticates, but the volume does not.
         #[arg(long)]
         one_way: bool,
     },
-    /// Replace all keys of a Secret. Hosts that are connected stay; they need the new keys before they connect again.
+    /// Replace all keys of a Secret. Connected hosts stay connected, but need the new keys to reconnect.
     #[command(after_help = "Example: addax host-secret rotate db1 && addax host-secret export db1 --to /etc/nvme")]
     Rotate {
         /// Name of the Secret.
@@ -49,7 +50,7 @@ pub enum HostSecretVerb {
         #[command(flatten)]
         keys: KeyStore,
     },
-    /// Write the keys of a Secret into files NAME.ENTRY, for its host.
+    /// Write the keys of a Secret to files named NAME.ENTRY, for use on the host.
     #[command(after_help = "Example: addax host-secret export db1 --to /etc/nvme")]
     Export {
         /// Name of the Secret.
@@ -58,7 +59,7 @@ pub enum HostSecretVerb {
         #[arg(long, value_name = "DIR")]
         to: PathBuf,
     },
-    /// List the Secrets that have keys of hosts, and the volumes that use them.
+    /// List the Secrets that hold host keys, and the volumes that use them.
     #[command(after_help = "Example: addax host-secret ls")]
     Ls,
     /// Remove a Secret that no volume uses.
@@ -69,7 +70,7 @@ pub enum HostSecretVerb {
     },
 }
 
-/// A Secret without its keys.
+/// Summary of a Secret, without key material.
 #[derive(Serialize)]
 struct Summary {
     name: String,
@@ -124,16 +125,16 @@ pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Resul
     })
 }
 
-/// The Secret of that name, if it is a host's.
+/// Returns the named Secret, and fails if it holds no host keys.
 pub(super) async fn find(client: &Client, name: &str) -> Result<Secret> {
     let found = api::<Secret>(client).get_opt(name).await.map_err(api_error)?;
     let found =
-        found.with_context(|| format!("Secret {name:?} does not exist: 'addax host-secret create {name}' makes it"))?;
+        found.with_context(|| format!("Secret {name:?} does not exist; create it with `addax host-secret create {name}`"))?;
     ensure!(!entries(&found).is_empty(), "Secret {name} has none of the entries {}", ENTRIES.join(", "));
     Ok(found)
 }
 
-/// Those of its entries that are keys of a host.
+/// Returns the entries of the Secret that hold host keys.
 pub(super) fn entries(secret: &Secret) -> Vec<&'static str> {
     ENTRIES.into_iter().filter(|entry| secret.data.as_ref().is_some_and(|data| data.contains_key(*entry))).collect()
 }
@@ -180,7 +181,7 @@ pub(super) fn export(secret: &Secret, dir: &Path, stem: &str) -> Result<BTreeMap
     .collect()
 }
 
-/// By Secret, the volumes that name it or are attached with it.
+/// Maps each Secret to the volumes that reference it or are attached with it.
 async fn users(client: &Client) -> Result<BTreeMap<String, Vec<String>>> {
     let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
     let engines = api::<Engine>(client).list(&ListParams::default()).await.map_err(api_error)?;

@@ -1,4 +1,4 @@
-//! `addax hugepages status|reserve|release`: the host's hugepages, and which of them are ours.
+//! `addax hugepages status|reserve|release`: shows the host's hugepages and manages those reserved for Addax.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
@@ -9,28 +9,28 @@ use clap::Subcommand;
 
 use crate::output::{self, Format};
 
-/// Where it is noted which pages were reserved by us; forgotten by a reboot, as the pages are.
+/// File that records the pages reserved by Addax. Like the reservation, it does not survive a reboot.
 const LEDGER: &str = "/run/addax/hugepages.json";
 
 #[derive(Debug, Subcommand)]
 pub enum HugepagesVerb {
-    /// Show the pages of every NUMA node and size.
+    /// Show hugepages by NUMA node and page size.
     #[command(after_help = "Example: addax hugepages status -o json")]
     Status,
-    /// Reserve pages: afterwards COUNT pages of the node are ours.
+    /// Reserve hugepages, so that Addax has a total of COUNT pages on a NUMA node.
     #[command(after_help = "Example: addax hugepages reserve --numa-node 0 --count 64")]
     Reserve {
-        /// NUMA node.
+        /// NUMA node on which to reserve the pages.
         #[arg(long, default_value_t = 0)]
         numa_node: u32,
-        /// Size of a page in bytes, such as 2MiB or 1GiB.
+        /// Page size, such as 2MiB or 1GiB.
         #[arg(long, default_value = "2MiB", value_parser = parse_page_size)]
         page_size: PageSize,
-        /// Pages to hold in all.
+        /// Total number of pages to hold, including those already reserved.
         #[arg(long)]
         count: u64,
     },
-    /// Give back what was reserved by `reserve`, and nothing else.
+    /// Release the pages reserved by `reserve`. Other hugepages are not affected.
     #[command(after_help = "Example: addax hugepages release")]
     Release,
 }
@@ -59,7 +59,7 @@ pub fn run(verb: HugepagesVerb, format: Format) -> Result<()> {
             let held = reserver.reserve(PoolId { node: numa_node, page_size }, count)?;
             println!("{held} pages of NUMA node {numa_node} are reserved for Addax");
         }
-        HugepagesVerb::Release => println!("{} pages given back", reserver.release_all()?),
+        HugepagesVerb::Release => println!("released {} pages", reserver.release_all()?),
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Verbs on objects: `addax volume …`, `addax disk …`, `addax node …`, `addax snapshot …`,
-//! `addax recurring-job …`, `addax setting …`, `addax host-secret …`, `addax hugepages …`.
+//! Client subcommands, such as `addax volume`, `addax disk`, `addax node` and `addax snapshot`, and their shared
+//! helpers.
 
 mod adopt;
 mod capacity;
@@ -35,7 +35,7 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams
 use kube::{Api, Client};
 use serde_json::{Map, Value, json};
 
-/// An error of the API in one sentence, without the client's wrapping.
+/// Converts an API error to the server's message, without the client's wrapping.
 pub fn api_error(error: kube::Error) -> anyhow::Error {
     match error {
         kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
@@ -43,7 +43,7 @@ pub fn api_error(error: kube::Error) -> anyhow::Error {
     }
 }
 
-/// Looks at an object every moment until `done` gives something; the deadline names what was waited for.
+/// Polls an object until `done` returns a value. `what` names the awaited state in the timeout error.
 pub async fn wait_until<K, T>(
     api: &Api<K>,
     name: &str,
@@ -75,7 +75,8 @@ fn because(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
     }
 }
 
-/// Asks on standard error, because a program may be reading standard output, and returns the line that the user types.
+/// Prompts on standard error, because a script may be reading standard output, and returns the line that the user
+/// types.
 fn prompt(question: &str) -> Result<String> {
     eprint!("{question}");
     std::io::stderr().flush()?;
@@ -84,7 +85,7 @@ fn prompt(question: &str) -> Result<String> {
     Ok(line.trim().to_owned())
 }
 
-/// A line on the terminal that shows what is waited for; nothing where there is no terminal.
+/// Returns a spinner that shows the current operation. It is hidden if there is no terminal.
 pub fn progress(quiet: bool, text: String) -> indicatif::ProgressBar {
     let bar = if quiet { indicatif::ProgressBar::hidden() } else { indicatif::ProgressBar::new_spinner() };
     if let Ok(style) = indicatif::ProgressStyle::with_template("{spinner} {elapsed} {msg}") {
@@ -95,7 +96,7 @@ pub fn progress(quiet: bool, text: String) -> indicatif::ProgressBar {
     bar
 }
 
-/// The typed API of Addax's namespace.
+/// Returns the typed API for the Addax namespace.
 pub fn api<K>(client: &Client) -> Api<K>
 where
     K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
@@ -103,20 +104,20 @@ where
     Api::namespaced(client.clone(), addax_api::NAMESPACE)
 }
 
-/// The objects of a kind in Addax's namespace, untyped.
+/// Returns the untyped API of a kind in the Addax namespace.
 pub fn untyped(client: &Client, (group, version): (&str, &str), kind: &str, plural: &str) -> Api<DynamicObject> {
     let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural);
     Api::namespaced_with(client.clone(), addax_api::NAMESPACE, &resource)
 }
 
-/// Each of Addax's kinds by its plural, untyped.
+/// Returns the plural name and untyped API of each Addax kind.
 pub fn all_kinds(client: &Client) -> impl Iterator<Item = (&'static str, Api<DynamicObject>)> {
     addax_api::KINDS
         .iter()
         .map(|info| (info.plural, untyped(client, (addax_api::GROUP, addax_api::VERSION), info.kind, info.plural)))
 }
 
-/// `None` for what is not there, be it the object or its whole kind.
+/// Maps a 404 response to `None`, whether the object or its kind is missing.
 pub fn if_there<T>(answer: kube::Result<T>) -> Result<Option<T>> {
     match answer {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
@@ -124,32 +125,32 @@ pub fn if_there<T>(answer: kube::Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Reason and message of a condition; empty when it is not there.
+/// Returns the reason and message of a condition, or empty strings if it is absent.
 fn explained(conditions: &[addax_api::Condition], type_: &str) -> (String, String) {
     addax_api::condition::get(conditions, type_)
         .map(|found| (found.reason.clone(), found.message.clone()))
         .unwrap_or_default()
 }
 
-/// The fields of a struct that have a value.
+/// Serializes a struct and drops its null fields.
 fn given(flags: &impl serde::Serialize) -> Result<Map<String, Value>> {
     let mut fields: Map<String, Value> = serde_json::from_value(serde_json::to_value(flags)?)?;
     fields.retain(|_, value| !value.is_null());
     Ok(fields)
 }
 
-/// Tags with commas between, as a list.
+/// Parses comma-separated tags into a JSON array.
 fn tags(text: &str) -> Result<Value, std::convert::Infallible> {
     Ok(text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).collect())
 }
 
-/// Changes these fields of an object's spec.
+/// Applies `fields` to an object's spec as a merge patch.
 async fn patch_spec<K>(client: &Client, name: &str, fields: Map<String, Value>) -> Result<K>
 where
     K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {
-    ensure!(!fields.is_empty(), "{name}: nothing to change was given; --help lists what can be");
+    ensure!(!fields.is_empty(), "{name}: nothing to change; see --help for the available options");
     let patch = Patch::Merge(json!({ "spec": fields }));
     api::<K>(client).patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
 }

@@ -24,48 +24,50 @@ pub enum NodeVerb {
         /// Name of the node.
         name: String,
     },
-    /// Change a node's zone and tags, and whether it takes new copies.
+    /// Change a node's zone, tags or scheduling.
     #[command(after_help = "Example: addax node set node-1 --zone rack-a --tags ssd,fast")]
     Set {
         /// Name of the node.
         name: String,
-        /// What it may fail together with; '' for none.
+        /// Failure domain of the node, such as a rack or an availability zone. Pass '' to clear it.
         #[arg(long)]
         zone: Option<String>,
-        /// All its tags, with commas between; '' for none.
+        /// Comma-separated tags, which replace the current ones. Pass '' to clear them.
         #[arg(long, value_parser = tags)]
         tags: Option<Value>,
-        /// Whether it takes new copies; true also ends an eviction.
+        /// Allow new replicas on the node. Setting this to true also cancels an eviction.
         #[arg(long, value_name = "BOOL")]
         allow_scheduling: Option<bool>,
     },
-    /// Move all copies off a node. No volume has fewer meanwhile; those that it serves stay until they are moved.
-    #[command(after_help = "Example: addax node evict node-1\n\n\
-                            Exit code 0: no copy is left. 1: some are, and the message says why; the eviction goes on.")]
+    /// Move all replicas off a node without reducing redundancy. Volumes attached to the node stay attached until you
+    /// move them.
+    #[command(after_help = "Example: addax node evict node-1\n\nExits with 0 when no replicas remain. Otherwise exits with 1 and \
+     prints the reason; the eviction continues.")]
     Evict {
         /// Name of the node.
         name: String,
-        /// Do not wait until it is empty.
+        /// Do not wait until the node is empty.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
-    /// Remove a node that is permanently lost. Lists the volumes and snapshots that would be lost, and asks.
+    /// Remove a permanently lost node. Lists the volumes and snapshots that would be lost, and asks for confirmation.
     ///
-    /// Its replicas are deleted and rebuilt on other nodes. To retire a node that is still running, use `addax node evict` first.
+    /// Its replicas are deleted and rebuilt on other nodes. To retire a node that is still running, use `addax node
+    /// evict` first.
     #[command(
         alias = "remove",
-        after_help = "Example: addax node rm node-3\n\n\
-                      Exit code 0: the node was removed. 1: it was not, or one of its replicas is left; the message says why."
+        after_help = "Example: addax node rm node-3\n\nExits with 0 if the node and all its replicas were removed. \
+         Otherwise exits with 1 and prints the reason."
     )]
     Rm {
         /// Name of the node.
         name: String,
         #[command(flatten)]
         confirmation: removal::Confirmation,
-        /// Seconds to wait for the deletion of its replicas.
+        /// Maximum time to wait for the deletion of its replicas, in seconds.
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
     },

@@ -14,10 +14,10 @@ use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
 pub enum OrphanVerb {
-    /// List orphans, and why each is kept.
+    /// List orphans and the reason why each is kept.
     #[command(after_help = "Example: addax orphan ls")]
     Ls,
-    /// Remove an orphan's data. That cannot be undone.
+    /// Permanently delete an orphan's data.
     #[command(after_help = "Example: addax orphan delete data-r-0a1b2c3d")]
     Delete {
         /// Name of the orphan.
@@ -35,10 +35,10 @@ pub async fn run(client: &Client, verb: OrphanVerb, format: Format) -> Result<()
             last = orphan.map(|orphan| kept(orphan).1);
             orphan.is_none_or(|orphan| !orphan.spec.delete_data).then_some(())
         };
-        let waited = wait_until(&orphans, &name, Duration::from_secs(60), "removed yet", answer).await;
+        let waited = wait_until(&orphans, &name, Duration::from_secs(60), "removed", answer).await;
         waited.map_err(|error| because(error, last.as_deref()))?;
         if let Some(why) = last {
-            bail!("{name} stays: {why}");
+            bail!("orphan {name} was not deleted: {why}");
         }
     }
     let all = orphans.list(&ListParams::default()).await.map_err(api_error)?.items;

@@ -1,11 +1,11 @@
-//! `addax volume force-open|recover|purge-discarded`: what an operator does to a volume's record by hand.
+//! `addax volume force-open|recover|purge-quarantined`: manual operations on a volume's membership record.
 //!
-//! *What it is.* Each puts a request into `spec.recovery` of the Volume and waits for its account in `status.recoveries`.
-//! What loses data is confirmed by typing the volume's name; a script gives it as the value of an option whose name says
-//! what is lost. There is no option that says yes to whatever volume it is.
+//! Each command writes a request to the Volume's `spec.recovery` and waits for its history entry in
+//! `status.recoveries`. The user confirms an operation that loses data by typing the volume name. A script passes the
+//! name as the value of a flag that states what is lost. There is deliberately no flag that confirms for any volume.
 //!
-//! *When things fail.* A refusal is the program's error, with the reason that stands in the account. A request that was not
-//! answered in time is taken back, and is not carried out later either: it carries the time until which it is meant.
+//! *Failures.* A rejected request fails the command with the reason from the history entry. A request that times out is
+//! withdrawn. It also carries an expiry time, so it cannot be executed later.
 
 use std::time::Duration;
 
@@ -20,25 +20,26 @@ use serde_json::{Value, json};
 use super::{api, api_error, progress};
 use crate::output::{self, Format};
 
-/// Pause between two looks at the volume.
+/// Interval between polls of the volume.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What is asked for, without the confirmation.
+/// Parameters of a recovery operation, without the confirmation.
 #[derive(Debug, Clone)]
 pub struct Ask {
-    /// The volume.
+    /// Name of the volume.
     pub volume: String,
-    /// What.
+    /// Operation to perform.
     pub action: RecoveryAction,
-    /// The copy that it is about.
+    /// Replica to which the operation applies.
     pub replica: String,
-    /// Copies that are done without.
+    /// Permanently lost replicas to exclude.
     pub lost: Vec<String>,
-    /// How long to wait.
+    /// Maximum time to wait.
     pub limit: Duration,
 }
 
-/// Asks, waits for the answer and prints it. `given` is the name that a script gave in place of typing it.
+/// Submits the request, waits for the result and prints it. `given` is the confirmation that was passed as a flag, if
+/// any.
 pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Format, quiet: bool) -> Result<()> {
     name::validate_volume_name(&ask.volume)?;
     let volumes = api::<Volume>(client);
@@ -47,13 +48,13 @@ pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Forma
     if let Some(warning) = warning(&ask, &found) {
         confirm(&ask.volume, &warning, given)?;
     }
-    let bar = progress(quiet, format!("{}: {} is being carried out", ask.volume, ask.action.as_str()));
+    let bar = progress(quiet, format!("{}: running {}", ask.volume, ask.action.as_str()));
     let request = request(&ask);
     put(&volumes, &ask.volume, &json!(request)).await?;
     let account = outcome(&volumes, &ask, &request.id).await?;
     bar.finish_and_clear();
     if account.outcome == RecoveryOutcome::Rejected {
-        bail!("{}: refused: {}", ask.volume, account.message);
+        bail!("{}: request rejected: {}", ask.volume, account.message);
     }
     match format {
         Format::Table => {
@@ -64,7 +65,7 @@ pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Forma
     }
 }
 
-/// What is lost by it, if anything is.
+/// Describes the data that the operation loses, if any.
 fn warning(ask: &Ask, volume: &Volume) -> Option<String> {
     let status = volume.status.clone().unwrap_or_default();
     let config = status.config.as_ref();
@@ -74,42 +75,44 @@ fn warning(ask: &Ask, volume: &Volume) -> Option<String> {
             let kind = match config.is_some_and(|config| config.is_in_sync(&ask.replica)) {
                 true => "It has every acknowledged write".to_owned(),
                 false => {
-                    format!("Every acknowledged write that it missed is lost; those have been written to {in_sync}")
+                    format!("Every acknowledged write that it missed is lost; those writes are on {in_sync}")
                 }
             };
             Some(format!(
-                "The copy {} becomes the only one of volume {}. {kind}. The other copies are set aside and kept.",
+                "Replica {} becomes the only replica of volume {}. {kind}. The other replicas are \
+                 quarantined and kept.",
                 ask.replica, ask.volume
             ))
         }
         RecoveryAction::Recover if ask.lost.is_empty() => None,
         RecoveryAction::Recover => Some(format!(
-            "The record of volume {} is rebuilt without asking {}. Acknowledged writes that only they have are lost.",
+            "The membership record of volume {} is rebuilt without {}. Acknowledged writes that only they \
+             have are lost.",
             ask.volume,
             ask.lost.join(", ")
         )),
         RecoveryAction::Purge => Some(format!(
-            "The copy {} of volume {} is removed with its data, which may be the only one that has some writes.",
+            "Replica {} of volume {} is deleted with its data. It may hold writes that no other replica has.",
             ask.replica, ask.volume
         )),
     }
 }
 
-/// Has a person type the volume's name, or takes the one given.
+/// Checks the confirmation in `given`, or prompts the user for the volume name.
 pub(super) fn confirm(volume: &str, warning: &str, given: Option<String>) -> Result<()> {
     let typed = match given {
         Some(given) => given,
         None => {
-            // Not where the result goes, which a program may be reading.
+            // Use standard error, because a script may be reading standard output.
             eprintln!("{warning}");
-            crate::commands::prompt("Type the volume's name to go on: ")?
+            crate::commands::prompt("Type the name of the volume to continue: ")?
         }
     };
-    ensure!(typed == volume, "{typed:?} is not {volume:?}, the name of the volume: nothing was done");
+    ensure!(typed == volume, "{typed:?} does not match the volume name {volume:?}; nothing was done");
     Ok(())
 }
 
-/// Who asks, as far as this machine knows.
+/// Returns `user@host`, which identifies the requester in the history entry.
 fn asker() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
     let user = user.unwrap_or_else(|| format!("uid {}", nix::unistd::getuid()));
@@ -138,22 +141,22 @@ pub(super) async fn outcome(volumes: &Api<Volume>, ask: &Ask, id: &str) -> Resul
     let until = tokio::time::Instant::now() + ask.limit;
     let answer = loop {
         let found = volumes.get_opt(&ask.volume).await.map_err(api_error)?;
-        let found = found.with_context(|| format!("volume {:?} does not exist any more", ask.volume))?;
+        let found = found.with_context(|| format!("volume {:?} no longer exists", ask.volume))?;
         let status = found.status.unwrap_or_default();
         if let Some(account) = find(&status.recoveries, id) {
             break Some(account.clone());
         }
         let asked = found.spec.recovery.is_some_and(|request| request.id == id);
-        ensure!(asked, "{}: another request has taken the place of this one", ask.volume);
+        ensure!(asked, "{}: this request was replaced by another one", ask.volume);
         if tokio::time::Instant::now() > until {
             break None;
         }
         tokio::time::sleep(LOOK).await;
     };
-    // Answered or not: it is nobody's wish any more.
+    // Withdraw the request whether or not it completed.
     let taken_back = put(volumes, &ask.volume, &Value::Null).await;
     let answer = answer.with_context(|| {
-        format!("{}: not answered within {} s; the request was taken back", ask.volume, ask.limit.as_secs())
+        format!("{}: no response within {} s; the request was withdrawn", ask.volume, ask.limit.as_secs())
     })?;
     taken_back?;
     Ok(answer)
@@ -186,12 +189,12 @@ mod tests {
         let config = VolumeConfig { in_sync: vec!["a".to_owned(), "b".to_owned()], ..VolumeConfig::default() };
         volume.status.get_or_insert_default().config = Some(config);
         let forced = warning(&ask(RecoveryAction::ForceOpen, &[]), &volume).unwrap();
-        assert!(forced.contains("The copy c") && forced.contains("written to a, b"), "{forced}");
+        assert!(forced.contains("Replica c") && forced.contains("writes are on a, b"), "{forced}");
         let member = Ask { replica: "a".to_owned(), ..ask(RecoveryAction::ForceOpen, &[]) };
         assert!(warning(&member, &volume).unwrap().contains("every acknowledged write"));
         assert_eq!(warning(&ask(RecoveryAction::Recover, &[]), &volume), None);
-        assert!(warning(&ask(RecoveryAction::Recover, &["a"]), &volume).unwrap().contains("without asking a"));
-        assert!(warning(&ask(RecoveryAction::Purge, &[]), &volume).unwrap().contains("removed with its data"));
+        assert!(warning(&ask(RecoveryAction::Recover, &["a"]), &volume).unwrap().contains("rebuilt without a"));
+        assert!(warning(&ask(RecoveryAction::Purge, &[]), &volume).unwrap().contains("deleted with its data"));
     }
 
     #[test]

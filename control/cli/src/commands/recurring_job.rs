@@ -21,55 +21,54 @@ use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
 pub enum RecurringJobVerb {
-    /// Make a job that does the same to volumes again and again.
+    /// Create a job that runs a task on volumes on a schedule.
     #[command(
         after_help = "Example: addax recurring-job create nightly --schedule '0 3 * * *' --time-zone Europe/Vienna \
-                            --group default --retain 7\n\n\
-                            The group `default` is that of all volumes without any label for jobs; `assign` gives a volume \
-                            other ones."
+         --group default --retain 7\n\nThe group `default` contains all volumes that have no job or group \
+         labels. Use `assign` to add a volume to a job or another group."
     )]
     Create(CreateArgs),
-    /// List jobs.
+    /// List recurring jobs.
     #[command(visible_alias = "ls", after_help = "Example: addax recurring-job list -o json")]
     List,
-    /// Show a job, and how far it is on each volume that it is for.
+    /// Show a job and its progress on each of its volumes.
     #[command(after_help = "Example: addax recurring-job show nightly")]
     Show {
         /// Name of the job.
         name: String,
     },
-    /// Begin a run now, beside the schedule, and wait until all its volumes are over with it.
-    #[command(after_help = "Example: addax recurring-job run-now nightly\n\n\
-                            Exit code 1 when it has failed on a volume, or is not over in time.")]
+    /// Run a job now, outside its schedule, and wait until it has finished on all volumes.
+    #[command(after_help = "Example: addax recurring-job run-now nightly\n\nExits with 1 if the job failed on a volume or the \
+     timeout expired.")]
     RunNow {
         /// Name of the job.
         name: String,
-        /// Ask for it and do not wait.
+        /// Start the run without waiting for it.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 300)]
         timeout: u64,
     },
-    /// Leave runs out until `resume`.
+    /// Skip a job's scheduled runs until it is resumed.
     #[command(after_help = "Example: addax recurring-job suspend nightly")]
     Suspend {
         /// Name of the job.
         name: String,
     },
-    /// Follow the schedule again, from now on.
+    /// Resume a suspended job. Skipped runs are not made up.
     #[command(after_help = "Example: addax recurring-job resume nightly")]
     Resume {
         /// Name of the job.
         name: String,
     },
-    /// Give a volume a job, or the jobs of a group. It is in the group `default` no more, unless that is given too.
+    /// Assign jobs or groups to a volume. The volume leaves the group `default` unless that group is assigned too.
     #[command(after_help = "Example: addax recurring-job assign data --job hourly --group default")]
     Assign(AssignArgs),
-    /// Take a job, or a group, from a volume.
+    /// Remove jobs or groups from a volume.
     #[command(after_help = "Example: addax recurring-job unassign data --job hourly")]
     Unassign(AssignArgs),
-    /// Delete a job. The snapshots that it took stay.
+    /// Delete a job. Its snapshots are kept.
     #[command(visible_alias = "rm", after_help = "Example: addax recurring-job delete nightly")]
     Delete {
         /// Name of the job.
@@ -79,31 +78,31 @@ pub enum RecurringJobVerb {
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Name of the job: lower-case letters, digits and '-', at most 63.
+    /// Name of the job: up to 63 lower-case letters, digits and '-'.
     name: String,
-    /// What it does.
+    /// Task to run.
     #[arg(long, value_enum, default_value_t)]
     task: TaskChoice,
-    /// When: minute, hour, day of the month, month, day of the week, as cron has them, or six fields with the second
-    /// first; or @hourly, @daily, @weekly, @monthly, @yearly.
+    /// Schedule in cron format (minute, hour, day of month, month, day of week), optionally with a leading field for
+    /// seconds. Also accepts @hourly, @daily, @weekly, @monthly and @yearly.
     #[arg(long)]
     schedule: String,
     /// Time zone of the schedule.
     #[arg(long, default_value = "UTC")]
     time_zone: String,
-    /// A group of volumes that it is for; may be repeated.
+    /// Group of volumes to which the job applies. May be repeated.
     #[arg(long = "group")]
     groups: Vec<String>,
-    /// How many snapshots of a volume stay.
+    /// Number of snapshots to keep per volume.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=500))]
     retain: u32,
-    /// How old a snapshot may become, such as 30d, 12h or 90m.
+    /// Maximum age of a snapshot, such as 30d, 12h or 90m.
     #[arg(long, value_parser = output::parse_duration)]
     retain_age: Option<i64>,
-    /// On how many volumes at once.
+    /// Maximum number of volumes processed concurrently.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     concurrency: u32,
-    /// How late a run may begin, such as 10m.
+    /// Maximum delay after the scheduled time with which a run may still start, such as 10m.
     #[arg(long, default_value = "10m", value_parser = output::parse_duration)]
     starting_deadline: i64,
 }
@@ -112,10 +111,10 @@ pub struct CreateArgs {
 pub struct AssignArgs {
     /// Name of the volume.
     volume: String,
-    /// Name of a job; may be repeated.
+    /// Name of a job. May be repeated.
     #[arg(long = "job", required_unless_present = "groups")]
     jobs: Vec<String>,
-    /// Name of a group; may be repeated.
+    /// Name of a group. May be repeated.
     #[arg(long = "group")]
     groups: Vec<String>,
 }
@@ -123,14 +122,14 @@ pub struct AssignArgs {
 /// [`Task`] on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum TaskChoice {
-    /// Take a snapshot, then delete those of the job that are not to stay.
+    /// Take a snapshot, then delete the job's snapshots that exceed the retention limits.
     #[default]
     Snapshot,
-    /// Delete snapshots that no copy has any more, and those of jobs that are gone.
+    /// Delete snapshots that no replica holds any longer, and snapshots of deleted jobs.
     SnapshotCleanup,
-    /// Delete all snapshots that are not to stay, whoever took them.
+    /// Delete all snapshots that exceed the retention limits, including those that the job did not take.
     SnapshotDelete,
-    /// Have mounted file systems give back what they do not use.
+    /// Trim mounted file systems to release unused space.
     FilesystemTrim,
 }
 
@@ -162,7 +161,7 @@ pub async fn run(client: &Client, verb: RecurringJobVerb, format: Format, quiet:
         }
         RecurringJobVerb::RunNow { name, no_wait, timeout } => {
             require(client, &name).await?;
-            let bar = progress(quiet, format!("{name}: under way"));
+            let bar = progress(quiet, format!("{name}: running"));
             let job = run_now(client, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
             bar.finish_and_clear();
             let runs = runs(client, &job).await?;
@@ -228,7 +227,7 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
         let mut busy = volumes.items.iter().filter(|volume| is_busy(&begun, volume, Timestamp::now()));
         let Some(first) = busy.next() else { return Ok(begun) };
         if tokio::time::Instant::now() > until {
-            bail!("{job}: not over within {} s, with {} first; it goes on", limit.as_secs(), first.name_any());
+            bail!("{job}: did not finish within {} s, and is still running on {} and possibly other volumes", limit.as_secs(), first.name_any());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -269,12 +268,12 @@ fn row(job: &RecurringJob) -> Vec<String> {
     ]
 }
 
-/// A job on one volume.
+/// Status of a job on one volume.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeRun {
     volume: String,
-    /// The latest run that it has taken up; none before its first.
+    /// Latest run on the volume, or `None` before the first one.
     #[serde(skip_serializing_if = "Option::is_none")]
     run: Option<JobRun>,
 }
@@ -305,7 +304,8 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
     }
     if runs.is_empty() {
         println!(
-            "\nno volume: `addax recurring-job assign` gives it to one, and the group {DEFAULT_GROUP} is that of the rest"
+            "\nthe job has no volumes; add one with `addax recurring-job assign` (unassigned volumes belong \
+             to the group {DEFAULT_GROUP})"
         );
         return Ok(());
     }

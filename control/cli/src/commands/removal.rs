@@ -1,9 +1,10 @@
-//! Forced removal of a node or a disk: lists what would be lost, asks, and deletes the replicas (rule 26).
+//! Forced removal of a node or a disk: lists what would be lost, asks for confirmation, and deletes the replicas (rule
+//! 26).
 //!
-//! *Invariants.* Nothing changes before the user has confirmed. The last in-sync replica of a volume is never deleted here: the
-//! user decides whether to delete that volume or to force it open.
+//! *Invariants.* Nothing changes before the user has confirmed. The last in-sync replica of a volume is never deleted
+//! here: the user decides whether to delete that volume or to force it open.
 //!
-//! *When things fail.* Every step can be repeated, so running the command again continues the removal.
+//! *Failures.* Every step is idempotent, so running the command again continues the removal.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +27,10 @@ use crate::output::{self, Format};
 
 #[derive(Debug, Args)]
 pub struct Confirmation {
-    /// Do not ask, provided that no volume and no snapshot is lost.
+    /// Skip the confirmation prompt, provided that no volume or snapshot is lost.
     #[arg(long)]
     yes: bool,
-    /// Do not ask, even if data is lost. The value must be the name of the node or disk.
+    /// Skip the confirmation prompt, even if data is lost. The value must be the name of the node or disk.
     #[arg(long, value_name = "NAME")]
     yes_i_lose_data: Option<String>,
 }
@@ -70,7 +71,7 @@ impl Removal {
             && self.observed.config_of(&loss.volume).is_some_and(|config| config.is_in_sync(replica))
     }
 
-    /// For each volume that loses its last in-sync replica, what the user can do with it.
+    /// Returns advice for each volume that loses its last in-sync replica.
     pub(super) fn stranded(&self) -> Vec<String> {
         let stranded =
             self.losses.iter().filter(|loss| loss.replicas.iter().any(|replica| self.is_last(loss, replica)));
@@ -83,7 +84,7 @@ impl Removal {
         stranded.map(advice).collect()
     }
 
-    /// Has the user confirm the removal of the `kind` (node or disk) called `name`.
+    /// Asks the user to confirm the removal of the `kind` (node or disk) called `name`.
     pub(super) fn confirm(&self, kind: &str, name: &str, given: Confirmation) -> Result<()> {
         let is_created = |loss: &Loss| self.observed.config_of(&loss.volume).is_some();
         let loses_data =

@@ -15,31 +15,31 @@ use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
 pub enum SettingVerb {
-    /// List all settings with the values that hold.
+    /// List all settings with their effective values.
     #[command(visible_alias = "ls", after_help = "Example: addax setting list")]
     List,
-    /// Show one setting, with what it does and what is allowed.
+    /// Show a setting with its description and allowed values.
     #[command(after_help = "Example: addax setting get snapshot-max-count")]
     Get {
         /// Name of the setting.
         name: String,
     },
-    /// Choose a value and wait until it is in effect everywhere.
+    /// Change a setting and wait until it has taken effect on all nodes.
     #[command(after_help = "Example: addax setting set snapshot-max-count 100")]
     Set {
         /// Name of the setting.
         name: String,
-        /// The value.
+        /// New value.
         #[arg(allow_hyphen_values = true)]
         value: String,
-        /// Do not wait.
+        /// Do not wait until the value has taken effect.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Go back to the default.
+    /// Reset a setting to its default.
     #[command(after_help = "Example: addax setting unset snapshot-max-count")]
     Unset {
         /// Name of the setting.
@@ -66,7 +66,8 @@ pub async fn run(client: &Client, verb: SettingVerb, format: Format) -> Result<(
         SettingVerb::Set { name, value, no_wait, timeout } => {
             if value.is_empty() {
                 return Err(anyhow!(
-                    "{name}: an empty value is not allowed; `addax setting unset {name}` takes the default"
+                    "{name}: an empty value is not allowed; use `addax setting unset {name}` to restore the \
+                     default"
                 ));
             }
             let chosen = choose(client, &name, &value).await?;
@@ -77,7 +78,7 @@ pub async fn run(client: &Client, verb: SettingVerb, format: Format) -> Result<(
     }
 }
 
-/// Writes the choice. The object is made by the managers, or here if they have not come to it yet.
+/// Writes the value, and creates the Setting if the managers have not created it yet.
 async fn choose(client: &Client, name: &str, value: &str) -> Result<Setting> {
     setting::validate(name, value)?;
     let settings = api::<Setting>(client);
@@ -102,7 +103,7 @@ async fn in_effect(client: &Client, chosen: Setting, limit: Duration) -> Result<
     waited.map_err(|error| if last.is_empty() { error } else { error.context(last) })
 }
 
-/// The settings that hold.
+/// Returns the effective settings.
 pub(super) async fn in_force(client: &Client) -> Result<Settings> {
     let list = api::<Setting>(client).list(&ListParams::default()).await.map_err(api_error)?;
     let values: Vec<(String, String)> = list.items.into_iter().map(|s| (s.name_any(), s.spec.value)).collect();

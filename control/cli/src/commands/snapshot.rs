@@ -1,4 +1,4 @@
-//! `addax snapshot create|list|tree|revert|delete`: writes objects, and waits for what they cause.
+//! `addax snapshot create|list|tree|revert|delete`: updates API objects and waits for the result.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -19,71 +19,71 @@ use serde_json::json;
 use super::{api, api_error, because, explained, progress, wait_until};
 use crate::output::{self, Format};
 
-/// The longest description, in characters.
+/// Maximum length of a description, in characters.
 const DESCRIPTION_MAX: usize = 256;
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotVerb {
-    /// Take a snapshot of a volume, attached or not, and wait until every in-sync replica has it.
+    /// Take a snapshot of an attached or detached volume, and wait until every in-sync replica has it.
     #[command(after_help = "Example: addax snapshot create data --name before-upgrade")]
     Create {
         /// Name of the volume.
         volume: String,
-        /// Name of the snapshot: lower-case letters, digits and '-', at most 63; made up unless given.
+        /// Name of the snapshot: up to 63 lower-case letters, digits and '-'. Defaults to a generated name.
         #[arg(long)]
         name: Option<String>,
-        /// What it is for.
+        /// Description of the snapshot, up to 256 characters.
         #[arg(long, default_value = "")]
         description: String,
         /// Request the snapshot and do not wait for it.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// List snapshots, of one volume or of all.
+    /// List the snapshots of one volume or of all volumes.
     #[command(visible_alias = "ls", after_help = "Example: addax snapshot list data -o json")]
     List {
         /// Name of the volume.
         volume: Option<String>,
     },
-    /// Show the snapshots of a volume as a tree, with the volume as it is now.
+    /// Show the snapshots of a volume as a tree, including the volume head.
     #[command(after_help = "Example: addax snapshot tree data")]
     Tree {
         /// Name of the volume.
         volume: String,
     },
-    /// Give a volume the contents of a snapshot again. What was written since is lost unless another snapshot holds it.
+    /// Revert a volume to a snapshot. Later writes are lost unless another snapshot contains them.
     ///
-    /// The volume must be detached, or attached for no host; it is left as it was. Its snapshots stay.
-    #[command(after_help = "Example: addax snapshot revert data before-upgrade --yes\n\n\
-                            Exit code 0: the volume holds what the snapshot held. 1: refused, failed, or not done in time; \
-                            the message says which.")]
+    /// The volume must be detached, or attached without any hosts. Its attachment state and its snapshots are
+    /// preserved.
+    #[command(after_help = "Example: addax snapshot revert data before-upgrade --yes\n\nExits with 0 if the volume was reverted, \
+     and with 1 if the revert was rejected, failed or timed out.")]
     Revert {
         /// Name of the volume.
         volume: String,
         /// Name of the snapshot.
         snapshot: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
     },
-    /// Delete a snapshot. What later snapshots and the volume need of it stays.
+    /// Delete a snapshot. Data that later snapshots or the volume still need is kept.
     #[command(visible_alias = "rm", after_help = "Example: addax snapshot delete before-upgrade --yes")]
     Delete {
         /// Name of the snapshot.
         name: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
-        /// Ask for it and do not wait.
+        /// Request the deletion and do not wait for it.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
@@ -95,7 +95,7 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
             let name = name.unwrap_or_else(|| made_up(&volume));
             create(client, &volume, &name, description).await?;
             if !no_wait {
-                let bar = progress(quiet, format!("{name}: being taken"));
+                let bar = progress(quiet, format!("{name}: taking the snapshot"));
                 wait_taken(client, &name, Duration::from_secs(timeout)).await?;
                 bar.finish_and_clear();
             }
@@ -124,22 +124,22 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
         SnapshotVerb::Revert { volume, snapshot, yes, timeout } => {
             require_volume(client, &volume).await?;
             let question = format!(
-                "Give volume {volume} the contents of snapshot {snapshot} again? What was written since is lost. \
-                 Type the volume's name: "
+                "Revert volume {volume} to snapshot {snapshot}? Writes made since the snapshot will be \
+                 lost. Type the name of the volume to continue: "
             );
             if !yes && !confirm(&question, &volume)? {
                 bail!("{volume}: not reverted");
             }
-            let bar = progress(quiet, format!("{volume}: being reverted to {snapshot}"));
+            let bar = progress(quiet, format!("{volume}: reverting to {snapshot}"));
             let found = revert(client, &volume, &snapshot, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             output::print(format, &REVERT_HEADER, &[found], |revert| revert_row(&volume, revert))
         }
         SnapshotVerb::Delete { name, yes, no_wait, timeout } => {
-            if !yes && !confirm(&format!("Delete snapshot {name} on all copies? Type its name: "), &name)? {
+            if !yes && !confirm(&format!("Delete snapshot {name} from all replicas? Type its name: "), &name)? {
                 bail!("{name}: not deleted");
             }
-            let bar = progress(quiet, format!("{name}: being deleted on all copies"));
+            let bar = progress(quiet, format!("{name}: deleting from all replicas"));
             let limit = (!no_wait).then(|| Duration::from_secs(timeout));
             delete(client, &name, limit).await?;
             bar.finish_and_clear();
@@ -148,7 +148,7 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
     }
 }
 
-/// A name that is a label for the longest name of a volume.
+/// Generates a snapshot name that is a valid label even for the longest volume name.
 pub(super) fn made_up(volume: &str) -> String {
     let random = uuid::Uuid::new_v4().simple().to_string();
     format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
@@ -176,7 +176,8 @@ pub(super) async fn create(client: &Client, volume: &str, snapshot: &str, descri
     Ok(())
 }
 
-/// Waits until the snapshot can be used. After a timeout the request stays; one that a disk has no space for is withdrawn.
+/// Waits until the snapshot is ready. After a timeout the request remains. If a disk lacks space, the request is
+/// withdrawn.
 pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration) -> Result<()> {
     let (mut reason, mut message) = (String::new(), String::new());
     let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
@@ -210,12 +211,12 @@ pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Durati
     waited.map_err(|error| because(error, Some(&reason)))
 }
 
-/// Asks for it, and waits for the answer under its id.
+/// Requests a revert and waits for the status with the same ID.
 async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) -> Result<RevertStatus> {
     let volumes = api::<Volume>(client);
     let found = require_volume(client, volume).await?;
     if let Some(other) = found.status.as_ref().and_then(|status| status.reverting()) {
-        bail!("{volume}: it is being reverted to snapshot {} already: {}", other.snapshot, other.message);
+        bail!("volume {volume} is already being reverted to snapshot {}: {}", other.snapshot, other.message);
     }
     let id = format!("cli-{}", uuid::Uuid::new_v4().simple());
     let until = SignedDuration::try_from(limit).unwrap_or(SignedDuration::MAX);
@@ -223,7 +224,7 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
     let request = RevertRequest { id: id.clone(), snapshot: snapshot.to_owned(), not_after };
     let patch = Patch::Merge(json!({ "spec": { "revert": request } }));
     volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
-    let mut last = String::from("it was not looked at yet");
+    let mut last = String::from("the request has not been processed yet");
     let waited = wait_until(&volumes, volume, limit, "reverted", |found| {
         let revert = found?.status.as_ref()?.revert.clone().filter(|revert| revert.id == id)?;
         last = format!("{}: {}", revert.phase.as_str(), revert.message);
@@ -233,7 +234,7 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
     let revert = waited.map_err(|error| error.context(format!("{volume}: {last}; it may still succeed")))?;
     match revert.phase {
         RevertPhase::Rejected | RevertPhase::Failed => {
-            bail!("{volume}: {}: {}; the volume is as it was", revert.phase.as_str(), revert.message)
+            bail!("{volume}: {}: {}; the volume is unchanged", revert.phase.as_str(), revert.message)
         }
         RevertPhase::Reverting | RevertPhase::Reverted => Ok(revert),
     }
@@ -246,12 +247,13 @@ fn revert_row(volume: &str, revert: &RevertStatus) -> Vec<String> {
     vec![volume.to_owned(), revert.snapshot.clone(), phase, attempts]
 }
 
-/// Has a person type the name of what changes.
+/// Asks the user to confirm by typing `name`.
 fn confirm(question: &str, name: &str) -> Result<bool> {
     Ok(crate::commands::prompt(question)? == name)
 }
 
-/// The snapshots of a volume, or of all, in the order in which they were taken; those that were not come last.
+/// Returns the snapshots of one volume or of all volumes, in the order in which they were taken. Pending snapshots come
+/// last.
 async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
     let mut all = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
     all.retain(|snapshot| volume.is_none_or(|volume| snapshot.spec.volume == volume));
@@ -279,7 +281,7 @@ fn row(snapshot: &Snapshot) -> Vec<String> {
     ]
 }
 
-/// How many copies have it, and which do not yet.
+/// Formats the number of replicas that have the snapshot, and names those that still lack it.
 fn copies(status: &SnapshotStatus) -> String {
     let missing = condition::get(&status.conditions, CONDITION_COMPLETE)
         .filter(|complete| complete.status == ConditionStatus::False && status.ready);
@@ -287,22 +289,22 @@ fn copies(status: &SnapshotStatus) -> String {
     missing.map_or_else(|| count.to_string(), |missing| format!("{count}, {}", missing.message))
 }
 
-/// `Taken`, or the word for why it is not.
+/// Returns `Taken`, or the reason why the snapshot is not ready.
 fn state(snapshot: &Snapshot) -> String {
     let conditions = snapshot.status.as_ref().map_or(&[][..], |status| &status.conditions);
     condition::get(conditions, CONDITION_READY).map_or_else(|| "Pending".to_owned(), |ready| ready.reason.clone())
 }
 
-/// A snapshot with those that came after it, or the volume as it is now.
+/// A node of the snapshot tree: a snapshot with its children, the volume head, or a clone.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Branch {
-    /// Name of the snapshot; none for the volume itself.
+    /// Name of the snapshot, or `None` for the head or a clone.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// The volume itself.
+    /// Whether this node is the volume head.
     live: bool,
-    /// Another volume, which began as the snapshot.
+    /// Name of the volume that was cloned from the parent snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     volume: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -313,8 +315,8 @@ struct Branch {
     children: Vec<Branch>,
 }
 
-/// The snapshots that were taken, as a tree. What the volume holds now follows the latest one that was taken since the last
-/// revert, else the one to which it was reverted.
+/// Builds the tree of the snapshots that have been taken. The head's parent is the latest snapshot since the last
+/// revert, or otherwise the snapshot to which the volume was reverted.
 fn tree(snapshots: &[Snapshot], record: &SnapshotTree) -> Vec<Branch> {
     let taken: Vec<&Snapshot> =
         snapshots.iter().filter(|snapshot| snapshot.status.as_ref().is_some_and(|status| status.is_taken())).collect();
@@ -341,7 +343,7 @@ fn parent(snapshot: &Snapshot) -> String {
 fn branch(snapshot: &Snapshot, all: &[&Snapshot], last: &str) -> Branch {
     let name = snapshot.name_any();
     let status = snapshot.status.clone().unwrap_or_default();
-    // Of a snapshot and its parent the parent has the lower version, so this ends whatever the objects say.
+    // A parent always has a lower version than its child, so the recursion ends even if the objects form a cycle.
     let later = |other: &&&Snapshot| {
         let version = other.status.as_ref().map_or(0, |status| status.tree_version);
         parent(other) == name && version > status.tree_version
@@ -374,7 +376,7 @@ fn live() -> Branch {
     }
 }
 
-/// Puts volumes under the snapshots that they began as.
+/// Adds each clone under its source snapshot.
 fn add_clones(branches: &mut [Branch], volumes: &[Volume]) {
     for branch in branches {
         add_clones(&mut branch.children, volumes);
@@ -383,13 +385,13 @@ fn add_clones(branches: &mut [Branch], volumes: &[Volume]) {
         let clones = volumes.iter().filter(|volume| volume.spec.source.is_some()).filter(began);
         let clone = |volume: &Volume| Branch { live: false, volume: Some(volume.name_any()), ..live() };
         let mut clones: Vec<Branch> = clones.map(clone).collect();
-        // What goes on straight down is the volume's own line.
+        // Clones come first, so that the volume's own chain is drawn straight down.
         clones.append(&mut branch.children);
         branch.children = clones;
     }
 }
 
-/// The tree in lines. One child goes on below its parent; only where there are several does it move to the right.
+/// Renders the tree. A single child is drawn directly below its parent; only branches are indented.
 fn draw(volume: &str, roots: &[Branch]) -> String {
     let mut out = format!("{volume}\n");
     draw_below(roots, "", &mut out);
@@ -407,7 +409,7 @@ fn draw_below(branches: &[Branch], indent: &str, out: &mut String) {
                 let size = output::bytes(branch.allocated_bytes);
                 writeln!(out, "{indent}{corner}{name}  {}, {size}", branch.state)
             }
-            (None, None) => writeln!(out, "{indent}{corner}(the volume as it is now)"),
+            (None, None) => writeln!(out, "{indent}{corner}(volume head)"),
         };
         if let ([only], true) = (&branch.children[..], is_last) {
             draw_below(std::slice::from_ref(only), indent, out);
@@ -436,15 +438,15 @@ mod tests {
     #[test]
     fn the_volume_as_it_is_now_follows_the_latest_snapshot() {
         let never = SnapshotTree::default();
-        assert_eq!(draw("v", &tree(&[], &never)), "v\n└─ (the volume as it is now)\n");
+        assert_eq!(draw("v", &tree(&[], &never)), "v\n└─ (volume head)\n");
         let chain = [taken("a", 1, ""), taken("b", 2, "a")];
         let text = draw("v", &tree(&chain, &never));
-        assert_eq!(text, "v\n└─ a  Taken, 0 B\n└─ b  Taken, 0 B\n└─ (the volume as it is now)\n");
+        assert_eq!(text, "v\n└─ a  Taken, 0 B\n└─ b  Taken, 0 B\n└─ (volume head)\n");
         let fork = [taken("a", 1, ""), taken("b", 2, "a"), taken("c", 3, "a")];
         let text = draw("v", &tree(&fork, &never));
         assert_eq!(
             text,
-            "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ c  Taken, 0 B\n   └─ (the volume as it is now)\n"
+            "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ c  Taken, 0 B\n   └─ (volume head)\n"
         );
     }
 
@@ -453,14 +455,14 @@ mod tests {
         let mut record = SnapshotTree { head: "h".to_owned(), head_parent: "a".to_owned(), ..SnapshotTree::default() };
         let mut all = vec![taken("a", 1, ""), taken("b", 2, "a")];
         let text = draw("v", &tree(&all, &record));
-        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ (the volume as it is now)\n");
+        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ (volume head)\n");
         let mut since = taken("c", 4, "a");
         since.status.as_mut().unwrap().head = "h".to_owned();
         all.push(since);
-        assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Taken, 0 B\n   └─ (the volume as it is now)\n"));
-        // The snapshot that it was reverted to is gone.
+        assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Taken, 0 B\n   └─ (volume head)\n"));
+        // The snapshot to which the volume was reverted has been deleted.
         record = SnapshotTree { head: "i".to_owned(), head_parent: "gone".to_owned(), ..record };
-        assert!(draw("v", &tree(&all, &record)).ends_with("\n└─ (the volume as it is now)\n"));
+        assert!(draw("v", &tree(&all, &record)).ends_with("\n└─ (volume head)\n"));
     }
 
     #[test]
@@ -474,7 +476,7 @@ mod tests {
         let text = draw("v", &tree);
         assert_eq!(
             text,
-            "v\n└─ a  Taken, 0 B\n   ├─ (volume c)\n   └─ b  Taken, 0 B\n   └─ (the volume as it is now)\n"
+            "v\n└─ a  Taken, 0 B\n   ├─ (volume c)\n   └─ b  Taken, 0 B\n   └─ (volume head)\n"
         );
     }
 

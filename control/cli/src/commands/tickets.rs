@@ -45,7 +45,7 @@ fn parse_nqn(text: &str) -> Result<String, String> {
     if well_formed {
         Ok(text.to_owned())
     } else {
-        Err(format!("{text:?} is not an NQN: nqn.yyyy-mm.domain:name, 11 to 223 bytes, is allowed"))
+        Err(format!("{text:?} is not an NQN: expected nqn.yyyy-mm.domain:name, 11 to 223 bytes long"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! `addax top`: asks every node's manager for its counters again and again, and shows what has happened in between.
+//! `addax top`: periodically samples the I/O counters of every node's manager and shows the rates between samples.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -21,18 +21,18 @@ const HEADER: [&str; 10] =
 
 #[derive(Debug, clap::Args)]
 pub struct TopArgs {
-    /// Only these volumes.
+    /// Volumes to show. Defaults to all attached volumes.
     volumes: Vec<String>,
-    /// Show their replicas instead, as their engines see them.
+    /// Show statistics per replica, as measured by the engine.
     #[arg(long)]
     replicas: bool,
-    /// Seconds between two pictures.
+    /// Refresh interval, in seconds.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
-    /// End after so many pictures; never unless given.
+    /// Exit after this many refreshes. By default, runs until interrupted.
     #[arg(short = 'n', long)]
     count: Option<u64>,
-    /// Lines of a table.
+    /// Maximum number of table rows.
     #[arg(long, default_value_t = 30)]
     lines: usize,
     /// CA certificate for metrics that are served with TLS. Their certificate must have the name addax-metrics.addax-system.svc.
@@ -46,7 +46,7 @@ struct Row {
     node: String,
     read: Rate,
     write: Rate,
-    /// Since the engine began.
+    /// Number of I/O errors since the engine started.
     errors: u64,
 }
 
@@ -55,9 +55,10 @@ struct Row {
 struct Rate {
     per_second: f64,
     bytes_per_second: f64,
-    /// Mean number of commands under way.
+    /// Mean number of commands in flight.
     queue_depth: f64,
-    /// Upper end of the bucket; absent without I/O, or beyond the last.
+    /// Upper bound of the histogram bucket that contains the 99th percentile. `None` if there was no I/O or it exceeds
+    /// the last bucket.
     p99_ns: Option<u64>,
 }
 
@@ -65,7 +66,7 @@ impl Rate {
     fn between(old: Option<&pb::OpStats>, new: Option<&pb::OpStats>, bounds: &[u64], seconds: f64) -> Self {
         let none = pb::OpStats::default();
         let new = new.unwrap_or(&none);
-        // Counters that have fallen are those of another engine.
+        // Counters that decreased belong to a restarted engine.
         let old = old.filter(|old| old.bytes <= new.bytes && old.latency_ns <= new.latency_ns).unwrap_or(&none);
         let counts = || {
             new.buckets
@@ -96,7 +97,7 @@ type Sample = (Instant, pb::GetIoStatsResponse);
 
 async fn sample(node: &Node, args: &TopArgs) -> Result<Sample> {
     let address = node.status.as_ref().map(|status| &status.metrics_address).filter(|address| !address.is_empty());
-    let address = address.context("its manager serves no metrics")?;
+    let address = address.context("its manager does not serve metrics")?;
     let url = if address.starts_with("https://") { address.clone() } else { format!("http://{address}") };
     let mut config = kube::Config::new(url.parse()?);
     config.tls_server_name = Some(format!("addax-metrics.{}.svc", addax_api::NAMESPACE));
@@ -156,7 +157,7 @@ pub async fn run(client: &Client, args: &TopArgs, format: Format) -> Result<()> 
             [vec![row.name.clone(), row.node.clone()], row.read.cells(), row.write.cells(), rest].concat()
         })?;
         for (node, error) in new.iter().filter_map(|(node, sample)| Some((node, sample.as_ref().err()?))) {
-            eprintln!("{node} is left out: {error}");
+            eprintln!("skipping {node}: {error}");
         }
         old = new;
     }

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{api, given, patch_spec, wait_until};
 use crate::output::{self, Format};
 
-/// Asks for a trim, and waits for its answer or that of a later one.
+/// Requests a trim and waits for its result, or for that of a later request.
 pub async fn run(client: &Client, name: &str, limit: Duration, format: Format) -> Result<()> {
     patch_spec::<Volume>(client, name, given(&json!({"trim": uuid::Uuid::new_v4()}))?).await?;
     let answer = |volume: &Volume| volume.status.as_ref()?.trim.clone().filter(|done| done.id == volume.spec.trim);

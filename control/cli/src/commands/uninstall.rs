@@ -1,11 +1,11 @@
-//! `addax uninstall`: removes all that Addax keeps in the API, and the volumes' data as far as nodes answer.
+//! `addax uninstall`: deletes all Addax API objects, and the volume data on all nodes that respond.
 //!
-//! *Order.* Webhooks, so that nothing is refused; jobs; volumes, which managers remove with their data; the definitions, so that
-//! nothing is made again; whatever still has our finalizer; disruption budgets. Managers, agents and the namespace are left to
-//! whoever has installed them.
+//! *Order.* Webhooks are deleted first, so that they reject nothing. Then come jobs; volumes, whose data the managers
+//! delete; the CRDs, so that no object is recreated; objects that still have the Addax finalizer; and
+//! PodDisruptionBudgets. The managers, the agents and the namespace are left to the installer.
 //!
-//! *When things fail.* It needs no manager, and can be run again from any point. Data that no manager removes in time stays on
-//! its disk, and is listed.
+//! *Failures.* The command needs no running manager and can be repeated after an interruption. Data that is not deleted
+//! in time stays on its disk and is listed in the output.
 
 use std::time::Duration;
 
@@ -20,24 +20,24 @@ use tokio::time::Instant;
 use super::{all_kinds, if_there, progress, untyped};
 use crate::output::{self, Format};
 
-/// How long the API may take to forget kinds whose objects nobody holds.
+/// Maximum time for the API server to delete the CRDs and their remaining objects.
 const PATIENCE: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 pub struct UninstallArgs {
-    /// Confirms that all volumes and snapshots are lost. Without it nothing is done.
+    /// Confirm that all volumes and snapshots will be lost. Without this flag, nothing is deleted.
     #[arg(long)]
     delete_all_data: bool,
-    /// Also when volumes are attached: their hosts lose them.
+    /// Uninstall even if volumes are attached. Their hosts lose access.
     #[arg(long)]
     force: bool,
-    /// Seconds that nodes get to remove their data.
+    /// Maximum time to wait for the nodes to delete their data, in seconds.
     #[arg(long, default_value_t = 300)]
     timeout: u32,
 }
 
-/// The objects of some kinds, each with its kind's API.
+/// Lists the objects of the given kinds, each with the API of its kind.
 async fn objects(client: &Client, plurals: &[&str]) -> Result<Vec<(Api<DynamicObject>, DynamicObject)>> {
     let mut all = Vec::new();
     for (_, api) in all_kinds(client).filter(|(plural, _)| plurals.contains(plural)) {
@@ -48,7 +48,8 @@ async fn objects(client: &Client, plurals: &[&str]) -> Result<Vec<(Api<DynamicOb
     Ok(all)
 }
 
-/// Deletes what is at a path; says whether it was there and can be deleted, as the embedded API's definitions cannot.
+/// Deletes the resource at an API path. Returns false if it does not exist or cannot be deleted, like the CRDs of the
+/// embedded API server.
 async fn delete(client: &Client, path: String) -> Result<bool> {
     match client.request::<Value>(http::Request::delete(path).body(Vec::new())?).await {
         Err(kube::Error::Api(status)) if status.code == 405 => Ok(false),
@@ -60,7 +61,7 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     let volumes = objects(client, &["volumes"]).await?;
     ensure!(
         args.delete_all_data,
-        "this deletes {} volumes with all their data: --delete-all-data confirms that",
+        "this deletes {} volumes with all their data; pass --delete-all-data to confirm",
         volumes.len()
     );
     let attached = volumes
@@ -69,14 +70,14 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     let attached: Vec<String> = attached.map(|(_, volume)| volume.name_any()).collect();
     ensure!(
         attached.is_empty() || args.force,
-        "these volumes are attached: {}; detach them, or give --force",
+        "these volumes are attached: {}; detach them, or pass --force",
         attached.join(", ")
     );
 
     for kind in ["validating", "mutating"] {
         delete(client, format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/{WEBHOOK}")).await?;
     }
-    let bar = progress(quiet, "volumes are deleted".to_owned());
+    let bar = progress(quiet, "deleting volumes".to_owned());
     for (api, object) in objects(client, &["recurringjobs", "supportbundles", "volumes"]).await? {
         if_there(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
     }
@@ -90,23 +91,24 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     while let left @ 1.. = objects(client, &["volumes"]).await?.len()
         && Instant::now() < until
     {
-        bar.set_message(format!("nodes remove the data of {left} volumes"));
+        bar.set_message(format!("waiting for the nodes to delete the data of {left} volumes"));
         tokio::time::sleep(PAUSE).await;
     }
     let left: Vec<DynamicObject> =
         objects(client, &["replicas", "orphans"]).await?.into_iter().map(|(_, object)| object).collect();
 
-    bar.set_message("the kinds are deleted");
+    bar.set_message("deleting custom resource definitions");
     let until = Instant::now() + PATIENCE;
     while let Some(what) = sweep(client).await? {
-        ensure!(Instant::now() < until, "{what} does not go: has somebody else put a finalizer on it?");
+        ensure!(Instant::now() < until, "timed out waiting for the deletion of {what}; check whether another controller has added a \
+         finalizer to it");
         tokio::time::sleep(PAUSE).await;
     }
     let budgets = untyped(client, ("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets");
     if_there(budgets.delete_collection(&DeleteParams::default(), &ListParams::default().labels(LABEL_NODE)).await)?;
     bar.finish_and_clear();
     if !quiet {
-        eprintln!("what is left goes with the managers, the agents and the namespace {NAMESPACE}");
+        eprintln!("to finish uninstalling, remove the managers, the agents and the namespace {NAMESPACE}");
     }
     output::print(format, &["data that stays", "node", "disk"], &left, |copy| {
         let field = |name: &str| copy.data["spec"][name].as_str().unwrap_or_default().to_owned();
@@ -114,7 +116,8 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     })
 }
 
-/// Deletes the definitions, and lets go of what we hold; names something that was still there.
+/// Deletes the CRDs and removes the Addax finalizer from remaining objects. Returns the name of a resource that still
+/// existed.
 async fn sweep(client: &Client) -> Result<Option<String>> {
     let mut found = None;
     for (plural, _) in all_kinds(client) {
@@ -127,7 +130,8 @@ async fn sweep(client: &Client) -> Result<Option<String>> {
             object.finalizers_mut().remove(place);
             let patch = Patch::Merge(json!({"metadata": {"finalizers": object.finalizers()}}));
             match api.delete(&name, &DeleteParams::default()).await {
-                // The embedded API's admission cannot be taken away; an image in use holds no data.
+                // The embedded API server's admission checks cannot be removed, and they protect an image in use. An
+                // image holds no volume data.
                 Err(kube::Error::Api(status)) if status.code == 400 => continue,
                 answer => if_there(answer)?,
             };

@@ -1,4 +1,5 @@
-//! `addax pre-upgrade` and `addax post-upgrade`, both run by the new release. What they check is in [`addax_plan::upgrade`].
+//! `addax pre-upgrade` and `addax post-upgrade`, both run with the new release. The checks are in
+//! [`addax_plan::upgrade`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use crate::output::{self, Format};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// Reads the objects of these kinds, which shows that this release can. Kinds that it brings need not be there.
+/// Reads all objects of these kinds, which verifies that this release can parse them. Kinds that are new in this
+/// release may be missing.
 async fn observe(client: &Client, kinds: &[Kind]) -> Result<Observed> {
     let mut observed = Observed::default();
     for (info, (_, objects)) in addax_api::KINDS.iter().zip(all_kinds(client)) {
@@ -59,11 +61,12 @@ pub async fn after(client: &Client, seconds: u32, format: Format, quiet: bool) -
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     };
-    // An empty patch has the API store an object by the present definition, with its defaults; it writes only what differs.
+    // An empty patch makes the API server store the object with the current schema and defaults. Unchanged objects are
+    // not written.
     for (plural, objects) in all_kinds(client) {
-        bar.set_message(format!("{plural} are stored anew"));
+        bar.set_message(format!("migrating {plural}"));
         let all = objects.list_metadata(&ListParams::default()).await.map_err(api_error);
-        for object in all.with_context(|| format!("{plural}: are the definitions of this release installed?"))? {
+        for object in all.with_context(|| format!("cannot list {plural}; check that the CRDs of this release are installed"))? {
             if_there(objects.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(json!({}))).await)?;
         }
     }

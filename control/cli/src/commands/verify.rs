@@ -1,6 +1,6 @@
-//! `addax volume verify`: has all copies of a volume compared with their checksums, and waits for what comes of it.
+//! `addax volume verify`: verifies all replicas of a volume against their checksums and waits for the result.
 //!
-//! *Invariant.* The outcome is printed whatever it is; a volume that is not whole in the end is an error besides.
+//! *Invariants.* The result is always printed. If corruption remains, the command also fails.
 
 use std::time::Duration;
 
@@ -17,21 +17,21 @@ use serde_json::json;
 use super::{api, api_error, wait_until};
 use crate::output::{self, Format, bytes};
 
-/// What came of it, for programs.
+/// Result of a verification, for JSON and YAML output.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Outcome {
     volume: String,
     #[serde(flatten)]
     verify: VerifyStatus,
-    /// The latest places that were damaged, also those that reads found before.
+    /// Most recent corrupted ranges, including those that earlier reads detected.
     corruptions: Vec<Corruption>,
-    /// Copies that keep no checksums.
+    /// Replicas that store no checksums.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     without_checksums: Vec<String>,
 }
 
-/// Asks for it, waits, and prints what was found.
+/// Requests a verification, waits for it and prints the result.
 pub async fn run(
     client: &Client,
     volume: &str,
@@ -45,18 +45,18 @@ pub async fn run(
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     let state = found.status.as_ref().map(|status| status.state).unwrap_or_default();
     if state != VolumeState::Attached {
-        bail!("volume {volume} is {}: it must be attached, as its engine compares the copies", state.as_str());
+        bail!("volume {volume} is {}: it must be attached, because its engine performs the verification", state.as_str());
     }
     let id = format!("cli-{}", uuid::Uuid::new_v4().simple());
     let request = VerifyRequest { id: id.clone(), bytes_per_second: i64::from(mib_per_second) << 20 };
     let patch = Patch::Merge(json!({ "spec": { "verify": request } }));
     volumes.patch(volume, &PatchParams::default(), &patch).await.map_err(api_error)?;
-    let mut last = String::from("it was not looked at yet");
+    let mut last = String::from("the request has not been processed yet");
     let waited = wait_until(&volumes, volume, limit, "verified", |found| {
         let status = found?.status.as_ref()?;
         let integrity = status.integrity.as_ref()?;
         let Some(verify) = integrity.verify.clone().filter(|verify| verify.id == id) else {
-            "another one is finished first".clone_into(&mut last);
+            "waiting for an earlier verification to finish".clone_into(&mut last);
             return None;
         };
         let size = status.config.as_ref().map_or(0, |config| config.size);
@@ -67,11 +67,11 @@ pub async fn run(
         (!verify.is_under_way()).then_some(Outcome { volume, verify, corruptions: damage, without_checksums })
     });
     let waited = waited.await;
-    let outcome = waited.map_err(|error| error.context(format!("{volume}: {last}; it goes on")))?;
+    let outcome = waited.map_err(|error| error.context(format!("{volume}: {last}; the verification continues in the background")))?;
     bar.finish_and_clear();
     let verify = outcome.verify.clone();
     if verify.phase == VerifyPhase::Rejected {
-        bail!("{volume}: refused: {}", verify.message);
+        bail!("{volume}: request rejected: {}", verify.message);
     }
     if format == Format::Table && !outcome.corruptions.is_empty() {
         output::print(format, &PLACES, &outcome.corruptions, place)?;
@@ -82,10 +82,11 @@ pub async fn run(
         return Ok(());
     }
     let (lost, undecided) = (bytes(verify.lost), bytes(verify.undecided));
-    bail!("{volume}: no copy has {lost} as they were written, and copies differ in {undecided}")
+    bail!("{volume}: {lost} of data is corrupted on all replicas, and {undecided} differs between replicas with \
+     no way to determine which is correct")
 }
 
-/// How far it is, for people.
+/// Formats the progress of a verification.
 fn told(verify: &VerifyStatus, size: i64) -> String {
     match verify.message.as_str() {
         "" => format!("{} of {} compared", bytes(verify.position), bytes(size)),

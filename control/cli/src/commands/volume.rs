@@ -1,6 +1,5 @@
-//! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: writes objects, and waits for what they cause. What is
-//! done to a record by hand is in `recovery`, larger sizes are in `expand`, comparing copies is in `verify`, volumes
-//! that begin as snapshots in `clone`.
+//! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: updates API objects and waits for the result. The
+//! modules `recovery`, `expand`, `verify` and `clone` implement the corresponding subcommands.
 
 use std::time::Duration;
 
@@ -21,22 +20,23 @@ use super::volume_options::Choices;
 use super::{adopt, api, api_error, because, capacity, clone, events, expand, progress, setting, verify, wait_until};
 use crate::output::{self, Format};
 
-/// Bytes of the largest volume.
+/// Maximum volume size, in bytes.
 const SIZE_MAX: i64 = 64 << 40;
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeVerb {
-    /// Declare a volume and wait until its replicas are there.
+    /// Create a volume and wait until its replicas are ready.
     ///
-    /// One that begins as a snapshot is there at once and shares with it what neither changes. Copies that the disks of
-    /// the snapshot do not give are rebuilt when the volume is attached.
+    /// A volume created from a snapshot is available immediately and shares unchanged data with the snapshot. Replicas
+    /// that cannot be cloned on the snapshot's disks are rebuilt when the volume is attached.
     #[command(after_help = "Example: addax volume create data --size 10GiB --replicas 3\n         \
                             addax volume create copy --from-snapshot before-upgrade\n         \
                             addax volume create apart --from-snapshot before-upgrade --full --timeout 3600")]
     Create {
-        /// Name: lower-case letters, digits and '-', at most 52.
+        /// Name of the volume: up to 52 lower-case letters, digits and '-'.
         name: String,
-        /// Size, such as 10GiB: a multiple of 1 MiB, at most 64 TiB. Of a snapshot its own unless given, and no less.
+        /// Size of the volume, such as 10GiB: a multiple of 1 MiB, up to 64 TiB. With --from-snapshot, the snapshot's
+        /// size is the default and the minimum.
         #[arg(
             long,
             value_parser = parse_volume_size,
@@ -44,48 +44,49 @@ pub enum VolumeVerb {
             required_unless_present = "from_snapshot"
         )]
         size: Option<i64>,
-        /// Snapshot of another volume that it begins as.
+        /// Create the volume from this snapshot of another volume.
         #[arg(long, value_name = "SNAPSHOT")]
         from_snapshot: Option<String>,
-        /// Copy all of the snapshot, to any disks: afterwards the volume does not need it.
+        /// Create a full clone, which can be placed on any disks and does not depend on the snapshot once the data is
+        /// copied.
         #[arg(long, requires = "from_snapshot")]
         full: bool,
-        /// Number of copies, 1 to 20; what the setting default-replica-count says unless given.
+        /// Number of replicas, 1 to 20. Defaults to the setting default-replica-count.
         #[arg(long, allow_hyphen_values = true, value_parser = copies())]
         replicas: Option<u32>,
-        /// Fewest copies that must have a write before it is acknowledged.
+        /// Minimum number of replicas that must have a write before it is acknowledged.
         #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = copies())]
         min_in_sync: u32,
         #[command(flatten)]
         choices: Choices,
-        /// Acknowledge a write only when it is durable on all copies. It cannot be changed later.
+        /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
         #[arg(long)]
         write_through: bool,
-        /// Declare it even if there is no room yet, and do not wait for its copies.
+        /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait for its copies.
+        /// Maximum time to wait for the replicas, in seconds.
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: u64,
     },
-    /// Make a new volume that begins as what another one holds now: takes a snapshot and a volume from it.
+    /// Clone a volume by taking a snapshot and creating a new volume from it.
     ///
-    /// The volume may be detached or in use. The snapshot stays as long as it backs the new volume; with --full it
-    /// goes when everything is copied.
-    #[command(after_help = "Example: addax volume clone data copy\n\n\
-                            Exit code 0: the new volume can be attached. 1: it cannot; the message says what is there.")]
+    /// The source volume can be detached or in use. The snapshot is kept as long as it backs the new volume. With
+    /// --full, it is deleted once all data is copied.
+    #[command(after_help = "Example: addax volume clone data copy\n\nExits with 0 when the new volume can be attached. Otherwise \
+     exits with 1 and reports what was left behind.")]
     Clone {
-        /// Name of the volume.
+        /// Name of the source volume.
         source: String,
-        /// Name of the new one: lower-case letters, digits and '-', at most 52.
+        /// Name of the new volume: up to 52 lower-case letters, digits and '-'.
         name: String,
-        /// Number of copies, 1 to 20; as many as the volume has unless given.
+        /// Number of replicas, 1 to 20. Defaults to that of the source volume.
         #[arg(long, allow_hyphen_values = true, value_parser = copies())]
         replicas: Option<u32>,
-        /// Copy everything, to any disks, so that the new volume does not rest on the old one's.
+        /// Create a full clone, which can be placed on any disks and does not depend on the source volume.
         #[arg(long)]
         full: bool,
-        /// Seconds to wait for the snapshot, and for the new volume.
+        /// Maximum time to wait for the snapshot, and then for the new volume, in seconds.
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: u64,
     },
@@ -95,7 +96,7 @@ pub enum VolumeVerb {
     Set {
         /// Name of the volume.
         name: String,
-        /// Number of copies, 1 to 20.
+        /// Number of replicas, 1 to 20.
         #[arg(long, allow_hyphen_values = true, value_parser = copies())]
         replicas: Option<u32>,
         #[command(flatten)]
@@ -104,7 +105,7 @@ pub enum VolumeVerb {
     /// List volumes.
     #[command(after_help = "Example: addax volume ls -o yaml")]
     Ls,
-    /// What has happened lately to a volume, its copies and its snapshots, the latest last.
+    /// List recent events of a volume and its replicas and snapshots, oldest first.
     #[command(after_help = "Example: addax volume events data")]
     Events {
         /// Name of the volume.
@@ -126,28 +127,29 @@ pub enum VolumeVerb {
     Attach {
         /// Name of the volume.
         name: String,
-        /// Node that serves it.
+        /// Node on which the volume's engine runs.
         #[arg(long)]
         node: String,
         #[command(flatten)]
         hosts: HostArgs,
         #[command(flatten)]
         keys: KeyStore,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Have another node serve an attached volume. Hosts that use multipath wait until they have connected there.
+    /// Move an attached volume to another node. Hosts that use multipath pause I/O until they have connected to that
+    /// node.
     #[command(after_help = "Example: addax volume move data --node node-2")]
     Move {
         /// Name of the volume.
         name: String,
-        /// Node that is to serve it.
+        /// Destination node.
         #[arg(long)]
         node: String,
         #[command(flatten)]
         keys: KeyStore,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
@@ -156,50 +158,50 @@ pub enum VolumeVerb {
     Detach {
         /// Name of the volume.
         name: String,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Expand a volume, attached or not. A volume never shrinks.
+    /// Expand an attached or detached volume. Volumes cannot shrink.
     ///
-    /// The in-sync replicas are expanded; any other replica follows before it is rebuilt. Expand the file system on the volume with
-    /// its own tools afterwards.
-    #[command(after_help = "Example: addax volume expand data 20GiB\n\n\
-                            Exit code 0: the volume has the new size. \
-                            1: rejected, with nothing changed, or not done in time; the message says which.")]
+    /// In-sync replicas are expanded immediately, and other replicas before they are rebuilt. Afterwards, expand the
+    /// file system on the volume with its own tools.
+    #[command(after_help = "Example: addax volume expand data 20GiB\n\nExits with 0 when the volume has the new size, and with 1 \
+     if the request timed out or was rejected without any change.")]
     Expand {
         /// Name of the volume.
         name: String,
-        /// The size that it is to have, such as 20GiB: a multiple of 1 MiB, at most 64 TiB.
+        /// New size, such as 20GiB: a multiple of 1 MiB, up to 64 TiB.
         #[arg(value_parser = parse_volume_size, allow_hyphen_values = true)]
         size: i64,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=86400))]
         timeout: u64,
     },
-    /// Compare all copies of an attached volume with their checksums, and repair what is wrong.
+    /// Verify all replicas of an attached volume against their checksums, and repair corrupted data.
     ///
-    /// What a copy has wrong is written anew from one that is right. The volume may be in use. What reads have found
-    /// damaged before is listed, too.
-    #[command(after_help = "Example: addax volume verify data -o json\n\n\
-                            Exit code 0: all copies hold what was written, perhaps after a repair. 1: something could \
-                            not be repaired, or it was not done in time, and goes on; the message says which.")]
+    /// Corrupted blocks are rewritten from an intact replica. The volume can stay in use. The output also lists
+    /// corruption that earlier reads detected.
+    #[command(after_help = "Example: addax volume verify data -o json\n\nExits with 0 if all replicas are intact or were repaired, \
+     and with 1 if data could not be repaired or the timeout expired. After a timeout, the verification \
+     continues.")]
     Verify {
         /// Name of the volume.
         name: String,
-        /// Most MiB of the volume in a second; 0 for as fast as its hosts hardly notice.
+        /// Rate limit, in MiB of the volume per second. With 0, the rate adapts to keep the impact on host I/O low.
         #[arg(long, default_value_t = 0)]
         mib_per_second: u32,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 86400, value_parser = clap::value_parser!(u64).range(1..=2_592_000))]
         timeout: u64,
     },
-    /// Have the volume's file systems give back what they do not use. They have to be mounted on the node where it is attached.
+    /// Trim the volume's file systems to release unused space. They must be mounted on the node to which the volume is
+    /// attached.
     #[command(after_help = "Example: addax volume trim data")]
     Trim {
         /// Name of the volume.
         name: String,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 1800)]
         timeout: u32,
     },
@@ -207,90 +209,89 @@ pub enum VolumeVerb {
     ///
     /// The command lists the volumes that it finds among the orphans, and then recreates their Volume, Replica and Snapshot
     /// objects. It never deletes data. Without a name and without --all, it only lists them. Import the disks first.
-    #[command(after_help = "Example: addax volume adopt\n         \
-                            addax volume adopt --all\n         \
-                            addax volume adopt data --lost data-r-1a2b3c4d\n         \
-                            addax volume adopt legacy --lvol node-1/old/pvc-1234-r-5678\n\n\
-                            Exit code 0: all requested volumes can be attached. 1: at least one was not adopted; the message says why.")]
+    #[command(after_help = "Example: addax volume adopt\n         addax volume adopt --all\n         addax volume adopt data \
+     --lost data-r-1a2b3c4d\n         addax volume adopt legacy --lvol node-1/old/pvc-1234-r-5678\n\nExits \
+     with 0 when all requested volumes can be attached. Otherwise exits with 1 and prints the reason.")]
     Adopt(adopt::AdoptArgs),
-    /// Make one copy the volume although none that has every acknowledged write can be reached. Writes are lost.
+    /// Recover a volume from an out-of-sync replica when no in-sync replica is reachable. Writes that this replica
+    /// missed are lost.
     ///
-    /// The other copies are set aside: they are not used, and kept until `purge-discarded`. Refused while a copy in sync can
-    /// be reached, and while the volume is attached.
+    /// The other replicas are quarantined: they are no longer used, but are kept until you run `purge-quarantined`. The
+    /// command is rejected if an in-sync replica is reachable or the volume is attached.
     #[command(after_help = "Example: addax volume force-open data --replica data-r-1a2b3c4d")]
     ForceOpen {
         /// Name of the volume.
         name: String,
-        /// The copy; `addax volume show` lists them.
+        /// Replica to recover from, as listed by `addax volume show`.
         #[arg(long)]
         replica: String,
-        /// The volume's name once more, in place of typing it.
+        /// Skip the confirmation prompt. The value must be the name of the volume.
         #[arg(long, value_name = "NAME")]
         yes_i_lose_writes: Option<String>,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Rebuild the record of a volume from what its copies know, when it is gone or an old one.
+    /// Rebuild a volume's missing or stale membership record from the metadata on its replicas.
     ///
-    /// Every known copy is read; nothing is lost. Copies that will not come back are named by --lost: writes that only they
-    /// have are lost, and they are set aside if they come back after all.
+    /// Every known replica is read, so no data is lost. Use --lost to exclude permanently lost replicas. Writes that
+    /// only they have are lost, and they are quarantined if they reappear.
     #[command(after_help = "Example: addax volume recover data")]
     Recover {
         /// Name of the volume.
         name: String,
-        /// A copy that is done without; may be repeated.
+        /// Permanently lost replica to exclude. May be repeated.
         #[arg(long, value_name = "REPLICA")]
         lost: Vec<String>,
-        /// The volume's name once more, in place of typing it; only asked for with --lost.
+        /// Skip the confirmation prompt of --lost. The value must be the name of the volume.
         #[arg(long, value_name = "NAME")]
         yes_i_lose_writes: Option<String>,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Remove a copy that was set aside, with its data.
-    #[command(after_help = "Example: addax volume purge-discarded data --replica data-r-1a2b3c4d")]
+    /// Delete a quarantined replica and its data.
+    #[command(after_help = "Example: addax volume purge-quarantined data --replica data-r-1a2b3c4d")]
     PurgeQuarantined {
         /// Name of the volume.
         name: String,
-        /// The copy; `addax volume show` lists those that were set aside.
+        /// Quarantined replica to delete, as listed by `addax volume show`.
         #[arg(long)]
         replica: String,
-        /// The volume's name once more, in place of typing it.
+        /// Skip the confirmation prompt. The value must be the name of the volume.
         #[arg(long, value_name = "NAME")]
         yes_i_lose_data: Option<String>,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Remove a volume, its data and the keys that `attach` generated for it. It must be detached.
+    /// Remove a detached volume, its data and the keys that `attach` generated for it.
     #[command(after_help = "Example: addax volume rm data --yes")]
     Rm {
         /// Name of the volume.
         name: String,
-        /// Do not ask.
+        /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         keys: KeyStore,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
 }
 
-/// Sizes that a volume can have.
+/// Parses a size and checks that it is valid for a volume.
 fn parse_volume_size(text: &str) -> Result<i64, String> {
     let size = output::parse_size(text)?;
     if (addax_api::MIB..=SIZE_MAX).contains(&size) && size % addax_api::MIB == 0 {
         Ok(size)
     } else {
-        Err("a multiple of 1 MiB, from 1 MiB to 64 TiB, is allowed".to_owned())
+        Err("must be a multiple of 1 MiB, from 1 MiB to 64 TiB".to_owned())
     }
 }
 
-/// Numbers of copies that a volume can have.
+/// Parser for a replica count.
 fn copies() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
 }
@@ -325,7 +326,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             };
             let spec = choices.on(&spec)?;
             if min_in_sync > replicas {
-                bail!("--min-in-sync {min_in_sync}: at most --replicas, which is {replicas}, is allowed");
+                bail!("--min-in-sync {min_in_sync}: must not exceed --replicas, which is {replicas}");
             }
             if !no_wait {
                 require_absent(client, &name).await?;
@@ -334,7 +335,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             create(client, &name, spec).await?;
             adopt::warn_of_orphans(client, &name).await;
             if !no_wait {
-                let bar = progress(quiet, format!("{name}: its {replicas} replicas are being made"));
+                let bar = progress(quiet, format!("{name}: creating {replicas} replicas"));
                 wait_created(client, &name, Duration::from_secs(timeout)).await?;
                 bar.finish_and_clear();
             }
@@ -342,7 +343,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
         }
         VolumeVerb::Clone { source, name, replicas, full, timeout } => {
             let limit = Duration::from_secs(timeout);
-            let bar = progress(quiet, format!("{name}: being made from {source}"));
+            let bar = progress(quiet, format!("{name}: cloning from {source}"));
             clone::run(client, &source, &name, (replicas, full), limit).await?;
             bar.finish_and_clear();
             print_one(client, &name, format).await
@@ -359,36 +360,36 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
         VolumeVerb::Show { name } => show(client, &name, format).await,
         VolumeVerb::Attach { name, node, hosts, keys, timeout } => {
             request_attachment(client, &name, &node, &hosts).await?;
-            let bar = progress(quiet, format!("{name}: being attached to {node}"));
+            let bar = progress(quiet, format!("{name}: attaching to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             connect::print(client, &name, endpoint, hosts, format).await
         }
         VolumeVerb::Move { name, node, keys, timeout } => {
             request_move(client, &name, &node).await?;
-            let bar = progress(quiet, format!("{name}: being moved to {node}"));
+            let bar = progress(quiet, format!("{name}: moving to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             connect::print(client, &name, endpoint, hosts, format).await
         }
         VolumeVerb::Detach { name, timeout } => {
-            let bar = progress(quiet, format!("{name}: being detached"));
+            let bar = progress(quiet, format!("{name}: detaching"));
             detach(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             Ok(())
         }
         VolumeVerb::Expand { name, size, timeout } => {
-            let bar = progress(quiet, format!("{name}: to be {} large", output::bytes(size)));
+            let bar = progress(quiet, format!("{name}: expanding to {}", output::bytes(size)));
             expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
             bar.finish_and_clear();
             print_one(client, &name, format).await
         }
         VolumeVerb::Trim { name, timeout } => {
-            let _bar = progress(quiet, format!("{name}: it is being trimmed"));
+            let _bar = progress(quiet, format!("{name}: trimming"));
             super::trim::run(client, &name, Duration::from_secs(timeout.into()), format).await
         }
         VolumeVerb::Verify { name, mib_per_second, timeout } => {
-            let bar = progress(quiet, format!("{name}: its copies are compared"));
+            let bar = progress(quiet, format!("{name}: verifying replicas"));
             verify::run(client, &name, mib_per_second, Duration::from_secs(timeout), format, &bar).await
         }
         VolumeVerb::Adopt(args) => adopt::run(client, args, format, quiet).await,
@@ -408,7 +409,7 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             if !yes && !confirm(&name)? {
                 bail!("{name}: not removed");
             }
-            let bar = progress(quiet, format!("{name}: being removed with its data"));
+            let bar = progress(quiet, format!("{name}: removing the volume and its data"));
             remove(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             keys.remove(&name)
@@ -420,7 +421,7 @@ fn ask(volume: String, action: RecoveryAction, timeout: u64) -> Ask {
     Ask { volume, action, replica: String::new(), lost: Vec::new(), limit: Duration::from_secs(timeout) }
 }
 
-/// Refuses the name of a volume that exists.
+/// Fails if a volume with this name exists.
 pub(super) async fn require_absent(client: &Client, volume: &str) -> Result<()> {
     match api::<Volume>(client).get_opt(volume).await.map_err(api_error)? {
         None => Ok(()),
@@ -428,21 +429,22 @@ pub(super) async fn require_absent(client: &Client, volume: &str) -> Result<()> 
     }
 }
 
-/// Declares a volume.
+/// Creates the Volume object.
 pub async fn create(client: &Client, volume: &str, spec: VolumeSpec) -> Result<()> {
     let object = Volume::new(volume, spec);
     api::<Volume>(client).create(&PostParams::default(), &object).await.map_err(api_error)?;
     Ok(())
 }
 
-/// Waits until the volume can be attached; says why not when it cannot be placed.
+/// Waits until the volume can be attached. A timeout error includes the reason, such as a scheduling failure.
 pub async fn wait_created(client: &Client, volume: &str, limit: Duration) -> Result<()> {
     let mut reason = String::new();
     let volumes = api::<Volume>(client);
     let waited = wait_until(&volumes, volume, limit, "created", |found| {
         let status = found?.status.clone().unwrap_or_default();
         let scheduled = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_SCHEDULED);
-        // Its copies are being made, or have no place.
+        // The first condition that is not true explains the wait: the replicas are unschedulable or still being
+        // created.
         let initialised = addax_api::condition::get(&status.conditions, addax_api::volume::CONDITION_INITIALIZED);
         let open =
             [scheduled, initialised].into_iter().flatten().find(|c| c.status != addax_api::ConditionStatus::True);
@@ -463,11 +465,12 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
         bail!("volume {volume} is being removed");
     }
     if found.spec.frontend.is_local() && !hosts.host_nqn.is_empty() {
-        bail!("--host-nqn: volume {volume} has a frontend for its node alone; hosts are allowed with frontend nvmf");
+        bail!("--host-nqn requires frontend nvmf, but volume {volume} has a node-local frontend");
     }
     let at = found.spec.node_id.as_str();
     if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
-        bail!("volume {volume} is attached to {at}: move it, or detach it first, or attach it there");
+        bail!("volume {volume} is attached to {at}: use `addax volume move`, detach it first, or attach it to \
+         that node");
     }
     tickets::put(client, &found, node, hosts).await
 }
@@ -486,7 +489,7 @@ pub async fn wait_attached(
     Ok((endpoint?, hosts?))
 }
 
-/// Whether a ticket of such a type wants the volume. Those of the system's own work go by themselves.
+/// Whether the volume has a ticket whose type matches `by`. Tickets for internal operations are removed automatically.
 async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
     let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
     Ok(found.is_some_and(|found| found.spec.tickets.values().any(|ticket| by(ticket.type_))))
@@ -499,7 +502,7 @@ async fn require_node(client: &Client, node: &str) -> Result<()> {
     }
 }
 
-/// Waits until a node serves the volume; where.
+/// Waits until `node` serves the volume, and returns the endpoint.
 async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration) -> Result<Endpoint> {
     let waited = wait_until(&api::<Volume>(client), volume, limit, "attached", |found| {
         let status = found?.status.as_ref()?;
@@ -517,7 +520,7 @@ async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
     require_node(client, node).await?;
     let attachment = tickets::get(client, volume).await?;
     let Some(ticket) = attachment.spec.tickets.get(TICKET_CLI) else {
-        bail!("volume {volume} was not attached by 'addax volume attach': whoever attached it must move it");
+        bail!("volume {volume} was not attached by `addax volume attach`; move it through the client that attached it");
     };
     let holds = |(id, other): &(&String, &Ticket)| !tickets::is_own(id) && other.node_id == ticket.node_id;
     if ticket.node_id != node
@@ -528,7 +531,7 @@ async fn request_move(client: &Client, volume: &str, node: &str) -> Result<()> {
     tickets::move_to(client, &attachment, node).await
 }
 
-/// Takes this program's ticket away and waits until the volume is detached.
+/// Removes the CLI's tickets and waits until the volume is detached.
 pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()> {
     let volumes = api::<Volume>(client);
     if volumes.get_opt(volume).await.map_err(api_error)?.is_none() {
@@ -537,7 +540,7 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
     tickets::withdraw(client, volume).await?;
     let mut why = None;
     let waited = wait_until(&volumes, volume, limit, "detached", |found| {
-        // One that was deleted while it was attached goes as soon as it is detached.
+        // A volume that was deleted while attached disappears as soon as it is detached.
         let Some(found) = found else { return Some(()) };
         why = attachment_obstacle(found).map(str::to_owned);
         let status = found.status.as_ref()?;
@@ -587,7 +590,7 @@ fn confirm(volume: &str) -> Result<bool> {
 
 const HEADER: [&str; 9] = ["name", "state", "robustness", "size", "used", "in sync", "rebuilding", "node", "endpoint"];
 
-/// What it has, and what it is to have where that is more.
+/// Formats the current size, and the requested size if an expansion is pending.
 fn size(volume: &Volume) -> String {
     let wanted = volume.spec.size;
     match volume.status.as_ref().and_then(|status| status.config.as_ref()).map(|config| config.size) {
@@ -645,7 +648,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         );
     }
     if let Some(source) = &found.spec.source {
-        println!("began as snapshot {}", output::printable(&source.snapshot));
+        println!("created from snapshot {}", output::printable(&source.snapshot));
     }
     if let Some(reason) = status.consistency_reason {
         println!("consistency: bestEffort, since {}", reason.explanation());
@@ -672,7 +675,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         let going = if aside.purging { ", being purged" } else { "" };
         println!(
             "{}",
-            output::printable(&format!("set aside at {} by {}: {}{going}", aside.at.0, aside.by, aside.replica))
+            output::printable(&format!("quarantined at {} by {}: {}{going}", aside.at.0, aside.by, aside.replica))
         );
     }
     let engine = api::<Engine>(client).get_opt(&name::engine_name(volume)).await.map_err(api_error)?;
@@ -710,7 +713,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     Ok(())
 }
 
-/// Whether a volume has all its copies.
+/// Whether all replicas of the volume are healthy.
 pub fn is_healthy(volume: &Volume) -> bool {
     volume.status.as_ref().is_some_and(|s| s.robustness == Robustness::Healthy)
 }

@@ -1,6 +1,7 @@
-//! What can be chosen of a volume when it is made and changed later: the flags of `addax volume create` and `addax volume set`.
+//! Volume options shared by `addax volume create` and `addax volume set`.
 //!
-//! Serialised, they are a merge patch of the spec that holds just what was given. The API checks it.
+//! They serialize to a merge patch of the spec that contains only the flags that were passed. The API server validates
+//! it.
 
 use addax_api::access::Frontend;
 use addax_api::placement::{AutoBalance, DataLocality, Isolation};
@@ -14,94 +15,99 @@ use serde_json::{Map, Value};
 
 use super::{given, patch_spec, tags};
 
-/// See the module.
+/// Volume options that can be set at creation and changed later.
 #[derive(Debug, Args, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Choices {
-    /// Keep checksums beside the data: what a disk has changed is never read, and is repaired. Holds from the next attachment on.
+    /// Store a checksum for each block, so that corrupted data is detected and repaired instead of being returned.
+    /// Takes effect at the next attachment.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     checksums: Option<bool>,
-    /// How hosts reach it: by NVMe/TCP, or on its node by NBD, as a block device, or by vhost-user. Holds from the next attachment on.
+    /// Frontend that exposes the volume: NVMe/TCP (nvmf), or NBD, ublk or vhost-user on the attached node. Takes effect
+    /// at the next attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE")]
     frontend: Option<String>,
-    /// Let hosts fence each other by NVMe reservations. Holds from the next attachment on.
+    /// Enable NVMe reservations, with which hosts can fence each other. Takes effect at the next attachment.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     reservations: Option<bool>,
     #[command(flatten)]
     #[serde(serialize_with = "given_limits")]
     qos: Limits,
-    /// Whether a copy is kept on the node that serves the volume.
+    /// Policy for keeping a replica on the node that serves the volume.
     #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "MODE")]
     data_locality: Option<String>,
-    /// Whether copies move apart (least-effort), and also off full disks (best-effort).
+    /// Replica balancing policy: least-effort spreads replicas across failure domains, and best-effort also moves them
+    /// off full disks.
     #[arg(long = "auto-balance", value_parser = PossibleValuesParser::new(AutoBalance::WORDS), value_name = "MODE")]
     replica_auto_balance: Option<String>,
-    /// Whether two copies may share a node when there is no other place.
+    /// Allow replicas to share a node if no other node is eligible.
     #[arg(long = "share-nodes", value_name = "BOOL")]
     replica_soft_anti_affinity: Option<bool>,
-    /// Whether two copies may share a zone when there is no other place.
+    /// Allow replicas to share a zone if no other zone is eligible.
     #[arg(long = "share-zones", value_name = "BOOL")]
     replica_zone_soft_anti_affinity: Option<bool>,
-    /// Whether two copies may share a disk when there is no other place.
+    /// Allow replicas to share a disk if no other disk is eligible.
     #[arg(long = "share-disks", value_name = "BOOL")]
     replica_disk_soft_anti_affinity: Option<bool>,
-    /// Whether copies that it lacks are rebuilt while nobody has it attached.
+    /// Rebuild missing replicas while the volume is detached.
     #[arg(long = "offline-rebuild", value_name = "BOOL")]
     offline_replica_rebuilding: Option<bool>,
-    /// Whether its engine shares the node's process or has its own. Holds from the next attachment on.
+    /// Whether the engine runs in the node's shared data-plane process or in a dedicated one. Takes effect at the next
+    /// attachment.
     #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "SCOPE")]
     isolation: Option<String>,
-    /// The engine image of a process of its own; '' for the node's. One that has such a process changes over under I/O.
+    /// Engine image of the volume's dedicated process. Pass '' to use the node's image. A running dedicated process is
+    /// upgraded live.
     #[arg(long, value_name = "NAME")]
     engine_image: Option<String>,
-    /// Tags that the node of a new copy must have, with commas between; '' for none.
+    /// Comma-separated tags that a node must have to receive a new replica. Pass '' to clear them.
     #[arg(long, value_parser = tags, value_name = "TAGS")]
     node_selector: Option<Value>,
-    /// Tags that the disk of a new copy must have, with commas between; '' for none.
+    /// Comma-separated tags that a disk must have to receive a new replica. Pass '' to clear them.
     #[arg(long, value_parser = tags, value_name = "TAGS")]
     disk_selector: Option<Value>,
 }
 
-/// Limits on what hosts ask of a volume.
+/// QoS limits on host I/O.
 #[derive(Debug, Args, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Limits {
-    /// Most reads and writes in a second; 0 for no limit, as with those below.
+    /// Maximum combined read and write operations per second. 0 means unlimited.
     #[arg(long, value_name = "COUNT")]
     iops: Option<u32>,
-    /// Most reads in a second.
+    /// Maximum read operations per second. 0 means unlimited.
     #[arg(long, value_name = "COUNT")]
     read_iops: Option<u32>,
-    /// Most writes in a second.
+    /// Maximum write operations per second. 0 means unlimited.
     #[arg(long, value_name = "COUNT")]
     write_iops: Option<u32>,
-    /// Most MiB that are read and written in a second.
+    /// Maximum combined read and write throughput, in MiB/s. 0 means unlimited.
     #[arg(long, value_name = "MIB")]
     mib_per_second: Option<u32>,
-    /// Most MiB that are read in a second.
+    /// Maximum read throughput, in MiB/s. 0 means unlimited.
     #[arg(long, value_name = "MIB")]
     read_mib_per_second: Option<u32>,
-    /// Most MiB that are written in a second.
+    /// Maximum write throughput, in MiB/s. 0 means unlimited.
     #[arg(long, value_name = "MIB")]
     write_mib_per_second: Option<u32>,
-    /// For how long what is not used of these rates is saved up, to be used at any speed.
+    /// Seconds of unused I/O allowance that can accumulate and be spent in a burst above the limits.
     #[arg(long, value_name = "SECONDS")]
     burst_seconds: Option<u32>,
 }
 
-/// In a merge patch a null would take a limit away that was not named.
+/// Omits the limits that were not passed, because a null in a merge patch would remove them.
 fn given_limits<S: Serializer>(limits: &Limits, to: S) -> Result<S::Ok, S::Error> {
     Some(given(limits).map_err(serde::ser::Error::custom)?).filter(|given| !given.is_empty()).serialize(to)
 }
 
 impl Choices {
-    /// The spec with what was given.
+    /// Returns `spec` with these options applied.
     pub fn on(&self, spec: &VolumeSpec) -> Result<VolumeSpec> {
         let all: Map<String, Value> = given(spec)?.into_iter().chain(given(self)?).collect();
         Ok(serde_json::from_value(all.into())?)
     }
 
-    /// Changes a volume; what follows from that is not waited for.
+    /// Patches a volume's spec without waiting for the change to take effect.
     pub async fn set(&self, client: &Client, volume: &str, replicas: Option<u32>) -> Result<()> {
         let mut fields = given(self)?;
         fields.extend(replicas.map(|count| ("numberOfReplicas".to_owned(), count.into())));

@@ -1,7 +1,7 @@
-//! Writes events (`events.k8s.io/v1`) as [`addax_plan::event_recorder`] decides: new ones, or the count of one that happens
-//! again.
+//! Writes Events (`events.k8s.io/v1`) as [`addax_plan::telling`] decides: it creates a new Event or updates the count
+//! of a repeated one.
 //!
-//! *When things fail.* An event that cannot be written is lost, and says so in the log; no pass ends by it.
+//! *Failures.* An event that cannot be written is logged and dropped. It never fails a reconcile.
 
 use std::sync::PoisonError;
 
@@ -18,12 +18,12 @@ use serde_json::json;
 
 use super::{Actor, Call, code};
 
-/// The longest message of an event, in bytes: the API allows no more.
+/// Maximum length of an event's message in bytes, as limited by the API.
 pub(super) const NOTE_MAX: usize = 1024;
-/// Who tells of events.
+/// The `reportingController` of events.
 const CONTROLLER: &str = "addax.io/manager";
 
-/// Tells people of something, or counts that it has happened again.
+/// Emits an event, or increments the count of an identical one.
 pub(super) async fn tell(actor: &Actor, object: &ObjectRef, severity: Severity, reason: &str, mut message: String) {
     message.truncate(message.floor_char_boundary(NOTE_MAX));
     let words = Words::new(&object.uid, severity, reason, &message);
@@ -31,12 +31,12 @@ pub(super) async fn tell(actor: &Actor, object: &ObjectRef, severity: Severity, 
     let teller = || actor.teller.lock().unwrap_or_else(PoisonError::into_inner);
     let telling = teller().tell(&words, &name, Timestamp::now());
     let api: Api<Event> = Api::namespaced(actor.client.clone(), &actor.namespace);
-    let call = Call { doing: "tell of", kind: object.kind, name: &object.name };
+    let call = Call { doing: "emit an event for", kind: object.kind, name: &object.name };
     let written = match telling {
         Telling::Silent => return,
         Telling::New { dropped } => {
             if dropped > 0 {
-                tracing::warn!(object = ?call, dropped, "events were left out: there were too many");
+                tracing::warn!(object = ?call, dropped, "events were dropped by the rate limit");
             }
             let event = event(actor, object, &words, name);
             actor.ask(call, api.create(&PostParams::default(), &event)).await
@@ -47,10 +47,10 @@ pub(super) async fn tell(actor: &Actor, object: &ObjectRef, severity: Severity, 
         }
     };
     if let Err(error) = written {
-        // The API forgets events after a while: then the next one is new.
+        // The API server deletes old Events, so the next occurrence must create a new one.
         teller().lost(&words);
         if code(&error) != Some(404) {
-            tracing::warn!(%error, reason, "an event is lost");
+            tracing::warn!(%error, reason, "cannot write an event");
         }
     }
 }

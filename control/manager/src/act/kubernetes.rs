@@ -1,4 +1,5 @@
-//! Writes to Kubernetes' own objects. They are not put into the snapshot, so each can be repeated until its watch has told of it.
+//! Writes to built-in Kubernetes objects. Their results are not put into the cache, so a write may be repeated until
+//! its watch reports it.
 
 use addax_api::kubernetes::{CSI_DRIVER, LABEL_AGENT_OF, budget_name};
 use addax_api::support_bundle::{PART_KEY, part_name};
@@ -16,7 +17,7 @@ use sha2::{Digest, Sha256};
 use super::{ActError, Actor, Call, FIELD_MANAGER, code};
 use crate::datastore::kubernetes::{Foreign, OUT_OF_SERVICE};
 
-/// Metadata of something of a node that goes with its owner.
+/// Metadata for a per-node object that is garbage-collected with its owner.
 fn metadata(name: &str, node: &str, (kind, owner, uid): (Kind, &str, &str)) -> Value {
     let owner = json!({"apiVersion": format!("{GROUP}/{VERSION}"), "kind": kind.as_str(), "name": owner, "uid": uid});
     json!({"name": name, "labels": {LABEL_NODE: node}, "ownerReferences": [owner]})
@@ -47,7 +48,8 @@ impl Actor {
                 let only = Preconditions { uid: Some(uid.clone()), resource_version: None };
                 let params = DeleteParams::default().grace_period(0).preconditions(only);
                 let pods = Foreign::of::<Pod>(&self.client, Some(&pod.namespace));
-                // Before, since no plan asks again once the pod is gone; and after, since Kubernetes attaches for a pod that is there.
+                // Detach before the deletion, because no plan retries once the pod is gone. Detach again afterwards,
+                // because Kubernetes recreates attachments while the pod exists.
                 self.detach(node, volumes).await?;
                 self.remove(call("delete a pod of", node), &pods, &pod.name, &params).await?;
                 self.detach(node, volumes).await?;
@@ -57,12 +59,13 @@ impl Actor {
         Ok(())
     }
 
-    /// Deletes Kubernetes' attachments of volumes to a node: it would wait six minutes for the kubelet to unmount them.
+    /// Deletes the Kubernetes VolumeAttachments of volumes on a node. Kubernetes would otherwise wait six minutes for
+    /// the kubelet to unmount them.
     async fn detach(&self, node: &str, volumes: &[String]) -> Result<(), ActError> {
         let call = Call { doing: "delete an attachment of", kind: Kind::Node, name: node };
         let attachments = Foreign::of::<VolumeAttachment>(&self.client, None);
         for volume in volumes {
-            // As Kubernetes names them.
+            // This is how Kubernetes names VolumeAttachments.
             let digest = Sha256::digest(format!("{volume}{CSI_DRIVER}{node}"));
             let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
             self.remove(call, &attachments, &format!("csi-{digest}"), &DeleteParams::default()).await?;
@@ -87,7 +90,7 @@ impl Actor {
         let call = Call { doing: "write a part of", kind: bundle.kind, name: &bundle.name };
         let (parts, name) =
             (Foreign::of::<ConfigMap>(&self.client, Some(&self.namespace)), part_name(&bundle.name, node));
-        // All nodes note their parts in one status: those that lose there come here again.
+        // All nodes record their parts in the same status, and a node that loses that race repeats this action.
         let found = self.ask(call, parts.api.get_metadata_opt(&name)).await?;
         if found
             .into_iter()

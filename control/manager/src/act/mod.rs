@@ -1,13 +1,12 @@
-//! Carries actions out: the one place that writes to the API server.
+//! Executes actions. This is the only module that writes to the API server.
 //!
-//! *Contract.* The one of `addax_plan::model::action`: in order, the first failure ends the pass; every patch holds only for
-//! the version that the plan saw, or the one that an earlier write of the same pass made; what the API server answers
-//! is in the datastore before the pass ends.
+//! *Contract.* See `addax_plan::action`. Actions run in order, and the first failure ends the reconcile. Every patch is
+//! conditional on the version that the plan saw, or that an earlier write of the same reconcile returned. The API
+//! server's responses are in the datastore before the reconcile ends.
 //!
-//! *When things fail.* A conflict says that the snapshot is old: the object is read again, so that the repetition does
-//! not depend on the watch's speed. When it is unknown whether a write was done (no answer, or an error of the server),
-//! the object is read before the next pass of the same key: no plan runs on a snapshot that is older than its own
-//! writes.
+//! *Failures.* A conflict means that the cache is stale. The object is read again, so the retry does not depend on the
+//! watch's latency. If the outcome of a write is unknown (a timeout or a server error), the object is read before the
+//! next reconcile of the same key, so no plan runs on a cache that is older than its own writes.
 
 mod events;
 mod kubernetes;
@@ -29,59 +28,59 @@ use serde_json::{Value, json};
 use crate::agents::{Agents, CallError};
 use crate::datastore::{Datastore, Stored, with_kind};
 
-/// Deadline of a call of the API server.
+/// Deadline of a call to the API server.
 const API_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Why a pass ended early.
+/// Why a reconcile ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ActError {
-    /// The snapshot was old.
-    #[error("{kind} {name} has changed meanwhile")]
+    /// The cache was stale.
+    #[error("{kind} {name} was modified concurrently")]
     Conflict {
         /// The kind.
         kind: &'static str,
         /// The object.
         name: String,
     },
-    /// The API server refused, or could not be reached.
+    /// The API server rejected the request or was unreachable.
     #[error("{doing} {kind} {name}: {source}")]
     Api {
-        /// What was asked.
+        /// The operation.
         doing: &'static str,
         /// The kind.
         kind: &'static str,
         /// The object.
         name: String,
-        /// What it said.
+        /// The underlying error.
         source: Box<kube::Error>,
     },
-    /// The API server did not answer in time.
-    #[error("{doing} {kind} {name}: no answer within {} s", API_DEADLINE.as_secs())]
+    /// The API server did not respond in time.
+    #[error("{doing} {kind} {name}: no response within {} s", API_DEADLINE.as_secs())]
     Deadline {
-        /// What was asked.
+        /// The operation.
         doing: &'static str,
         /// The kind.
         kind: &'static str,
         /// The object.
         name: String,
     },
-    /// The agent.
+    /// A call to an agent failed.
     #[error(transparent)]
     Agent(#[from] CallError),
-    /// This manager may not act.
-    #[error("the lease of this node has run out")]
+    /// This manager's lease has expired, so it must not act.
+    #[error("the lease of this node has expired")]
     NotAlive,
 }
 
-/// Carries actions out.
+/// Executes the actions of plans.
 pub(crate) struct Actor {
     store: Arc<Datastore>,
     agents: Arc<Agents>,
     client: Client,
     namespace: String,
-    /// Objects whose writes have an unknown outcome, by the key whose pass wrote them.
+    /// Objects whose writes have an unknown outcome, by the key whose reconcile wrote them.
     unsure: Mutex<HashMap<Key, BTreeSet<Key>>>,
-    /// What people were told of lately.
+    /// Deduplicates and rate-limits events.
     teller: Mutex<Teller>,
 }
 
@@ -97,12 +96,12 @@ impl std::fmt::Debug for Call<'_> {
     }
 }
 
-/// What a pass has written so far: the versions by which later writes go.
+/// The state of one reconcile, including the versions that its later writes use.
 #[derive(Debug, Default)]
 struct Pass {
     versions: HashMap<Key, String>,
     requeue_at: Option<Timestamp>,
-    /// Whether the last action made a new version of an object.
+    /// Whether the last action created a new version of an object.
     has_changed: bool,
 }
 
@@ -112,7 +111,7 @@ impl Pass {
     }
 }
 
-/// A call of the API server, for errors.
+/// Describes an API call, for error messages.
 #[derive(Clone, Copy)]
 struct Call<'a> {
     doing: &'static str,
@@ -125,7 +124,7 @@ impl Actor {
         Self { store, agents, client, namespace, unsure: Mutex::default(), teller: Mutex::default() }
     }
 
-    /// Makes the snapshot as new as the writes that earlier passes of this key have made. Call it before the plan.
+    /// Re-reads the objects that earlier reconciles of this key wrote with an unknown outcome. Call it before planning.
     pub(crate) async fn settle(&self, key: &Key) -> Result<(), ActError> {
         let unsure = self.lock().get(key).cloned().unwrap_or_default();
         for object in unsure {
@@ -141,7 +140,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Carries the actions of one plan out. Returns when to plan again, if that was asked for.
+    /// Executes the actions of one plan. Returns the requested requeue time, if any.
     pub(crate) async fn carry_out(&self, key: &Key, actions: Vec<Action>) -> Result<Option<Timestamp>, ActError> {
         let mut pass = Pass::default();
         for action in actions {
@@ -249,7 +248,7 @@ impl Actor {
             Ok(answer) => {
                 tracing::info!(object = ?call, "done");
                 match answer.left() {
-                    // It waits for its finalizers.
+                    // The object remains until its finalizers are removed.
                     Some(waiting) => self.take(pass, waiting),
                     None => self.store.answered_end::<K>(&object.name, &object.uid),
                 }
@@ -280,7 +279,8 @@ impl Actor {
         Err(conflict(call))
     }
 
-    /// Writes to our objects are fenced by versions; before anything else the clock is looked at once more.
+    /// Checks the lease just before an action that, unlike writes to our own objects, is not fenced by a resource
+    /// version.
     fn check_alive(&self) -> Result<(), ActError> {
         if self.store.is_alive(Timestamp::now()) { Ok(()) } else { Err(ActError::NotAlive) }
     }
@@ -292,7 +292,7 @@ impl Actor {
         Ok(())
     }
 
-    /// Reads an object into the snapshot.
+    /// Reads an object into the cache.
     async fn refresh<K: Stored>(&self, name: &str) -> Result<(), ActError> {
         let call = Call { doing: "read", kind: K::KIND, name };
         let uid = self.store.uid::<K>(name).unwrap_or_default();
@@ -303,14 +303,14 @@ impl Actor {
         Ok(())
     }
 
-    /// What a refused write means for the snapshot: after a conflict it is made new.
+    /// Handles a rejected write. After a conflict, refreshes the object in the cache.
     async fn old_snapshot<K: Stored>(&self, call: Call<'_>, error: ActError) -> Result<(), ActError> {
         if !matches!(code(&error), Some(404 | 409)) {
             return Err(error);
         }
         self.refresh::<K>(call.name).await?;
         if code(&error) == Some(404) && self.store.uid::<K>(call.name).is_none() && call.doing == "create" {
-            // Not the object is missing but its namespace.
+            // The namespace is missing, not the object.
             return Err(error);
         }
         Err(conflict(call))
@@ -348,7 +348,7 @@ fn conflict(call: Call<'_>) -> ActError {
     ActError::Conflict { kind: call.kind.as_str(), name: call.name.to_owned() }
 }
 
-/// The HTTP status of a refusal.
+/// The HTTP status code of a rejected request.
 fn code(error: &ActError) -> Option<u16> {
     match error {
         ActError::Api { source, .. } => match source.as_ref() {
@@ -359,7 +359,7 @@ fn code(error: &ActError) -> Option<u16> {
     }
 }
 
-/// Whether the write may have been done all the same: only a refusal for a reason of the request's own says no.
+/// Whether the write may have been applied despite the error. Only a client error rules that out.
 fn is_unsure(error: &ActError) -> bool {
     match error {
         ActError::Api { .. } => code(error).is_none_or(|code| code >= 500),

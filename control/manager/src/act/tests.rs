@@ -1,4 +1,4 @@
-//! Each action against the embedded API server, with a snapshot that is old where that matters.
+//! Tests each action against the embedded API server, with a stale cache where that matters.
 
 use super::*;
 use addax_api::{NAMESPACE, Setting, SettingSpec, Volume, VolumeSpec, crds};
@@ -37,7 +37,7 @@ async fn world() -> World {
 }
 
 impl World {
-    /// A volume that the snapshot knows.
+    /// Creates a volume that is in the cache.
     async fn volume(&self, name: &str) -> ObjectRef {
         let volume = Volume::new(name, VolumeSpec::with_size(1 << 20));
         let volume = self.volumes.create(&PostParams::default(), &volume).await.unwrap();
@@ -45,7 +45,7 @@ impl World {
         volume.reference()
     }
 
-    /// Somebody else changes it.
+    /// Modifies the volume as another client would.
     async fn touch(&self, name: &str) -> ObjectRef {
         let patch = json!({"metadata": {"labels": {"touched": "yes"}}});
         self.volumes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)).await.unwrap().reference()
@@ -125,7 +125,7 @@ async fn only_a_pass_that_changes_something_forgets_the_failures_before_it() {
     for (action, is_repeated_at_once) in [(touch, false), (own(&new, "n1"), true)] {
         run();
         world.act(vec![action]).await.unwrap();
-        // The write may have woken the key; a pass that begins now is repeated only for its conflict.
+        // The write may have queued the key. A reconcile that starts now is retried only because of its conflict.
         queue.done(&key(), Failed);
         run();
         queue.done(&key(), Conflict);
@@ -205,7 +205,7 @@ async fn events_are_told_and_their_failure_is_none() {
     assert_eq!(told.len(), 1);
     assert_eq!(told[0].regarding.as_ref().unwrap().uid.as_ref(), Some(&object.uid));
     assert_eq!(told[0].type_.as_deref(), Some("Warning"));
-    // The same again is no second event.
+    // An identical event creates no second Event.
     world.act(vec![event(&object), event(&object)]).await.unwrap();
     assert_eq!(world.events.list(&kube::api::ListParams::default()).await.unwrap().items.len(), 1);
 

@@ -1,4 +1,4 @@
-//! One call of an agent: from the plan's words to gRPC, with a deadline, and its outcome into the snapshot.
+//! Translates an agent call from a plan to gRPC, applies a deadline, and converts the response for the cache.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ use tonic::{Request, Status};
 use super::view;
 use crate::datastore::{AgentChange, Datastore};
 
-/// Deadline of a call that is answered after a bounded amount of work.
+/// Deadline of a call that does a bounded amount of work.
 const SHORT_DEADLINE: Duration = Duration::from_secs(15);
-/// Deadline of a call that may wait for writes in flight, or remove data.
+/// Deadline of a call that may wait for in-flight writes, or delete data.
 const LONG_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Calls, and tells what the agent answered about the object.
+/// Makes the call, and returns the object state in the agent's response.
 pub(super) async fn call(
     store: &Datastore,
     node: &str,
@@ -33,7 +33,7 @@ pub(super) async fn call(
 ) -> Result<Option<AgentChange>, Status> {
     let deadline = deadline(call);
     let answer = tokio::time::timeout(deadline, send(store, node, channel, call, deadline)).await;
-    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no answer within {} s", deadline.as_secs()))))
+    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {} s", deadline.as_secs()))))
 }
 
 fn deadline(call: &AgentCall) -> Duration {
@@ -73,7 +73,7 @@ async fn send(
     call: &AgentCall,
     deadline: Duration,
 ) -> Result<Option<AgentChange>, Status> {
-    // The agent learns the deadline too, and gives up what nobody waits for.
+    // Pass the deadline to the agent so that it can abandon the call after the timeout.
     fn request<T>(message: T, deadline: Duration) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(deadline);
@@ -187,24 +187,24 @@ async fn send(
             None
         }
         AgentCall::SetRebuildLimit { bytes_per_second } => {
-            // The agent tells anew what it is.
+            // The agent reports the new limit on its event stream.
             let message = pb::SetRebuildLimitRequest { bytes_per_second };
             let _: pb::SetRebuildLimitResponse = ask!(EnginesClient.set_rebuild_limit, message);
             None
         }
         AgentCall::RecoverVolume(recovery) => {
-            // What has come of it stands in the volume's status.
+            // The result appears in the volume's status.
             let _: pb::RecoverVolumeResponse = ask!(EnginesClient.recover_volume, recover(recovery));
             None
         }
         AgentCall::CreateSnapshot { volume, uuid, .. } => {
-            // The volume's status names it.
+            // The snapshot appears in the membership record.
             let message = pb::CreateSnapshotRequest { volume, snapshot: uuid };
             let _: pb::Snapshot = ask!(EnginesClient.create_snapshot, message);
             None
         }
         AgentCall::ExpandVolume { volume, size_bytes } => {
-            // The volume's record has the size.
+            // The new size appears in the membership record.
             let message = pb::ExpandVolumeRequest { volume, size_bytes: bytes(size_bytes) };
             let _: pb::ExpandedVolume = ask!(EnginesClient.expand_volume, message);
             None
@@ -217,13 +217,13 @@ async fn send(
             ))
         }
         AgentCall::RevertVolume(Revert { volume, snapshot, head, holders }) => {
-            // The volume's record names the head.
+            // The new head appears in the membership record.
             let message = pb::RevertSnapshotRequest { volume, snapshot, head, holders };
             let _: pb::RevertedVolume = ask!(EnginesClient.revert_snapshot, message);
             None
         }
         AgentCall::CopySnapshot(copy) => {
-            // The replica tells how far it is.
+            // The replica reports the progress on the event stream.
             let SnapshotCopying { replica: name, snapshot, base, size_bytes, holders, encrypted } = copy;
             let holder = |(replica, agent)| pb::SnapshotHolder { replica, agent };
             let holders = holders.into_iter().map(holder).collect();
@@ -233,7 +233,7 @@ async fn send(
             None
         }
         AgentCall::DeleteReplicaSnapshot { replica, uuid } => {
-            // The replica tells anew what it has.
+            // The replica reports its remaining snapshots on the event stream.
             let message = pb::DeleteReplicaSnapshotRequest { name: replica, snapshot: uuid };
             let _: pb::DeleteReplicaSnapshotResponse = ask!(ReplicasClient.delete_replica_snapshot, message);
             None
@@ -264,7 +264,7 @@ fn with_keys(store: &Datastore, AccessPolicy { host_secrets, qos }: AccessPolicy
 
 fn frontend_of(frontend: Frontend) -> pb::Frontend {
     match frontend {
-        // A subsystem without hosts is no way in.
+        // A subsystem without allowed hosts grants no access.
         Frontend::Nvmf | Frontend::None => pb::Frontend::Nvmf,
         Frontend::Nbd => pb::Frontend::Nbd,
         Frontend::Ublk => pb::Frontend::Ublk,
@@ -272,7 +272,7 @@ fn frontend_of(frontend: Frontend) -> pb::Frontend {
     }
 }
 
-/// The answer to a stop is empty; what was there is stopped.
+/// The response to a stop is empty, so derive the stopped state from the cached replica.
 fn stopped_replica(store: &Datastore, node: &str, name: &str) -> Option<AgentChange> {
     let mut replica = store.read(|observed| observed.agents.get(node)?.replicas.get(name).cloned())?;
     replica.state = InstanceState::Stopped;
@@ -286,7 +286,7 @@ fn recover(recovery: Recovery) -> pb::RecoverVolumeRequest {
     let action = match recovery.action {
         RecoveryAction::ForceOpen => pb::RecoverAction::ForceOpen,
         RecoveryAction::Recover => pb::RecoverAction::Recover,
-        // The plan does this itself, and never asks for it.
+        // The plan handles a purge itself and never sends it to the agent.
         RecoveryAction::Purge => pb::RecoverAction::Unspecified,
     };
     let known = |(replica, place): (String, Option<ReplicaAddress>)| match place {
@@ -319,7 +319,7 @@ fn delete_by(by: DeleteBy) -> pb::MembershipRecord {
     }
 }
 
-/// The schema refuses sizes below zero.
+/// The schema rejects negative sizes.
 fn bytes(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or(0)
 }

@@ -1,9 +1,9 @@
-//! The agents of the nodes whose InstanceManager this manager owns: one connection and one event stream each.
+//! Connections to the agents whose InstanceManager this manager owns, with one event stream each.
 //!
-//! *Invariant.* A stream is held for an InstanceManager exactly while this manager owns it, and its own lease holds.
-//! When the ownership goes, the stream is closed and the view taken out of the snapshot.
+//! *Invariant.* A stream is held for an InstanceManager exactly while this manager owns it and its own lease is valid.
+//! When ownership is lost, the stream is closed and the agent's view is removed from the cache.
 //!
-//! *When things fail.* Calls have deadlines; a failed one is recorded in the view for the plan to see.
+//! *Failures.* Calls have deadlines. A failed call is recorded in the view, where plans can see it.
 
 mod call;
 mod stream;
@@ -27,11 +27,11 @@ use tonic::{Code, Status};
 use crate::datastore::{AgentInstance, Datastore, Refusal};
 use crate::tls::TlsFiles;
 
-/// Longest time for a connection to be made.
+/// Deadline for establishing a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// Longest time for the state of data planes to be gathered.
+/// Deadline for collecting the state of the data planes.
 const DIAGNOSE_DEADLINE: Duration = Duration::from_secs(30);
-/// How often a silent connection is probed, and how long a probe may take.
+/// Keep-alive interval of an idle connection. `PROBE_DEADLINE` is the keep-alive timeout.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -56,34 +56,34 @@ impl Drop for Open {
     }
 }
 
-/// Why an agent was not asked, or did not do it.
+/// Why a call to an agent failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     /// There is no connection.
-    #[error("node {node}: this manager has no stream of the node's agent")]
+    #[error("node {node}: this manager is not connected to the node's agent")]
     NotConnected {
         /// The node.
         node: String,
     },
-    /// The agent said no, or nothing.
-    #[error("node {node}: the agent answers {:?}: {}", .status.code(), .status.message())]
+    /// The agent returned an error or did not respond.
+    #[error("node {node}: the agent returned {:?}: {}", .status.code(), .status.message())]
     Refused {
         /// The node.
         node: String,
-        /// What it said.
+        /// The gRPC status.
         status: Box<Status>,
     },
 }
 
 impl Agents {
-    /// Checks the certificates; connects to nobody yet.
+    /// Validates the certificates without connecting to any agent.
     pub(crate) fn new(store: Arc<Datastore>, tls: Option<TlsFiles>) -> Result<Self, tonic::transport::Error> {
         let agents = Self { store, tls, open: Mutex::default() };
         agents.endpoint("node", "127.0.0.1:1")?;
         Ok(agents)
     }
 
-    /// Opens and closes streams as the ownership moves, until `shutdown`.
+    /// Opens and closes streams as ownership changes, until `shutdown`.
     pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             let wanted = self.store.read(|observed| wanted(observed, Timestamp::now()));
@@ -100,9 +100,9 @@ impl Agents {
         let gone: Vec<(String, Open)> =
             self.lock().extract_if(|node, open| wanted.get(node) != Some(&open.address)).collect();
         for (node, mut open) in gone {
-            tracing::info!(node, "the agent's stream is closed");
+            tracing::info!(node, "closing the agent's event stream");
             open.stream.abort();
-            // It must have ended before the view goes, or it could bring it back.
+            // The task must finish before the view is removed, or it could insert the view again.
             let _ = (&mut open.stream).await;
             self.store.agent_left(&node);
         }
@@ -114,7 +114,7 @@ impl Agents {
             let channel = match self.endpoint(node, address) {
                 Ok(endpoint) => endpoint.connect_lazy(),
                 Err(error) => {
-                    tracing::error!(node, address, %error, "the agent's address cannot be used");
+                    tracing::error!(node, address, %error, "the agent's address is invalid");
                     continue;
                 }
             };
@@ -124,10 +124,11 @@ impl Agents {
         }
     }
 
-    /// Asks an agent. What it answers, or that it failed, is in the snapshot afterwards.
+    /// Calls an agent, and records the response or the failure in the cache.
     pub(crate) async fn call(&self, node: &str, call: &AgentCall) -> Result<(), CallError> {
         let channel = self.channel(node)?;
         let target = call.target();
+        // Take the mark before the call, so that a response that the stream has already superseded is discarded.
         let mark = self.store.agent_mark(node, &AgentInstance::of(&target));
         match call::call(&self.store, node, channel, call).await {
             Ok(change) => {
@@ -146,7 +147,7 @@ impl Agents {
         }
     }
 
-    /// What the node's engines have counted.
+    /// The I/O statistics of the node's engines.
     pub(crate) async fn io_stats(&self, node: &str) -> Result<pb::GetIoStatsResponse, CallError> {
         within(node, PROBE_DEADLINE, DataPlanesClient::new(self.channel(node)?).get_io_stats(pb::GetIoStatsRequest {}))
             .await
@@ -190,13 +191,13 @@ async fn within<T>(
 ) -> Result<T, CallError> {
     let answer = tokio::time::timeout(deadline, call)
         .await
-        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("no response before the deadline")));
     answer
         .map(tonic::Response::into_inner)
         .map_err(|status| CallError::Refused { node: node.to_owned(), status: Box::new(status) })
 }
 
-/// The nodes whose agents this manager speaks to, with their addresses.
+/// The nodes whose agents this manager should be connected to, with their addresses.
 fn wanted(observed: &Observed, now: Timestamp) -> BTreeMap<String, String> {
     let this = &observed.this_node;
     let mine = |node: &str| ownership::verdict(observed, &Key::new(Kind::InstanceManager, node), now) == Verdict::Mine;

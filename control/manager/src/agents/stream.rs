@@ -1,9 +1,9 @@
-//! The event stream of one agent: opened, followed, and opened again when it breaks.
+//! Follows the event stream of one agent, and reopens it when it breaks.
 //!
-//! *Invariant.* The snapshot's view is connected exactly while a stream is open that has told everything there was.
+//! *Invariant.* The cached view is marked connected exactly while a stream is open and has delivered its initial state.
 //!
-//! *When things fail.* A peer that vanishes without a word is found by the connection's own probes; opening again waits
-//! longer and longer, but never longer than [`LONGEST_DELAY`], because everything on the node waits for it.
+//! *Failures.* Keep-alives detect a peer that disappears silently. Reconnects back off exponentially, but only up to
+//! [`LONGEST_DELAY`], because everything on the node waits for the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,22 +18,22 @@ use tonic::{Status, Streaming};
 use super::view;
 use crate::datastore::Datastore;
 
-/// Delay after the first break.
+/// Delay before the first reconnect.
 const FIRST_DELAY: Duration = Duration::from_millis(50);
-/// Longest delay between attempts.
+/// Maximum delay between reconnects.
 const LONGEST_DELAY: Duration = Duration::from_secs(5);
-/// Longest time from the call to everything being told.
+/// Deadline for receiving the agent's initial state.
 const SYNC_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Follows an agent for ever; the caller drops it to end it.
+/// Follows an agent until the future is dropped.
 pub(super) async fn follow(store: Arc<Datastore>, node: String, address: String, channel: Channel) {
     let mut failures: u32 = 0;
     loop {
         let opened = tokio::time::timeout(SYNC_DEADLINE, open(&address, channel.clone())).await;
-        let end = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent does not tell its state"))) {
+        let end = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not send its initial state in time"))) {
             Ok((view, stream)) => {
                 failures = 0;
-                tracing::info!(node, address, "the agent's stream is open");
+                tracing::info!(node, address, "opened the agent's event stream");
                 store.agent_synced(&node, view);
                 let end = pass_on(&store, &node, stream).await;
                 store.agent_lost(&node);
@@ -41,14 +41,14 @@ pub(super) async fn follow(store: Arc<Datastore>, node: String, address: String,
             }
             Err(status) => status,
         };
-        tracing::warn!(node, address, code = ?end.code(), message = end.message(), "no stream of the agent");
+        tracing::warn!(node, address, code = ?end.code(), message = end.message(), "the agent's event stream is unavailable; reconnecting");
         let factor = 1_u32.checked_shl(failures).unwrap_or(u32::MAX);
         failures = failures.saturating_add(1);
         tokio::time::sleep(FIRST_DELAY.saturating_mul(factor).min(LONGEST_DELAY)).await;
     }
 }
 
-/// Opens the stream and takes what is there.
+/// Opens the stream and reads the initial state.
 async fn open(address: &str, channel: Channel) -> Result<(AgentView, Streaming<pb::Event>), Status> {
     let mut stream = EventsClient::new(channel).watch(pb::WatchRequest {}).await?.into_inner();
     let mut agent = AgentView { address: address.to_owned(), ..AgentView::default() };
@@ -82,5 +82,5 @@ async fn pass_on(store: &Datastore, node: &str, mut stream: Streaming<pb::Event>
 }
 
 fn ended() -> Status {
-    Status::unavailable("the agent has ended the stream")
+    Status::unavailable("the agent closed the stream")
 }

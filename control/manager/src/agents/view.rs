@@ -1,4 +1,4 @@
-//! From the words of agents to the words of plans.
+//! Converts the agents' protobuf messages to the types that plans use.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use jiff::Timestamp;
 
 use crate::datastore::AgentChange;
 
-/// The version of the interface that this manager speaks: the package is `addax.engine.v1`.
+/// The agent API version that this manager uses. The package is `addax.engine.v1`.
 const API_VERSION: u32 = 1;
 
-/// What an event says; `None` for `synced` and for what a newer agent may add.
+/// Converts an event to a change. Returns `None` for `synced` and for events that a newer agent may add.
 pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentChange> {
     use pb::event::Object;
     Some(match event {
@@ -47,7 +47,7 @@ pub(crate) fn change(event: pb::event::Object, now: Timestamp) -> Option<AgentCh
     })
 }
 
-/// A replica as it is now.
+/// Converts the reported state of a replica.
 pub(crate) fn replica_change(replica: pb::Replica, now: Timestamp) -> AgentChange {
     let seen = AgentReplica {
         state: state(replica.state()),
@@ -97,7 +97,7 @@ fn copying(copy: pb::SnapshotCopy) -> SnapshotProgress {
     SnapshotProgress { snapshot: copy.snapshot, percent, message: copy.message }
 }
 
-/// An engine as it is now.
+/// Converts the reported state of an engine.
 pub(crate) fn engine_change(engine: pb::Engine, now: Timestamp) -> AgentChange {
     let seen = AgentEngine {
         state: state(engine.state()),
@@ -180,7 +180,7 @@ fn integrity(told: pb::Integrity) -> AgentIntegrity {
     }
 }
 
-/// A disk as it is now.
+/// Converts the reported state of a disk.
 pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
     let lvol = |lvol: pb::Lvol| (lvol.name, UnmanagedLvol { uuid: lvol.uuid, size: bytes(lvol.size_bytes) });
     let seen = AgentDisk {
@@ -214,7 +214,7 @@ fn bytes(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// The inverse of what a call is made of, so that the two compare.
+/// The inverse of [`put_disk`], so that the reported configuration can be compared with the desired one.
 fn wish(request: pb::PutDiskRequest) -> DiskWish {
     let type_ = match request.kind() {
         pb::DiskKind::Block => DiskType::Block,
@@ -241,7 +241,7 @@ fn wish(request: pb::PutDiskRequest) -> DiskWish {
     }
 }
 
-/// What is asked of an agent about a disk.
+/// Builds the request that registers a disk.
 pub(super) fn put_disk(name: String, wish: DiskWish) -> pb::PutDiskRequest {
     let kind = match wish.type_ {
         DiskType::File => pb::DiskKind::File,
@@ -257,7 +257,7 @@ pub(super) fn put_disk(name: String, wish: DiskWish) -> pb::PutDiskRequest {
         path: wish.path,
         nvme_address,
         nsid,
-        // The schema refuses sizes below zero.
+        // The schema rejects negative sizes.
         size_bytes: u64::try_from(wish.size).unwrap_or(0),
         create: wish.create,
         erase: wish.erase,
@@ -279,7 +279,7 @@ fn state(state: pb::State) -> InstanceState {
     }
 }
 
-/// An address that cannot be one is none.
+/// Returns `None` for an invalid address.
 fn address(address: pb::Address) -> Option<Address> {
     let trsvcid = u16::try_from(address.trsvcid).ok().filter(|port| *port != 0)?;
     Some(Address { traddr: address.traddr, trsvcid, nqn: address.nqn })

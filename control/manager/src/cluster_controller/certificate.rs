@@ -28,7 +28,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::datastore::kubernetes::Foreign;
 
-/// Between rotations. A certificate is valid for four: one in each place, and one for being late.
+/// Interval between rotations. A certificate is valid for four periods: one as next, current and previous, plus one as
+/// a margin.
 const PERIOD: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// A certificate is valid from this long before it is issued, because another clock may be behind.
 pub(super) const BACKDATE: SignedDuration = SignedDuration::from_hours(24);
@@ -55,7 +56,8 @@ impl Entries {
         TlsConfig::anonymous(cert_pem, key_pem).acceptor().ok()
     }
 
-    /// What is to take their place, if anything. Names are only added: managers need not agree on them.
+    /// Returns the entries that should replace these, if any. Names are only ever added, so writers do not have to
+    /// agree on them.
     fn renewed(&self, wanted: &[String], now: Timestamp) -> Result<Option<Self>, Error> {
         let mut names: BTreeSet<String> =
             self.text("names").split_whitespace().filter(|name| name.is_ascii()).map(str::to_owned).collect();
@@ -113,7 +115,7 @@ fn make(names: &[String], now: Timestamp) -> Result<(String, String), Error> {
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
 }
 
-/// The entries of a Secret, made or rotated first if that is due.
+/// Returns the entries of a Secret, after creating or rotating it if that is due.
 pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Result<Entries, Error> {
     let (secrets, params) = (Api::<Secret>::namespaced(client.clone(), NAMESPACE), PostParams::default());
     let mut secret = secrets.get_opt(name).await?.unwrap_or_default();
@@ -124,7 +126,7 @@ pub(crate) async fn renew(client: &Client, name: &str, names: &[String]) -> Resu
         Some(_) => secrets.replace(name, &params, &secret).await?,
         None => secrets.create(&params, &secret).await?,
     };
-    tracing::info!(secret = name, "there is a new certificate");
+    tracing::info!(secret = name, "created a new certificate");
     Ok(new)
 }
 

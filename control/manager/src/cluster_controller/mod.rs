@@ -123,7 +123,7 @@ async fn guard(client: &Client) -> Result<(), Error> {
         pods.delete(&ended.name_any(), &DeleteParams::default()).await?;
     }
     for (node, pod) in missing(&budgets.items, &guards.items, &template) {
-        // A host outside Kubernetes has a budget too, and nobody drains it.
+        // A host outside Kubernetes also has a PodDisruptionBudget, but is never drained.
         if Api::<Node>::all(client.clone()).get_metadata_opt(&node).await?.is_some() {
             pods.create(&PostParams::default(), &pod).await?;
         }
@@ -131,13 +131,13 @@ async fn guard(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether no kubelet will run it again, as after an eviction for want of memory.
+/// Whether the pod has terminated permanently, as after an eviction under memory pressure.
 fn has_ended(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed")) && pod.metadata.deletion_timestamp.is_none()
 }
 
-/// The guards to make, with their nodes. One that is on its way out is waited for: its end is a change.
+/// The guard pods to create, with their nodes. A terminating pod is awaited, and its removal triggers a reconcile.
 fn missing(budgets: &[PodDisruptionBudget], guards: &[Pod], template: &PodTemplateSpec) -> Vec<(String, Pod)> {
     let wanted = |budget: &PodDisruptionBudget| {
         let node = budget.labels().get(LABEL_NODE).filter(|_| budget.metadata.deletion_timestamp.is_none())?;
@@ -148,7 +148,7 @@ fn missing(budgets: &[PodDisruptionBudget], guards: &[Pod], template: &PodTempla
         let mut pod = Pod { metadata: metadata.unwrap_or_default(), spec, status: None };
         pod.metadata.name = Some(format!("{GUARD}-{node}"));
         pod.labels_mut().insert(LABEL_AGENT_OF.to_owned(), node.clone());
-        // As its controller, or a drain would refuse to begin.
+        // The pod needs a controller, or `kubectl drain` would not start.
         pod.owner_references_mut().push(budget.controller_owner_ref(&())?);
         pod.spec.as_mut()?.node_name = Some(node.clone());
         Some((node.clone(), pod))

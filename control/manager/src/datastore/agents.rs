@@ -1,7 +1,7 @@
-//! What agents have told, in the snapshot.
+//! The agents' reported state in the cache.
 //!
-//! An agent's answer to a call and its event stream tell the same objects by two ways. The stream tells every change, so
-//! it has the last word: an answer is put in only if the stream has not told of that object since the call began.
+//! Call responses and the event stream report the same objects. The stream reports every change and is therefore
+//! authoritative: a response is stored only if the stream has not reported that object since the call started.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -15,10 +15,10 @@ use super::{Datastore, State};
 
 /// Delay after the first failure of a call.
 const FIRST_RETRY: Duration = Duration::from_millis(500);
-/// Longest delay between failures of a call.
+/// Maximum backoff of a call.
 const LONGEST_RETRY: Duration = Duration::from_secs(60);
 
-/// Something that an agent has.
+/// An object on an agent that a call or an event refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum AgentInstance {
     /// The agent itself.
@@ -29,14 +29,14 @@ pub(crate) enum AgentInstance {
     Replica(String),
     /// An engine, by its volume.
     Engine(String),
-    /// The record of a volume, which is in no view of an agent.
+    /// A volume's membership record, which is not part of an agent's view.
     Record(String),
-    /// A snapshot of a volume, by its object's name: in no view either.
+    /// A snapshot, by the name of its object. It is not part of an agent's view either.
     Snapshot(String),
 }
 
 impl AgentInstance {
-    /// What a call changes.
+    /// The object that a call changes.
     pub(crate) fn of(target: &CallTarget) -> Self {
         match target {
             CallTarget::RebuildLimit | CallTarget::Image(_) | CallTarget::Program => Self::Agent,
@@ -66,7 +66,7 @@ impl AgentInstance {
     }
 }
 
-/// How far an agent had told of something.
+/// A position in an agent's event stream for one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AgentMark {
     stream: u64,
@@ -89,25 +89,25 @@ impl Marks {
     }
 }
 
-/// Why an agent did not do what it was asked for.
+/// The error of a failed agent call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Refusal<'a> {
-    /// What it said.
+    /// The agent's message.
     pub(crate) message: &'a str,
-    /// It can never be done, as it was asked.
+    /// The failure is permanent: the same request can never succeed.
     pub(crate) over: bool,
     /// A disk has too little space for it.
     pub(crate) no_space: bool,
 }
 
-/// Something new about an agent.
+/// A change to an agent's state.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum AgentChange {
-    /// A replica as it is now; `None` when it is gone.
+    /// The current state of a replica; `None` if it was deleted.
     Replica(String, Option<AgentReplica>),
-    /// An engine as it is now, by its volume; `None` when it is gone.
+    /// The current state of an engine, by volume name; `None` if it was deleted.
     Engine(String, Option<AgentEngine>),
-    /// A disk as it is now; `None` when it is forgotten.
+    /// The current state of a disk; `None` if it was removed.
     Disk(String, Option<AgentDisk>),
     /// The agent itself.
     Info {
@@ -117,9 +117,9 @@ pub(crate) enum AgentChange {
         data_plane_incarnation: String,
         /// Version of the agent's interface.
         api_version: u32,
-        /// Bytes per second that its rebuilds keep to; 0 for any.
+        /// Rebuild rate limit in bytes per second; 0 for no limit.
         rebuild_limit: u64,
-        /// Its version and its programs.
+        /// The agent's version and engine images.
         software: Software,
     },
 }
@@ -134,7 +134,7 @@ impl AgentChange {
         }
     }
 
-    /// Puts it into a view; says whether the view differs then.
+    /// Applies the change to a view, and returns whether the view changed.
     pub(crate) fn apply(self, view: &mut AgentView) -> bool {
         match self {
             Self::Replica(name, replica) => put(&mut view.replicas, name, replica, keep_replica_time),
@@ -194,7 +194,7 @@ fn keep_engine_time(old: &AgentEngine, new: &mut AgentEngine) {
 }
 
 impl Datastore {
-    /// A stream has told everything there is; from now on its view counts.
+    /// Stores the initial state from a stream and marks the view connected.
     pub(crate) fn agent_synced(&self, node: &str, mut view: AgentView) {
         let mut state = self.lock();
         let marks = state.marks.entry(node.to_owned()).or_default();
@@ -211,7 +211,7 @@ impl Datastore {
         self.wake(keys);
     }
 
-    /// A stream tells a change.
+    /// Applies a change from a stream.
     pub(crate) fn agent_told(&self, node: &str, change: AgentChange) {
         let instance = change.instance();
         let mut state = self.lock();
@@ -236,7 +236,7 @@ impl Datastore {
         self.wake(keys);
     }
 
-    /// The stream is closed: what it told is worth nothing any more. What is known of failures stays.
+    /// Marks the view disconnected because its stream has closed. Recorded call failures are kept.
     pub(crate) fn agent_lost(&self, node: &str) {
         let mut state = self.lock();
         let Some(view) = state.observed.agents.get_mut(node).filter(|view| view.connected) else {
@@ -248,7 +248,7 @@ impl Datastore {
         self.wake(keys);
     }
 
-    /// The agent is another manager's.
+    /// Removes the view of an agent that this manager no longer owns.
     pub(crate) fn agent_left(&self, node: &str) {
         let mut state = self.lock();
         state.marks.remove(node);
@@ -261,13 +261,13 @@ impl Datastore {
         }
     }
 
-    /// How far the agent has told of something; taken before a call.
+    /// The current stream position for an object. Take it before a call.
     pub(crate) fn agent_mark(&self, node: &str, instance: &AgentInstance) -> AgentMark {
         let empty = AgentMark { stream: 0, told: 0 };
         self.lock().marks.get(node).map_or(empty, |marks| marks.mark(instance))
     }
 
-    /// A call has succeeded; `change` is what it answered.
+    /// Records a successful call. `change` is the state in its response.
     pub(crate) fn agent_answered(&self, node: &str, target: &CallTarget, mark: AgentMark, change: Option<AgentChange>) {
         let instance = AgentInstance::of(target);
         let mut state = self.lock();
@@ -284,7 +284,7 @@ impl Datastore {
         }
     }
 
-    /// A call has failed: the plan sees why, when to try again, and whether there is no point in that.
+    /// Records a failed call for the plan: the error, the retry time, and whether the failure is permanent.
     pub(crate) fn agent_refused(&self, node: &str, target: &CallTarget, refusal: Refusal<'_>, now: Timestamp) {
         let mut state = self.lock();
         let State { observed, failures, .. } = &mut *state;
@@ -295,7 +295,7 @@ impl Datastore {
         let delay = SignedDuration::try_from(retry_delay(*count)).unwrap_or(SignedDuration::MAX);
         *count = count.saturating_add(1);
         let retry_at = now.checked_add(delay).unwrap_or(Timestamp::MAX);
-        // Requests and attempts come and go; only the last one that failed is of interest.
+        // Each request or attempt has its own target, so keep only the latest failure.
         let is_older = |other: &CallTarget| match (target, other) {
             (CallTarget::Recovery(volume, id), CallTarget::Recovery(of, other)) => volume == of && id != other,
             (CallTarget::Revert(volume, id), CallTarget::Revert(of, other)) => volume == of && id != other,
@@ -313,7 +313,7 @@ impl Datastore {
     }
 }
 
-/// What the replica does not have any more has not failed to be deleted.
+/// Clears the deletion failures of snapshots that the replica no longer has.
 fn forget_deleted_snapshots(
     node: &str,
     replica: &str,
@@ -333,7 +333,7 @@ fn retry_delay(failures: u32) -> Duration {
     FIRST_RETRY.saturating_mul(1_u32.checked_shl(failures).unwrap_or(u32::MAX)).min(LONGEST_RETRY)
 }
 
-/// Those that the agent tells of, even without an object here, and those that stand on its node.
+/// The objects that the agent reports, even if they are not in the cache, and the objects assigned to its node.
 fn agent_keys(observed: &Observed, node: &str, view: &AgentView) -> BTreeSet<Key> {
     let mut keys = related::of_agent(observed, node);
     for name in view.replicas.keys() {
@@ -345,7 +345,7 @@ fn agent_keys(observed: &Observed, node: &str, view: &AgentView) -> BTreeSet<Key
     keys
 }
 
-/// A stream that is opened again tells everything anew, which is no change of it.
+/// Preserves change times across a reconnect, because a reopened stream reports unchanged objects again.
 fn keep_times(old: &AgentView, view: &mut AgentView) {
     for (name, replica) in &mut view.replicas {
         if let Some(old) = old.replicas.get(name) {

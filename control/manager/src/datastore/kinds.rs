@@ -1,4 +1,4 @@
-//! What the snapshot can hold.
+//! The trait bounds of cached kinds.
 
 use std::fmt::Debug;
 
@@ -7,7 +7,7 @@ use k8s_openapi::NamespaceResourceScope;
 use kube::Resource;
 use serde::de::DeserializeOwned;
 
-/// A kind that the snapshot holds.
+/// A kind that the cache holds.
 pub trait Stored:
     Tabled
     + Resource<DynamicType = (), Scope = NamespaceResourceScope>

@@ -1,7 +1,8 @@
-//! Watches of Kubernetes' own objects, of which only what plans need is kept.
+//! Watches of built-in Kubernetes objects. Only the fields that plans need are kept.
 //!
-//! Node, pods and budget are watched for each node that this manager owns, by name: the pods of the cluster are never listed.
-//! An API without such a kind, as the embedded one is, is asked once. No plan waits for these watches.
+//! The Node, its pods and its PodDisruptionBudget are watched by name for each node that this manager owns, so the
+//! cluster's pods are never all listed. If the API server lacks a kind, as the embedded one does, that kind is
+//! requested only once. No plan waits for these watches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -24,10 +25,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Datastore, watch};
 
-/// The taint by which Kubernetes gives a node's pods and volumes up, and the value that says that a manager has put it there.
+/// The key of the taint that makes Kubernetes release a node's pods and volumes, and the value that marks it as added
+/// by a manager.
 pub(crate) const OUT_OF_SERVICE: (&str, &str) = ("node.kubernetes.io/out-of-service", "addax");
 
-/// A kind of Kubernetes, untyped: few of its fields matter, and a newer API server may have any.
+/// An untyped built-in kind. Few of its fields matter, and a newer API server may add any.
 #[derive(Clone)]
 pub(crate) struct Foreign {
     pub(crate) kind: &'static str,
@@ -35,7 +37,7 @@ pub(crate) struct Foreign {
 }
 
 impl Foreign {
-    /// Its objects in one namespace, or all.
+    /// The API of kind `K` in one namespace, or in all.
     pub(crate) fn of<K: k8s_openapi::Resource + kube::Resource<DynamicType = ()>>(
         client: &Client,
         namespace: Option<&str>,
@@ -48,8 +50,8 @@ impl Foreign {
         Self { kind: K::KIND, api }
     }
 
-    /// Keeps what `extract` makes of the selected objects, by uid, and tells all of that after the first list and after each
-    /// change. Ends only when the API has no such kind.
+    /// Keeps the results of `extract` for the selected objects by uid, and passes all of them to `tell` after each list
+    /// and each change. Returns only if the API server does not have the kind.
     pub(crate) async fn follow<T: PartialEq>(
         self,
         store: &Datastore,
@@ -205,7 +207,7 @@ fn pod(object: &DynamicObject) -> Option<Pod> {
     let claims: Vec<String> = items(&object.data["spec"]["volumes"]).filter_map(claim).collect();
     let controller = object.owner_references().iter().find(|owner| owner.controller == Some(true));
     let controller = controller.map(|owner| owner.kind.clone()).unwrap_or_default();
-    // One that was deleted by force may linger for its finalizers.
+    // A force-deleted pod may remain because of its finalizers.
     let is_over = matches!(object.data["status"]["phase"].as_str(), Some("Succeeded" | "Failed"))
         || object.metadata.deletion_grace_period_seconds == Some(0);
     (!claims.is_empty() && !is_over).then_some(Pod { namespace, name, controller, claims })
@@ -213,7 +215,7 @@ fn pod(object: &DynamicObject) -> Option<Pod> {
 
 fn persistent_volume(object: &DynamicObject) -> Option<(String, PersistentVolume)> {
     let spec = Some(&object.data["spec"]).filter(|spec| spec["csi"]["driver"] == CSI_DRIVER)?;
-    // A claim of the same name that is made later is another one.
+    // A released PersistentVolume does not belong to a later PersistentVolumeClaim of the same name.
     let claim = spec["claimRef"]["namespace"]
         .as_str()
         .zip(spec["claimRef"]["name"].as_str())

@@ -1,10 +1,11 @@
-//! Who is alive: the nodes' leases as this manager has seen them renewed.
+//! Node liveness: the nodes' leases, timed by when this manager observed their renewals.
 //!
-//! The own lease counts from the last renewal that the watch has shown, and ends earlier than for others by one interval
-//! of renewals. So a manager whose watch has died without a word stops acting before the leases of the others, which it
-//! sees renewed no more, run out in its snapshot: it never takes a living node for dead and acts on that.
+//! This node's own lease counts from the last renewal that the watch has shown, and expires one renewal interval
+//! earlier here than for other managers. If the watch stalls silently, this manager therefore stops acting before the
+//! other leases expire in its cache, and never acts on a live node as if it were dead.
 //!
-//! A renewal that changes nothing wakes nobody: one timer waits for the earliest end, and looks then who is left.
+//! A renewal that does not change liveness triggers nothing. One timer waits for the earliest expiry and then
+//! recomputes the live nodes.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ use super::Datastore;
 use crate::clock;
 
 impl Datastore {
-    /// The watch tells a lease.
+    /// Applies a lease from the watch.
     pub fn lease_watched(&self, lease: &Lease, now: Timestamp) {
         let name = lease.name_any();
         let mut state = self.lock();
@@ -42,7 +43,8 @@ impl Datastore {
             return;
         };
         let renewed_at = match state.renewals.insert(name.clone(), renewed.0) {
-            // Seen for the first time it may be old, or of a clock that is behind: its next renewal is waited for.
+            // A lease that is seen for the first time may be old, or come from a clock that is behind. Allow time for
+            // its next renewal.
             None => renewed
                 .0
                 .clamp(now.checked_sub(SignedDuration::from_secs(seconds.max(0).into()) / 2).unwrap_or(now), now),
@@ -61,7 +63,7 @@ impl Datastore {
         }
     }
 
-    /// The watch tells that a lease is gone: its node counts as dead at once.
+    /// Applies the deletion of a lease. Its node immediately counts as dead.
     pub fn lease_ended(&self, name: &str) {
         let mut state = self.lock();
         state.renewals.remove(name);
@@ -72,7 +74,7 @@ impl Datastore {
         }
     }
 
-    /// A list tells every lease there is.
+    /// Applies a complete list of leases.
     pub fn leases_listed(&self, leases: &[Lease], now: Timestamp) {
         let names: BTreeSet<String> = leases.iter().map(ResourceExt::name_any).collect();
         let here: Vec<String> = self.read(|observed| observed.leases.keys().cloned().collect());
@@ -80,12 +82,12 @@ impl Datastore {
         here.iter().filter(|name| !names.contains(*name)).for_each(|name| self.lease_ended(name));
     }
 
-    /// By what holder the own lease is known.
+    /// Sets the holder identity of this manager's lease.
     pub fn set_identity(&self, identity: &str) {
         self.lock().identity = identity.to_owned();
     }
 
-    /// The own lease is somebody else's.
+    /// Records that another manager holds this node's lease.
     pub fn own_lease_lost(&self) {
         let mut state = self.lock();
         let me = state.observed.this_node.name.clone();
@@ -99,7 +101,7 @@ impl Datastore {
         self.read(|observed| observed.is_alive(&observed.this_node.name, now))
     }
 
-    /// Wakes everything whenever another set of nodes is alive; until `shutdown`.
+    /// Queues all objects whenever the set of live nodes changes, until `shutdown`.
     pub async fn watch_expiry(&self, shutdown: CancellationToken) {
         let mut known = BTreeSet::new();
         loop {
@@ -112,7 +114,7 @@ impl Datastore {
             if alive != known {
                 let (gone, come): (Vec<_>, Vec<_>) =
                     (known.difference(&alive).collect(), alive.difference(&known).collect());
-                tracing::info!(?come, ?gone, "other nodes are alive than before");
+                tracing::info!(?come, ?gone, "the set of live nodes changed");
                 self.wake(keys);
                 self.agents_changed.notify_one();
                 known = alive;
@@ -126,7 +128,8 @@ impl Datastore {
     }
 }
 
-/// The own lease as it counts here, if it is held by this very process. Its time was written before it was sent.
+/// This node's lease with its shortened duration, if this process holds it. Its timestamp was taken before the renewal
+/// was sent.
 fn own_lease(identity: &str, spec: &LeaseSpec, settings: &Settings) -> Option<NodeLease> {
     spec.holder_identity.as_deref().filter(|holder| *holder == identity && !holder.is_empty())?;
     let renewed_at = spec.renew_time.as_ref()?.0;
@@ -135,7 +138,7 @@ fn own_lease(identity: &str, spec: &LeaseSpec, settings: &Settings) -> Option<No
     Some(NodeLease { renewed_at, duration })
 }
 
-/// Time between renewals: as set, but never more than a third of the lease's duration.
+/// Interval between renewals: as configured, but at most a third of the lease duration.
 pub(crate) fn renew_interval(settings: &Settings) -> SignedDuration {
     let third = SignedDuration::from_secs(settings.node_lease_duration_seconds) / 3;
     SignedDuration::from_secs(settings.node_lease_renew_seconds).min(third)
@@ -184,7 +187,7 @@ mod tests {
         store.lease_watched(&lease("n2", -500), at(100));
         store.lease_watched(&lease("n2", -496), at(104));
         assert!(alive(&store, "n2", 115));
-        // The same renewal told again, by a list for example, is no sign of life.
+        // Seeing the same renewal again, for example in a list, does not extend the lease.
         store.lease_watched(&lease("n2", -496), at(115));
         assert!(!alive(&store, "n2", 116));
     }
@@ -212,7 +215,7 @@ mod tests {
     fn with_a_watch_that_has_died_no_other_node_dies_before_this_one_stops_acting() {
         let store = store();
         store.set_identity("me");
-        // All renew every four seconds; the watch tells nothing after second 100.
+        // All nodes renew every four seconds, and the watch stalls after second 100.
         for (own, other) in [(100, 96), (96, 100), (98, 97)] {
             store.lease_watched(&lease("n2", other - 4), at(other - 4));
             store.lease_watched(&lease("n2", other), at(other));

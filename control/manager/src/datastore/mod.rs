@@ -1,21 +1,22 @@
-//! The one snapshot that every plan looks at, and who is woken when it changes.
+//! The cache from which every plan is computed, and the notifications of its changes.
 //!
 //! ```text
 //! watches ──▶ objects ─┐                    ┌─▶ queues, one per kind
-//! answers ──▶ objects ─┼─▶ Observed ─ wakes ┤
+//! replies ──▶ objects ─┼─▶ Observed ─ wakes ┤
 //! leases  ──▶ leases  ─┤   (one mutex)      ├─▶ agents (which streams to hold)
 //! streams ──▶ agents  ─┘                    └─▶ the lease timer
 //! ```
 //!
-//! *Invariants.* 1. The mutex is never held across an await, and nothing under it does I/O. 2. Read your writes: what
-//! the API server answers is put in, and nothing older replaces it (versions are compared). What a watch has already
-//! told the end of never comes back by a late answer: an answer that is not newer than the watch's position is dropped
-//! when its object is not here. 3. Every change wakes the keys that `addax_plan::related` names, with the snapshot
-//! before and the one after.
+//! *Invariants.*
+//! 1. The mutex is never held across an await or during I/O.
+//! 2. Read-your-writes: the API server's responses are stored, and an older version never replaces a newer one. A late
+//!    response never restores an object whose deletion the watch has reported: a response for an uncached object is
+//!    dropped unless it is newer than the watch's position.
+//! 3. Every change queues the keys that `addax_plan::related` returns for the cache both before and after the change.
 //!
-//! *When things fail.* A lost watch is listed again and the snapshot made equal to the list; until then it is old, which
-//! costs conflicts and nothing else. A plan that panics leaves the snapshot as it was: the mutex is not poisoned for
-//! others.
+//! *Failures.* After a watch is lost, the kind is listed again and the cache is replaced by the list. Until then the
+//! cache is stale, which only causes conflicts. A plan that panics leaves the cache unchanged, and mutex poisoning is
+//! ignored.
 
 mod agents;
 mod kinds;
@@ -42,46 +43,46 @@ pub(crate) use leases::renew_interval;
 use crate::metrics::Counters;
 use crate::queue::Queue;
 
-/// The snapshot and those who wait for its changes.
+/// The cache, the work queues and the change notifications.
 #[derive(Debug)]
 pub struct Datastore {
     state: Mutex<State>,
     queues: BTreeMap<Kind, Queue<Key>>,
-    /// An InstanceManager, or who is alive, has changed.
+    /// An InstanceManager or the set of live nodes has changed.
     pub(crate) agents_changed: Notify,
     /// A Node has changed.
     pub(crate) nodes_changed: Notify,
-    /// An Engine has changed.
+    /// An Engine or a VolumeAttachment has changed.
     attachments_changed: Notify,
-    /// A lease has come to life.
+    /// A lease has become valid or invalid.
     pub(crate) leases_changed: Notify,
-    /// Watches have told nothing for too long: they begin anew.
+    /// The watches have stalled and must be restarted.
     pub(crate) watches_stale: Notify,
-    /// What is counted for metrics.
+    /// Counters for metrics.
     pub(crate) counters: Counters,
 }
 
 #[derive(Debug, Default)]
 struct State {
     observed: Observed,
-    /// How far each kind's watch has told: the highest version.
+    /// The highest version that each kind's watch has reported.
     positions: BTreeMap<Kind, u64>,
-    /// Objects whose end an answer has told before the watch, by uid.
+    /// UIDs of objects whose deletion a response has reported before the watch.
     ended: HashMap<Key, String>,
-    /// By what holder the own lease is known.
+    /// The holder identity of this manager's lease.
     identity: String,
-    /// The renewal that each lease told last.
+    /// The latest renewal time of each lease.
     renewals: HashMap<String, Timestamp>,
-    /// How often each object of each agent has been told of.
+    /// The stream position of each object on each agent.
     marks: HashMap<String, agents::Marks>,
-    /// What the Secrets of hosts hold, by their names.
+    /// The host keys, by Secret name.
     keys: HashMap<String, addax_proto::engine_v1::Keys>,
-    /// How often a call has failed in a row.
+    /// The number of consecutive failures of each call.
     failures: HashMap<(String, CallTarget), u32>,
 }
 
 impl Datastore {
-    /// An empty snapshot for the manager of a node.
+    /// Creates an empty cache for the manager of a node.
     pub fn new(this_node: ThisNode) -> Self {
         let state = State { observed: Observed { this_node, ..Observed::default() }, ..State::default() };
         Self {
@@ -96,23 +97,23 @@ impl Datastore {
         }
     }
 
-    /// Looks at the snapshot. Others wait meanwhile, so `look` is to be short.
+    /// Reads the cache. `look` runs under the mutex, so it must be short.
     pub fn read<R>(&self, look: impl FnOnce(&Observed) -> R) -> R {
         look(&self.lock().observed)
     }
 
     /// The kind's queue.
     pub fn queue(&self, kind: Kind) -> &Queue<Key> {
-        // Made for every kind in `new`.
+        // `new` creates a queue for every kind.
         &self.queues[&kind]
     }
 
-    /// Asks for passes.
+    /// Queues the keys for a reconcile.
     pub fn wake(&self, keys: impl IntoIterator<Item = Key>) {
         keys.into_iter().for_each(|key| self.queue(key.kind).add(key));
     }
 
-    /// Asks for a pass over everything.
+    /// Queues all objects for a reconcile.
     pub fn wake_everything(&self) {
         let keys = self.read(related::everything);
         self.wake(keys);

@@ -1,4 +1,4 @@
-//! Objects in the snapshot: what watches and answers tell, in the right order.
+//! Merges watch events and API responses into the cache in version order.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -12,22 +12,23 @@ use addax_plan::related;
 
 use super::{Datastore, State, Stored};
 
-/// Who tells of an object.
+/// The origin of an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
     /// The kind's watch, in the order of versions.
     Watch,
-    /// The answer of a call of our own, at any time.
+    /// The response to one of our own calls, which may arrive at any time.
     Answer,
 }
 
-/// The version as a number: versions of one kind are compared so (the API promises it since Kubernetes 1.35, and every
-/// server before that kept it). One that is no number counts as older than none and newer than none.
+/// Parses the resource version. Versions of one kind can be compared as numbers: the API guarantees this since
+/// Kubernetes 1.35, and earlier servers behave the same. A non-numeric version yields 0, which is treated as unordered.
 fn version(meta: &ObjectMeta) -> u64 {
     meta.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-/// The object without what no plan reads, which is most of its bytes. Patches name what changes, so nothing of it is lost.
+/// Strips the fields that no plan reads, which are most of the object's size. Patches contain only changes, so the
+/// stripped fields are not lost.
 fn slim<K: Stored>(mut object: K) -> Arc<K> {
     let meta = object.meta_mut();
     (meta.managed_fields, meta.annotations) = (None, None);
@@ -37,7 +38,7 @@ fn slim<K: Stored>(mut object: K) -> Arc<K> {
     if matches!(K::KIND, Kind::Engine | Kind::VolumeAttachment) {
         meta.owner_references = None;
     }
-    // Lists that were parsed have room to spare; those of a copy have none.
+    // Cloning drops the spare capacity that vectors have after parsing.
     Arc::new(object.clone())
 }
 
@@ -57,7 +58,7 @@ fn differs_only_in_checkpoints(old: &dyn Any, new: &dyn Any) -> bool {
 }
 
 impl Datastore {
-    /// The watch tells a new or changed object.
+    /// Applies a new or changed object from the watch.
     pub fn watched<K: Stored>(&self, object: K) {
         self.change::<K>(&object.name_any(), |state| {
             state.advance::<K>(version(object.meta()));
@@ -68,7 +69,7 @@ impl Datastore {
         });
     }
 
-    /// The watch tells that an object is gone.
+    /// Applies a deletion from the watch.
     pub fn watched_end(&self, kind: Kind, meta: &ObjectMeta) {
         super::with_kind!(kind, K => self.watched_end_of::<K>(meta));
     }
@@ -85,17 +86,16 @@ impl Datastore {
         });
     }
 
-    /// What a list keeps of an object until it is complete. One that is here already costs nothing, or each new list would double
-    /// the memory.
+    /// Returns the object to keep while a list is in progress. An unchanged object is shared with the cache, because
+    /// each list would otherwise double the memory use.
     pub fn for_list<K: Stored>(&self, object: K) -> Arc<K> {
         let here = K::table(&self.lock().observed).share(&object.name_any());
         let same = |here: &Arc<K>| here.meta().resource_version == object.meta().resource_version;
         here.filter(same).unwrap_or_else(|| slim(object))
     }
 
-    /// A list tells everything there is, but for what it leaves out: `unreadable` are the names of objects that exist
-    /// and cannot be read. Returns the names of objects that are here and not in the list, and may be newer than it:
-    /// ask for them one by one.
+    /// Applies a complete list. `unreadable` names the objects that exist but cannot be parsed. Returns the names of
+    /// cached objects that are missing from the list but may be newer than it. The caller must fetch them individually.
     pub fn listed<K: Stored>(&self, objects: Vec<Arc<K>>, unreadable: &BTreeSet<String>) -> Vec<String> {
         let told = objects.iter().map(|object| version(object.meta())).max().unwrap_or(0);
         let names: BTreeSet<String> = objects.iter().map(|object| object.name_any()).collect();
@@ -114,7 +114,7 @@ impl Datastore {
         }
         let mut doubtful = Vec::new();
         for name in missing {
-            // An object of our own making may be newer than the list, everything else was removed meanwhile.
+            // An object that we created may be newer than the list. Any other missing object was deleted.
             self.change::<K>(&name, |state| {
                 let newer = state.known::<K>(&name).is_some_and(|meta| version(meta) > position);
                 if newer {
@@ -128,7 +128,7 @@ impl Datastore {
         doubtful
     }
 
-    /// The API server answered a call with this object.
+    /// Applies an object that the API server returned in a response.
     pub fn answered<K: Stored>(&self, object: K) {
         let over = object.is_deleting() && object.finalizers().is_empty();
         let name = object.name_any();
@@ -138,7 +138,7 @@ impl Datastore {
         self.change::<K>(&name, |state| state.put(slim(object), Source::Answer));
     }
 
-    /// The API server answered that the object with this uid is gone.
+    /// Applies a response that shows that the object with this uid was deleted.
     pub fn answered_end<K: Stored>(&self, name: &str, uid: &str) {
         self.change::<K>(name, |state| {
             let removed = state.remove::<K>(name, Some(uid));
@@ -149,12 +149,12 @@ impl Datastore {
         });
     }
 
-    /// The uid of the object here.
+    /// The uid of the cached object.
     pub fn uid<K: Stored>(&self, name: &str) -> Option<String> {
         self.lock().known::<K>(name).and_then(|meta| meta.uid.clone())
     }
 
-    /// Makes a change and wakes whom it concerns.
+    /// Applies a change and queues the affected objects.
     fn change<K: Stored>(&self, name: &str, change: impl FnOnce(&mut State) -> bool) {
         let key = Key::new(K::KIND, name);
         let keys = {
@@ -216,7 +216,7 @@ impl State {
         same
     }
 
-    /// Calls that failed for an object that is gone tell nobody anything any more.
+    /// Clears the recorded call failures of a deleted object.
     fn forget_failures(&mut self, kind: Kind, name: &str, volume: &str) {
         let about = |target: &CallTarget| match (kind, target) {
             (Kind::Replica, CallTarget::Replica(replica) | CallTarget::Member(_, replica)) => replica == name,

@@ -1,7 +1,9 @@
-//! The shared watches: one per kind, one for leases. They feed the datastore and nothing else reads the API at rest.
+//! The shared watches: one per kind and one for leases. They feed the datastore, and are the only API reads in steady
+//! state.
 //!
-//! *When things fail.* A watch that has died without a word is found by the lease (see `lease`) and begun anew. The watcher lists and watches again with growing delays, for ever. An object that cannot be read
-//! (written by a newer version, say) is reported and left as it was here; the watch goes on.
+//! *Failures.* A watch that stalls silently is detected through the lease (see `lease`) and restarted. The watcher
+//! lists and watches again indefinitely with backoff. An object that cannot be parsed, for example because a newer
+//! version wrote it, is logged and keeps its cached state, and the watch continues.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -23,7 +25,7 @@ use super::{Datastore, Stored, with_kind};
 use crate::queue::delay;
 use addax_plan::model::action::Kind;
 
-/// Starts every watch. Each says once through the channel that its first list is in.
+/// Starts every watch. Each sends one message on the channel when its first list is complete.
 pub(crate) fn start(
     store: &Arc<Datastore>,
     client: &Client,
@@ -60,7 +62,7 @@ struct Watch<K: Stored> {
     listing: Listing<K>,
 }
 
-/// A list on its way.
+/// A list in progress.
 struct Listing<K> {
     objects: Vec<Arc<K>>,
     unreadable: BTreeSet<String>,
@@ -100,7 +102,7 @@ impl<K: Stored> Watch<K> {
                     self.read_back(&name).await;
                 }
                 if let Some(synced) = self.synced.take() {
-                    // The receiver goes once everybody has told.
+                    // The receiver is dropped once all watches have reported.
                     let _ = synced.try_send(());
                 }
             }
@@ -115,14 +117,14 @@ impl<K: Stored> Watch<K> {
         tracing::error!(kind = K::KIND.as_str(), name, error = invalid.error, "the object cannot be read");
     }
 
-    /// Asks for an object until the server says what became of it.
+    /// Fetches an object, retrying until the server returns it or reports that it does not exist.
     async fn read_back(&self, name: &str) {
         for failures in 0.. {
             let uid = self.store.uid::<K>(name).unwrap_or_default();
             match self.api.get_opt(name).await {
                 Ok(Some(object)) => return self.store.answered(object),
                 Ok(None) => return self.store.answered_end::<K>(name, &uid),
-                Err(error) => tracing::warn!(kind = K::KIND.as_str(), name, %error, "the object cannot be asked for"),
+                Err(error) => tracing::warn!(kind = K::KIND.as_str(), name, %error, "cannot get the object; retrying"),
             }
             tokio::time::sleep(delay(failures)).await;
         }
@@ -153,7 +155,7 @@ async fn watch_leases(store: Arc<Datastore>, api: Api<Lease>, synced: mpsc::Send
     }
 }
 
-/// The next event; `None` when the watch is to begin anew.
+/// The next event; `None` if the watch must be restarted.
 pub(super) async fn next<E>(store: &Datastore, events: &mut (impl Stream<Item = E> + Unpin)) -> Option<E> {
     tokio::select! {
         event = events.next() => event,
@@ -164,8 +166,8 @@ pub(super) async fn next<E>(store: &Datastore, events: &mut (impl Stream<Item = 
 pub(super) fn report(store: &Datastore, kind: &'static str, error: &Error) {
     store.counters.interrupted(kind);
     match error {
-        // The server ends watches now and then: this is how it goes.
-        Error::WatchError(status) if status.code == 410 => tracing::debug!(kind, "the watch begins anew"),
-        _ => tracing::warn!(kind, %error, "the watch is interrupted"),
+        // The server routinely expires watches.
+        Error::WatchError(status) if status.code == 410 => tracing::debug!(kind, "the watch expired; restarting it"),
+        _ => tracing::warn!(kind, %error, "the watch was interrupted"),
     }
 }

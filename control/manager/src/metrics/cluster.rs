@@ -1,4 +1,4 @@
-//! The state of objects as numbers, looked at when somebody asks.
+//! Metrics of the objects' state, computed at scrape time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -50,7 +50,7 @@ impl Samples {
     }
 }
 
-/// What is to be told of the objects that this node owns.
+/// The samples of the objects that this node owns.
 pub(super) fn samples(observed: &Observed) -> Samples {
     let mut samples = Samples::default();
     let me = observed.this_node.name.as_str();

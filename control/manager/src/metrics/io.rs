@@ -1,4 +1,4 @@
-//! What the engines of this node have counted, as it was asked of the agent for one question.
+//! The I/O statistics of this node's engines, fetched from the agent for one scrape.
 
 use std::fmt;
 

@@ -1,10 +1,10 @@
-//! Metrics for Prometheus: what this manager does, and how the objects are that its node owns.
+//! Prometheus metrics of this manager and of the objects that its node owns.
 //!
-//! *Invariants.* Every object has one owner, so the sum over all managers counts each once, and nothing is lost while
-//! ownership moves for longer than a lease. [`METRICS`] names all there are; the page of the documentation is made from
-//! it. At rest nothing is counted or computed: the state of objects is looked at when somebody asks.
+//! *Invariants.* Every object has one owner, so a sum over all managers counts each object once. While ownership moves,
+//! an object is missing for at most one lease duration. [`METRICS`] lists every metric, and the documentation page is
+//! generated from it. The state of objects is computed only at scrape time.
 //!
-//! *When things fail.* An address that cannot be had is tried again ([`serve`]); the manager does its work without.
+//! *Failures.* If the address cannot be bound, [`serve`] retries, and the manager keeps working without metrics.
 
 mod cluster;
 mod io;
@@ -23,10 +23,10 @@ pub(crate) use serve::serve;
 
 use crate::queue::Outcome;
 
-/// What all names begin with.
+/// The prefix of all metric names.
 const PREFIX: &str = "addax";
 
-/// A metric that exists.
+/// The description of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetricInfo {
     /// Its name without the prefix, and for counters without `_total`.
@@ -35,7 +35,7 @@ pub struct MetricInfo {
     pub type_: &'static str,
     /// Its labels.
     pub labels: &'static str,
-    /// What it says.
+    /// Its help text.
     pub help: &'static str,
 }
 
@@ -47,32 +47,32 @@ const RECONCILE_SECONDS: &str = "reconcile_seconds";
 const RECONCILES: &str = "reconciles";
 const WATCH_INTERRUPTIONS: &str = "watch_interruptions";
 
-/// Every metric, in the order of the page.
+/// Every metric, in the order of the documentation page.
 pub const METRICS: &[MetricInfo] = &[
     metric(
         "volume_robustness",
         "gauge",
         "volume, robustness",
-        "1 for what the volume is: healthy, degraded, faulted or unknown",
+        "1 for the current robustness of the volume: healthy, degraded, faulted or unknown",
     ),
-    metric("volume_attached", "gauge", "volume", "1 while hosts can connect"),
-    metric("volume_size_bytes", "gauge", "volume", "size as hosts see it"),
+    metric("volume_attached", "gauge", "volume", "1 while the volume is attached for hosts"),
+    metric("volume_size_bytes", "gauge", "volume", "size of the volume as seen by hosts"),
     metric("volume_used_bytes", "gauge", "volume", "space that one replica occupies, including snapshots"),
-    metric("volume_replicas_in_sync", "gauge", "volume", "copies that have every acknowledged write"),
-    metric("volume_replicas_desired", "gauge", "volume", "copies that it should have"),
-    metric("volume_recovery_hold", "gauge", "volume", "1 while its record is in doubt, so that nothing is opened"),
-    metric("volume_snapshots", "gauge", "volume", "snapshots that were taken and can be used"),
+    metric("volume_replicas_in_sync", "gauge", "volume", "number of in-sync replicas"),
+    metric("volume_replicas_desired", "gauge", "volume", "requested number of replicas"),
+    metric("volume_recovery_hold", "gauge", "volume", "1 while the volume is on recovery hold and cannot be opened"),
+    metric("volume_snapshots", "gauge", "volume", "number of ready snapshots"),
     metric(
         "volume_snapshots_bytes",
         "gauge",
         "volume",
-        "what its snapshots alone hold, on the copy where that is most",
+        "space that the snapshots exclusively occupy, on the replica where it is largest",
     ),
     metric(
         "volume_io_seconds",
         "histogram",
         "volume, op",
-        "how long reads and writes take in the engine; the rate of its sum is the mean queue depth",
+        "latency of reads and writes in the engine; the rate of its sum is the mean queue depth",
     ),
     metric("volume_io_bytes", "counter", "volume, op", "bytes read and written"),
     metric("volume_io_errors", "counter", "volume", "commands that failed"),
@@ -80,34 +80,34 @@ pub const METRICS: &[MetricInfo] = &[
         "replica_io_seconds",
         "histogram",
         "volume, replica, op",
-        "how long reads and writes take as the engine sees a copy; the rate of its sum is the mean queue depth",
+        "latency of reads and writes from the engine to a replica; the rate of its sum is the mean queue depth",
     ),
     metric("replica_io_bytes", "counter", "volume, replica, op", "bytes read and written"),
     metric("replica_io_errors", "counter", "volume, replica", "commands that failed"),
-    metric("rebuild_copied_bytes", "gauge", "volume, replica", "bytes that a rebuild has dealt with"),
-    metric("rebuild_total_bytes", "gauge", "volume, replica", "bytes that it has to deal with"),
+    metric("rebuild_copied_bytes", "gauge", "volume, replica", "bytes that the rebuild has processed"),
+    metric("rebuild_total_bytes", "gauge", "volume, replica", "total bytes that the rebuild has to process"),
     metric("recurring_job_failed", "gauge", "job, volume", "1 when the latest run has failed on the volume"),
     metric(
         "recurring_job_last_run_timestamp_seconds",
         "gauge",
         "job",
-        "when the latest run was due, in seconds since 1970",
+        "scheduled time of the latest run, in seconds since the Unix epoch",
     ),
-    metric("node_ready", "gauge", "node", "1 while its manager and its agent answer"),
+    metric("node_ready", "gauge", "node", "1 while the manager and the agent of the node respond"),
     metric("disk_ready", "gauge", "node, disk", "1 while the disk can be used"),
     metric("disk_snapshots_bytes", "gauge", "node, disk", "space that snapshots occupy"),
     metric("disk_capacity_bytes", "gauge", "node, disk", "size of the disk"),
     metric("disk_available_bytes", "gauge", "node, disk", "free space of the disk"),
-    metric("disk_scheduled_bytes", "gauge", "node, disk", "what is promised to copies"),
-    metric("objects", "gauge", "kind", "objects that the manager sees, whoever owns them"),
-    metric("queue_ready", "gauge", "kind", "objects that wait for a pass"),
-    metric("queue_delayed", "gauge", "kind", "objects that are to be looked at again at some time"),
-    metric(RECONCILE_SECONDS, "histogram", "kind", "how long passes take"),
+    metric("disk_scheduled_bytes", "gauge", "node, disk", "space scheduled for replicas"),
+    metric("objects", "gauge", "kind", "objects in the cache of the manager, regardless of their owner"),
+    metric("queue_ready", "gauge", "kind", "objects that are ready for a reconcile"),
+    metric("queue_delayed", "gauge", "kind", "objects that are scheduled for a later reconcile"),
+    metric(RECONCILE_SECONDS, "histogram", "kind", "duration of reconciles"),
     metric(
         RECONCILES,
         "counter",
         "kind, outcome",
-        "passes that ended: done, conflict (repeated at once), failed (repeated later)",
+        "finished reconciles by outcome: done, conflict (retried immediately) or failed (retried with backoff)",
     ),
     metric(WATCH_INTERRUPTIONS, "counter", "kind", "watches of the API server that were interrupted"),
 ];
@@ -116,33 +116,35 @@ fn help(name: &str) -> &'static str {
     METRICS.iter().find(|info| info.name == name).map_or("", |info| info.help)
 }
 
-/// The page of the documentation that lists all metrics.
+/// Generates the documentation page that lists all metrics.
 pub fn reference() -> String {
     let mut page = String::from(
-        "# Metrics\n\n\
-         Each manager serves its metrics for Prometheus under `/metrics`. In a local cluster that is port 9808 of the \
-         node's address\n(`metricsPort` in `cluster.json`); `addax manager --metrics IP:PORT` gives another one, `--metrics \
-         off` none. There is neither\nTLS nor a password: keep it on an address that only the monitoring reaches.\n\n\
-         ```\ncurl http://127.0.0.1:9808/metrics\n```\n\n\
-         A manager tells of the objects that its node owns, so ask all of them; each object is told of once.\n\
-         `sum by (robustness) (addax_volume_robustness)` counts volumes.\n\n\
-         | Metric | Type | Labels | |\n|---|---|---|---|\n",
+        "# Metrics\n\nEach manager serves Prometheus metrics at `/metrics`. In a local cluster it listens \
+         on port 9808 of the node's address\n(`metricsPort` in `cluster.json`). Use `addax manager \
+         --metrics IP:PORT` to change the address, or `--metrics off` to disable\nmetrics. The endpoint has \
+         no authentication and uses plain HTTP unless a certificate is configured, so bind it to an \
+         address that\nonly your monitoring system can reach.\n\n```\ncurl \
+         http://127.0.0.1:9808/metrics\n```\n\nA manager reports only the objects that its node owns, so \
+         scrape all managers. Each object is reported once.\nFor example, `sum by (robustness) \
+         (addax_volume_robustness)` counts volumes.\n\n| Metric | Type | Labels | Description \
+         |\n|---|---|---|---|\n",
     );
     for info in METRICS {
         let end = if info.type_ == "counter" { "_total" } else { "" };
         page += &format!("| `{PREFIX}_{}{end}` | {} | {} | {} |\n", info.name, info.type_, info.labels, info.help);
     }
-    page += "\nAlerts that rest on these are in `deploy/monitoring/alerts.yaml`, a Grafana dashboard beside them. `addax top` shows \
-        the I/O of\nvolumes in a terminal. Counters of I/O begin anew with every engine; a stock data plane has none.\n\n\
-        With `OTEL_EXPORTER_OTLP_ENDPOINT` set (gRPC), a manager sends a trace of each pass to that OpenTelemetry \
-        collector.\n`ADDAX_LOG_FORMAT=json` makes logs JSON; the lines of a pass share its `id`.\n\n\
-             This page is made from the program\'s own table: `ADDAX_RECORD=1 cargo test -p addax-manager metrics`.\n";
+    page += "\nAlerts based on these metrics are in `deploy/monitoring/alerts.yaml`, and a Grafana dashboard is in \
+     the same directory.\n`addax top` shows the I/O of volumes in a terminal. I/O counters reset when an \
+     engine restarts, and upstream SPDK provides none.\n\nIf `OTEL_EXPORTER_OTLP_ENDPOINT` is set (gRPC), a \
+     manager sends a trace of each reconcile to that OpenTelemetry collector.\n`ADDAX_LOG_FORMAT=json` \
+     switches logs to JSON. The log lines of one reconcile share its `id`.\n\nThis page is generated from \
+     the source code: `ADDAX_RECORD=1 cargo test -p addax-manager metrics`.\n";
     page
 }
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
-/// What is counted as it happens.
+/// Metrics that are updated as events occur.
 #[derive(Debug)]
 pub(crate) struct Counters {
     seconds: Family<Labels<1>, Histogram>,
@@ -152,7 +154,7 @@ pub(crate) struct Counters {
 
 impl Default for Counters {
     fn default() -> Self {
-        // From half a millisecond to the half minute after which an agent's call is given up.
+        // The buckets range from half a millisecond to about half a minute.
         let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.0005, 4.0, 9));
         Self {
             seconds: Family::new_with_constructor(histogram),
@@ -163,7 +165,7 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// A pass has ended.
+    /// Records a finished reconcile.
     pub(crate) fn passed(&self, kind: Kind, outcome: &Outcome, took: Duration) {
         let outcome = match outcome {
             Outcome::Done(_) => "done",

@@ -1,4 +1,4 @@
-//! `/metrics` over HTTP, and `/io`: the counters of I/O as JSON, for `addax top`.
+//! Serves `/metrics` over HTTP, and the I/O counters as JSON at `/io` for `addax top`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,12 +24,12 @@ use super::io::Io;
 use crate::agents::Agents;
 use crate::datastore::Datastore;
 
-/// Wait before an address that cannot be had is tried again.
+/// Delay before binding the address is retried.
 const RETRY: Duration = Duration::from_secs(30);
-/// The form of the text.
+/// The content type of `/metrics`.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Everything there is to tell, gathered anew for each question.
+/// Builds the registry of all metrics for one scrape.
 pub(super) fn registry(store: &Arc<Datastore>, io: pb::GetIoStatsResponse) -> Registry {
     let mut registry = Registry::with_prefix(PREFIX);
     store.counters.register(&mut registry);
@@ -69,7 +69,7 @@ pub(crate) async fn serve(store: Arc<Datastore>, agents: Arc<Agents>, config: Me
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => {
-                tracing::info!(%address, "metrics are served");
+                tracing::info!(%address, "serving metrics");
                 return serve_anonymous(listener, router, || config.acceptor()).await;
             }
             Err(error) => tracing::warn!(%address, %error, "cannot listen for metrics requests; retrying"),
@@ -86,7 +86,7 @@ async fn io(State((store, agents)): Sources) -> Result<Json<pb::GetIoStatsRespon
 }
 
 async fn text(sources: Sources) -> Response {
-    // That the agent does not answer is what the other metrics tell.
+    // Ignore an unresponsive agent, which the other metrics report.
     let registry = &registry(&sources.0.0, io(sources.clone()).await.unwrap_or_default().0);
     let mut text = String::new();
     match encode(&mut text, registry) {

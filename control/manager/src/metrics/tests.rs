@@ -1,4 +1,4 @@
-//! That the table, the page, the alerts and what is served agree.
+//! Tests that the metrics table, the documentation page, the alerts and the served metrics agree.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +18,7 @@ fn owned<S: Default>(status: &mut Option<S>, own: impl FnOnce(&mut S)) {
     own(status.get_or_insert_default());
 }
 
-/// A snapshot in which there is something to say by every metric but those of rebuilds.
+/// A cache that yields a sample of every metric except the rebuild metrics.
 fn store() -> Arc<Datastore> {
     let store = Arc::new(Datastore::new(ThisNode { name: "n1".to_owned(), ..ThisNode::default() }));
     let mut volume = Volume::new("data", VolumeSpec::with_size(1 << 20));

@@ -49,7 +49,7 @@ pub enum Role {
     Stale,
     /// It belongs to a lineage that a recovery or a forced open has ended, and will be quarantined.
     Superseded,
-    /// No replica has a description that tells.
+    /// No replica has a description from which the role can be determined.
     Unknown,
 }
 

@@ -28,7 +28,7 @@ fn run(seen: &mut Observed) -> Vec<AgentCall> {
     seen.settle().into_iter().map(|(_, call)| call).filter(|call| !matches!(call, AgentCall::PutDisk { .. })).collect()
 }
 
-/// Three nodes with one replica each, promoted to `epoch`, and the snapshot `s` on all of them.
+/// Three nodes with one replica each, activated at `epoch`, and the snapshot `s` on all of them.
 fn cluster(epoch: u64) -> Observed {
     let spec = |spec: &mut VolumeSpec| {
         (spec.checksums, spec.write_through, spec.allowed_hosts) = (true, true, vec!["h".into()])

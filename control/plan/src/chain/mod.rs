@@ -1,13 +1,15 @@
-//! Snapshots that a replica gets from others: those that it missed, and the one that its data is to begin as.
+//! Copies snapshots between replicas: snapshots that a replica missed, and the source snapshot of a full clone.
 //!
-//! *Rules.* A replica that was away, or was made later, lacks snapshots of its volume. It gets them once it is in sync and nothing
-//! is being rebuilt, the oldest first and one at a time, from replicas that have them. Redundancy comes first, and a
-//! snapshot is never made of what the replica serves: later writes cannot get into it (rule 19).
+//! *Rules.* A replica that was unavailable, or was created later, lacks some of its volume's snapshots. Once it is in
+//! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first. Redundancy takes
+//! priority. A missed snapshot is never created from the replica's head, so it cannot contain later writes (snapshots,
+//! rule 19).
 //!
-//! *Invariants.* Only a replica that certainly has a snapshot gives it, and nobody is asked for one whose object is being deleted:
-//! the object is read once more before the agent is asked.
+//! *Invariants.* Only a replica that is confirmed to hold a snapshot is used as a source. A snapshot that is being
+//! deleted is never copied: the object is read again before the agent is called.
 //!
-//! *When things fail.* The agent goes through all holders by itself and then tells that it copies no more; it is asked again.
+//! *Failures.* The agent tries all holders and then reports that the copy has stopped. The plan then requests the copy
+//! again.
 
 use addax_api::volume::VolumeConfig;
 use addax_api::{InstanceState, Replica, ResourceExt, Snapshot, SnapshotStatus, Volume};
@@ -17,7 +19,7 @@ use crate::model::action::{Action, AgentCall, CallTarget, SnapshotCopying};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::{health, source};
 
-/// What a replica is to be told to get now, by what its agent tells of it.
+/// Plans the next snapshot copy for a replica, based on the state that its agent reports.
 pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, now: Timestamp) -> Vec<Action> {
     let name = replica.name_any();
     let Some(seen) = agent.replicas.get(&name).filter(|seen| seen.copying.is_none()) else { return Vec::new() };
@@ -42,13 +44,13 @@ pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, no
     vec![Action::Confirm { object: snapshot.reference() }, Action::Agent { node, call: AgentCall::CopySnapshot(copy) }]
 }
 
-/// The snapshots that can be had.
+/// Returns the snapshot and its status if the snapshot can be copied.
 fn usable(snapshot: &Snapshot) -> Option<(&Snapshot, &SnapshotStatus)> {
     let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready)?;
     (!snapshot.is_deleting()).then_some((snapshot, status))
 }
 
-/// The snapshot of another volume as which the replica's data is to begin, until it does.
+/// Returns the source snapshot of a full clone until the replica has been initialized from it.
 fn begins_as<'a>(observed: &'a Observed, replica: &Replica) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
     let wanted =
         Some(replica.spec.full_clone_of.as_str()).filter(|uuid| !uuid.is_empty() && !source::is_made(replica))?;
@@ -74,13 +76,13 @@ fn missed<'a>(
     observed.snapshots.of_volume(volume).filter_map(usable).filter(lacks).min_by_key(|(_, status)| status.tree_version)
 }
 
-/// The record of a volume whose copies are as it says, and stay so for now.
+/// Returns the membership record, unless the volume is being reverted or deleted.
 fn serving(volume: &Volume) -> Option<&VolumeConfig> {
     let status = volume.status.as_ref().filter(|status| status.reverting().is_none())?;
     status.config.as_ref().filter(|_| !volume.is_deleting())
 }
 
-/// Who can give the snapshot, and a base that they and the replica have.
+/// Returns a base snapshot that the replica shares with the sources (empty if none), and the sources.
 fn sources(observed: &Observed, replica: &Replica, status: &SnapshotStatus) -> Option<(String, Vec<(String, String)>)> {
     let own = replica.name_any();
     let address = |name: &String| {

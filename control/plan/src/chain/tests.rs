@@ -1,7 +1,8 @@
 use super::*;
 use crate::testing::builders::{agent, at, engine, failure, node, observed, replica, snapshot, volume};
 
-/// Volume `v` with copies a, b, c on n1, n2, n3. `s1` is on all of them, `s2` on a and b, and `s3`, its child, on a alone.
+/// Volume `v` with replicas a, b, c on n1, n2, n3. `s1` is on all of them, `s2` on a and b, and its child `s3` only on
+/// a.
 fn seen() -> Observed {
     let of = |name: &str, version: u64, parent: &'static str, replicas: &[&str]| {
         let all_seen = move |status: &mut SnapshotStatus| {
@@ -31,7 +32,7 @@ fn actions(seen: &Observed, name: &str) -> Vec<Action> {
     next(seen, replica, &seen.agents[&replica.spec.node_id], at(0))
 }
 
-/// What it is told to get: the snapshot, the base, who gives it.
+/// The copy that is requested of the replica: the snapshot, the base and the sources.
 fn asked(seen: &Observed, name: &str) -> Option<(String, String, Vec<String>)> {
     match &actions(seen, name)[..] {
         [] => None,
@@ -54,7 +55,7 @@ fn a_replica_gets_what_it_missed_from_the_oldest_on_and_on_top_of_what_all_have(
     assert_eq!(asked(&seen, "a"), None, "it has all");
     assert_eq!(asked(&seen, "b"), copy("uuid-3", "uuid-2", &["a"]));
     assert_eq!(asked(&seen, "c"), copy("uuid-2", "uuid-1", &["a", "b"]));
-    // It has told that it has it, and the object does not say so yet: its base does not count before that.
+    // The agent has reported the snapshot, but it cannot serve as a base until the Snapshot object lists the replica.
     seen.agents.get_mut("n3").unwrap().replicas.get_mut("c").unwrap().copied.insert("uuid-2".to_owned());
     assert_eq!(asked(&seen, "c"), copy("uuid-3", "", &["a"]));
     let progress = addax_api::replica::SnapshotProgress { snapshot: "uuid-3".to_owned(), ..Default::default() };

@@ -1,16 +1,16 @@
-//! What a plan asks for, as plain data. The manager carries it out.
+//! The actions that a plan requests, as plain data. The manager executes them.
 //!
-//! *Contract with whoever carries it out.*
-//! - The actions of one plan are a sequence: they are done in order, and the first that fails ends the pass. Some rely
-//!   on it: data is deleted before the finalizer goes, a status is patched before the event that tells of it.
-//! - A pass that ended early is repeated: at once after a conflict (409), which only says that the snapshot was old;
-//!   with a growing delay after anything else. Nothing is ever dropped: plans look at levels, not at edges, and ask
-//!   again for what is still missing.
-//! - Several actions of one pass may write the same object: each after the first goes by the version that the one before
-//!   it returned, not by the one in its reference.
-//! - The next plan for an object must not run on a snapshot older than the last pass's own writes (read your writes):
-//!   the manager puts the objects that the API server and the agents return into the snapshot itself.
-//! - At rest a plan is empty, or holds nothing but a [`Action::RequeueAt`].
+//! *Contract with the executor.*
+//! - The actions of a plan are executed in order, and the first failure ends the reconcile. Plans rely on this: data is
+//!   deleted before the finalizer is removed, and a status is patched before the event that reports it.
+//! - A reconcile that ended early is retried: immediately after a conflict (409), which only means that the cache was
+//!   stale, and with exponential backoff after any other error. No work is lost: plans are level-triggered and request
+//!   whatever is still missing.
+//! - Several actions of one reconcile may write the same object. Each later write uses the version that the previous
+//!   write returned, not the version in its own reference.
+//! - The next plan for an object must see the writes of the previous reconcile (read-your-writes). The manager
+//!   therefore puts the objects that the API server and the agents return directly into its cache.
+//! - In steady state a plan is empty, or contains only an [`Action::RequeueAt`].
 
 use addax_api::ResourceExt;
 use addax_api::access::{AccessPolicy, Frontend};
@@ -26,7 +26,7 @@ use serde_json::Value;
 use crate::model::kubernetes::Write;
 use crate::model::observed::DiskWish;
 
-/// The kinds that plans are made for.
+/// The kinds of objects that are reconciled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// See [`Volume`].
@@ -108,7 +108,7 @@ macro_rules! with_kind {
     };
 }
 
-/// Names an object that a plan is made for. It need not exist (yet).
+/// Identifies an object to reconcile. The object does not have to exist.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// The kind.
@@ -118,13 +118,13 @@ pub struct Key {
 }
 
 impl Key {
-    /// Names an object.
+    /// Creates the key of an object.
     pub fn new(kind: Kind, name: &str) -> Self {
         Self { kind, name: name.to_owned() }
     }
 }
 
-/// An object exactly as the plan saw it: a write to it holds only for that version.
+/// Reference to the version of an object that the plan observed. A write succeeds only against that version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectRef {
     /// The kind.
@@ -140,7 +140,7 @@ pub struct ObjectRef {
 /// An object to create. `metadata` holds name, namespace, labels, finalizers and owner references.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Object {
-    /// A volume that is adopted.
+    /// An adopted volume.
     Volume(Box<Volume>),
     /// A Volume's attachment.
     VolumeAttachment(VolumeAttachment),
@@ -154,14 +154,14 @@ pub enum Object {
     InstanceManager(InstanceManager),
     /// A setting.
     Setting(Setting),
-    /// The wish for a snapshot.
+    /// A snapshot request.
     Snapshot(Snapshot),
-    /// Data that no Replica speaks of.
+    /// Replica data that no Replica object refers to.
     Orphan(Orphan),
 }
 
 impl Object {
-    /// Names the object.
+    /// Returns the key of the object.
     pub fn key(&self) -> Key {
         match self {
             Object::Volume(o) => Key::new(Kind::Volume, &o.name_any()),
@@ -177,102 +177,102 @@ impl Object {
     }
 }
 
-/// One thing to do.
+/// One step of a plan.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Create an object. That it exists already is no error: the snapshot was old, and the pass is repeated.
+    /// Create an object. If it already exists, the cache was stale and the reconcile is retried.
     Create(Box<Object>),
-    /// Send a JSON merge patch for `metadata` and `spec`. The doer adds `metadata.resourceVersion` from the reference,
-    /// so that a concurrent change makes it fail with a conflict.
+    /// Send a JSON merge patch for `metadata` and `spec`. The executor adds `metadata.resourceVersion` from the
+    /// reference, so a concurrent change causes a conflict.
     PatchSpec {
-        /// What to patch.
+        /// The object to patch.
         object: ObjectRef,
         /// `{"metadata": {...}, "spec": {...}}`, either may be missing.
         patch: Value,
     },
     /// Send a JSON merge patch to the status subresource, under the same precondition.
     PatchStatus {
-        /// What to patch.
+        /// The object to patch.
         object: ObjectRef,
         /// `{"status": {...}}`.
         patch: Value,
     },
-    /// Delete an object, with its uid and resourceVersion as preconditions. That it is gone already is no error.
+    /// Delete an object, with its uid and resourceVersion as preconditions. Succeeds if the object no longer exists.
     Delete {
-        /// What to delete.
+        /// The object to delete.
         object: ObjectRef,
     },
-    /// Read the object from the API server itself, not from a cache, and end the pass as after a conflict if its
-    /// version is not the one of the reference. It stands before what cannot be taken back.
+    /// Read the object from the API server, bypassing the cache, and end the reconcile with a conflict if its version
+    /// differs from the reference. This action precedes irreversible steps.
     Confirm {
-        /// What must not have changed.
+        /// The object that must be unchanged.
         object: ObjectRef,
     },
     /// Call a node's agent.
     Agent {
         /// The node.
         node: String,
-        /// What to ask.
+        /// The request.
         call: AgentCall,
     },
-    /// Change one of Kubernetes' own objects.
+    /// Change a built-in Kubernetes object.
     Kubernetes(Write),
-    /// Ask a node's agent for the state of its data planes, and keep that as the node's part of a support bundle.
+    /// Fetch the state of a node's data planes from its agent and store it as that node's part of a support bundle.
     Collect {
         /// The SupportBundle.
         bundle: ObjectRef,
         /// The node.
         node: String,
     },
-    /// Tell people what happened. Failing to do so is no error.
+    /// Emit a Kubernetes event. A failure to emit it is ignored.
     Event {
-        /// What it is about.
+        /// The object that the event refers to.
         object: ObjectRef,
-        /// Whether somebody should worry.
+        /// Type of the event.
         severity: Severity,
         /// One CamelCase word for the cause.
         reason: String,
         /// One sentence.
         message: String,
     },
-    /// Make this plan again at that time, if nothing causes it earlier. The earliest of several counts.
+    /// Reconcile again at this time at the latest. If a plan has several, the earliest applies.
     RequeueAt(Timestamp),
 }
 
-/// How much an event matters.
+/// Type of a Kubernetes event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    /// Things go their way.
+    /// Normal operation.
     Normal,
-    /// Somebody may want to look.
+    /// A problem that may need an operator's attention.
     Warning,
 }
 
-/// A call of a node's agent. All are idempotent. Sizes are in bytes.
+/// A call to a node's agent. All calls are idempotent. Sizes are in bytes.
 ///
-/// The doer records a failed call in [`AgentView::failures`](crate::model::observed::AgentView::failures) under
-/// [`AgentCall::target`] and takes the record away when a later call for the same target succeeds; the plan asks again
-/// only when the record's `retry_at` has come.
+/// The executor records a failed call in [`AgentView::failures`](crate::observed::AgentView::failures) under
+/// [`AgentCall::target`], and clears the entry when a later call for the same target succeeds. The plan does not repeat
+/// the call before the entry's `retry_at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgentCall {
-    /// Declare a disk, or change what is wanted of it.
+    /// Register a disk, or update its desired configuration.
     PutDisk {
         /// The disk's name on the node.
         disk: String,
-        /// What is wanted.
+        /// Desired configuration of the disk.
         wish: DiskWish,
     },
-    /// Forget a disk; what it holds stays. The agent refuses while replicas are on it.
+    /// Unregister a disk and keep its contents. The agent rejects the call while the disk has replicas.
     RemoveDisk {
         /// The disk's name on the node.
         disk: String,
     },
-    /// Forget a disk together with the replicas on it, whose data stays.
+    /// Unregister a disk and its replicas, and keep their data.
     ReleaseDisk {
         /// The disk's name on the node.
         disk: String,
     },
-    /// Start a replica, or make one that runs larger.
+    /// Start a replica, or expand a running one.
     StartReplica {
         /// The replica.
         name: String,
@@ -280,12 +280,13 @@ pub enum AgentCall {
         volume: String,
         /// The disk's name on the node.
         disk: String,
-        /// What it is to have room for.
+        /// Required size of the replica.
         size_bytes: i64,
-        /// Whether to make the data if there is none. False once the replica may hold data: a copy that has vanished
-        /// must not come back as an empty one.
+        /// Whether to create the data if it does not exist. False once the replica may hold data, so that a lost
+        /// replica is not recreated empty.
         create: bool,
-        /// What the data begins as, on the same disk, or by a copy when no replica is named; `None` for empty.
+        /// Initial contents: a clone of a snapshot on the same disk or, if no replica is named, a full copy of a
+        /// snapshot. `None` creates an empty replica.
         source: Option<ReplicaSource>,
         /// The unmanaged lvol that becomes the data; empty for none.
         adopt_lvol: String,
@@ -297,21 +298,22 @@ pub enum AgentCall {
         /// The description as JSON.
         description: String,
     },
-    /// Stop a replica; its data stays.
+    /// Stop a replica and keep its data.
     StopReplica {
         /// The replica.
         name: String,
     },
-    /// Remove a replica's data. The plan has made sure that no record names it (consistency rule 22).
+    /// Delete a replica's data. The plan has verified that no membership record names the replica (deletion, rule 22).
     DeleteReplica {
         /// The replica.
         name: String,
         /// The disk's name on the node.
         disk: String,
-        /// The record that the replica must not know as much as; none when the volume itself goes, or an operator wants it.
+        /// The membership record that authorizes the deletion. The agent keeps the replica if its superblock is at
+        /// least as recent. `None` if the volume is being deleted or an operator requested the deletion.
         record: Option<Box<DeleteBy>>,
     },
-    /// Open a volume: epoch, promotes, mirror, frontend.
+    /// Open a volume: increment the epoch, fence the replicas, then start the mirror and the frontend.
     StartEngine {
         /// The volume.
         volume: String,
@@ -321,11 +323,11 @@ pub enum AgentCall {
         replicas: Vec<(String, ReplicaAddress)>,
         /// The hosts that may connect.
         allowed_hosts: Vec<String>,
-        /// On what terms; their keys are added on the way.
+        /// Access policy. The executor adds the hosts' keys.
         access_policy: AccessPolicy,
-        /// How they reach it.
+        /// The frontend through which hosts access the volume.
         frontend: Frontend,
-        /// Whether it offers them reservations.
+        /// Whether the volume supports reservations.
         reservations: bool,
         /// UUID of the namespace.
         uuid: String,
@@ -333,14 +335,14 @@ pub enum AgentCall {
         checksums: bool,
         /// Whether every write is durable before it is acknowledged.
         write_through: bool,
-        /// Whether replicas of other nodes are reached by TLS.
+        /// Whether connections to replicas on other nodes use TLS.
         encrypt_replica_traffic: bool,
         /// The number of replicas that the volume should have.
         replica_count: u32,
-        /// The image of a process of its own, empty for the installed program; `None` for the node's process.
+        /// Engine image of a dedicated process (empty for the installed binary). `None` uses the node's shared process.
         own_process: Option<String>,
     },
-    /// Close a volume in order.
+    /// Close a volume cleanly.
     StopEngine {
         /// The volume.
         volume: String,
@@ -351,10 +353,10 @@ pub enum AgentCall {
         volume: String,
         /// The replica.
         replica: String,
-        /// Where it is.
+        /// Address of the replica.
         address: ReplicaAddress,
     },
-    /// Take a replica out of the volume's record and let it go. Afterwards the engine lists it no more.
+    /// Remove a replica from the membership record and disconnect it. The engine no longer lists it afterwards.
     RemoveReplica {
         /// The volume.
         volume: String,
@@ -365,133 +367,136 @@ pub enum AgentCall {
     SetAllowedHosts {
         /// The volume.
         volume: String,
-        /// The hosts that may connect; nobody else may.
+        /// The only hosts that may connect.
         allowed_hosts: Vec<String>,
-        /// On what terms; their keys are added on the way.
+        /// Access policy. The executor adds the hosts' keys.
         access_policy: AccessPolicy,
     },
-    /// Set the number of replicas that the volume should have, which decides whether a full replica may leave (rule 27).
+    /// Set the volume's requested replica count, which determines whether a replica that is out of space may leave the
+    /// in-sync set (space, rule 27).
     SetReplicaCount {
         /// The volume.
         volume: String,
         /// The requested number.
         count: u32,
     },
-    /// Take a copy of a program as an image.
+    /// Store a copy of a binary as an engine image.
     PutImage {
         /// The image.
         name: String,
-        /// Where the program is on the node.
+        /// Path of the binary on the node.
         program: String,
         /// Its digest.
         sha256: String,
     },
-    /// Delete the copy of the image of this name.
+    /// Delete the node's copy of the named image.
     RemoveImage(String),
-    /// Replace the node's process by one of this image; empty for the installed program.
+    /// Switch the node's data-plane process to this image. An empty name selects the installed binary.
     UseImage(String),
-    /// Trim the mounted file systems of an open volume. The engine tells what came of it.
+    /// Trim the mounted file systems of an open volume. The result appears in the engine's status.
     TrimVolume {
         /// The volume.
         volume: String,
-        /// Names this time.
+        /// ID of this run.
         id: String,
     },
-    /// Limit what all rebuilds of the node's engines copy together.
+    /// Limit the combined rebuild bandwidth of the node's engines.
     SetRebuildLimit {
         /// 0 for no limit.
         bytes_per_second: u64,
     },
-    /// Put another record in the place of one that is gone, old, or names only copies that are lost.
+    /// Replace a membership record that is missing, is stale, or names only lost replicas.
     RecoverVolume(Recovery),
-    /// Take a snapshot of an open volume on all its replicas in sync. The record says what came of it.
+    /// Take a snapshot of an open volume on all in-sync replicas. The result appears in the membership record.
     CreateSnapshot {
         /// The volume.
         volume: String,
-        /// The object.
+        /// Name of the Snapshot object.
         snapshot: String,
-        /// Name of the attempt.
+        /// UUID of the attempt.
         uuid: String,
     },
-    /// Make an open volume larger, whose replicas in sync have the room. The record says what came of it.
+    /// Expand an open volume whose in-sync replicas have already been expanded. The result appears in the membership
+    /// record.
     ExpandVolume {
         /// The volume.
         volume: String,
         /// Its new size.
         size_bytes: i64,
     },
-    /// Compare all copies of an open volume with their checksums. The engine tells how far it is.
+    /// Verify all replicas of an open volume against their checksums. The engine reports the progress.
     VerifyVolume {
         /// The volume.
         volume: String,
-        /// Names this time.
+        /// ID of this run.
         id: String,
-        /// Where to begin.
+        /// Offset at which to start.
         position: i64,
-        /// Most bytes of the volume in a second; 0 for as fast as hosts hardly notice.
+        /// Rate limit in volume bytes per second. 0 runs as fast as possible with little effect on host I/O.
         bytes_per_second: i64,
     },
-    /// Revert an open volume that no host may use to a snapshot. The record says what came of it.
+    /// Revert an open volume to a snapshot while host access is denied. The result appears in the membership record.
     RevertVolume(Revert),
-    /// Have a replica get a snapshot from others. It tells how far it is.
+    /// Copy a snapshot to a replica from other replicas. The receiving replica reports the progress.
     CopySnapshot(SnapshotCopying),
-    /// Delete what a replica has of a snapshot; what others need of it goes to them.
+    /// Delete a snapshot from a replica. Data that its children need is merged into them.
     DeleteReplicaSnapshot {
         /// The replica.
         replica: String,
-        /// Name of the attempt.
+        /// UUID of the attempt.
         uuid: String,
     },
 }
 
-/// A snapshot that a replica is to get.
+/// Parameters for copying a snapshot to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotCopying {
     /// The replica.
     pub replica: String,
     /// UUID of the snapshot.
     pub snapshot: String,
-    /// UUID of one that all of them have, so that what differs is enough; empty for none.
+    /// UUID of a snapshot that the replica and all holders share, used as the base of a delta copy. Empty for a full
+    /// copy.
     pub base: String,
-    /// Size of the volume when it was taken.
+    /// Size of the volume when the snapshot was taken.
     pub size_bytes: i64,
-    /// The replicas that have it, each with its agent's address.
+    /// The replicas that hold the snapshot, each with its agent's address.
     pub holders: Vec<(String, String)>,
-    /// Whether it crosses the wire by TLS.
+    /// Whether the transfer uses TLS.
     pub encrypted: bool,
 }
 
-/// By which record a replica is removed.
+/// The membership record that authorizes the deletion of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteBy {
-    /// The record.
+    /// The membership record.
     pub record: VolumeConfig,
-    /// Lineages that are known to be before it.
+    /// Lineages that are known to precede the record's lineage.
     pub over: Vec<String>,
 }
 
-/// What is asked of an agent about a volume's record.
+/// A request to an agent to recover a volume's membership record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     /// The volume.
     pub volume: String,
-    /// Of the request; carried out once.
+    /// ID of the request. Each request is executed once.
     pub id: String,
     /// Force or rebuild.
     pub action: RecoveryAction,
-    /// The copy that becomes the volume, with force.
+    /// The replica from which a forced open recovers the volume.
     pub replica: String,
-    /// All copies that are known, with where they are reached.
+    /// All known replicas, with their addresses.
     pub replicas: Vec<(String, Option<ReplicaAddress>)>,
-    /// Of these, those that are done without.
+    /// The replicas that are excluded as permanently lost.
     pub lost: Vec<String>,
     /// The in-sync replicas that were found rolled back (rule 24).
     pub rolled_back: Vec<String>,
-    /// Who asks.
+    /// The requester.
     pub requested_by: String,
-    /// Of the hold that ends by it.
+    /// Generation of the recovery hold that this request ends.
     pub generation: u32,
-    /// It is not begun later.
+    /// Deadline for starting the recovery.
     pub not_after: Option<Timestamp>,
 }
 
@@ -502,20 +507,20 @@ pub struct Revert {
     pub volume: String,
     /// UUID of the snapshot.
     pub snapshot: String,
-    /// Name of the attempt, and of what the volume holds then.
+    /// UUID of the attempt, which also identifies the new head.
     pub head: String,
     /// The replicas that have the snapshot.
     pub holders: Vec<String>,
 }
 
-/// What a call is about: failures are kept by it.
+/// The subject of an agent call. Failures are recorded per target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CallTarget {
     /// The node's limit on rebuilds.
     RebuildLimit,
     /// An image, by its name.
     Image(String),
-    /// Which image the node runs.
+    /// The image of the node's data-plane process.
     Program,
     /// A trim, by the volume's name.
     Trim(String),
@@ -529,24 +534,24 @@ pub enum CallTarget {
     Engine(String),
     /// A replica of a volume's engine: the volume's and the replica's name.
     Member(String, String),
-    /// A request about a volume's record: the volume's name and the request's.
+    /// A recovery request, by volume name and request ID.
     Recovery(String, String),
-    /// An attempt to take a snapshot: the object's name and the attempt's.
+    /// A snapshot attempt, by Snapshot name and attempt UUID.
     Snapshot(String, String),
-    /// An attempt to revert a volume: the volume's name and the attempt's.
+    /// A revert attempt, by volume name and attempt UUID.
     Revert(String, String),
-    /// A larger size of a volume: the volume's name and the bytes.
+    /// An expansion, by volume name and new size in bytes.
     Expansion(String, i64),
-    /// A time that a volume is verified: the volume's name and that time's.
+    /// A verification run, by volume name and run ID.
     Verify(String, String),
-    /// What a replica has of a snapshot: the replica's name and the attempt's.
+    /// A snapshot on a replica, by replica name and attempt UUID.
     ReplicaSnapshot(String, String),
-    /// A snapshot that a replica gets from others: the replica's name and the snapshot's UUID.
+    /// A snapshot copy, by the name of the receiving replica and the snapshot's UUID.
     SnapshotCopy(String, String),
 }
 
 impl AgentCall {
-    /// What the call is about.
+    /// Returns the subject of the call.
     pub fn target(&self) -> CallTarget {
         match self {
             AgentCall::PutDisk { disk, .. } | AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => {

@@ -1,7 +1,7 @@
-//! Hashes that every manager computes alike: for choosing successors and for making names.
+//! Deterministic hashes that all managers compute identically, used to choose successors and generate names.
 //!
-//! They spread, they do not protect. FNV-1a over the parts with a separator, then a finaliser, because FNV alone leaves
-//! the high bits of short inputs alike.
+//! They are not cryptographic. The algorithm is FNV-1a over the parts with a separator, followed by a finalizer,
+//! because FNV alone mixes the high bits of short inputs poorly.
 
 /// Hashes a sequence of strings; `["ab"]` and `["a", "b"]` differ.
 pub fn hash(parts: &[&str]) -> u64 {
@@ -16,7 +16,7 @@ pub fn hash(parts: &[&str]) -> u64 {
     state ^ (state >> 31)
 }
 
-/// A hash as so many lower-case letters and digits.
+/// Encodes a hash as `length` lower-case letters and digits.
 pub fn suffix(parts: &[&str], length: usize) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut rest = hash(parts);
@@ -28,7 +28,7 @@ pub fn suffix(parts: &[&str], length: usize) -> String {
     text
 }
 
-/// A UUID (version 8) made of the parts: the same whoever makes it, and nobody else's.
+/// Derives a deterministic version 8 UUID from the parts.
 pub fn uuid(parts: &[&str]) -> String {
     let half = |which: &str| hash(&[&[which], parts].concat());
     let (high, low) = (half("high"), half("low"));
@@ -38,7 +38,7 @@ pub fn uuid(parts: &[&str]) -> String {
     format!("{first:08x}-{second:04x}-{version:04x}-{variant:04x}-{last:012x}")
 }
 
-/// The member that all who know the same members choose for a key; when a member goes, only its keys move.
+/// Chooses a member for a key by rendezvous hashing. When a member is removed, only its keys move.
 pub fn rendezvous<'a>(members: impl Iterator<Item = &'a str>, key: &[&str]) -> Option<&'a str> {
     members.max_by_key(|member| {
         let mut parts = vec![*member];

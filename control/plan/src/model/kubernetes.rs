@@ -1,7 +1,8 @@
-//! Kubernetes' own objects: the little that plans need of them, and what is done to them.
+//! Built-in Kubernetes objects: the state that plans need, and the writes that they request.
 //!
-//! Of nodes, pods and budgets a manager sees only those of the nodes that it owns: its own, and those that it has taken over.
-//! What all managers need (cordon, zone) the owner writes into the Node's status. Without Kubernetes all of this is empty.
+//! A manager watches Nodes, pods and PodDisruptionBudgets only for the nodes that it owns: its own, and those that it
+//! has taken over. The owner copies what all managers need (cordon and zone) into the Node's status. Without
+//! Kubernetes, all of this state is empty.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,10 @@ use addax_api::{Node, Replica, ResourceExt, Volume};
 
 use super::observed::{Observed, Tabled};
 
-/// Pods that a volume's status names at most.
+/// Maximum number of pods in a Volume's status.
 const PODS_MAX: usize = 32;
 
-/// What is seen. `None` stands for what was not listed yet.
+/// The observed Kubernetes state. `None` means not listed yet.
 #[derive(Clone, Debug, Default)]
 pub struct Kubernetes {
     /// By the nodes' names.
@@ -22,32 +23,32 @@ pub struct Kubernetes {
     pub volumes: Option<BTreeMap<String, PersistentVolume>>,
     /// The entries of the settings' ConfigMap.
     pub settings: Option<BTreeMap<String, String>>,
-    /// The versions of the Secrets that hosts of this node's engines need, as far as they were listed; empty for one that is not
-    /// there. No plan sees a key.
+    /// Versions of the listed Secrets that the hosts of this node's engines need; empty for a missing Secret. Plans
+    /// never see key material.
     pub secrets: BTreeMap<String, String>,
 }
 
-/// What is seen of one node.
+/// The observed Kubernetes state of one node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeView {
-    /// Kubernetes' node of that name, if it has one.
+    /// The Kubernetes Node of that name, if it exists.
     pub node: Option<Option<KubeNode>>,
-    /// Whether the PodDisruptionBudget of its agent is there.
+    /// Whether the PodDisruptionBudget of its agent exists.
     pub has_budget: Option<bool>,
-    /// Its pods that have claims and have not ended, by uid.
+    /// Its pods that use PersistentVolumeClaims and have not terminated, by uid.
     pub pods: Option<BTreeMap<String, Pod>>,
 }
 
-/// A node of Kubernetes.
+/// A Kubernetes Node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KubeNode {
-    /// Whether its kubelet answers and is well.
+    /// Whether its kubelet reports it ready.
     pub ready: bool,
     /// Whether it is unschedulable.
     pub cordoned: bool,
     /// Its zone.
     pub zone: String,
-    /// `Some` when it has the out-of-service taint: whether a manager has put that there.
+    /// `Some` if it has the out-of-service taint. The value is whether a manager added the taint.
     pub out_of_service: Option<bool>,
 }
 
@@ -58,9 +59,9 @@ pub struct Pod {
     pub namespace: String,
     /// Its name.
     pub name: String,
-    /// The kind of its controller; empty when nobody would make it again.
+    /// The kind of its controller; empty if no controller would recreate it.
     pub controller: String,
-    /// Its claims, as `namespace/name`.
+    /// Its PersistentVolumeClaims, as `namespace/name`.
     pub claims: Vec<String>,
 }
 
@@ -69,34 +70,34 @@ pub struct Pod {
 pub struct PersistentVolume {
     /// Its name.
     pub name: String,
-    /// Its claim, as `namespace/name`; empty when it has none.
+    /// Its PersistentVolumeClaim, as `namespace/name`; empty if it has none.
     pub claim: String,
 }
 
-/// A change of Kubernetes' own objects. All can be repeated.
+/// A write to a built-in Kubernetes object. All writes are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Write {
-    /// Make or delete the budget that keeps a node's agent from being evicted.
+    /// Create or delete the PodDisruptionBudget that prevents the eviction of a node's agent.
     Budget {
         /// The node.
         node: String,
-        /// Of its Node object, with which the budget goes.
+        /// UID of the Node object that owns the PodDisruptionBudget.
         uid: String,
-        /// Whether it is to be there.
+        /// Whether the PodDisruptionBudget should exist.
         holds: bool,
     },
-    /// Put the out-of-service taint on a node, or take ours away.
+    /// Add the out-of-service taint to a node, or remove the one that a manager added.
     Taint {
         /// The node.
         node: String,
-        /// Whether it is to be there.
+        /// Whether the taint should be present.
         holds: bool,
     },
-    /// Delete a pod without waiting for its kubelet, and Kubernetes' attachments of its volumes.
+    /// Force-delete a pod without waiting for its kubelet, and delete the Kubernetes VolumeAttachments of its volumes.
     DeletePod {
         /// The node.
         node: String,
-        /// Of the pod: its successor may have the same name.
+        /// UID of the pod, because its replacement may have the same name.
         uid: String,
         /// The pod.
         pod: Pod,
@@ -111,7 +112,7 @@ impl Kubernetes {
         self.volumes.iter().flatten().filter(|(_, volume)| pod.claims.contains(&volume.claim)).map(|(name, _)| name)
     }
 
-    /// Who uses the volume. What is not seen yet stays as the status has it.
+    /// Returns the workload that uses the volume. Parts that have not been listed yet keep their value from the status.
     pub(crate) fn workload(&self, volume: &Volume) -> Option<Workload> {
         let known = || volume.status.as_ref()?.kubernetes.clone();
         let Some(volumes) = &self.volumes else { return known() };
@@ -129,7 +130,7 @@ impl Kubernetes {
     }
 }
 
-/// Whether the copy is to leave its node because that is cordoned.
+/// Whether the replica must be evicted because its node is cordoned.
 pub(crate) fn evicts(observed: &Observed, node: &Node, copy: &Replica) -> bool {
     let is_only =
         || observed.volumes.get(&copy.spec.volume_name).is_some_and(|volume| volume.spec.number_of_replicas == 1);

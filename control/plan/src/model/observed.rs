@@ -1,14 +1,14 @@
-//! What plans look at: a snapshot of the API's objects, of the nodes' leases, and of what agents have told.
+//! The input of plans: the cached API objects, the nodes' leases, and the state that agents report.
 //!
-//! *Who keeps it.* The manager holds one [`Observed`], puts every watch event and every answer of its own writes in,
-//! and lends it to plans. Nothing here does I/O, and nothing is derived from a clock: times are handed in.
+//! *Ownership.* The manager holds one [`Observed`], updates it with every watch event and with the response to each of
+//! its own writes, and lends it to plans. This module does no I/O and reads no clock: callers pass the time.
 //!
-//! *Invariants.* The indexes of a [`Table`] agree with its objects (they are kept by [`Table::put`] and
-//! [`Table::remove`] alone). A node's agent is here only while this manager holds a stream to it: it does so for every
-//! InstanceManager object that it owns.
+//! *Invariants.* The indexes of a [`Table`] are consistent with its objects, because only [`Table::put`] and
+//! [`Table::remove`] change them. A node's agent is present only while this manager holds a stream to it, which it does
+//! for every InstanceManager object that it owns.
 //!
-//! *When things fail.* What is not known is absent, never guessed: without a connected agent a replica is `unknown`,
-//! not `stopped`; without a lease a node is dead.
+//! *Failures.* Unknown state is absent, never guessed: without a connected agent a replica is `unknown` rather than
+//! `stopped`, and a node without a lease is dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,10 +31,10 @@ use jiff::{SignedDuration, Timestamp};
 use crate::model::action::{Action, AgentCall, CallTarget, Kind, ObjectRef};
 use crate::model::kubernetes::Kubernetes;
 
-/// Everything that plans look at.
+/// The observed state from which plans are computed.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// The node whose manager this is, and what it knows of itself.
+    /// This manager's own node.
     pub this_node: ThisNode,
     /// Volumes.
     pub volumes: Table<Volume>,
@@ -60,15 +60,15 @@ pub struct Observed {
     pub engine_images: Table<EngineImage>,
     /// Support bundles.
     pub support_bundles: Table<SupportBundle>,
-    /// What is needed of Kubernetes' own objects.
+    /// The relevant state of built-in Kubernetes objects.
     pub kubernetes: Kubernetes,
     /// The nodes' leases, by the nodes' names.
     pub leases: BTreeMap<String, NodeLease>,
-    /// What agents have told, by the nodes' names.
+    /// The state that each agent reports, by node name.
     pub agents: BTreeMap<String, AgentView>,
 }
 
-/// What a manager knows of its own node without asking.
+/// The local configuration of a manager's own node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThisNode {
     /// The node's name.
@@ -77,16 +77,17 @@ pub struct ThisNode {
     pub agent_address: String,
     /// `ip:port` of this manager's metrics; empty when it serves none.
     pub metrics_address: String,
-    /// The disk that the Node object gets when it is made; none if the administrator adds disks.
+    /// The disk that a newly created Node object gets; `None` if the administrator adds disks.
     pub default_disk: Option<(String, DiskSpec)>,
 }
 
-/// A node's sign of life.
+/// A node's liveness lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeLease {
-    /// When this manager saw the last renewal, by its own clock: clocks that differ cannot make a node look dead that renews.
+    /// When this manager saw the last renewal, by its own clock, so that clock skew cannot make a live node appear
+    /// dead.
     pub renewed_at: Timestamp,
-    /// How long a renewal holds.
+    /// How long a renewal is valid.
     pub duration: SignedDuration,
 }
 
@@ -97,11 +98,11 @@ impl NodeLease {
     }
 }
 
-/// What an agent has told by its event stream.
+/// The state that an agent reports through its event stream.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AgentView {
-    /// Whether the stream is open and has told everything that was there at its opening (`synced`). The rest of the
-    /// view is worth nothing without it.
+    /// Whether the stream is open and has delivered its initial state (`synced`). The other fields are not valid
+    /// otherwise.
     pub connected: bool,
     /// `ip:port` of the agent.
     pub address: String,
@@ -111,9 +112,9 @@ pub struct AgentView {
     pub data_plane_incarnation: String,
     /// Version of the agent's interface.
     pub api_version: u32,
-    /// Bytes per second that its rebuilds keep to; 0 for any.
+    /// Rebuild rate limit in bytes per second; 0 for no limit.
     pub rebuild_limit: u64,
-    /// Its version and its programs.
+    /// The agent's version and engine images.
     pub software: Software,
     /// Disks, by name.
     pub disks: BTreeMap<String, AgentDisk>,
@@ -121,12 +122,12 @@ pub struct AgentView {
     pub replicas: BTreeMap<String, AgentReplica>,
     /// Engines, by the volumes' names.
     pub engines: BTreeMap<String, AgentEngine>,
-    /// Calls that failed, by what they were about.
+    /// Failed calls, by target.
     pub failures: BTreeMap<CallTarget, CallFailure>,
 }
 
 impl AgentView {
-    /// The call, or the time for it when it has failed lately.
+    /// Returns the call or, if it is in backoff after a failure, a requeue at the retry time.
     pub(crate) fn ask(&self, node: &str, call: AgentCall, now: Timestamp) -> Action {
         match self.failures.get(&call.target()) {
             Some(failure) if now < failure.retry_at => Action::RequeueAt(failure.retry_at),
@@ -135,87 +136,87 @@ impl AgentView {
     }
 }
 
-/// What an agent is, and which data planes it can run.
+/// An agent's version and the data planes that it can run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Software {
     /// Version of the agent.
     pub version: String,
-    /// Of the node's process; `None` when the agent cannot replace that.
+    /// Image state of the node's data-plane process; `None` if the agent cannot replace that process.
     pub program: Option<Program>,
-    /// Digest and version of each image that it has, by name.
+    /// Digest and version of each deployed image, by name.
     pub images: BTreeMap<String, (String, String)>,
 }
 
-/// Which image a process is; an empty name stands for the installed program.
+/// The engine image state of a process. An empty name stands for the installed binary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Program {
-    /// The one that was asked for.
+    /// The requested image.
     pub wanted: String,
-    /// The one that runs, or ran last.
+    /// The image that is running, or ran last.
     pub running: String,
-    /// The last one that has stayed up.
+    /// The last image that ran stably.
     pub proven: String,
-    /// Why the wanted one was given up.
+    /// Why the requested image was abandoned.
     pub error: String,
 }
 
-/// A trim as an agent tells of it.
+/// A trim as reported by an agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentTrim {
-    /// Names that time.
+    /// ID of the run.
     pub id: String,
-    /// Whether the rest is known.
+    /// Whether the trim has finished, so that the other fields are valid.
     pub finished: bool,
     /// How many file systems were found mounted.
     pub file_systems: u32,
-    /// What they have given back.
+    /// Bytes that were trimmed.
     pub bytes: i64,
-    /// Why one could not.
+    /// Why a file system could not be trimmed.
     pub error: String,
 }
 
 /// A call that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallFailure {
-    /// What the agent said.
+    /// The agent's error message.
     pub message: String,
-    /// When to ask again; the manager lets the delay grow with every failure.
+    /// When to retry. The backoff grows with every failure.
     pub retry_at: Timestamp,
-    /// The agent says that what was asked can never be done, as it was asked.
+    /// The failure is permanent: the same request can never succeed.
     pub over: bool,
     /// The agent rejected the call because a disk has too little space.
     pub no_space: bool,
 }
 
-/// What is asked of an agent about a disk. Sizes are in bytes.
+/// The desired configuration of a disk, as sent to an agent. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskWish {
-    /// What it is on.
+    /// Type of the backing device.
     pub type_: DiskType,
     /// Path of the file or the block device.
     pub path: String,
-    /// Where the remote namespace is.
+    /// Address of the remote namespace.
     pub nvme: Option<RemoteNamespace>,
-    /// Size of a file that is to be made.
+    /// Size of the file, if it has to be created.
     pub size: i64,
     /// Whether an empty device may be formatted.
     pub create: bool,
-    /// Fingerprint of what may be destroyed.
+    /// Fingerprint of existing contents that may be erased.
     pub erase: String,
-    /// The lvstore that must be there; empty when none was ever seen.
+    /// UUID of the expected lvstore; empty if none was ever seen.
     pub uuid: String,
     /// Identity that the device must have.
     pub device: String,
-    /// Bytes that are set aside for others.
+    /// Bytes reserved for other uses.
     pub reserved: i64,
     /// Over-provisioning percentage by which the agent admits replicas and snapshots.
     pub over_provisioning: Option<u32>,
 }
 
-/// A disk as its agent sees it. Sizes are in bytes.
+/// A disk as reported by its agent. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentDisk {
-    /// What was last asked for.
+    /// The configuration that was last requested.
     pub wish: DiskWish,
     /// UUID of its lvstore; empty when none was ever seen.
     pub uuid: String,
@@ -223,19 +224,19 @@ pub struct AgentDisk {
     pub found_uuid: String,
     /// Name of its lvstore.
     pub lvstore: String,
-    /// Identity of the device that is there.
+    /// Identity of the device that was found.
     pub device: String,
-    /// Fingerprint of what the device holds, when that keeps it from being formatted.
+    /// Fingerprint of the device's contents, if they prevent formatting.
     pub fingerprint: String,
-    /// Bytes of a cluster.
+    /// Cluster size.
     pub cluster_bytes: i64,
-    /// Bytes of a block of its lvols.
+    /// Block size of its lvols.
     pub block_bytes: u32,
-    /// Whether a full disk would look like a broken one.
+    /// Whether overcommitment is unsafe, because a full disk cannot be distinguished from a failed one.
     pub no_overcommit: bool,
     /// Capacity.
     pub size_bytes: i64,
-    /// Free.
+    /// Free space.
     pub available_bytes: i64,
     /// Allocated to lvols.
     pub used_bytes: i64,
@@ -245,11 +246,11 @@ pub struct AgentDisk {
     pub expansion_error: String,
     /// Space that the snapshots of its replicas occupy.
     pub snapshot_bytes: i64,
-    /// What lvols that are no replicas may take.
+    /// Space that unmanaged lvols (those that are not replicas) may occupy.
     pub unmanaged_bytes: i64,
-    /// How many such lvols there are.
+    /// Number of unmanaged lvols.
     pub unmanaged_count: u32,
-    /// Such lvols by name, the first ones.
+    /// Unmanaged lvols by name. The list may be truncated.
     pub unmanaged: BTreeMap<String, UnmanagedLvol>,
     /// Why it cannot be used, in one word; empty when it can.
     pub reason: String,
@@ -257,32 +258,32 @@ pub struct AgentDisk {
     pub message: String,
 }
 
-/// A replica as its agent sees it.
+/// A replica as reported by its agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentReplica {
-    /// The volume that it is a copy of.
+    /// The volume that it belongs to.
     pub volume: String,
     /// The disk that holds it.
     pub disk: String,
-    /// What is known of it.
+    /// Current state.
     pub state: InstanceState,
-    /// Why it is as it is.
+    /// Explanation of the state.
     pub message: String,
-    /// Where an engine connects.
+    /// The address to which an engine connects.
     pub address: Option<Address>,
-    /// Bytes of the largest volume that it has room for.
+    /// The largest volume size that it can hold, in bytes.
     pub size_bytes: i64,
     /// Bytes that its head occupies on its disk, excluding snapshots.
     pub allocated_bytes: i64,
-    /// Whether it was never promoted, so that it holds no data of any volume.
+    /// Whether no engine has ever activated it, so that it holds no volume data.
     pub fresh: bool,
-    /// UUID of the snapshot that its data began as; empty when it began empty.
+    /// UUID of the snapshot that it was cloned from; empty if it was created empty.
     pub source: String,
-    /// What it has under names of snapshots, with the bytes that are their own; `None` while that is not known.
+    /// Its snapshots by UUID, each with its exclusively allocated bytes; `None` while unknown.
     pub snapshots: Option<BTreeMap<String, i64>>,
-    /// Those of them that it missed and got whole from others.
+    /// The snapshots that it missed and has copied completely from other replicas.
     pub copied: BTreeSet<String>,
-    /// The one that it is getting.
+    /// The snapshot copy in progress.
     pub copying: Option<SnapshotProgress>,
     /// The state that it stores on its disk, without `volume_uuid`; `None` if its agent is too old to report it.
     pub label: Option<ReplicaLabel>,
@@ -294,36 +295,36 @@ pub struct AgentReplica {
     pub changed_at: Timestamp,
 }
 
-/// An engine as its agent sees it.
+/// An engine as reported by its agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentEngine {
-    /// What is known of it.
+    /// Current state.
     pub state: InstanceState,
-    /// Why it is as it is.
+    /// Explanation of the state.
     pub message: String,
-    /// Where hosts connect.
+    /// The address to which hosts connect.
     pub address: Option<Address>,
     /// Its epoch.
     pub epoch: u64,
-    /// Identity of this start of it.
+    /// Incarnation ID, which changes at every start.
     pub engine_incarnation: String,
     /// Why its consistency is only best effort, if it is.
     pub best_effort: Option<addax_api::volume::ConsistencyReason>,
-    /// It cannot open the volume, since a replica knows more than the record.
+    /// The engine cannot open the volume because the membership record is stale.
     pub stale_record: bool,
     /// The replicas that it has found rolled back.
     pub rollbacks: BTreeMap<String, addax_api::volume::Rollback>,
-    /// The replica count that it was given last; `None` if its agent takes none.
+    /// The replica count that it was given last; `None` if its agent does not support one.
     pub replica_count: Option<u32>,
-    /// The replicas it uses or has put out of use.
+    /// The replicas that it uses or has ejected.
     pub replicas: BTreeMap<String, AgentMember>,
     /// The hosts that may connect.
     pub allowed_hosts: Vec<String>,
-    /// On what terms, and how.
+    /// Access policy and frontend state.
     pub access: AgentAccess,
-    /// What it knows of damage; `None` of an agent that does not tell.
+    /// Data integrity state; `None` if the agent does not report it.
     pub integrity: Option<AgentIntegrity>,
-    /// Of the process of its own; `None` when it is in the node's.
+    /// Image state of its dedicated process; `None` if it runs in the node's shared process.
     pub program: Option<Program>,
     /// The latest trim.
     pub trim: Option<AgentTrim>,
@@ -334,51 +335,51 @@ pub struct AgentEngine {
 /// How an engine serves its hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentAccess {
-    /// The terms that it was given.
+    /// The access policy that the engine was given.
     pub access_policy: AccessPolicy,
-    /// By host, the version of its Secret that came with them.
+    /// The version of each host's Secret that was sent with the policy.
     pub versions: BTreeMap<String, String>,
-    /// Why a host is not let in, or not on these terms.
+    /// Why a host is denied, or why the policy is not applied.
     pub problem: String,
-    /// Where a frontend for the node itself is.
+    /// Path of a node-local frontend.
     pub path: String,
 }
 
-/// What an engine knows of its volume's integrity. Sizes are in bytes.
+/// A volume's data integrity as reported by its engine. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentIntegrity {
     /// Checksums are kept.
     pub checksums: bool,
-    /// Replicas without room for them.
+    /// Replicas that have no space for checksums.
     pub without_checksums: Vec<String>,
-    /// The latest time that it was told to verify the volume; empty when it never was.
+    /// ID of the latest verification run; empty if there has been none.
     pub pass: String,
-    /// That came to the end of the volume.
+    /// Whether that run has reached the end of the volume.
     pub finished: bool,
-    /// How far it is.
+    /// Offset that the run has reached.
     pub position: i64,
-    /// What it has written anew.
+    /// Bytes that were repaired.
     pub repaired: i64,
-    /// What no replica has.
+    /// Bytes for which no replica has valid data.
     pub lost: i64,
-    /// Where replicas differ and nobody knows who is right.
+    /// Bytes in which replicas differ and the correct data cannot be determined.
     pub undecided: i64,
-    /// Something was found, by a read or by this, that could not be repaired.
+    /// A read or a verification found corruption that could not be repaired.
     pub damaged: bool,
-    /// Places, the newest last.
+    /// Corrupted ranges, newest last.
     pub corruptions: Vec<Corruption>,
 }
 
-/// A replica as an engine sees it.
+/// A replica as reported by an engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AgentMember {
-    /// What the engine does with it.
+    /// Its mode in the engine.
     pub mode: MemberMode,
     /// Bytes copied so far in a rebuild.
     pub copied_bytes: u64,
-    /// Bytes to copy in all.
+    /// Total bytes to copy.
     pub total_bytes: u64,
-    /// Why it is as it is.
+    /// Explanation of the mode.
     pub message: String,
     /// Why it left the in-sync set, or why its rebuild ended.
     pub cause: Option<FailureCause>,
@@ -386,21 +387,21 @@ pub struct AgentMember {
     pub changed_at: Timestamp,
 }
 
-/// What an engine does with a replica.
+/// The mode of a replica in an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberMode {
     /// In sync.
     InSync,
     /// Being rebuilt.
     Rebuilding,
-    /// In sync by the record; its connection is gone.
+    /// In sync according to the membership record, but disconnected.
     Lost,
-    /// In neither set.
+    /// Neither in sync nor rebuilding.
     Out,
 }
 
 impl Observed {
-    /// Enough for whoever is no manager to ask the scheduler about room.
+    /// Builds enough observed state for a client other than a manager to query the scheduler about capacity.
     pub fn in_advance(
         nodes: Vec<Node>,
         replicas: Vec<Replica>,
@@ -416,34 +417,34 @@ impl Observed {
             table
         }
         let (nodes, replicas, snapshots, settings) = (table(nodes), table(replicas), table(snapshots), table(settings));
-        // Whether a node lives its Ready condition tells well enough for an answer in advance.
+        // For an estimate, a node's Ready condition is a sufficient liveness signal.
         let lease = NodeLease { renewed_at: now, duration: SignedDuration::from_mins(1) };
         let leases = nodes.names().map(|name| (name.to_owned(), lease.clone())).collect();
         Self { nodes, replicas, snapshots, settings, leases, ..Self::default() }
     }
 
-    /// Whether the node's lease holds.
+    /// Whether the node's lease is valid.
     pub fn is_alive(&self, node: &str, now: Timestamp) -> bool {
         self.leases.get(node).is_some_and(|lease| now < lease.expires_at())
     }
 
-    /// The nodes whose leases hold, by name.
+    /// The nodes with a valid lease, ordered by name.
     pub fn live_nodes(&self, now: Timestamp) -> impl Iterator<Item = &str> {
         self.leases.keys().map(String::as_str).filter(move |node| self.is_alive(node, now))
     }
 
-    /// The node's agent, if this manager has a stream to it that is in step.
+    /// The node's agent, if this manager has a synced stream to it.
     pub fn agent(&self, node: &str) -> Option<&AgentView> {
         self.agents.get(node).filter(|agent| agent.connected)
     }
 
-    /// `ip:port` of the node's agent, as the node's object has it.
+    /// `ip:port` of the node's agent, from the Node status.
     pub fn agent_address(&self, node: &str) -> Option<&str> {
         let status = self.nodes.get(node)?.status.as_ref()?;
         Some(status.agent_address.as_str()).filter(|address| !address.is_empty())
     }
 
-    /// The settings in force.
+    /// The effective settings.
     pub fn settings_in_force(&self) -> Settings {
         Settings::from_values(self.settings.entries().map(|(name, setting)| (name, setting.spec.value.as_str())))
     }
@@ -472,10 +473,10 @@ pub trait Tabled: ResourceExt + Sized {
     /// The objects of the kind.
     fn table(observed: &Observed) -> &Table<Self>;
 
-    /// The same, to be changed.
+    /// Mutable access to the objects of the kind.
     fn table_mut(observed: &mut Observed) -> &mut Table<Self>;
 
-    /// The disk of its node that is promised to it, and how many bytes.
+    /// The disk on which the object is scheduled, and its size in bytes.
     fn promised(&self) -> Option<(&str, i64)> {
         None
     }
@@ -485,13 +486,13 @@ pub trait Tabled: ResourceExt + Sized {
         None
     }
 
-    /// The node that the object stands on.
+    /// The node that the object is assigned to.
     fn node(&self) -> Option<&str> {
         None
     }
 
-    /// Whether it is one of the few that plans of other volumes look for: an engine with a replica that it does not call in
-    /// sync, a replica that begins as a snapshot.
+    /// Whether the object is indexed because plans of other volumes search for it: an engine with a replica that is not
+    /// in sync, or a replica that is cloned from a snapshot.
     fn is_notable(&self) -> bool {
         false
     }
@@ -499,7 +500,7 @@ pub trait Tabled: ResourceExt + Sized {
     /// The owner that the object's status names; empty for none.
     fn owner(&self) -> &str;
 
-    /// The object as it stands, for a write that holds only for this version.
+    /// Returns a reference to this version of the object, for a conditional write.
     fn reference(&self) -> ObjectRef {
         ObjectRef {
             kind: Self::KIND,
@@ -509,7 +510,7 @@ pub trait Tabled: ResourceExt + Sized {
         }
     }
 
-    /// Whether somebody has asked for its deletion.
+    /// Whether the object's deletion has been requested.
     fn is_deleting(&self) -> bool {
         self.meta().deletion_timestamp.is_some()
     }
@@ -599,7 +600,7 @@ impl<T> Default for Table<T> {
 }
 
 impl<T: Tabled> Table<T> {
-    /// Puts an object in, in place of the one of the same name.
+    /// Inserts an object, replacing any object of the same name.
     pub fn put(&mut self, object: Arc<T>) {
         let name = object.name_any();
         self.remove(&name);
@@ -616,7 +617,7 @@ impl<T: Tabled> Table<T> {
         self.objects.insert(name, object);
     }
 
-    /// Takes an object out.
+    /// Removes an object.
     pub fn remove(&mut self, name: &str) -> Option<Arc<T>> {
         let object = self.objects.remove(name)?;
         self.notable.remove(name);
@@ -637,7 +638,7 @@ impl<T: Tabled> Table<T> {
         counts.extend((count > 0).then_some((key, count)));
     }
 
-    /// What is [promised](Tabled::promised) on a disk: sizes, each with how many there are of it.
+    /// Returns the sizes that are [scheduled](Tabled::promised) on a disk, each with its count.
     pub fn promised(&self, node: &str, disk: &str) -> impl Iterator<Item = (i64, i64)> {
         let counts = self.promised.get(node).into_iter().flatten();
         counts.filter(move |((of, _), _)| of == disk).map(|((_, size), count)| (*size, *count))
@@ -648,12 +649,12 @@ impl<T: Tabled> Table<T> {
         self.objects.get(name).map(Arc::as_ref)
     }
 
-    /// The object of that name, to be kept without a copy.
+    /// A shared reference to the object of that name.
     pub fn share(&self, name: &str) -> Option<Arc<T>> {
         self.objects.get(name).cloned()
     }
 
-    /// The object of that name, with the name as it is kept here.
+    /// The object of that name, together with the name borrowed from the table.
     pub fn get_key(&self, name: &str) -> Option<(&str, &T)> {
         self.objects.get_key_value(name).map(|(key, object)| (key.as_str(), object.as_ref()))
     }
@@ -688,7 +689,7 @@ impl<T: Tabled> Table<T> {
         self.by_volume.get(volume).into_iter().flatten().map(Arc::as_ref)
     }
 
-    /// The objects that stand on the node, by name.
+    /// The objects that are assigned to the node, ordered by name.
     pub fn on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = &'a T> + use<'a, T> {
         self.by_node.get(node).into_iter().flatten().map(Arc::as_ref)
     }
@@ -699,7 +700,7 @@ impl<T: Tabled> Table<T> {
     }
 }
 
-/// Lists in the order of names: most have three objects or one, and a tree would have room for eleven.
+/// Vectors sorted by name. Most hold one or three objects, whereas a B-tree node would allocate space for eleven.
 type Index<T> = BTreeMap<String, Vec<Arc<T>>>;
 
 fn position<T: Tabled>(objects: &[Arc<T>], name: &str) -> usize {
@@ -711,7 +712,7 @@ fn remember<T: Tabled>(index: &mut Index<T>, key: &str, name: &str, object: &Arc
     objects.insert(position(objects, name), object.clone());
 }
 
-/// Takes out an object that is there.
+/// Removes an object that is known to be in the index.
 fn forget<T: Tabled>(index: &mut Index<T>, key: &str, name: &str) {
     if let Some(objects) = index.get_mut(key) {
         objects.remove(position(objects, name));

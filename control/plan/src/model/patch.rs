@@ -1,7 +1,8 @@
-//! From an object as it is and as it should be to the patches between the two.
+//! Computes the patches between an object's current and desired state.
 //!
-//! Plans edit a copy of the object and hand both over. Nothing that is equal is written, so a plan may set every field
-//! in every pass. Only `spec`, `status` and the finalizers are compared; what the Rust types do not know stays as it is.
+//! Plans edit a copy of the object and pass both versions. Unchanged fields are not written, so a plan may set every
+//! field in every reconcile. Only `spec`, `status` and the finalizers are compared. Fields that the Rust types do not
+//! know are preserved.
 
 use addax_api::{FINALIZER, ObjectMeta};
 use jiff::Timestamp;
@@ -11,7 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::Tabled;
 
-/// The patches that make `old` into `new`: at most one for the spec and one for the status, in this order.
+/// The patches that turn `old` into `new`: at most one for the spec, followed by at most one for the status.
 pub(crate) fn patches<T: Tabled + Serialize + PartialEq>(old: &T, new: &T) -> Vec<Action> {
     if old == new {
         return Vec::new();
@@ -53,7 +54,7 @@ fn parts<T: Tabled + Serialize>(object: &T) -> Parts {
     Parts { main, status: wrapped }
 }
 
-/// The JSON merge patch (RFC 7386) that makes `old` into `new`; empty when they are equal.
+/// The JSON merge patch (RFC 7386) that turns `old` into `new`; empty when they are equal.
 fn merge_patch(old: &Map<String, Value>, new: &Map<String, Value>) -> Map<String, Value> {
     let mut patch = Map::new();
     for key in old.keys().filter(|key| !new.contains_key(*key)) {
@@ -84,12 +85,12 @@ pub(crate) fn hold(meta: &mut ObjectMeta) {
     }
 }
 
-/// Whether our finalizer is there.
+/// Whether our finalizer is present.
 pub(crate) fn is_held(meta: &ObjectMeta) -> bool {
     meta.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
 }
 
-/// Takes our finalizer away.
+/// Removes our finalizer.
 pub(crate) fn release(meta: &mut ObjectMeta) {
     if let Some(finalizers) = &mut meta.finalizers {
         finalizers.retain(|finalizer| finalizer != FINALIZER);
@@ -101,10 +102,10 @@ pub(crate) fn event<T: Tabled>(object: &T, severity: Severity, reason: &str, mes
     Action::Event { object: object.reference(), severity, reason: reason.to_owned(), message }
 }
 
-/// How many names a message has at most.
+/// Maximum number of names in a message.
 const NAMES_MAX: usize = 5;
 
-/// The first names, and how many there are beside them; `None` when there are none.
+/// Formats the first few names, followed by the number of remaining ones; `None` if there are none.
 pub(crate) fn some(mut names: impl Iterator<Item = String>) -> Option<String> {
     let first: Vec<String> = names.by_ref().take(NAMES_MAX).collect();
     let more = names.count();
@@ -112,7 +113,7 @@ pub(crate) fn some(mut names: impl Iterator<Item = String>) -> Option<String> {
     (!first.is_empty()).then(|| format!("{}{more}", first.join(", ")))
 }
 
-/// So many seconds later.
+/// Adds seconds to a time, saturating on overflow.
 pub(crate) fn after(time: Timestamp, seconds: i64) -> Timestamp {
     time.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MAX)
 }

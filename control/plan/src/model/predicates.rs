@@ -8,30 +8,30 @@ use addax_api::volume::{
 };
 use addax_api::{ConditionStatus, InstanceState, Replica, Volume, VolumeStatus, condition};
 
-/// What is known of a replica.
+/// The current state of a replica.
 pub(crate) fn state_of(replica: &Replica) -> InstanceState {
     replica.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state)
 }
 
-/// Why the volume is held, for others who have to wait for it.
+/// The message of the volume's recovery hold, if it is on hold.
 pub(crate) fn held(volume: &Volume) -> Option<&str> {
     let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let hold = condition::get(conditions, CONDITION_RECOVERY_HOLD)?;
     condition::is_true(conditions, CONDITION_RECOVERY_HOLD).then_some(hold.message.as_str())
 }
 
-/// Whether an operator has asked for the removal of a copy that was set aside.
+/// Whether an operator has requested the deletion of the quarantined replica.
 pub(crate) fn is_purging(status: &VolumeStatus, replica: &str) -> bool {
     status.quarantined.iter().any(|quarantined| quarantined.replica == replica && quarantined.purging)
 }
 
-/// Whether a revert to the snapshot is under way.
+/// Whether a revert to the snapshot is in progress.
 pub(crate) fn is_reverting_to(volume: &Volume, uuid: &str) -> bool {
     let revert = volume.status.as_ref().and_then(|status| status.reverting());
     revert.is_some_and(|revert| !uuid.is_empty() && revert.snapshot_uuid == uuid)
 }
 
-/// Whether the volume's next engine gets a process of its own.
+/// Whether the volume's next engine gets a dedicated process.
 pub(crate) fn wants_own_process(volume: &Volume, settings: &Settings) -> bool {
     !volume.spec.engine_image.is_empty()
         || volume.spec.isolation.unwrap_or(settings.engine_isolation) == Isolation::Volume

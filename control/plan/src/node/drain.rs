@@ -1,8 +1,9 @@
-//! Drains: a PodDisruptionBudget keeps a node's agent from being evicted, until the node is cordoned and nothing needs it.
+//! Node drains: a PodDisruptionBudget prevents the eviction of a node's agent until the node is cordoned and no volume
+//! needs it.
 //!
-//! *Invariant.* The budget is always released in the end: when the node is down, since it protects nothing then, and at the latest
-//! the setting's time after the last pod with a volume has left, before which no drain could end anyway.
-//! A drain takes a node's service away, never its data.
+//! *Invariant.* The PodDisruptionBudget is always removed eventually: when the node is down, because it then protects
+//! nothing, and at the latest when the drain timeout expires. The timeout starts when the last pod with a volume has
+//! left, because no drain could finish earlier. A drain interrupts a node's service but never deletes its data.
 
 use addax_api::kubernetes::DrainPolicy;
 use addax_api::node::{CONDITION_DRAINABLE, CONDITION_READY};
@@ -16,7 +17,7 @@ use crate::model::observed::{Observed, Tabled};
 use crate::model::patch::{self, some};
 use crate::model::predicates::removal_obstacle;
 
-/// How often the volumes of a cordoned node are looked at, in seconds.
+/// Interval in seconds at which the volumes of a cordoned node are checked.
 const LOOK_SECONDS: i64 = 1;
 const TIMED_OUT: &str = "TimedOut";
 const PODS_RUNNING: &str = "PodsRunning";
@@ -24,7 +25,7 @@ const PODS_RUNNING: &str = "PodsRunning";
 pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: Timestamp) -> Vec<Action> {
     let (name, settings, is_cordoned) = (node.name_any(), observed.settings_in_force(), node.is_cordoned());
     let conditions = &mut node.status.get_or_insert_default().conditions;
-    // A data plane serves on while its agent or its manager is started again.
+    // The data plane keeps serving while its agent or its manager restarts.
     let is_up = condition::is_true(conditions, CONDITION_READY) || view.node.iter().flatten().any(|seen| seen.ready);
     let protects = settings.node_drain_policy != DrainPolicy::AlwaysAllow && is_up;
     let (mut holds, mut warning) = (protects, None);
@@ -42,7 +43,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
             .filter(|before| before.status == ConditionStatus::False)
             .map_or(now, |before| before.last_transition_time.0);
         let is_late = pods.is_none() && (was_late || patch::after(since, settings.node_drain_timeout_seconds) <= now);
-        let pods = pods.map(|pods| (PODS_RUNNING, format!("these pods use volumes there: {pods}")));
+        let pods = pods.map(|pods| (PODS_RUNNING, format!("these pods use volumes on the node: {pods}")));
         let obstacle = pods.or_else(|| obstacle(observed, &name, settings.node_drain_policy, now)).filter(|_| protects);
         holds = obstacle.is_some() && !is_late;
         let (reason, message) = match obstacle {
@@ -50,7 +51,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
             Some((_, message)) if is_late => (TIMED_OUT, message),
             Some(obstacle) => obstacle,
         };
-        warning = (reason == TIMED_OUT && !was_late).then(|| format!("the drain goes on although {message}"));
+        warning = (reason == TIMED_OUT && !was_late).then(|| format!("the drain timed out and continues although {message}"));
         condition::set(conditions, CONDITION_DRAINABLE, !holds, reason, &message, now);
     } else {
         condition::remove(conditions, CONDITION_DRAINABLE);
@@ -66,7 +67,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
 
 fn obstacle(observed: &Observed, node: &str, policy: DrainPolicy, now: Timestamp) -> Option<(&'static str, String)> {
     if let Some(volumes) = some(observed.engines.on_node(node).map(|engine| engine.spec.volume_name.clone())) {
-        return Some(("VolumesAttached", format!("these volumes are attached to it: {volumes}")));
+        return Some(("VolumesAttached", format!("these volumes are attached to the node: {volumes}")));
     }
     let copies = observed.replicas.on_node(node);
     let volume = |copy: &Replica| copy.spec.volume_name.clone();
@@ -74,16 +75,17 @@ fn obstacle(observed: &Observed, node: &str, policy: DrainPolicy, now: Timestamp
         let volumes = some(copies.map(volume))?;
         let mut all = observed.replicas.on_node(node).filter_map(|copy| observed.volumes.get(&copy.spec.volume_name));
         let why = all.find_map(removal_obstacle).map(|why| format!("; {why}")).unwrap_or_default();
-        return Some(("Evicting", format!("it has copies of {volumes}{why}")));
+        return Some(("Evicting", format!("the node has replicas of {volumes}{why}")));
     }
     let volumes = some(copies.filter(|copy| is_needed(observed, copy, now)).map(volume))?;
     Some((
         "LastReplica",
-        format!("these volumes still need it: {volumes}; `addax node evict {node}` moves their replicas"),
+        format!("these volumes still need the node: {volumes}; run `addax node evict {node}` to move their replicas"),
     ))
 }
 
-/// Whether too few copies in sync would be left. Those on cordoned nodes do not count: they may be drained at the same time.
+/// Whether too few in-sync replicas would remain without this one. Replicas on cordoned nodes do not count, because
+/// those nodes may be drained concurrently.
 fn is_needed(observed: &Observed, copy: &Replica, now: Timestamp) -> bool {
     let config =
         observed.volumes.get(&copy.spec.volume_name).and_then(|volume| volume.status.as_ref()?.config.as_ref());

@@ -1,6 +1,6 @@
-//! What people are told of a node: that it is lost or back, and disks in trouble.
+//! Node events: changes of a node's readiness, and disk problems.
 //!
-//! While a node is lost, nothing is known of its disks, which is no news of theirs.
+//! While a node is down the state of its disks is unknown, which does not cause disk events.
 
 use addax_api::node::{CONDITION_LOW_SPACE, CONDITION_READY, DiskStatus};
 use addax_api::reason::DiskReason;
@@ -9,7 +9,7 @@ use addax_api::{Condition, ConditionStatus, Node, condition};
 use crate::model::action::{Action, Severity};
 use crate::model::patch;
 
-/// The events between what was written and what is about to be.
+/// Returns the events for the transition from the stored status to the new one.
 pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
     let (Some(before), Some(after)) = (&old.status, &new.status) else { return Vec::new() };
     let ready = |conditions: &[Condition]| condition::get(conditions, CONDITION_READY).cloned();

@@ -8,7 +8,7 @@ use super::{drain, loss};
 use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 
-/// Writes what Kubernetes says into the draft of a node.
+/// Copies the state of the Kubernetes Node into the updated Node status.
 pub(super) fn mirror(observed: &Observed, node: &mut Node) {
     let Some(seen) = observed.kubernetes.nodes.get(&node.name_any()).and_then(|view| view.node.as_ref()) else {
         return;
@@ -20,7 +20,7 @@ pub(super) fn mirror(observed: &Observed, node: &mut Node) {
     }
 }
 
-/// What is to be done for a node of Kubernetes, after its draft was written.
+/// Plans the Kubernetes actions for a node whose updated status has been computed.
 pub(super) fn step(observed: &Observed, node: &mut Node, now: Timestamp) -> Vec<Action> {
     let name = node.name_any();
     let Some((view, told)) = observed.kubernetes.nodes.get(&name).zip(node.kubernetes()) else { return Vec::new() };

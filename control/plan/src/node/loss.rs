@@ -1,9 +1,10 @@
-//! Pods of a lost node are helped to start elsewhere, if the settings want that: Kubernetes itself would wait for the node.
+//! Lets the pods of a lost node start elsewhere, if the settings allow it. Kubernetes alone would wait for the node.
 //!
-//! *Rules.* A node is lost when its lease has run out, Kubernetes misses it too, and the setting's time has passed. When that is
-//! so of more than half of all nodes it is more likely the network, and nothing is done.
+//! *Rules.* A node is lost when its lease has expired, Kubernetes also reports it not ready, and the configured wait
+//! has passed. If more than half of all nodes are affected, a network problem is more likely, and no action is taken.
 //!
-//! *Invariant.* Data does not depend on the node being dead: the next engine's epoch fences the old one (rules 13 to 16).
+//! *Invariant.* Data safety does not depend on the node being dead: the next engine's epoch fences the old one (rules
+//! 13 to 16).
 
 use addax_api::kubernetes::PodDeletionPolicy;
 use addax_api::node::CONDITION_READY;
@@ -19,7 +20,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     let Some(Some(seen)) = &view.node else { return Vec::new() };
     let (name, settings) = (node.name_any(), observed.settings_in_force());
     let taint = |holds| Action::Kubernetes(Write::Taint { node: name.clone(), holds });
-    // The taint keeps the node's own manager away, so it cannot wait for that.
+    // The taint keeps the node's own manager from running, so its removal cannot wait for that manager.
     if seen.out_of_service == Some(true) && (seen.ready || !settings.node_down_out_of_service_taint) {
         return vec![taint(false)];
     }
@@ -38,7 +39,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     {
         actions.extend([
             taint(true),
-            patch::event(node, Severity::Warning, "OutOfService", "the node is tainted".to_owned()),
+            patch::event(node, Severity::Warning, "OutOfService", "the out-of-service taint was added to the node".to_owned()),
         ]);
     }
     let controllers: &[&str] = match settings.node_down_pod_deletion_policy {
@@ -50,7 +51,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     for (uid, pod) in view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str())) {
         let volumes: Vec<String> = observed.kubernetes.volumes_of(pod).cloned().collect();
         if !volumes.is_empty() {
-            let message = format!("pod {}/{} is deleted, so that it can start elsewhere", pod.namespace, pod.name);
+            let message = format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
             actions.push(Action::Kubernetes(Write::DeletePod {
                 node: name.clone(),
                 uid: uid.clone(),

@@ -1,17 +1,19 @@
-//! Node: made by its own manager; its conditions tell whether it is alive, its disk statuses what there is to place.
+//! Node: created by its own manager. Its conditions report liveness, and its disk statuses report the capacity
+//! available for scheduling.
 //!
-//! *States.* Ready is True while the lease holds and the agent answers; ManagerDown when the lease has run out (then the
-//! successor writes it), AgentDown when only the agent is silent.
+//! *States.* Ready is True while the lease is valid and the agent responds. The reason is ManagerDown when the lease
+//! has expired (written by the successor), and AgentDown when only the agent does not respond.
 //!
-//! *Flow.* The agent is told every disk of the spec, with the lvstore that was first seen under its name, and to forget
-//! those that the spec has no more; what it finds goes into the status. A name that was removed and declared again with
-//! another device is first forgotten with the old one. Disks that move are handled in [`moves`].
+//! *Flow.* The plan registers every disk of the spec with the agent, together with the lvstore first seen under that
+//! name, and unregisters disks that left the spec. The agent's findings are written to the status. If a name was
+//! removed and declared again with another device, the old device is unregistered first. Disks that move are handled in
+//! [`moves`].
 //!
-//! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change.
-//! Once an lvstore stands in the status, another one never takes its place, as long
-//! as the disk is in the spec. An lvstore that stands in the status of another node is not used: an lvstore that the agent
-//! has found is opened only after it stands in this one's. A remote namespace that another node declares is not even looked
-//! at, unless the claim of this one comes first (see [`twin`]).
+//! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change. An
+//! lvstore recorded in the status is never replaced while the disk is in the spec. An lvstore recorded in another
+//! node's status is not used: an lvstore that the agent has found is opened only after it is recorded in this node's
+//! status. A remote namespace that another node declares is not even examined, unless this node's claim takes
+//! precedence (see [`twin`]).
 
 mod drain;
 mod events;
@@ -39,7 +41,7 @@ use crate::scheduler::scheduled_replicas;
 /// A disk that was nearly full stays so until its free space exceeds the threshold by this percentage of its capacity.
 const LOW_SPACE_HYSTERESIS_PERCENT: i64 = 2;
 
-/// What is to be done for a node now.
+/// Plans the actions for a Node.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.nodes.get(name) else {
         return create(observed, name);
@@ -60,7 +62,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let (reason, message) = match (ready, new.spec.allow_scheduling) {
         (false, _) => ("NotReady", "the node is not ready"),
         (true, false) if new.spec.eviction_requested => {
-            (SchedulingReason::Evicting.as_str(), "its copies are to be moved to other nodes")
+            (SchedulingReason::Evicting.as_str(), "the node's replicas are being evicted to other nodes")
         }
         (true, false) => (SchedulingReason::Disabled.as_str(), "scheduling is disabled for the node"),
         (true, true) if is_cordoned => ("Cordoned", "the node is cordoned in Kubernetes"),
@@ -72,7 +74,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     status.disk_status.retain(|disk, _| new.spec.disks.contains_key(disk) || is_held(disk));
     for (disk, leaving) in status.disk_status.iter_mut().filter(|(disk, _)| !new.spec.disks.contains_key(*disk)) {
         let failure = agent.and_then(|agent| agent.failures.get(&CallTarget::Disk(disk.clone())));
-        let message = failure.map_or("the agent is told to forget it", |failure| failure.message.as_str());
+        let message = failure.map_or("the disk is being removed from the agent", |failure| failure.message.as_str());
         for type_ in [CONDITION_READY, CONDITION_SCHEDULABLE] {
             condition::set(&mut leaving.conditions, type_, false, DiskReason::Removing.as_str(), message, now);
         }
@@ -91,7 +93,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     actions
 }
 
-/// The calls that bring the agent's disks to what is wanted. The agent of a node that is not `ready` only releases disks.
+/// Returns the calls that bring the agent's disks to the desired state. The agent of a node that is not `ready` only
+/// releases disks.
 fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready: bool, now: Timestamp) -> Vec<Action> {
     let name = new.name_any();
     let known = |node: &Node, disk: &str| {
@@ -117,7 +120,8 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         if status.is_some_and(|status| is_replaced(spec, status, seen)) {
             return forget();
         }
-        // What is only about to be written may not come to stand: another node may have it by then.
+        // Pass only a UUID that is already stored in the status. Another node may still claim one that is about to be
+        // written.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
         let wish = DiskWish { over_provisioning, ..wish(spec, uuid) };
         seen.is_none_or(|seen| seen.wish != wish).then(|| AgentCall::PutDisk { disk: disk.clone(), wish })
@@ -128,9 +132,10 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
     put.chain(remove).map(|call| agent.ask(&name, call, now)).collect()
 }
 
-/// Node and name of the disk that has the lvstore `uuid` too, or the same remote namespace, so that this one may not be used.
+/// Returns the node and name of another disk that has the lvstore `uuid` or the same remote namespace, and that takes
+/// precedence over this one.
 ///
-/// Of several that declare a namespace the one whose lvstore is known may use it, else the first by name.
+/// If several disks declare a namespace, the one whose lvstore is known may use it; otherwise the first by name.
 fn twin<'a>(
     observed: &'a Observed,
     node: &str,
@@ -166,7 +171,7 @@ fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
     let is_far = spec.type_ == DiskType::Nvme;
     DiskWish {
         type_: spec.type_,
-        // Only what belongs to the type: an agent remembers nothing else.
+        // Set only the fields that apply to the type, because the agent does not store the others.
         path: if is_far { String::new() } else { spec.path.clone() },
         nvme: spec.nvme.clone().filter(|_| is_far),
         size: if spec.type_ == DiskType::File { spec.size } else { 0 },
@@ -184,7 +189,7 @@ fn is_same_place(spec: &DiskSpec, seen: &DiskWish) -> bool {
     (wanted.type_, &wanted.path, &wanted.nvme) == (seen.type_, &seen.path, &seen.nvme)
 }
 
-/// A manager makes its own node's object, with the disk it was started with.
+/// Creates this manager's own Node object, with the default disk from its startup options.
 fn create(observed: &Observed, name: &str) -> Vec<Action> {
     let this = &observed.this_node;
     if name != this.name {
@@ -199,7 +204,7 @@ fn create(observed: &Observed, name: &str) -> Vec<Action> {
     vec![Action::Create(Box::new(Object::Node(node)))]
 }
 
-/// The default disk is a file in a file system that others write to as well.
+/// Reserves space on the default disk, which is a file in a file system shared with other writers.
 fn with_reserve(observed: &Observed, spec: &DiskSpec) -> DiskSpec {
     let mut spec = spec.clone();
     if spec.storage_reserved == 0 {
@@ -211,9 +216,9 @@ fn with_reserve(observed: &Observed, spec: &DiskSpec) -> DiskSpec {
 
 fn readiness(observed: &Observed, name: &str, now: Timestamp) -> (bool, &'static str, &'static str) {
     if !observed.is_alive(name, now) {
-        (false, NodeReason::ManagerDown.as_str(), "the node's manager does not renew its lease")
+        (false, NodeReason::ManagerDown.as_str(), "the node's manager is not renewing its lease")
     } else if observed.agent(name).is_none() {
-        (false, NodeReason::AgentDown.as_str(), "the node's agent does not answer")
+        (false, NodeReason::AgentDown.as_str(), "the node's agent does not respond")
     } else {
         (true, NodeReason::Ready.as_str(), "")
     }
@@ -228,7 +233,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     let is_releasing = spec.released && obstacle.is_none();
     let seen = held.filter(|_| !is_replaced && !is_releasing);
     if is_replaced || (was_leaving(status) && agent.is_some() && held.is_none()) {
-        // What is known is of a device that this name had before: it was taken out of the spec and forgotten.
+        // The status describes an earlier device of this name that was removed from the spec and unregistered.
         *status = DiskStatus { conditions: std::mem::take(&mut status.conditions), ..DiskStatus::default() };
     }
     let uuid = match seen {
@@ -239,13 +244,13 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         _ if is_releasing => Some(moves::release(observed, (node, disk), observed.is_alive(node, now), status)),
         _ if is_replaced => {
             let why =
-                failure.map_or("the agent is told to forget another device under this name", |f| f.message.as_str());
+                failure.map_or("another device with this disk name is being removed from the agent", |f| f.message.as_str());
             Some((DiskReason::Removing.as_str(), why.to_owned()))
         }
         _ if let Some(other) = twin(observed, node, disk, spec, &uuid) => {
             Some((DiskReason::DuplicateDisk.as_str(), moves::duplicate(node, spec, other)))
         }
-        (None, None) => Some((DiskReason::NoDiskInfo.as_str(), "the agent has not told of this disk".to_owned())),
+        (None, None) => Some((DiskReason::NoDiskInfo.as_str(), "the agent has not reported this disk".to_owned())),
         (None, Some(failure)) => Some((DiskReason::Rejected.as_str(), failure.message.clone())),
         (Some(seen), _) if seen.reason == DiskReason::NotEmpty && seen.wish.create && !spec.create => {
             Some((DiskReason::Starting.as_str(), "the disk is being imported".to_owned()))
@@ -292,11 +297,11 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     };
     let conditions = &mut status.conditions;
     condition::set(conditions, CONDITION_READY, ready, reason, &message, now);
-    // An imported lvstore of another kind is there to be counted, not to be used.
+    // An imported lvstore with another block size is reported, but is not schedulable.
     let fits = status.block_size == BLOCK_SIZE;
     let schedulable = ready && spec.allow_scheduling && !spec.released && fits;
     let message = match ready && !fits {
-        true => format!("its lvols have blocks of {} bytes; copies need {BLOCK_SIZE}", status.block_size),
+        true => format!("the disk's lvols have blocks of {} bytes; replicas need {BLOCK_SIZE}", status.block_size),
         false => message,
     };
     let reason = match (ready, spec.allow_scheduling && !spec.released, spec.eviction_requested) {
@@ -419,12 +424,12 @@ mod tests {
             DiskWish { path: "/disks/d".to_owned(), create: true, over_provisioning: Some(100), ..DiskWish::default() };
         let put = AgentCall::PutDisk { disk: "d".to_owned(), wish: wish.clone() };
         assert_eq!(asked, [put, AgentCall::RemoveDisk { disk: "old".to_owned() }]);
-        // What was seen first is asked for from then on.
+        // The lvstore that was seen first is requested from then on.
         let observed = observed.with(agent("n1").disk("d", GIB));
         let after = observed.apply(&plan(&observed, "n1", at(0)));
         let wish = DiskWish { uuid: "disk-d".to_owned(), ..wish };
         assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk { disk: "d".to_owned(), wish }]);
-        // A refusal waits for its time and is told.
+        // A rejected call is reported, and retried after its backoff.
         let target = CallTarget::Disk("d".to_owned());
         let refused = observed.with(agent("n1")).with(failure("n1", target, "the same device as disk 'e'", 10));
         let actions = plan(&refused, "n1", at(0));
@@ -464,7 +469,7 @@ mod tests {
     fn an_lvstore_is_used_by_one_node() {
         let one = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
         let one = one.apply(&plan(&one, "n1", at(0)));
-        // Found on another node, which waits for it to be named.
+        // Another node finds the lvstore and waits for its UUID to be passed.
         let mut both = one.with(node("n2").disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
         let seen = both.agents.get_mut("n2").unwrap().disks.get_mut("d").unwrap();
         (seen.reason, seen.wish.uuid) = (DiskReason::LvstoreFound.to_string(), String::new());
@@ -477,9 +482,9 @@ mod tests {
             "{reason} {message} {uuid}"
         );
         assert!(related::of_object(&after, &Key::new(Kind::Node, "n1")).contains(&Key::new(Kind::Node, "n2")));
-        // The first one stays as it was.
+        // The first node is unaffected.
         assert_eq!(ready(&after.apply(&plan(&after, "n1", at(1))), "n1", "d").0, "Ready");
-        // Taken out there, it is claimed here, and only then asked for.
+        // Once the disk is removed there, this node records the lvstore and only then requests it.
         let mut freed = after.clone();
         freed.nodes.remove("n1");
         let actions = plan(&freed, "n2", at(1));
@@ -512,11 +517,11 @@ mod tests {
         assert_eq!(calls(&plan(&same, "n1", at(0))).len(), 1);
         assert!(calls(&plan(&same, "n2", at(0))).is_empty());
         assert_eq!(ready(&same.apply(&plan(&same, "n2", at(0))), "n2", "d").0, DiskReason::DuplicateDisk.as_str());
-        // One that has it already keeps it.
+        // A node that already has the lvstore keeps it.
         let known = same.with(with(node("n2"), "nqn.a").disk_status("d", |d| d.disk_uuid = "u".to_owned()));
         assert!(calls(&plan(&known, "n1", at(0))).is_empty());
         assert_eq!(calls(&plan(&known, "n2", at(0))).len(), 1);
-        // And one that was told before is told to let go.
+        // A node that registered the disk earlier unregisters it.
         let told = known.with(agent("n1").disk("d", GIB));
         assert_eq!(calls(&plan(&told, "n1", at(0))), [AgentCall::RemoveDisk { disk: "d".to_owned() }]);
     }
@@ -565,7 +570,7 @@ mod tests {
         assert_eq!(ready(&leaving, "n1", "d").0, DiskReason::Removing.as_str());
         let again = respec(&leaving.with(agent("n1")), Some(DiskSpec::file("/disks/d", 0)));
         assert_eq!(ready(&again.apply(&plan(&again, "n1", at(2))), "n1", "d").2, "");
-        // But an agent that has lost what it knew is told what is expected.
+        // An agent that has lost its state is given the expected lvstore.
         let lost = old.with(agent("n1"));
         assert_eq!(ready(&lost.apply(&plan(&lost, "n1", at(2))), "n1", "d").2, "disk-d");
     }

@@ -1,4 +1,4 @@
-//! The job itself: follows its schedule, and numbers the runs.
+//! Reconciles the RecurringJob itself: follows its schedule and numbers its runs.
 
 use addax_api::recurring_job::{CONDITION_SCHEDULED, RecurringJob, RecurringJobStatus};
 use addax_api::{Time, condition};
@@ -10,7 +10,7 @@ use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 
-/// What is to be done for a recurring job now.
+/// Plans the actions for a RecurringJob.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.recurring_jobs.get(name) else {
         return Vec::new();
@@ -22,7 +22,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     pass.follow(status);
     let mut actions = Vec::new();
     if status.run != old.status.as_ref().map_or(0, |status| status.run) {
-        // What seems left out of the last run may have begun just before its deadline; if any has, one of the first has.
+        // A volume that appears to have missed the last run may have started it just before the deadline. If any did,
+        // one of the first did, so confirm those.
         let left_out =
             observed.volumes.iter().filter(|volume| is_open(old, volume)).take(old.spec.concurrency as usize);
         actions.extend(left_out.map(|volume| Action::Confirm { object: volume.reference() }));
@@ -40,7 +41,7 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Begins the run that somebody has asked for.
+    /// Starts a run that was requested manually.
     fn requested(&mut self, status: &mut RecurringJobStatus) {
         let request = &self.job.spec.run_now;
         if !request.is_empty() && *request != status.last_run_now && !self.is_busy() {
@@ -49,7 +50,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Does what the schedule asks for.
+    /// Starts the runs that are due according to the schedule.
     fn follow(&mut self, status: &mut RecurringJobStatus) {
         let spec = &self.job.spec;
         let schedule = match Schedule::parse(&spec.schedule, &spec.time_zone) {
@@ -57,7 +58,7 @@ impl Pass<'_> {
             other => {
                 let (reason, message) = match other {
                     Err(why) => ("InvalidSchedule", why),
-                    Ok(_) => ("Suspended", "spec.suspend is true: no run begins by the schedule".to_owned()),
+                    Ok(_) => ("Suspended", "spec.suspend is true: scheduled runs are suspended".to_owned()),
                 };
                 status.active_schedule = String::new();
                 (status.processed_until, status.next_schedule_time) = (None, None);
@@ -67,7 +68,7 @@ impl Pass<'_> {
         };
         condition::set(&mut status.conditions, CONDITION_SCHEDULED, true, "ScheduleActive", "", self.now);
         let following = format!("{} {}", spec.schedule, spec.time_zone);
-        // A new schedule is followed from now on; what it would have asked for before does not count.
+        // A new schedule applies from now on, not retroactively.
         let handled = status.processed_until.clone().filter(|_| status.active_schedule == following);
         let handled = handled.map_or(self.now, |time| believed(time.0, self.now));
         if status.active_schedule != following || status.processed_until.as_ref().is_none_or(|time| time.0 != handled) {
@@ -79,7 +80,7 @@ impl Pass<'_> {
         match due(&schedule, handled, deadline, self.now) {
             Due::Nothing => {}
             Due::Run(at) if begun || self.is_busy() => {
-                // It waits for the run that is under way, as long as it may.
+                // Wait for the run in progress, until the starting deadline.
                 self.more.push(Action::RequeueAt(patch::after(at, spec.starting_deadline_seconds + 1)));
                 return;
             }
@@ -89,7 +90,7 @@ impl Pass<'_> {
             }
             Due::Missed(at) => {
                 status.processed_until = Some(Time(at));
-                let message = format!("the run of {at:.0} could not begin within {} s", spec.starting_deadline_seconds);
+                let message = format!("the run scheduled for {at:.0} could not start within {} s", spec.starting_deadline_seconds);
                 self.more.push(patch::event(self.job, Severity::Warning, "RunMissed", message));
             }
         }
@@ -99,11 +100,11 @@ impl Pass<'_> {
         self.more.extend(next.map(Action::RequeueAt));
     }
 
-    /// Whether a volume is not over with the latest run.
+    /// Whether any volume has not finished the latest run.
     fn is_busy(&mut self) -> bool {
         let busy = self.observed.volumes.iter().find(|volume| is_busy(self.job, volume, self.now));
         let Some(volume) = busy else { return false };
-        // One that has not begun is left out at the deadline; nobody else tells of that.
+        // A volume that has not started is skipped at the deadline. No watch event signals that, so set a timer.
         if run_of(self.job, volume).is_none_or(|run| Some(run.run) != self.job.status.as_ref().map(|status| status.run))
         {
             self.more.extend(begins_until(self.job).map(|until| Action::RequeueAt(patch::after(until, 1))));

@@ -1,8 +1,8 @@
-//! Which snapshots of a volume a recurring job deletes.
+//! Selects the snapshots of a volume that a recurring job deletes.
 //!
-//! *Invariants.* The newest snapshot that can be used always stays, however old it is: a job that has not succeeded for
-//! long takes nothing away. One that other volumes rest on, or that the volume is being reverted to, is left alone and
-//! does not count.
+//! *Invariants.* The newest usable snapshot is always kept regardless of its age, so a job that has been failing for a
+//! long time does not delete it. A snapshot that backs other volumes, or that is the target of a revert, is neither
+//! deleted nor counted.
 
 use addax_api::recurring_job::{LABEL_TAKEN_BY, RecurringJob, Task};
 use addax_api::{ResourceExt, Snapshot, SnapshotStatus};
@@ -12,8 +12,8 @@ use crate::model::observed::{Observed, Tabled};
 use crate::model::predicates::is_reverting_to;
 use crate::source;
 
-/// The snapshots of the volume that are to go now, the oldest first. `own` is what the present run takes; `room_for`
-/// says how many more are to have room.
+/// Returns the volume's snapshots to delete now, oldest first. `own` is the snapshot of the current run, and `room_for`
+/// is the number of additional slots to free.
 pub(crate) fn doomed<'a>(
     observed: &'a Observed,
     volume: &str,
@@ -30,7 +30,7 @@ pub(crate) fn doomed<'a>(
             let of_job = there.filter(|snapshot| taken_by(snapshot) == Some(name.as_str()));
             beyond(observed, volume, job, of_job.collect(), room_for, now)
         }
-        // Wishes of people wait for their turn, and are no snapshots yet.
+        // Users' pending snapshot requests are not snapshots yet.
         Task::SnapshotDelete => {
             beyond(observed, volume, job, there.filter(|snapshot| is_taken(snapshot)).collect(), room_for, now)
         }
@@ -44,7 +44,7 @@ pub(crate) fn doomed<'a>(
     }
 }
 
-/// Those of the snapshots that are beyond what stays: too many, too old, of no use.
+/// Returns the snapshots that exceed the retention policy: too many, too old or unusable.
 fn beyond<'a>(
     observed: &Observed,
     volume: &str,
@@ -78,7 +78,7 @@ fn is_taken(snapshot: &Snapshot) -> bool {
     snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken)
 }
 
-/// Whether a copy has it.
+/// Whether any replica holds the snapshot.
 fn is_usable(snapshot: &Snapshot) -> bool {
     is_taken(snapshot) && snapshot.status.as_ref().is_some_and(|status| status.ready)
 }
@@ -87,7 +87,7 @@ fn version(snapshot: &Snapshot) -> u64 {
     snapshot.status.as_ref().map_or(0, |status| status.tree_version)
 }
 
-/// Whether something rests on it that outlives it.
+/// Whether a clone or a revert depends on the snapshot.
 fn is_needed(observed: &Observed, volume: &str, snapshot: &Snapshot) -> bool {
     let uuid = snapshot.status.as_ref().map(|status| status.uuid.as_str()).filter(|uuid| !uuid.is_empty());
     let Some(uuid) = uuid else { return false };

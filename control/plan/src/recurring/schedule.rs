@@ -1,7 +1,7 @@
-//! A schedule: when a recurring job is due, in its time zone.
+//! Cron schedules: when a recurring job is due in its time zone.
 //!
-//! *Clocks that go back or forth by the law.* A job at one time of the day runs once on every day, also when that time
-//! happens twice or never; one at intervals runs by elapsed time.
+//! *Daylight saving time.* A job at a fixed time of day runs once per day, even if that time occurs twice or is
+//! skipped. A job with an interval runs by elapsed time.
 
 use std::str::FromStr;
 
@@ -11,11 +11,11 @@ use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
 
-/// How far ahead of the present time a mark may be that another clock has made. One beyond it came from a clock that
-/// was wrong, and is forgotten.
+/// Maximum tolerated clock skew between managers. A timestamp further in the future came from a wrong clock and is
+/// ignored.
 const CLOCKS_APART: SignedDuration = SignedDuration::from_mins(10);
 
-/// A schedule that can be followed.
+/// A valid schedule.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     cron: Cron,
@@ -23,25 +23,25 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Reads a schedule as a RecurringJob has it.
+    /// Parses the schedule and time zone of a RecurringJob.
     ///
     /// # Errors
     /// A sentence that names the field, the value and what is allowed.
     pub fn parse(schedule: &str, time_zone: &str) -> Result<Self, String> {
         let zone = TimeZone::get(time_zone).map_err(|_| {
-            format!("timeZone: there is no {time_zone:?}; allowed are names such as UTC or Europe/Vienna")
+            format!("timeZone: unknown time zone {time_zone:?}; use a name such as UTC or Europe/Vienna")
         })?;
         let refuse = |why: CronError| {
             let why = why.to_string();
             let why = why.trim_end_matches('.');
             format!(
-                "schedule: {schedule:?} cannot be followed ({why}); allowed are five fields (minute, hour, day of the month, \
-                 month, day of the week), or six with the second first, such as \"0 3 * * *\""
+                "schedule: {schedule:?} is invalid ({why}); use five fields (minute, hour, day of the \
+                 month, month, day of the week), such as \"0 3 * * *\", or six with the second first"
             )
         };
         let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed).build();
         let parsed = Self { cron: parser.parse(schedule).map_err(refuse)?, zone };
-        // The thirtieth of February never comes.
+        // Reject schedules that never occur, such as February 30.
         parsed.cron.find_next_occurrence(&parsed.zoned(Timestamp::UNIX_EPOCH), false).map_err(refuse)?;
         Ok(parsed)
     }
@@ -50,20 +50,20 @@ impl Schedule {
         time.to_zoned(self.zone.clone())
     }
 
-    /// The first time after `time` at which it is due.
+    /// The first occurrence after `time`.
     pub fn next_after(&self, time: Timestamp) -> Option<Timestamp> {
         let next = self.cron.find_next_occurrence(&self.zoned(time), false).ok()?;
         Some(next.timestamp()).filter(|next| *next > time)
     }
 
-    /// The last time until `time` at which it was due.
+    /// The last occurrence at or before `time`.
     pub fn last_until(&self, time: Timestamp) -> Option<Timestamp> {
         let last = self.cron.find_previous_occurrence(&self.zoned(time), true).ok()?;
         Some(last.timestamp()).filter(|last| *last <= time)
     }
 }
 
-/// Whether a schedule and a time zone could be followed.
+/// Validates a schedule and a time zone.
 ///
 /// # Errors
 /// A sentence that names the field, the value and what is allowed.
@@ -71,26 +71,26 @@ pub fn validate(schedule: &str, time_zone: &str) -> Result<(), String> {
     Schedule::parse(schedule, time_zone).map(drop)
 }
 
-/// What a schedule asks for at some moment.
+/// What is due according to a schedule at a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Due {
     /// Nothing.
     Nothing,
-    /// A run that was due at that time. Earlier ones that were missed are not made up for.
+    /// A run that was due at this time. Earlier missed runs are not caught up.
     Run(Timestamp),
-    /// The latest run is too late now: it is left out.
+    /// The latest run has missed its deadline and is skipped.
     Missed(Timestamp),
 }
 
-/// The mark up to which all was dealt with, as it counts now: a clock that was far ahead cannot stop a job until that
-/// time has come.
+/// Returns `processed_until`, or `now` if it is implausibly far in the future, so that a clock that was far ahead cannot
+/// stall a job.
 pub fn believed(processed_until: Timestamp, now: Timestamp) -> Timestamp {
     let latest = now.checked_add(CLOCKS_APART).unwrap_or(Timestamp::MAX);
     if processed_until > latest { now } else { processed_until }
 }
 
-/// What is due now of a schedule of which everything until `handled_until` was dealt with. Whoever acts on it moves
-/// that mark to the time it names.
+/// Returns what is due now, given that all occurrences up to `processed_until` were handled. The caller advances
+/// `processed_until` to the returned time.
 pub fn due(schedule: &Schedule, processed_until: Timestamp, deadline: SignedDuration, now: Timestamp) -> Due {
     match schedule.last_until(now).filter(|last| *last > believed(processed_until, now)) {
         None => Due::Nothing,
@@ -102,7 +102,7 @@ pub fn due(schedule: &Schedule, processed_until: Timestamp, deadline: SignedDura
 impl FromStr for Schedule {
     type Err = String;
 
-    /// A schedule in UTC.
+    /// Parses a schedule in UTC.
     fn from_str(text: &str) -> Result<Self, String> {
         Self::parse(text, "UTC")
     }
@@ -126,10 +126,10 @@ mod tests {
     fn what_cannot_be_followed_is_refused_by_field_value_and_rule() {
         for (schedule, zone, said) in [
             ("60 * * * *", "UTC", "schedule: \"60 * * * *\""),
-            ("0 0 30 2 *", "UTC", "cannot be followed"),
+            ("0 0 30 2 *", "UTC", "is invalid"),
             ("0 0 1 1 * * 2030", "UTC", "five fields"),
             ("soon", "UTC", "five fields"),
-            ("0 3 * * *", "Europe/Atlantis", "timeZone: there is no \"Europe/Atlantis\""),
+            ("0 3 * * *", "Europe/Atlantis", "timeZone: unknown time zone \"Europe/Atlantis\""),
         ] {
             let error = validate(schedule, zone).unwrap_err();
             assert!(error.contains(said), "{error}");
@@ -166,14 +166,14 @@ mod tests {
         assert_eq!(now("2026-01-01T09:10:01Z"), Due::Missed(time("2026-01-01T09:00:00Z")));
     }
 
-    /// What happens to whoever follows a schedule.
+    /// An event in the simulation of a schedule.
     #[derive(Clone, Copy, Debug)]
     enum Event {
-        /// Time goes on, and somebody looks.
+        /// Time passes, and a manager reconciles.
         Pass(i64),
-        /// Time goes on, and nobody does.
+        /// Time passes without a reconcile.
         Away(i64),
-        /// Another manager looks from now on, whose clock differs by so much.
+        /// Another manager takes over, whose clock differs by this amount.
         Skew(i64),
     }
 
@@ -186,8 +186,8 @@ mod tests {
     }
 
     proptest! {
-        /// Managers whose clocks are up to ten minutes apart, and that are away at times, begin each run once at most,
-        /// in order, never too late, and none is left out while somebody looks.
+        /// Managers with up to ten minutes of clock skew and occasional outages start each run at most once, in order
+        /// and within its deadline, and skip none while a manager is running.
         #[test]
         fn each_run_begins_once(
             events in prop::collection::vec(event(), 1..120),
@@ -234,7 +234,7 @@ mod tests {
             }
         }
 
-        /// Looking forth and looking back find the same times, whatever the law does to clocks.
+        /// Forward and backward searches find the same occurrences across daylight saving transitions.
         #[test]
         fn forth_and_back_agree(
             schedule in prop::sample::select(SCHEDULES.to_vec()),
@@ -249,7 +249,7 @@ mod tests {
             prop_assert!(before <= now, "{} lies between {} and {}", before, now, next);
         }
 
-        /// However far a clock was ahead, a job goes on soon after it is right again.
+        /// A job resumes soon after a clock is corrected, however far ahead it was.
         #[test]
         fn a_clock_that_was_wrong_stops_no_job(ahead in 0..100_000_000_i64) {
             let every_minute: Schedule = "* * * * *".parse().unwrap();

@@ -1,4 +1,4 @@
-//! Whole runs: managers that come and go, with views of different age.
+//! Tests of complete runs with managers that restart and have caches of different staleness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn plan_of(seen: &Observed, key: &Key, now: Timestamp) -> Vec<Action> {
         Verdict::NotMine => Vec::new(),
         Verdict::Claim => claim(seen, key),
         Verdict::Mine if key.kind == Kind::RecurringJob => plan(seen, &key.name, now),
-        // The rest of a volume's plan is tried elsewhere.
+        // The rest of a volume's plan is tested elsewhere.
         Verdict::Mine => {
             let Some((name, object)) = seen.volumes.get_key(&key.name) else { return Vec::new() };
             let mut pass = Pass::new(seen, name, object, now);
@@ -35,13 +35,13 @@ fn plan_of(seen: &Observed, key: &Key, now: Timestamp) -> Vec<Action> {
     }
 }
 
-/// The truth, and what each manager has seen of it.
+/// The actual state, and each manager's cache of it.
 struct Managers {
     truth: Observed,
     views: BTreeMap<&'static str, Observed>,
     up: BTreeSet<&'static str>,
     second: i64,
-    /// How often each snapshot was made.
+    /// How often each snapshot was created.
     made: BTreeMap<String, u32>,
     tree: u64,
 }
@@ -56,7 +56,7 @@ impl Managers {
         at(self.second)
     }
 
-    /// The manager's watches tell what they have not told yet; each kind has a watch of its own.
+    /// Delivers the pending events of one of the manager's watches. Each kind has its own watch.
     fn tell(&mut self, name: &str, kind: u8) {
         let (truth, view) = (&self.truth, self.views.get_mut(name).unwrap());
         match kind % 3 {
@@ -76,7 +76,7 @@ impl Managers {
         }
     }
 
-    /// One pass of one manager over everything; it may die after some writes.
+    /// Lets one manager reconcile everything. It may crash after some writes.
     fn pass(&mut self, name: &'static str, mut writes_left: usize) {
         let keys: Vec<Key> = self.views[name].volumes.names().map(|volume| Key::new(Kind::Volume, volume)).collect();
         let jobs = self.views[name].recurring_jobs.names().map(|job| Key::new(Kind::RecurringJob, job));
@@ -100,7 +100,7 @@ impl Managers {
                 }
                 writes_left -= 1;
                 if refused {
-                    // The snapshot is made new, and the pass repeated some time.
+                    // The cache is refreshed, and the reconcile is retried later.
                     (0..3).for_each(|kind| self.tell(name, kind));
                     break;
                 }
@@ -117,7 +117,7 @@ impl Managers {
         }
     }
 
-    /// Somebody takes a snapshot that is wanted.
+    /// Marks a requested snapshot as taken.
     fn take(&mut self, index: usize) {
         let wanted: Vec<String> =
             self.truth.snapshots.iter().filter(|s| s.status.is_none()).map(|s| s.name_any()).collect();
@@ -140,7 +140,7 @@ impl Managers {
         runs.map(|run| (run.run, run.phase)).collect()
     }
 
-    /// What holds at every moment.
+    /// Checks the invariants.
     fn check(&self) {
         for job in self.truth.recurring_jobs.iter() {
             let running = self.phases(&job.name_any()).iter().filter(|(_, phase)| *phase == JobPhase::Running).count();
@@ -202,7 +202,7 @@ impl Managers {
         }
     }
 
-    /// A manager dies or comes back, and everybody knows.
+    /// Stops or starts a manager, visibly to all managers.
     fn alive(&mut self, name: &'static str, up: bool) {
         if up {
             self.up.insert(name)
@@ -219,9 +219,8 @@ impl Managers {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// With managers that die between any two writes, and that see each kind of object as old as it may be, no run
-    /// makes a snapshot twice, and no more volumes have a run at once than are allowed. In the end every volume is over
-    /// with it.
+    /// With managers that crash between any two writes and have arbitrarily stale caches, no run creates a snapshot
+    /// twice and the concurrency limit is never exceeded. Every volume eventually finishes the run.
     #[test]
     fn a_run_is_done_once_on_each_volume(
         happenings in prop::collection::vec(happening(), 1..150),
@@ -292,7 +291,7 @@ fn each_task_deletes_its_own_snapshots_and_never_the_newest() {
     assert_eq!(doomed(&seen, "age", 0, 1_000_000), ["a4"], "the newest one stays");
     assert_eq!(doomed(&seen, "all", 0, 9), ["c1", "c2"]);
     assert_eq!(doomed(&seen, "clean", 0, 9), ["gone7", "gone8"]);
-    // One that no copy has any more is of no use, and does not keep a good one from staying.
+    // A snapshot that no replica holds is unusable, and does not displace a usable one.
     let lost = seen.with(
         snapshot("c3", "v")
             .labels([(LABEL_TAKEN_BY.to_owned(), "count".to_owned())].into())
@@ -355,7 +354,7 @@ fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_o
     turn(&mut managers);
     assert!(managers.truth.snapshots.get("old").unwrap().is_deleting());
     assert!(!managers.truth.snapshots.get("new").unwrap().is_deleting());
-    // It never comes.
+    // The snapshot is never taken.
     managers.second += RUN_SECONDS;
     turn(&mut managers);
     assert_eq!(managers.phases("job"), [(1, JobPhase::Failed)]);

@@ -1,4 +1,4 @@
-//! Which nodes and disks can take a copy at all.
+//! Filters the nodes and disks that are eligible for a replica.
 
 use addax_api::condition;
 use addax_api::node::{CONDITION_READY, CONDITION_SCHEDULABLE, DiskSpec, DiskStatus, reservation_limit};
@@ -9,7 +9,7 @@ use super::flaws::zone;
 use super::{Candidate, Refusal, Request, Scheduler};
 use crate::model::observed::Tabled;
 
-/// Whether any disk of the node comes into question.
+/// Checks the node-level requirements.
 pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str, node: &Node) -> Result<(), Refusal> {
     let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let ready = condition::is_true(conditions, CONDITION_READY);
@@ -43,7 +43,7 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
     Ok(())
 }
 
-/// Whether the disk has room.
+/// Checks the disk-level requirements, including capacity.
 pub(super) fn disk<'a>(
     scheduler: &Scheduler<'_>,
     request: &Request<'_>,

@@ -1,7 +1,7 @@
-//! How good the places of a volume's copies are, as one value that can be compared.
+//! Scores the placement of a volume's replicas as a single comparable value.
 //!
-//! The same measure chooses the place of a new copy, decides whether a copy moves, and which one goes when there are too many.
-//! Since a copy moves only when that makes it smaller, moves come to an end.
+//! The same score chooses the placement of a new replica, decides whether a replica moves, and selects the surplus
+//! replica to remove. A replica moves only if that lowers the score, so moves terminate.
 
 use addax_api::Node;
 
@@ -9,39 +9,39 @@ use super::filter::percent;
 use super::{Place, Request};
 use crate::model::observed::Observed;
 
-/// What is wrong with some places, the worst first; less is better.
+/// The violations of a set of placements, most severe first. Lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flaws {
-    /// Pairs of copies on one node.
+    /// Pairs of replicas on the same node.
     pub shared_nodes: usize,
-    /// Pairs of copies in one zone.
+    /// Pairs of replicas in the same zone.
     pub shared_zones: usize,
-    /// The node that should have a copy has none.
+    /// The node that should have a local replica has none.
     pub remote: bool,
-    /// Pairs of copies on one disk.
+    /// Pairs of replicas on the same disk.
     pub shared_disks: usize,
-    /// Copies on disks that are nearly full.
+    /// Replicas on nearly full disks.
     pub pressed: usize,
 }
 
 impl Flaws {
-    /// Of the copies that the request names.
+    /// The violations of the existing replicas in the request.
     pub fn of(observed: &Observed, request: &Request<'_>) -> Self {
         Beside::new(observed, request).flaws
     }
 
-    /// Of these and a new one, whose disk is yet to get the volume and its snapshots.
+    /// The violations with an additional replica, whose disk has yet to receive the volume and its snapshots.
     pub fn with(observed: &Observed, request: &Request<'_>, new: &Place) -> Self {
         Beside::new(observed, request).with(observed.nodes.get(&new.node), &new.node, &new.disk)
     }
 }
 
-/// The copies that a request names, looked up once for all places that are tried beside them.
+/// The existing replicas of a request, looked up once for all candidates.
 pub(super) struct Beside<'a> {
     request: &'a Request<'a>,
     zones: Vec<&'a str>,
     flaws: Flaws,
-    /// Bytes that a new copy brings to its disk.
+    /// Bytes that a new replica adds to its disk.
     coming: i64,
 }
 
@@ -57,7 +57,7 @@ impl<'a> Beside<'a> {
         beside
     }
 
-    /// The flaws with one more copy.
+    /// The violations with one more replica.
     pub(super) fn with(&self, object: Option<&Node>, node: &str, disk: &str) -> Flaws {
         let mut flaws = self.flaws;
         for (other, zone) in self.request.beside.iter().zip(&self.zones) {

@@ -1,14 +1,16 @@
-//! Placement: on which node and disk a copy goes, and why not on the others.
+//! The replica scheduler: chooses a node and a disk for a replica, and explains why the others are ineligible.
 //!
-//! *Flow.* Every disk of every node is a candidate. `filter` refuses candidates, each refusal with its reason;
-//! `rank` chooses among the rest: the place with the fewest [`Flaws`] beside the volume's other copies, then the emptier node,
-//! then the emptier disk, and among equals a hash of the volume's name, so that volumes spread.
+//! *Flow.* Every disk of every node is a candidate. `filter` rejects candidates, each with a reason. `rank` chooses
+//! among the rest: the fewest [`Flaws`] together with the volume's other replicas, then the emptier node, then the
+//! emptier disk. A hash of the volume's name breaks ties, which spreads volumes.
 //!
-//! *Invariants.* A replica is placed or expanded only where the disk then keeps its share of free space, and where the reservations
-//! of its replicas plus the space of its snapshots stay within the over-provisioning limit. Placements of one reconcile count for
-//! the next one. Managers decide concurrently, so the disk's agent enforces the same limit again (ADR 35).
+//! *Invariants.* A replica is placed or expanded only where the disk then keeps its share of free space, and where the
+//! reservations of its replicas plus the space of its snapshots stay within the over-provisioning limit. Each placement
+//! counts toward later placements in the same reconcile. Managers decide concurrently, so the disk's agent enforces the
+//! same limit again (ADR 35).
 //!
-//! *When things fail.* The answer to "no place" is [`NoPlace`]: one typed reason per disk, and one sentence of them all.
+//! *Failures.* If no disk is eligible, the result is [`Unschedulable`], which has a typed reason per disk and displays as one
+//! sentence.
 
 mod filter;
 mod flaws;
@@ -32,12 +34,12 @@ pub use refusal::{InsufficientSpace, Refusal, Refused, Unschedulable};
 /// What to do when no disk is eligible.
 pub(crate) const MAKE_SPACE: &str = "free space, enable scheduling or add a disk (`addax disk ls` lists the disks)";
 
-/// What a copy needs.
+/// The scheduling requirements of a replica.
 #[derive(Clone, Debug)]
 pub struct Request<'a> {
     /// The volume's name.
     pub volume: &'a str,
-    /// Bytes.
+    /// Size in bytes.
     pub size: i64,
     /// Bytes of the snapshots that are copied to the replica after its rebuild.
     pub snapshot_bytes: i64,
@@ -47,21 +49,21 @@ pub struct Request<'a> {
     pub node_selector: &'a [String],
     /// Tags that the disk must have.
     pub disk_selector: &'a [String],
-    /// What copies may share when there is no other place.
+    /// The failure domains that replicas may share if there is no alternative.
     pub may_share: Sharing,
-    /// Where the volume's other copies are.
+    /// Placements of the volume's other replicas.
     pub beside: Vec<Place>,
-    /// The node that should have a copy.
+    /// The node that should have a local replica.
     pub local: Option<&'a str>,
-    /// Whether no other node will do.
+    /// Whether the replica must be on the local node.
     pub only_local: bool,
-    /// Percentage of a disk in use above which it is avoided; `None` when that does not count.
+    /// Usage percentage above which a disk is avoided; `None` to ignore disk pressure.
     pub pressure: Option<i64>,
-    /// The disks that come into question; `None` for all.
+    /// The disks to consider; `None` for all.
     pub only: Option<&'a [Place]>,
 }
 
-/// What copies of one volume may have in common.
+/// The failure domains that replicas of one volume may share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sharing {
     /// A node.
@@ -73,7 +75,7 @@ pub struct Sharing {
 }
 
 impl<'a> Request<'a> {
-    /// The first copy of a volume that is attached nowhere.
+    /// The request for the first replica of a detached volume.
     pub fn new(volume: &'a str, spec: &'a VolumeSpec, settings: &Settings) -> Self {
         let relieves = spec.replica_auto_balance.unwrap_or(settings.replica_auto_balance) == AutoBalance::BestEffort;
         Self {
@@ -101,7 +103,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A place for a copy.
+/// The node and disk of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The node.
@@ -111,28 +113,28 @@ pub struct Place {
 }
 
 impl Place {
-    /// Where a copy is.
+    /// The placement of an existing replica.
     pub fn of(copy: &Replica) -> Self {
         Self { node: copy.spec.node_id.clone(), disk: copy.spec.disk_id.clone() }
     }
 }
 
-/// A disk that is asked for room. Sizes are in bytes.
+/// A candidate disk. Sizes are in bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate<'a> {
     pub(crate) node: &'a str,
     pub(crate) disk: &'a str,
     pub(crate) maximum: i64,
     pub(crate) available: i64,
-    /// What is not for copies: the administrator's reserve and lvols of others.
+    /// Space that is unavailable to replicas: the administrator's reserve and unmanaged lvols.
     pub(crate) reserved: i64,
     /// The reservations of its replicas plus the space of its snapshots.
     pub(crate) scheduled: i64,
-    /// Whether no more may be promised than there is.
+    /// Whether over-provisioning is forbidden.
     pub(crate) no_overcommit: bool,
 }
 
-/// Placements of one pass: it knows what it has placed already.
+/// Schedules replicas during one reconcile, taking its own earlier placements into account.
 #[derive(Debug)]
 pub struct Scheduler<'a> {
     observed: &'a Observed,
@@ -142,15 +144,15 @@ pub struct Scheduler<'a> {
 }
 
 impl<'a> Scheduler<'a> {
-    /// Starts with nothing placed beyond what the snapshot holds.
+    /// Creates a scheduler with no placements beyond those in the observed state.
     pub fn new(observed: &'a Observed, settings: &'a Settings, now: Timestamp) -> Self {
         Self { observed, settings, now, placed: Vec::new() }
     }
 
-    /// Finds a place for one copy and counts it as taken.
+    /// Schedules one replica and reserves its space.
     ///
     /// # Errors
-    /// Why each disk was refused.
+    /// Why each disk was rejected.
     pub fn place(&mut self, request: &Request<'_>) -> Result<Place, Unschedulable> {
         let mut refusals = Vec::new();
         let mut fit = Vec::new();
@@ -180,10 +182,10 @@ impl<'a> Scheduler<'a> {
         Ok(place)
     }
 
-    /// Finds places for so many copies of one volume, each beside those before it.
+    /// Schedules `count` replicas of one volume, each taking the previous ones into account.
     ///
     /// # Errors
-    /// Why each disk was refused, for the first copy that has no place.
+    /// Why each disk was rejected for the first unschedulable replica.
     pub fn place_all(&mut self, mut request: Request<'_>, count: usize) -> Result<Vec<Place>, Unschedulable> {
         let present = request.beside.len();
         for _ in 0..count {
@@ -193,10 +195,10 @@ impl<'a> Scheduler<'a> {
         Ok(request.beside.split_off(present))
     }
 
-    /// Finds out whether a copy that is placed has room to grow where it is, and counts what it takes more.
+    /// Checks that an existing replica can be expanded on its disk, and reserves the additional space.
     ///
     /// # Errors
-    /// Why its disk was refused.
+    /// Why its disk was rejected.
     pub fn grow(&mut self, copy: &Replica, size: i64) -> Result<(), InsufficientSpace> {
         let (node, disk) = (copy.spec.node_id.clone(), copy.spec.disk_id.clone());
         match filter::growth(self, copy, size) {
@@ -246,8 +248,8 @@ impl<'a> Scheduler<'a> {
     }
 }
 
-/// The copies placed on a disk, with the bytes that they may take: whole clusters. One that is being deleted counts until
-/// its data is gone.
+/// The replicas scheduled on a disk, with their sizes rounded up to whole clusters. A replica that is being deleted
+/// counts until its data is deleted.
 pub fn scheduled_replicas<'a>(
     observed: &'a Observed,
     node: &str,

@@ -1,4 +1,4 @@
-//! Which of the disks that can take a copy gets it.
+//! Ranks the eligible disks for a replica.
 
 use addax_api::Node;
 
@@ -6,7 +6,7 @@ use super::flaws::Beside;
 use super::{Candidate, Place, Request, Scheduler};
 use crate::model::hash::hash;
 
-/// The best place, or none if there is no candidate.
+/// The best placement, or `None` if there is no candidate.
 pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&Node, Candidate<'_>)]) -> Option<Place> {
     let beside = Beside::new(scheduler.observed, request);
     let (_, best) = fit.iter().min_by_key(|(node, disk)| {
@@ -24,7 +24,8 @@ pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&No
     Some(Place { node: best.node.to_owned(), disk: best.disk.to_owned() })
 }
 
-/// How much would be promised with one copy more, in thousandths of the capacity; disks are their scheduled and whole sizes.
+/// The scheduled share of the capacity with one more replica, in thousandths. `disks` yields the scheduled and total
+/// size of each disk.
 fn utilisation(need: i64, disks: impl IntoIterator<Item = (i64, i64)>) -> i128 {
     let add = |sum: (i128, i128), (scheduled, maximum)| (sum.0 + i128::from(scheduled), sum.1 + i128::from(maximum));
     let (scheduled, maximum) = disks.into_iter().fold((i128::from(need), 0), add);

@@ -1,51 +1,51 @@
-//! Why a node or a disk was refused, as a type and in words.
+//! The reasons for rejecting a node or a disk, and their messages.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use jiff::Timestamp;
 
-/// Why a node or a disk does not take a copy. Sizes are in bytes.
+/// Why a node or a disk is ineligible for a replica. Sizes are in bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Refusal {
     /// The node is being removed.
     NodeDeleting,
-    /// The node does not give signs of life, or its agent does not answer.
+    /// The node's lease has expired, or its agent does not respond.
     NodeNotReady,
-    /// Somebody has switched scheduling off for the node.
+    /// Scheduling is disabled for the node.
     NodeSchedulingDisabled,
     /// The node lacks tags.
     NodeTagsMissing(Vec<String>),
-    /// The node holds a copy of the volume already.
+    /// The node already holds a replica of the volume.
     NodeHoldsCopy,
-    /// Another node of its zone does.
+    /// Another node in the same zone holds a replica of the volume.
     ZoneHoldsCopy(String),
-    /// The disk does.
+    /// The disk already holds a replica of the volume.
     DiskHoldsCopy,
-    /// The copy must be on the node that serves the volume.
+    /// The replica must be on the node that serves the volume.
     NodeNotLocal,
     /// The node has no disk.
     NoDisk,
-    /// Somebody has switched scheduling off for the disk.
+    /// Scheduling is disabled for the disk.
     DiskSchedulingDisabled,
-    /// The disk cannot be used; the node's status says why.
+    /// The disk is unusable for the reason in the node's status.
     DiskNotReady(String),
     /// The disk lacks tags.
     DiskTagsMissing(Vec<String>),
     /// A rebuild of the volume has failed on the disk, which is not used again before this time.
     RebuildFailed(Timestamp),
-    /// Too little would stay free.
+    /// Too little free space would remain.
     DiskFull {
-        /// Free now.
+        /// Current free space.
         available: i64,
-        /// What must stay free.
+        /// Minimum free space.
         keep_free: i64,
     },
-    /// Too much would be promised.
+    /// The over-provisioning limit would be exceeded.
     DiskOverCommitted {
-        /// Promised now.
+        /// Currently scheduled space.
         scheduled: i64,
-        /// What may be promised at most.
+        /// Maximum schedulable space.
         limit: i64,
     },
 }
@@ -57,11 +57,11 @@ impl fmt::Display for Refusal {
             Refusal::NodeNotReady => write!(f, "not ready"),
             Refusal::NodeSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::NodeTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
-            Refusal::NodeHoldsCopy | Refusal::DiskHoldsCopy => write!(f, "already holding a copy"),
+            Refusal::NodeHoldsCopy | Refusal::DiskHoldsCopy => write!(f, "already holding a replica"),
             Refusal::ZoneHoldsCopy(zone) if zone.is_empty() => {
-                write!(f, "without a zone, like a node that holds a copy")
+                write!(f, "without a zone, like a node that holds a replica")
             }
-            Refusal::ZoneHoldsCopy(zone) => write!(f, "in zone {zone}, which holds a copy"),
+            Refusal::ZoneHoldsCopy(zone) => write!(f, "in zone {zone}, which holds a replica"),
             Refusal::NodeNotLocal => write!(f, "not serving the volume"),
             Refusal::NoDisk => write!(f, "without a disk"),
             Refusal::DiskSchedulingDisabled => write!(f, "scheduling is disabled"),
@@ -78,14 +78,14 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// A refusal and whose it is.
+/// A rejected node or disk, with the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
     /// The node.
     pub node: String,
-    /// The disk, if it is the disk that was refused.
+    /// The disk, if the rejection applies to one disk only.
     pub disk: Option<String>,
-    /// Why.
+    /// The reason.
     pub reason: Refusal,
 }
 
@@ -106,21 +106,21 @@ impl Refused {
     }
 }
 
-/// A copy has no room to grow.
+/// A replica cannot be expanded on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InsufficientSpace {
-    /// The copy.
+    /// Name of the replica.
     pub copy: String,
     /// Its size, in bytes.
     pub from: i64,
-    /// The size that it would have, in bytes.
+    /// The requested size, in bytes.
     pub size: i64,
-    /// Why its disk does not take that.
+    /// Why its disk was rejected.
     pub refused: Refused,
 }
 
 impl InsufficientSpace {
-    /// Whether the disk is too small, and not just out of reach.
+    /// Whether the disk is too small, rather than temporarily unavailable.
     pub fn is_lasting(&self) -> bool {
         matches!(self.refused.reason, Refusal::DiskFull { .. } | Refusal::DiskOverCommitted { .. })
     }
@@ -129,25 +129,25 @@ impl InsufficientSpace {
 impl fmt::Display for InsufficientSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let more = bytes(self.size.saturating_sub(self.from));
-        write!(f, "copy {} has no room for {more} more on {}: {}", self.copy, self.refused.place(), self.refused.reason)
+        write!(f, "replica {} has no space for {more} more on {}: {}", self.copy, self.refused.place(), self.refused.reason)
     }
 }
 
-/// No disk takes the copy.
+/// No disk is eligible for the replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unschedulable {
-    /// Size of the copy, in bytes.
+    /// Size of the replica, in bytes.
     pub size: i64,
-    /// Why, for each.
+    /// The reason for each rejected node or disk.
     pub refusals: Vec<Refused>,
 }
 
-/// How many places a sentence lists by name before it counts the rest.
+/// Maximum number of nodes or disks that a message names per reason.
 const NAMED_PLACES_MAX: usize = 4;
 
 impl fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no place for a copy of {}: ", bytes(self.size))?;
+        write!(f, "no eligible disk for a replica of {}: ", bytes(self.size))?;
         if self.refusals.is_empty() {
             return write!(f, "there are no nodes");
         }
@@ -170,7 +170,7 @@ impl fmt::Display for Unschedulable {
     }
 }
 
-/// A size for people: the largest binary unit, with one digit after the point where it is not whole.
+/// Formats a size in the largest binary unit, with one decimal place unless it is whole.
 pub(crate) fn bytes(size: i64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut unit = 0;

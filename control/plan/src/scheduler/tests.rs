@@ -117,7 +117,7 @@ fn tags_must_all_be_there() {
 #[test]
 fn capacity_is_exact_at_its_edges() {
     let observed = observed().with(node("n1").disk("d", 100 * GIB).available("d", 20 * GIB));
-    // 10 GiB must stay free, strictly: a copy that leaves exactly that is refused.
+    // More than 10 GiB must stay free, so a replica that leaves exactly that is rejected.
     assert!(place(&observed, &request(10 * GIB)).is_err());
     assert!(place(&observed, &request(10 * GIB - 1)).is_ok());
     let observed = super::tests::observed()
@@ -167,7 +167,7 @@ fn the_sentence_groups_by_reason() {
     request.beside.extend([on("n1"), on("n2")]);
     assert_eq!(
         place(&observed, &request).unwrap_err().to_string(),
-        "no place for a copy of 1 GiB: n1, n2: already holding a copy; n3/d: 1 GiB free, of which 102.3 MiB must stay free"
+        "no eligible disk for a replica of 1 GiB: n1, n2: already holding a replica; n3/d: 1 GiB free, of which 102.3 MiB must stay free"
     );
     let nobody = super::tests::observed();
     assert!(place(&nobody, &request).unwrap_err().to_string().ends_with("there are no nodes"));

@@ -1,27 +1,28 @@
-//! Snapshot: has the agent of the volume's engine take it, learns from the volume's record whether it was taken, and has it
-//! deleted everywhere before the object goes.
+//! Snapshot: requests the snapshot from the agent of the volume's engine, reads the outcome from the membership record,
+//! and deletes the snapshot from all replicas before the object is removed.
 //!
 //! *States.*
 //! ```text
 //!          its turn, attached, within the limits        the record names the attempt
 //! waiting ──────────────────────────────────▶ attempt ──────────────────────────────▶ taken
 //!    ▲                                           │
-//!    └───────────── abandoned, after a pause ────┘ the agent says that it is over, or the record has gone on without it
+//!    └───────────── abandoned, after a backoff ──┘ the agent reports a permanent failure, or the record advanced without it
 //! ```
 //!
 //! *Invariants.*
-//! - An attempt is written down before the agent is asked, and its name is never used again. The record alone says whether it
-//!   counts: it names the latest snapshot, so of a volume's snapshots one is attempted at a time, the oldest first.
-//! - What is deleted on replicas are the names of abandoned attempts and of snapshots whose objects are being deleted: there is
-//!   no way back from either, so an old view cannot make anybody delete too much. What a snapshot's neighbours and the
-//!   volume need of it goes to them (the data of a replica is never removed by this, rule 22).
-//! - One that copies of other volumes rest on stays until these have gone ([`source::clones`]).
-//! - Only the replicas that the record listed have the snapshot, and those that got it whole from them ([`chain`]), whatever others
-//!   have under its name (ADR 14).
-//! - The object outlives what replicas have of it, as far as their agents have told.
+//! - An attempt is persisted before the agent is called, and its UUID is never reused. Only the membership record
+//!   determines whether it succeeded. The record names only the latest snapshot, so a volume's snapshots are attempted
+//!   one at a time, oldest first.
+//! - Only abandoned attempts and snapshots whose objects are being deleted are deleted from replicas. Both states are
+//!   final, so a stale cache cannot cause too much to be deleted. Data that a snapshot's children or the volume need is
+//!   merged into them, so a replica's data is never removed (deletion, rule 22).
+//! - A snapshot that backs replicas of other volumes is kept until they are deleted ([`source::clones`]).
+//! - Only the replicas that the record listed, and those that copied the snapshot completely from them ([`chain`]),
+//!   count as holders, whatever other replicas store under its UUID (ADR 14).
+//! - The object outlives the snapshot's data on replicas, as far as their agents have reported it.
 //!
-//! *When things fail.* A failed attempt is followed by another one, with growing pauses, for ever; the condition `Ready` says
-//! why there is none yet.
+//! *Failures.* Failed attempts are retried indefinitely with a growing backoff. The `Ready` condition reports why the
+//! snapshot has not been taken yet.
 
 mod take;
 
@@ -42,10 +43,10 @@ use crate::{chain, health, source};
 
 pub(crate) use take::needs_engine;
 
-/// How long the agent of a running replica may take to tell of a snapshot that the replica has, in seconds.
+/// Time in seconds within which the agent of a running replica is expected to report a snapshot.
 const TOLD_WITHIN_SECONDS: i64 = 15;
 
-/// What is to be done for a snapshot now.
+/// Plans the actions for a Snapshot.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(old) = observed.snapshots.get(name) else {
         return Vec::new();
@@ -68,7 +69,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     actions
 }
 
-/// The names under which a replica's snapshot is to be deleted: nobody will ever want what it holds.
+/// The snapshot UUIDs to delete from the volume's replicas, because their data can never be needed again.
 pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     if observed.volumes.get(volume).is_some_and(Volume::is_adopting) {
@@ -85,7 +86,7 @@ pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
     names
 }
 
-/// Every name that was used for the snapshot.
+/// Every UUID that was used for the snapshot.
 pub(crate) fn all_names(status: &SnapshotStatus) -> BTreeSet<String> {
     let attempt = status.attempt.iter().map(|attempt| &attempt.uuid);
     let own = Some(&status.uuid).filter(|uuid| !uuid.is_empty());
@@ -108,7 +109,7 @@ impl<'a> Pass<'a> {
         &self.snapshot.spec.volume
     }
 
-    /// The volume, unless it is being deleted for good.
+    /// The volume, unless it is being permanently deleted.
     fn volume(&self) -> Option<&'a Volume> {
         let volume = self.observed.volumes.get(self.volume_name())?;
         let deleting = volume.status.as_ref().is_some_and(|status| status.state == VolumeState::Deleting);
@@ -125,7 +126,7 @@ impl<'a> Pass<'a> {
             .map(|other| (other, status(other).unwrap_or(&NONE)))
     }
 
-    /// Keeps the status of one that was taken as what replicas tell.
+    /// Updates the status of a taken snapshot from what the replicas report.
     fn follow(&self, new: &mut Snapshot) -> Vec<Action> {
         let status = new.status.get_or_insert_default();
         let parent = self.parent(status);
@@ -138,7 +139,7 @@ impl<'a> Pass<'a> {
             // The object of a replica that the record names is recreated from its disk.
             None => self.volume().is_some_and(|volume| crate::model::predicates::record_names(volume, name)),
         });
-        // Those that missed it have it when they got it whole.
+        // A replica that missed the snapshot becomes a holder once it has copied all of it.
         for replica in self.observed.replicas.of_volume(self.volume_name()) {
             if chain::has_copied(replica, &uuid) {
                 status.replicas.entry(replica.reference().name).or_default();
@@ -153,7 +154,7 @@ impl<'a> Pass<'a> {
         status.ready = !status.replicas.is_empty();
         let (reason, message) = match status.ready {
             true => (SnapshotReason::Created.as_str(), ""),
-            false => (SnapshotReason::Lost.as_str(), "no replica has it any more"),
+            false => (SnapshotReason::Lost.as_str(), "no replica holds the snapshot any more"),
         };
         condition::set(&mut status.conditions, CONDITION_READY, status.ready, reason, message, now);
         if self.volume().is_some() && status.ready {
@@ -166,8 +167,8 @@ impl<'a> Pass<'a> {
         if unseen && due > now { vec![Action::RequeueAt(due)] } else { Vec::new() }
     }
 
-    /// The snapshot that it grew out of, as long as there is one: the latest before it under the same head, else the one that
-    /// this head began as. When that is on its way out, the one that it grew out of itself.
+    /// Returns the snapshot's parent, if any: the latest earlier snapshot of the same head, or else the snapshot from
+    /// which that head was created. Ancestors that are being deleted are skipped.
     fn parent(&self, own: &SnapshotStatus) -> String {
         let kept = |(other, status): &(&Snapshot, &SnapshotStatus)| !other.is_deleting() && status.is_taken();
         let older = self
@@ -183,7 +184,7 @@ impl<'a> Pass<'a> {
         {
             name = other.reference().name;
         }
-        // Each step goes to a lower version, so this ends whatever the objects say.
+        // Each step moves to a lower version, so the loop terminates even if the objects are inconsistent.
         let mut version = own.tree_version;
         while let Some((other, status)) = self.siblings().find(|(other, _)| other.metadata.name.as_ref() == Some(&name))
         {
@@ -199,7 +200,7 @@ impl<'a> Pass<'a> {
         String::new()
     }
 
-    /// What grows out of the snapshot on each replica: it can be deleted while this is one thing at most.
+    /// The children of the snapshot on each replica. It can be deleted only while it has at most one.
     fn children(&self, volume: &Volume) -> Vec<String> {
         let own = self.snapshot.reference().name;
         let grown = self.siblings().filter(|(_, status)| status.is_taken() && status.parent == own);
@@ -209,17 +210,17 @@ impl<'a> Pass<'a> {
         let uuid = self.snapshot.status.as_ref().map(|status| &status.uuid);
         let none_since = self.siblings().all(|(_, status)| !status.is_taken() || Some(&status.head) != head);
         if uuid.is_some_and(|uuid| !uuid.is_empty()) && of == uuid && none_since {
-            names.push("the volume as it is now".to_owned());
+            names.push("the volume head".to_owned());
         }
         names
     }
 
-    /// Lets the object go once no replica has anything of it.
+    /// Removes the finalizer once no replica has data of the snapshot.
     fn delete(&self, new: &mut Snapshot) -> Vec<Action> {
         if !patch::is_held(&self.snapshot.metadata) {
             return Vec::new();
         }
-        // Without the volume there are no replicas, or they go with all that they have.
+        // Without the volume there are no replicas, or they are being deleted together with their snapshots.
         let Some(volume) = self.volume() else {
             patch::release(&mut new.metadata);
             return Vec::new();
@@ -229,8 +230,8 @@ impl<'a> Pass<'a> {
         let left = self.left(due <= self.now);
         let status = new.status.get_or_insert_default();
         status.ready = false;
-        condition::set(&mut status.conditions, CONDITION_READY, false, "Deleting", "it is being deleted", self.now);
-        // What was asked of an agent a moment ago may not have been told of yet: an attempt, or a copy.
+        condition::set(&mut status.conditions, CONDITION_READY, false, "Deleting", "the snapshot is being deleted", self.now);
+        // The agent may not have reported the result of a recent attempt or copy yet.
         let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
         let members = config.map(|config| config.in_sync.as_slice()).unwrap_or_default();
         let copies = status.is_taken() && members.iter().any(|name| !status.replicas.contains_key(name));
@@ -243,18 +244,19 @@ impl<'a> Pass<'a> {
         let children = self.children(volume);
         let clones: Vec<String> = source::clones(self.observed, &status.uuid).into_iter().collect();
         let message = if is_reverting_to(volume, &status.uuid) {
-            "the volume is being reverted to it".to_owned()
+            "the volume is being reverted to this snapshot".to_owned()
         } else if let Some(first) = clones.first() {
             let clones = clones.join(", ");
             format!(
-                "it backs the volumes {clones}, and is deleted after them; `addax volume rm {first}` deletes a volume"
+                "the snapshot backs the volumes {clones}, and is deleted after them; `addax volume rm \
+                 {first}` deletes a volume"
             )
         } else if left.is_empty() {
-            "waiting for the agents to tell what an attempt has left".to_owned()
+            "waiting for the agents to report any data left by an attempt".to_owned()
         } else if children.len() > 1 {
             let (children, volume) = (children.join(" and "), self.volume_name());
             format!(
-                "it has more than one child ({children}), and is deleted when only one remains; \
+                "the snapshot has more than one child ({children}), and is deleted when only one remains; \
                  `addax snapshot tree {volume}` shows the branches"
             )
         } else {
@@ -278,7 +280,7 @@ impl<'a> Pass<'a> {
         Some(format!(": {} reports: {error}; {remedy}", health::named(replica)))
     }
 
-    /// The replicas that have something of it, or may have.
+    /// The replicas that have, or may have, data of the snapshot.
     fn left(&self, told: bool) -> Vec<&'a Replica> {
         let status = self.snapshot.status.clone().unwrap_or_default();
         let names = all_names(&status);
@@ -298,8 +300,8 @@ impl<'a> Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Whether a replica that does not answer may have something of attempts that came to nothing. One that was out of use before
-    /// the snapshot was wanted was asked for none.
+    /// Whether an unresponsive replica may have data from failed attempts. A replica that failed before the snapshot
+    /// was requested took part in none.
     pub(super) fn may_have_attempts(&self, replica: &Replica, status: &SnapshotStatus) -> bool {
         let wanted_at = self.snapshot.creation_timestamp().map(|time| time.0);
         let out_before = replica.spec.failed_at.as_ref().is_some_and(|out| wanted_at.is_some_and(|at| out.0 < at));
@@ -311,19 +313,20 @@ fn state_of(replica: &Replica) -> InstanceState {
     replica.status.as_ref().map_or(InstanceState::Unknown, |status| status.current_state)
 }
 
-/// What the replica has under that name, in bytes of its own.
+/// The bytes that the replica's snapshot with this UUID exclusively allocates.
 fn allocated(replica: &Replica, uuid: &str) -> Option<i64> {
     replica.status.as_ref()?.snapshots.as_ref()?.get(uuid).map(|copy| copy.allocated_bytes)
 }
 
-/// Whether the replica certainly has nothing under that name: it was told of and is so no more, or would have been.
+/// Whether the replica is known not to have this UUID: it was reported earlier and no longer is, or it would have been
+/// reported by now.
 fn is_missing(replica: &Replica, uuid: &str, seen: bool, told: bool) -> bool {
     let known = replica.status.as_ref().is_some_and(|status| status.snapshots.is_some());
     let would_be_told = told && state_of(replica) == InstanceState::Running;
     known && allocated(replica, uuid).is_none() && (seen || would_be_told)
 }
 
-/// What people want to hear of.
+/// The events for a status transition.
 fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
     let (before, after) = (old.status.clone().unwrap_or_default(), new.status.clone().unwrap_or_default());
     let mut events = Vec::new();
@@ -333,7 +336,7 @@ fn events(old: &Snapshot, new: &Snapshot) -> Vec<Action> {
         events.push(patch::event(old, Severity::Normal, "Created", message));
     }
     if before.ready && !after.ready && !new.is_deleting() {
-        events.push(patch::event(old, Severity::Warning, "Lost", "no replica has it any more".to_owned()));
+        events.push(patch::event(old, Severity::Warning, "Lost", "no replica holds the snapshot any more".to_owned()));
     }
     if after.error != before.error && !after.error.is_empty() {
         events.push(patch::event(old, Severity::Warning, "Failed", after.error));

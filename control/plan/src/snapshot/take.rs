@@ -1,4 +1,4 @@
-//! How a snapshot is taken: one attempt after the other.
+//! Takes a snapshot by making attempts until one succeeds.
 
 use addax_api::reason::SnapshotReason;
 use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
@@ -15,9 +15,9 @@ use crate::model::predicates::attachment_obstacle;
 use crate::scheduler::Scheduler;
 use crate::{attachment, health};
 
-/// Names of abandoned attempts that are kept.
+/// Maximum number of abandoned attempts that are tracked.
 const ABANDONED_MAX: usize = 16;
-/// The longest pause before another attempt, in seconds.
+/// Maximum backoff between attempts, in seconds.
 const LONGEST_PAUSE_SECONDS: i64 = 60;
 /// How often a snapshot that a disk rejected checks whether there is space now, in seconds.
 const SPACE_CHECK_SECONDS: i64 = 10;
@@ -50,7 +50,7 @@ fn wait(reason: SnapshotReason, message: impl Into<String>) -> Wait {
 }
 
 impl<'a> Pass<'a> {
-    /// One step towards the snapshot.
+    /// Performs the next step of taking the snapshot.
     pub(super) fn take(&self, new: &mut Snapshot) -> Vec<Action> {
         let Some(volume) = self.volume() else {
             let message = format!("there is no volume {}, or it is being deleted", self.volume_name());
@@ -64,7 +64,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Begins an attempt when nothing speaks against it.
+    /// Starts an attempt unless something prevents it.
     fn begin(&self, new: &mut Snapshot, volume: &Volume) -> Vec<Action> {
         if let Some(due) = self.next_space_check() {
             return vec![Action::RequeueAt(due)];
@@ -78,13 +78,13 @@ impl<'a> Pass<'a> {
         };
         let status = new.status.get_or_insert_default();
         if let Some(retry_at) = status.retry_at.clone().filter(|time| time.0 > self.now) {
-            let why = wait(SnapshotReason::Failed, format!("{}; it is tried again", status.error));
+            let why = wait(SnapshotReason::Failed, format!("{}; retrying", status.error));
             self.not_ready(new, &why);
             return vec![Action::RequeueAt(retry_at.0)];
         }
         if let Some(replicas) = self.forget_abandoned(status) {
             let message =
-                format!("what earlier attempts left is to be deleted first: waiting for the replicas {replicas}");
+                format!("waiting for the replicas {replicas} to delete the data of earlier attempts");
             self.not_ready(new, &wait(SnapshotReason::Waiting, message));
             return Vec::new();
         }
@@ -112,8 +112,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Makes room for the name of one more attempt. A name is forgotten when no replica can have anything under it; answers whom that
-    /// waits for.
+    /// Frees a slot for one more abandoned attempt. A UUID is dropped only when no replica can still have it. Returns
+    /// the replicas that prevent this.
     fn forget_abandoned(&self, status: &mut SnapshotStatus) -> Option<String> {
         if status.abandoned.len() < ABANDONED_MAX {
             return None;
@@ -127,14 +127,14 @@ impl<'a> Pass<'a> {
             }
         }
         if left.is_empty() {
-            // The last one may be told of yet.
+            // Keep the recent half, because the latest attempts may still be reported.
             status.abandoned.drain(..ABANDONED_MAX / 2);
             return None;
         }
         Some(left.join(", "))
     }
 
-    /// Looks what became of an attempt, and asks again as long as nobody knows.
+    /// Checks the outcome of an attempt, and repeats the call while the outcome is unknown.
     fn go_on(&self, new: &mut Snapshot, volume: &Volume, attempt: &Attempt) -> Vec<Action> {
         let tree = tree(volume);
         if tree.last == attempt.uuid {
@@ -142,7 +142,7 @@ impl<'a> Pass<'a> {
             return self.follow(new);
         }
         if tree.version > attempt.after_version {
-            return self.abandon(new, attempt, "the volume's record went on without this attempt");
+            return self.abandon(new, attempt, "the volume's membership record advanced without this attempt");
         }
         let target = CallTarget::Snapshot(self.name.to_owned(), attempt.uuid.clone());
         let failure = self.agent(volume).and_then(|agent| agent.failures.get(&target));
@@ -177,7 +177,7 @@ impl<'a> Pass<'a> {
         Action::Agent { node: node.to_owned(), call: AgentCall::CreateSnapshot { volume, snapshot, uuid } }
     }
 
-    /// The record names the attempt: it is the snapshot, on the replicas that the record lists.
+    /// Marks the snapshot as taken on the replicas that the membership record lists.
     fn taken(&self, new: &mut Snapshot, volume: &Volume, tree: &SnapshotTree) {
         let size = volume.status.as_ref().and_then(|status| status.config.as_ref()).map_or(0, |config| config.size);
         let status = new.status.get_or_insert_default();
@@ -193,7 +193,7 @@ impl<'a> Pass<'a> {
         status.replicas = tree.replicas.iter().map(|replica| (replica.clone(), Holder::default())).collect();
     }
 
-    /// There is no such snapshot, and never will be.
+    /// Abandons an attempt that can no longer succeed, and schedules the next one.
     fn abandon(&self, new: &mut Snapshot, attempt: &Attempt, why: &str) -> Vec<Action> {
         let status = new.status.get_or_insert_default();
         status.attempt = None;
@@ -201,7 +201,7 @@ impl<'a> Pass<'a> {
         status.error = why.to_owned();
         let due = patch::after(self.now, pause_seconds(status.attempts));
         status.retry_at = Some(Time(due));
-        self.not_ready(new, &wait(SnapshotReason::Failed, format!("{why}; it is tried again")));
+        self.not_ready(new, &wait(SnapshotReason::Failed, format!("{why}; retrying")));
         vec![Action::RequeueAt(due)]
     }
 
@@ -217,7 +217,7 @@ impl<'a> Pass<'a> {
         self.observed.agent(node).filter(|_| self.observed.is_alive(node, self.now))
     }
 
-    /// The node whose agent can be asked.
+    /// Returns the node whose agent can take the snapshot.
     fn place<'v>(&self, volume: &'v Volume) -> Result<&'v str, Wait> {
         let status = volume.status.as_ref().filter(|status| status.state == VolumeState::Attached);
         let Some(status) = status else {
@@ -229,7 +229,7 @@ impl<'a> Pass<'a> {
             return Err(wait(SnapshotReason::NotAttached, format!("waiting for the volume's engine: {why}")));
         };
         if status.is_served_by_raid1() {
-            let message = "a stock data plane serves the volume as best effort: there are no snapshots of it";
+            let message = "upstream SPDK serves the volume as best effort, and cannot take snapshots of it";
             return Err(wait(SnapshotReason::NotSupported, message));
         }
         if let Some(revert) = status.reverting() {
@@ -244,7 +244,7 @@ impl<'a> Pass<'a> {
         Ok(&status.current_node_id)
     }
 
-    /// Whether it is this snapshot's turn, and the volume may have one more.
+    /// Checks that it is this snapshot's turn and that the volume's limits allow another snapshot.
     fn permitted(&self, volume: &Volume) -> Result<(), Wait> {
         let taken: Vec<&SnapshotStatus> =
             self.siblings().map(|(_, status)| status).filter(|status| status.is_taken()).collect();
@@ -275,15 +275,15 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The snapshot just before this one: attempts whose outcome is open come first, then the older wishes. Were the first one
-    /// named, all that wait would be written anew for each that is taken.
+    /// Returns the snapshot directly ahead of this one in the queue. Attempts in progress come first, then older
+    /// requests. Naming the head of the queue instead would rewrite every waiting Snapshot each time one is taken.
     fn before_in_line(&self) -> Option<String> {
         let place = |snapshot: &Snapshot, attempting: bool| {
             (!attempting, snapshot.creation_timestamp().map(|time| time.0), snapshot.name_any())
         };
         let own = place(self.snapshot, false);
         let waiting = self.siblings().filter(|(other, status)| {
-            // Of one that is being deleted nobody asks any more, but its last call may be under way.
+            // A snapshot that is being deleted makes no new attempts, but its last call may still be in flight.
             !status.is_taken() && (!(other.is_deleting() || has_no_space(other)) || status.attempt.is_some())
         });
         let places = waiting.map(|(other, status)| place(other, status.attempt.is_some()));
@@ -291,13 +291,13 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// What the record says of snapshots.
+/// The snapshot state in the membership record.
 fn tree(volume: &Volume) -> SnapshotTree {
     let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
     config.map(|config| config.snapshots.clone()).unwrap_or_default()
 }
 
-/// The pause after so many attempts.
+/// The backoff after the given number of attempts.
 fn pause_seconds(attempts: u32) -> i64 {
     let doubled = 1_i64.checked_shl(attempts.saturating_sub(1).min(16)).unwrap_or(LONGEST_PAUSE_SECONDS);
     doubled.min(LONGEST_PAUSE_SECONDS)

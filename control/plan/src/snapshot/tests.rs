@@ -7,7 +7,7 @@ use addax_api::snapshot::Attempt;
 use addax_api::volume::ConsistencyReason;
 use proptest::prelude::*;
 
-/// The volume `v` with two copies, attached to n1.
+/// The volume `v` with two replicas, attached to n1.
 fn seen() -> Observed {
     let attached = volume("v").in_sync(&["a", "b"]).attached_to("n1");
     let part = |name: &str, node: &str| replica(name, "v").on(node, "d").running();
@@ -35,7 +35,7 @@ fn step(observed: &Observed, name: &str, second: i64) -> (Observed, Vec<AgentCal
     (observed.apply(&actions), calls(&actions))
 }
 
-/// The name of the attempt that is asked for.
+/// The UUID of the requested attempt.
 fn asked(calls: &[AgentCall]) -> String {
     match calls {
         [AgentCall::CreateSnapshot { volume, snapshot, uuid }] if volume == "v" && snapshot == "s" => uuid.clone(),
@@ -53,7 +53,7 @@ fn record(mut observed: Observed, uuid: &str, version: u64, replicas: &[&str]) -
     observed
 }
 
-/// The replica's status tells that it has these.
+/// Sets the snapshots that the replica's status reports.
 fn told(mut observed: Observed, replica: &str, names: &[(&str, i64)]) -> Observed {
     let mut object = observed.replicas.get(replica).unwrap().clone();
     let copy = |(name, bytes): &(&str, i64)| {
@@ -89,7 +89,7 @@ fn an_attempt_is_written_down_before_it_is_asked_for_and_the_record_says_that_it
     let (seen, first) = step(&seen, "s", 0);
     let uuid = asked(&first);
     assert_eq!(status_of(&seen, "s").attempt.unwrap().uuid, uuid);
-    // Nobody knows yet: the same is asked again.
+    // The outcome is still unknown, so the same call is repeated.
     assert_eq!(asked(&step(&seen, "s", 1).1), uuid);
 
     let (seen, more) = step(&record(seen, &uuid, 1, &["a", "b"]), "s", 2);
@@ -119,7 +119,7 @@ fn an_attempt_that_is_over_is_abandoned_and_another_one_has_another_name() {
     let again = asked(&step(&seen, "s", 11).1);
     assert_ne!(again, uuid);
 
-    // Another snapshot is recorded: what became of this attempt nobody will say.
+    // Another snapshot is recorded, so the outcome of this attempt will never be reported.
     let (seen, _) = step(&seen, "s", 11);
     let (seen, none) = step(&record(seen, "another", 1, &["a"]), "s", 12);
     assert_eq!((none, status_of(&seen, "s").abandoned), (vec![], vec![uuid, again]));
@@ -234,7 +234,7 @@ fn the_parent_is_the_latest_one_before_that_stays() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// However many wait, with whatever histories, one of them at most is attempted.
+    /// At most one snapshot is attempted, regardless of how many are waiting and of their histories.
     #[test]
     fn one_is_attempted_at_a_time(wishes in proptest::collection::vec((0..5_i64, 0..4_u8), 1..8)) {
         let mut seen = seen();
@@ -243,7 +243,7 @@ proptest! {
             let attempt = || Some(Attempt { uuid: format!("attempt-{index}"), after_version: 0 });
             seen = match history {
                 0 => seen.with(wish),
-                // Only one can have got so far.
+                // Only one can have reached this state.
                 1 if !wishes[..index].iter().any(|(_, before)| *before == 1) => {
                     seen.with(wish.status(|status| status.attempt = attempt()))
                 }

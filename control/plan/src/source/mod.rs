@@ -1,20 +1,22 @@
-//! Volumes that begin as a snapshot of another one: where their first copies go, and what grows out of what.
+//! Clones: schedules the initial replicas of a volume that is created from a snapshot, and tracks which replicas are
+//! backed by which snapshots.
 //!
-//! *Rules.* Each first copy is a clone of the snapshot on the disk of a replica that has it, so nothing is copied. One
-//! that is made elsewhere gets everything by a rebuild, like any. A replica's data rests on the nearest of its
-//! `spec.sources` whose replica is still there: when a replica goes, what others need of its snapshots goes to them on
-//! the disk.
+//! *Rules.* Each initial replica is a linked clone on the disk of a replica that holds the snapshot, so no data is
+//! copied. A replica that is created elsewhere is filled by an ordinary rebuild. A replica is backed by the nearest of
+//! its `spec.sources` whose replica still exists: when a replica is deleted, the snapshot data that its clone needs is
+//! merged into the clone on the disk.
 //!
 //! *Invariants.*
-//! - The copies of one volume begin as the same snapshot, each on the disk of another holder.
-//! - A snapshot that a copy of another volume rests on is not deleted ([`clones`]).
-//! - A replica goes only when one copy at most rests on its snapshots, and that is made ([`keeps`]): a disk cannot give
-//!   the data of one snapshot to two.
+//! - All initial replicas of a volume are cloned from the same snapshot, each on the disk of a different holder.
+//! - A snapshot that backs a replica of another volume is not deleted ([`clones`]).
+//! - A replica is deleted only if its snapshots back at most one replica, and that replica is initialized ([`keeps`]).
+//!   A disk cannot merge one snapshot into two clones.
 //!
-//! A volume with `source.full` begins on any disks instead: each copy gets all of the snapshot ([`crate::chain`]) and rests on
-//! nothing once it has it.
+//! A volume with `source.full` can be scheduled on any disks. Each replica copies the whole snapshot ([`crate::chain`])
+//! and is then independent of it.
 //!
-//! *When things fail.* [`Unready`] says why a volume cannot begin yet; it is asked again when anything of it changes.
+//! *Failures.* [`Unready`] gives the reason why a volume cannot be created yet. The volume is reconciled again when a
+//! relevant object changes.
 
 use std::collections::BTreeSet;
 
@@ -29,12 +31,12 @@ use crate::scheduler::{MAKE_SPACE, Place, Request, Scheduler};
 
 const CHOOSE_ANOTHER: &str = "delete the volume and create it from a snapshot that `addax snapshot list` shows";
 
-/// Why a volume cannot begin as its source now.
+/// Why a volume cannot be created from its source yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unready {
-    /// In one word.
+    /// Condition reason.
     pub reason: &'static str,
-    /// In one sentence.
+    /// Condition message.
     pub message: String,
 }
 
@@ -42,25 +44,25 @@ fn unready<T>(reason: &'static str, message: String) -> Result<T, Unready> {
     Err(Unready { reason, message })
 }
 
-/// A place for a copy, and what it begins as there.
+/// The placement and initial contents of a new replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Begin {
-    /// The place.
+    /// The placement.
     pub place: Place,
-    /// `spec.sources` of the copy.
+    /// `spec.sources` of the replica.
     pub sources: Vec<ReplicaSource>,
-    /// `spec.copyOf` of the copy.
+    /// `spec.fullCloneOf` of the replica.
     pub full_clone_of: String,
 }
 
 impl Begin {
-    /// Empty, to be rebuilt or written.
+    /// An empty replica, to be rebuilt or written.
     pub(crate) fn empty(place: Place) -> Self {
         Self { place, sources: Vec::new(), full_clone_of: String::new() }
     }
 }
 
-/// The snapshot that the volume begins as.
+/// Returns the status of the volume's source snapshot.
 fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a SnapshotStatus, Unready> {
     let name = spec.source.as_ref().map_or("", |source| source.snapshot.as_str());
     let Some(found) = observed.snapshots.get(name) else {
@@ -72,14 +74,14 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
     if found.is_deleting() {
         return unready(
             "SnapshotDeleting",
-            format!("source.snapshot is {name:?}: it is being deleted; {CHOOSE_ANOTHER}"),
+            format!("source.snapshot is {name:?}: the snapshot is being deleted; {CHOOSE_ANOTHER}"),
         );
     }
     let Some(status) = found.status.as_ref().filter(|status| status.is_taken() && status.ready) else {
         let conditions = found.status.as_ref().map_or(&[][..], |status| &status.conditions);
         let why =
             condition::get(conditions, CONDITION_READY).map(|ready| format!("{}: {}", ready.reason, ready.message));
-        let why = why.unwrap_or_else(|| "nobody has looked at it yet".to_owned());
+        let why = why.unwrap_or_else(|| "the snapshot has not been reconciled yet".to_owned());
         return unready("SnapshotNotReady", format!("source.snapshot is {name:?}, which is not ready ({why})"));
     };
     if spec.size < status.size {
@@ -94,11 +96,10 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
     Ok(status)
 }
 
-/// Places for more copies of a volume that begins as a snapshot, beside those that it has: as many as are wanted and
-/// can be.
+/// Schedules additional replicas of a clone, as many of the missing ones as possible.
 ///
 /// # Errors
-/// Why there are fewer in all than the volume needs to begin.
+/// Why the volume would have fewer replicas than it needs to be initialized.
 pub fn places(
     observed: &Observed,
     settings: &Settings,
@@ -111,9 +112,9 @@ pub fn places(
     let least = (spec.min_in_sync.max(1) as usize).saturating_sub(present.len());
     let status = match snapshot(observed, spec) {
         Ok(status) if present.iter().all(|copy| first(copy) == Some(status.uuid.as_str())) => status,
-        // It can begin without it, or with another one of that name: it has copies.
+        // The volume has enough replicas, so it does not matter that the snapshot was deleted or replaced.
         Ok(_) | Err(_) if least == 0 => return Ok(Vec::new()),
-        Ok(_) => return unready("SourceMismatch", "the copies that are there began as another snapshot".to_owned()),
+        Ok(_) => return unready("SourceMismatch", "the existing replicas were cloned from another snapshot".to_owned()),
         Err(why) => return Err(why),
     };
     let beside = observed.replicas.of_volume(volume).map(Place::of).collect();
@@ -153,8 +154,9 @@ pub fn places(
         let has: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
         let why = refusal.map(|why| format!(": {why}")).unwrap_or_default();
         let message = format!(
-            "a volume begins on the disks that have its snapshot, those of the copies {}; {} of them can be used, and at least \
-             {least} are required (minInSync){why}; {MAKE_SPACE}, or create a full clone",
+            "a linked clone must be created on the disks that hold its snapshot (replicas {}); {} of them \
+             can be used, and at least {least} are required (minInSync){why}; {MAKE_SPACE}, or create a \
+             full clone",
             has.join(", "),
             begin.len()
         );
@@ -163,47 +165,48 @@ pub fn places(
     Ok(begin)
 }
 
-/// UUID of the snapshot that a copy begins as.
+/// UUID of the snapshot that a replica is cloned from.
 pub(crate) fn first(copy: &Replica) -> Option<&str> {
     let copied = Some(copy.spec.full_clone_of.as_str()).filter(|uuid| !uuid.is_empty());
     copy.spec.sources.first().map(|source| source.snapshot.as_str()).or(copied)
 }
 
-/// Whether the copy's agent has said that it began as the snapshot that it should.
+/// Whether the agent has reported that the replica was initialized from the expected snapshot.
 pub(crate) fn is_made(copy: &Replica) -> bool {
     let told = copy.status.as_ref().map(|status| status.source.as_str());
     told.is_some_and(|told| !told.is_empty()) && told == first(copy)
 }
 
-/// What a copy rests on that begins as a holder's snapshot.
+/// Returns the chain of snapshots that back a clone of the holder's snapshot.
 fn sources(observed: &Observed, holder: &Replica, snapshot: &str) -> Vec<ReplicaSource> {
     let own = ReplicaSource { replica: holder.name_any(), snapshot: snapshot.to_owned() };
     let there = |source: &&ReplicaSource| observed.replicas.get(&source.replica).is_some();
     [own].into_iter().chain(holder.spec.sources.iter().filter(there).cloned()).collect()
 }
 
-/// The snapshot that a replica's data rests on now.
+/// The snapshot that currently backs a replica.
 fn base<'a>(observed: &Observed, replica: &'a Replica) -> Option<&'a ReplicaSource> {
     replica.spec.sources.iter().find(|source| observed.replicas.get(&source.replica).is_some())
 }
 
-/// The volumes of which a copy rests on the snapshot, or is being made from it.
+/// The volumes with a replica that is backed by the snapshot, or is still copying it.
 pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
-    // One that was never taken has no UUID, and a copy that begins empty names none: these two do not belong together.
+    // A snapshot that was never taken has an empty UUID, which must not match the empty `copy_of` of an ordinary
+    // replica.
     let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.full_clone_of == snapshot;
     let gets = |copy: &Replica| is_of(copy) && !is_made(copy) && !copy.is_deleting();
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
     observed.replicas.notable().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
 }
 
-/// Whether the copy shares data on its disk with one of another volume: moved, it would take that room once more.
+/// Whether the replica shares data on its disk with a replica of another volume. Moving it would duplicate that data.
 pub(crate) fn is_linked(observed: &Observed, copy: &Replica) -> bool {
     let name = copy.name_any();
     let rests = |other| base(observed, other).is_some_and(|base| base.replica == name);
     base(observed, copy).is_some() || observed.replicas.notable().any(rests)
 }
 
-/// Why a replica cannot go yet: others rest on its snapshots.
+/// Returns why a replica cannot be deleted yet because its snapshots back other replicas.
 pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.replica == replica);
     let copies: Vec<&Replica> = observed.replicas.notable().filter(rests).collect();

@@ -9,7 +9,7 @@ use addax_api::{VolumeConfig, VolumeStatus};
 const GIB: i64 = 1 << 30;
 const UUID: &str = "uuid-1";
 
-/// Volume `v` with copies a, b on n1, n2, which have the snapshot `s`; n3 has room.
+/// Volume `v` with replicas a and b on n1 and n2, which hold the snapshot `s`. n3 has free space.
 fn seen() -> Observed {
     ["n1", "n2", "n3"]
         .iter()
@@ -71,7 +71,7 @@ fn the_first_copies_are_on_the_disks_that_have_the_snapshot_and_the_record_names
     let source = copies[0].spec.sources.first().cloned();
     assert!(matches!(&asked[..], [AgentCall::StartReplica { create: true, source: told, .. }] if *told == source));
 
-    // Both run and are fresh, but one agent does not know of snapshots that replicas begin as: its copy is empty.
+    // Both are running and fresh, but one agent does not support clones, so its replica is empty.
     let place = |copy: &Replica| (copy.spec.node_id.clone(), copy.spec.sources[0].replica.clone());
     let run = |seen: Observed, copy: &Replica, made: &str| {
         let (node, holder) = place(copy);
@@ -104,7 +104,7 @@ fn a_volume_that_cannot_begin_says_why() {
     let strict = seen().with(volume("c").source("s").change(|spec| spec.min_in_sync = 3));
     let (reason, message) = waits(&strict);
     assert!(
-        reason == "Unschedulable" && message.contains("the copies a, b; 2 of them can be used, and at least 3"),
+        reason == "Unschedulable" && message.contains("(replicas a, b); 2 of them can be used, and at least 3"),
         "{message}"
     );
     let full = seen().with(node("n1").disk("d", 100)).with(node("n2").dead());
@@ -135,7 +135,7 @@ fn of_copies_that_were_made_twice_one_of_each_node_is_kept() {
     assert!(actions.iter().any(|action| matches!(action, Action::Delete { object } if object.name == "c-2")));
 }
 
-/// A copy of another volume that rests on the snapshot of a.
+/// A replica of another volume that is backed by the snapshot of a.
 fn grown(name: &str, volume: &str) -> crate::testing::builders::ReplicaBuilder {
     replica(name, volume).on("n1", "d").sources(&[("a", UUID)]).running()
 }
@@ -152,7 +152,7 @@ fn a_snapshot_stays_while_volumes_that_began_as_it_rest_on_it() {
     let cloned = deleting.clone().with(grown("c-1", "c")).with(grown("e-1", "e"));
     assert!(crate::snapshot::unwanted(&cloned, "v").is_empty());
     assert!(told(&cloned).contains("volumes c, e"), "{}", told(&cloned));
-    // A rebuilt copy rests on nothing.
+    // A rebuilt replica is not backed by a snapshot.
     let rebuilt = deleting.with(replica("c-2", "c").on("n3", "d").running());
     assert!(!crate::snapshot::unwanted(&rebuilt, "v").is_empty());
 }
@@ -176,7 +176,7 @@ fn a_replica_goes_when_one_copy_at_most_needs_its_snapshots_and_that_is_made() {
     assert!(outcome(&one).0);
     let (removes, why) = outcome(&one.clone().with(grown("e-1", "e").made_as(UUID)));
     assert!(!removes && why.contains("c-1 of volume c and e-1 of volume e"), "{why}");
-    // A clone of the clone rests on that, and on a once that has gone.
+    // A clone of the clone is backed by the first clone, and by a once that is deleted.
     let second =
         replica("e-1", "e").on("n1", "d").sources(&[("c-1", "uuid-9"), ("a", UUID)]).running().made_as("uuid-9");
     let chain = one.with(second);

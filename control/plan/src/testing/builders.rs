@@ -1,4 +1,4 @@
-//! Builders for tests: snapshots in the words of the tests, and the effect of actions on a snapshot.
+//! Test helpers that build observed state and apply actions to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,12 +29,12 @@ use crate::model::observed::{
 };
 use crate::model::patch;
 
-/// A second of the tests' clock.
+/// Returns the given second on the test clock.
 pub(crate) fn at(second: i64) -> Timestamp {
     Timestamp::from_second(1_000_000 + second).unwrap()
 }
 
-/// An empty snapshot of the manager of node n1.
+/// Empty observed state of the manager on node n1.
 pub(crate) fn observed() -> Observed {
     Observed::default().me("n1")
 }
@@ -48,7 +48,7 @@ pub(crate) fn calls(actions: &[Action]) -> Vec<AgentCall> {
     calls.collect()
 }
 
-/// Where a replica is in tests.
+/// Address of a replica in tests.
 pub(crate) fn address(replica: &str) -> ReplicaAddress {
     ReplicaAddress {
         agent: "agent".to_owned(),
@@ -58,7 +58,7 @@ pub(crate) fn address(replica: &str) -> ReplicaAddress {
     }
 }
 
-/// Something that can be put into a snapshot.
+/// A value that can be added to the observed state.
 pub(crate) trait Part {
     fn put(self, observed: &mut Observed);
 }
@@ -109,7 +109,7 @@ impl Observed {
         K::table_mut(self).put(Arc::new(object));
     }
 
-    /// The snapshot after the actions on the API; calls of agents do nothing here.
+    /// Returns the observed state after the API actions. Agent calls have no effect.
     pub(crate) fn apply(&self, actions: &[Action]) -> Self {
         let mut after = self.clone();
         actions.iter().for_each(|action| apply(&mut after, action, at(0)));
@@ -244,7 +244,8 @@ impl AgentBuilder {
         self
     }
 
-    /// As the agent was told of it by the node's builder, and again after it was first seen.
+    /// Adds a disk with the configuration that the agent has after the node's spec was applied and the disk's UUID was
+    /// recorded.
     pub(crate) fn known_disk(self, name: &str, size: i64) -> Self {
         let mut known = self.disk(name, size);
         if let Some(disk) = known.view.disks.get_mut(name) {
@@ -373,7 +374,7 @@ impl VolumeBuilder {
         self
     }
 
-    /// It begins as all of its source, copied.
+    /// Makes the volume a full clone of its source.
     pub(crate) fn full(mut self) -> Self {
         self.0.spec.source.iter_mut().for_each(|source| source.full = true);
         self
@@ -454,7 +455,7 @@ impl ReplicaBuilder {
         self
     }
 
-    /// Its data rests on these snapshots of other replicas, the nearest first.
+    /// Backs the replica with these snapshots of other replicas, nearest first.
     pub(crate) fn sources(mut self, sources: &[(&str, &str)]) -> Self {
         let source = |(replica, snapshot): &(&str, &str)| ReplicaSource {
             replica: (*replica).to_owned(),
@@ -464,19 +465,19 @@ impl ReplicaBuilder {
         self
     }
 
-    /// Its data is to be copied from those who have that snapshot.
+    /// Initializes the replica by copying this snapshot from its holders.
     pub(crate) fn copy_of(mut self, snapshot: &str) -> Self {
         self.0.spec.full_clone_of = snapshot.to_owned();
         self
     }
 
-    /// Its agent has told what it began as.
+    /// Sets the source snapshot that the agent has reported.
     pub(crate) fn made_as(mut self, snapshot: &str) -> Self {
         self.0.status.get_or_insert_default().source = snapshot.to_owned();
         self
     }
 
-    /// Made for another object of the volume's name.
+    /// Makes the replica belong to an earlier Volume of the same name.
     pub(crate) fn of_an_earlier_volume(mut self) -> Self {
         self.0.metadata.owner_references = None;
         self
@@ -511,7 +512,7 @@ impl ReplicaBuilder {
         self
     }
 
-    /// It has failed before, and is used again.
+    /// Marks a previously failed replica as reused.
     pub(crate) fn in_use(&mut self) {
         self.0.spec.failed_at = None;
     }
@@ -522,7 +523,7 @@ impl ReplicaBuilder {
     }
 }
 
-/// A wanted engine of the volume, named as the volume's engine is.
+/// The volume's Engine, with the desired state running.
 pub(crate) fn engine(volume: &str) -> EngineBuilder {
     let name = name::engine_name(volume);
     let spec = EngineSpec {
@@ -645,7 +646,7 @@ impl SnapshotBuilder {
         self
     }
 
-    /// It was taken as that version of the tree, and these replicas have it.
+    /// Marks the snapshot as taken at this tree version and held by these replicas.
     pub(crate) fn taken(self, version: u64, replicas: &[&str]) -> Self {
         let uuid = format!("uuid-{version}");
         self.status(|status| {
@@ -677,7 +678,7 @@ impl RecurringJobBuilder {
 
 // The effect of actions on the API's objects.
 
-/// Does what an API server would: versions rise, a deletion waits for finalizers, a stale write is refused.
+/// Simulates the API server: versions increase and a deletion waits for finalizers.
 pub(crate) fn apply(observed: &mut Observed, action: &Action, now: Timestamp) {
     match action {
         Action::Create(object) => create(observed, object),

@@ -1,15 +1,16 @@
-//! Adoption: recreating a volume's Replica and Snapshot objects and its membership record from its disks (rules 21 and 25).
+//! Adoption: recreating a volume's Replica and Snapshot objects and its membership record from its disks (rules 21 and
+//! 25).
 //!
 //! *Flow.* While a volume with `spec.adoption` has no membership record, it is on recovery hold, and each reconcile
 //! 1. creates a Replica for each of its orphans, or the one that takes over a foreign lvol;
 //! 2. creates a Snapshot for each snapshot that they hold, and fills in its status;
-//! 3. has the agent recover the record from the superblocks. If no engine has ever used the replicas, or an operator forces one
-//!    of them open, the record is written here.
+//! 3. has the agent recover the record from the superblocks. If no engine has ever used the replicas, or an operator
+//!    forces one of them open, the record is written here.
 //!
 //! *Invariants.* Adoption deletes nothing. It ignores a missing replica only if an operator names that replica as lost.
 //! Deleting the volume before it has a record leaves all data on the disks.
 //!
-//! *When things fail.* The condition `RecoveryHold` says what the adoption waits for, and which command resolves it.
+//! *Failures.* The condition `RecoveryHold` reports what the adoption waits for, and which command resolves it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

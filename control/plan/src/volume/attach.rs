@@ -1,14 +1,14 @@
-//! The engine of a volume: made when the volume is to be attached, kept with the right replicas and hosts, stopped and
-//! removed when it is to be detached.
+//! Manages a volume's Engine: creates it to attach the volume, keeps its replicas and hosts up to date, and stops and
+//! deletes it to detach the volume.
 //!
-//! *Rules.* An engine is started when the replicas that the record calls in sync are running; those on dead nodes are
-//! not waited for, and after a grace one is enough, so that a node that is slow to come back costs a moment and not a
-//! rebuild. It never moves: for another node it is stopped, removed, and made again there. An engine on a dead node is
-//! removed only when its volume is wanted elsewhere or nowhere.
+//! *Rules.* An engine is started when the in-sync replicas are running. Replicas on dead nodes are not awaited, and
+//! after a grace period one replica is enough, so a node that is slow to return costs a short delay instead of a
+//! rebuild. An engine never moves: it is stopped, deleted and recreated on the other node. An engine on a dead node is
+//! deleted only when its volume is to be detached or attached elsewhere.
 //!
-//! *Invariants.* A replica that the record names stays in the engine's list unless its own object is being deleted and
-//! healthy ones remain in sync. An engine that was started for maintenance never admits hosts: it is replaced when a host's ticket
-//! arrives. `status.idleAfterEpoch` is cleared before an engine for hosts is created.
+//! *Invariants.* A replica that the membership record names stays in the engine's list unless its object is being
+//! deleted and healthy in-sync replicas remain. An engine that was started for maintenance never admits hosts: it is
+//! replaced when a host's ticket arrives. `status.idleAfterEpoch` is cleared before an engine for hosts is created.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ use crate::model::patch;
 use crate::model::predicates::state_of;
 use crate::model::predicates::wants_own_process;
 
-/// How long an engine's start waits for replicas that may still come, in seconds.
+/// Time in seconds that an engine's start waits for replicas that are still starting.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
 /// Time in which an agent checks a disk and a failure is reported, in seconds.
 const DISK_CHECK_SECONDS: i64 = 8;
@@ -124,7 +124,7 @@ fn forget_engine(pass: &mut Pass<'_>) {
     }
 }
 
-/// Stops the engine in order, then removes its object; the state changes only when the object is gone.
+/// Stops the engine cleanly, then deletes its object. The volume is detached only once the object is gone.
 pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
     let status = pass.status();
     status.state = VolumeState::Detaching;
@@ -141,6 +141,7 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
         draft.spec.desire_state = DesiredState::Stopped;
     }
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);
+    // The status `stopped` counts only after the stop was persisted in the spec, because a new engine reports it too.
     let over = told && state == InstanceState::Stopped;
     if over || !pass.is_node_up(&engine.spec.node_id) {
         pass.engine_new = None;
@@ -148,7 +149,7 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
     }
 }
 
-/// Makes the engine when its replicas are ready.
+/// Creates the Engine once its replicas are ready.
 fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     forget_engine(pass);
     let types: Vec<_> = hosts::tickets(pass, node).map(|ticket| ticket.type_).collect();
@@ -197,7 +198,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     pass.actions.push(Action::Create(Box::new(Object::Engine(engine))));
 }
 
-/// Whether to go: all replicas in sync run, or those that do not are not worth waiting for.
+/// Whether the engine can start: all in-sync replicas are running, or the others are not worth waiting for.
 fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     let (mut running, mut awaited) = (0, Vec::new());
     for replica in &config.in_sync {
@@ -225,7 +226,7 @@ fn replicas_ready(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     running > 0 && due <= pass.now
 }
 
-/// Keeps the engine's spec as it should be, and copies its state.
+/// Updates the engine's spec, and copies its state into the Volume status.
 fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     let mut addresses = kept_addresses(pass, config, engine);
     if members::serving(pass) && !pass.old.is_deleting() {
@@ -257,7 +258,7 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
             status.state = VolumeState::Attached;
             status.endpoint = endpoint;
         }
-        // The data plane is started again, or its node is silent: hosts wait and connect again to the same place.
+        // The data plane is restarting or its node does not respond. Hosts wait and reconnect to the same endpoint.
         InstanceState::Starting | InstanceState::Unknown if was_attached => {}
         _ => {
             status.state = VolumeState::Attaching;
@@ -269,7 +270,7 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     }
 }
 
-/// What the engine has already and keeps: everything that the record names, and what it was given to rebuild.
+/// The replicas that the engine keeps: all that the membership record names, and its rebuild targets.
 fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BTreeMap<String, ReplicaAddress> {
     let mut addresses = recorded_addresses(pass, config);
     for (name, known) in &engine.spec.replica_addresses {
@@ -315,7 +316,7 @@ fn recorded_addresses(pass: &Pass<'_>, config: &VolumeConfig) -> BTreeMap<String
     named.filter_map(|name| Some((name.clone(), address_of(pass, name)?))).collect()
 }
 
-/// Where a replica is reached, if both its own address and its agent's are known.
+/// The address of a replica, if both its data address and its agent's address are known.
 pub(crate) fn address_of(pass: &Pass<'_>, replica: &str) -> Option<ReplicaAddress> {
     let object = pass.replicas.get(replica)?;
     // After its disk has moved, the status is that of the old node until the new one has reported.

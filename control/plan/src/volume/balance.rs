@@ -1,15 +1,18 @@
-//! Copies of a complete, attached volume move to better places: to the node that serves it (data locality), apart from each
-//! other, and off disks that are nearly full (auto-balance).
+//! Moves the replicas of a fully replicated, attached volume to better placements: to the attached node (data
+//! locality), apart from each other, and off nearly full disks (auto-balance).
 //!
-//! *Flow.* A move is one copy more, and then one less. [`step`] makes a replica where it would be better than one of the
-//! present ones; as long as that is so it is [`incoming`], and `replenish` has it rebuilt; with a copy too many, `replenish`
-//! removes the one without which the others stand best. Nothing is written down about a move: it is seen from the objects.
+//! *Flow.* A move adds one replica and then removes one. [`step`] creates a replica whose placement is better than that
+//! of an existing one. While that remains true the new replica is [`incoming`], and `replenish` rebuilds it.
+//! `replenish` then removes the surplus replica whose removal leaves the best placement. A move has no stored state: it
+//! is derived from the objects.
 //!
-//! *Invariants.* The volume never has fewer copies for it. A volume has one move at a time, and each lowers its [`Flaws`], so
-//! that nothing moves back and forth. Copies that share data with clones stay, unless hosts wait for them.
+//! *Invariants.* A move never reduces redundancy. A volume has one move at a time, and each move lowers its [`Flaws`],
+//! so replicas do not oscillate. Replicas that share data with clones are not moved, unless hosts are waiting for a
+//! local replica.
 //!
-//! *When things fail.* A rebuild that fails is repeated with the usual waits. A replica that is no improvement any more is
-//! removed like any that is not needed; a hopeless one only after a while, so that the same move is not begun again at once.
+//! *Failures.* A failed rebuild is retried with the usual backoff. A new replica that is no longer an improvement is
+//! removed like any surplus replica. One that has exhausted its retries is removed only after a delay, so the same move
+//! does not restart immediately.
 
 use addax_api::placement::{AutoBalance, DataLocality};
 use addax_api::volume::{CONDITION_LOCAL, VolumeConfig, VolumeState};
@@ -24,10 +27,11 @@ use crate::scheduler::{Flaws, Place, Request, Scheduler, Unschedulable};
 use crate::source::{self, Begin};
 use crate::volume::{Pass, give_up_at};
 
-/// How long after a move whose rebuilds have all failed the next one may begin, in seconds.
+/// Delay in seconds before another move may start after all rebuild attempts of a move have failed.
 const AGAIN_AFTER_SECONDS: i64 = 3600;
 
-/// The node that should have a copy: where the volume is attached for hosts, if it wants that.
+/// Returns the node that should have a local replica: the node where the volume is attached for hosts, if data locality
+/// is enabled.
 pub(crate) fn local_node<'a>(pass: &Pass<'a>) -> Option<&'a str> {
     let spec = Some(&pass.old.spec).filter(|spec| spec.data_locality != DataLocality::Disabled)?;
     let mut tickets = pass.observed.attachments.get(pass.name)?.spec.tickets.values();
@@ -38,20 +42,20 @@ fn flaws(pass: &Pass<'_>, copies: &[&Replica]) -> Flaws {
     Flaws::of(pass.observed, &replenish::request(pass, copies.iter().copied().map(Place::of).collect()))
 }
 
-/// The request for a copy in the stead of one of these.
+/// Builds the scheduling request for a replica that replaces `one` among `copies`.
 pub(crate) fn without<'a>(pass: &Pass<'a>, copies: &[&Replica], one: &Replica) -> Request<'a> {
     let others = copies.iter().copied().filter(|copy| copy.metadata.name != one.metadata.name);
     replenish::request(pass, others.map(Place::of).collect())
 }
 
-/// Whether hosts have to wait for the copy to come to their node. Those that are served already go on.
+/// Whether hosts must wait for a local replica. Hosts that are already being served are not interrupted.
 pub(crate) fn hosts_wait(pass: &Pass<'_>) -> bool {
     let is_strict = pass.old.spec.data_locality == DataLocality::StrictLocal;
     let is_remote = |config| flaws(pass, &pass.in_sync(config).collect::<Vec<_>>()).remote;
     is_strict && pass.state() != VolumeState::Attached && pass.config().is_some_and(is_remote)
 }
 
-/// The copies of a volume that has just as many as it wants, and would have them elsewhere.
+/// The replicas of a volume that has exactly the requested count but whose placement could be improved.
 struct Restless<'p> {
     copies: Vec<&'p Replica>,
     flaws: Flaws,
@@ -83,7 +87,7 @@ impl<'p> Restless<'p> {
         after < self.flaws && (self.balances || !after.remote)
     }
 
-    /// The best place for another copy in the stead of this one, and the flaws then.
+    /// Returns the best placement for a replacement of this replica, and the resulting violations.
     fn instead_of(&self, pass: &Pass<'_>, copy: &Replica, only_local: bool) -> Result<(Flaws, Place), Unschedulable> {
         let mut request = without(pass, &self.copies, copy);
         request.only_local |= only_local;
@@ -92,7 +96,7 @@ impl<'p> Restless<'p> {
     }
 }
 
-/// The replica that is on its way to take the place of a copy in a worse one.
+/// Returns the new replica that is about to replace a replica with a worse placement.
 pub(crate) fn incoming(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let now = Restless::of(pass, config)?;
     let is_better = |new: &Replica| {
@@ -107,19 +111,19 @@ pub(crate) fn incoming(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String>
     outside.find(|(_, new)| goes_on(new) && is_better(new)).map(|(name, _)| name.clone())
 }
 
-/// When the move to a replica that is broken, or cannot be rebuilt, is over.
+/// Returns the time at which a move to a failed or unrebuildable replica is abandoned.
 fn abandoned_at(new: &Replica) -> Option<Timestamp> {
     let failed = new.spec.last_failed_at.as_ref().filter(|_| replenish::is_exhausted(new));
     give_up_at(new).or(failed.map(|at| patch::after(at.0, AGAIN_AFTER_SECONDS)))
 }
 
-/// Whether a replica may stay for any time although nobody wants it: its node is down, or clones rest on it.
+/// Whether an unwanted replica may remain indefinitely, because its node is down or it backs clones.
 fn lingers(pass: &Pass<'_>, copy: &Replica) -> bool {
     !pass.is_node_up(&copy.spec.node_id)
         || (copy.is_deleting() && source::keeps(pass.observed, &copy.name_any()).is_some())
 }
 
-/// Begins the move that gains most, if none is under way.
+/// Starts the move with the greatest improvement, unless a move is in progress.
 pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let due = incoming(pass, config).and_then(|name| abandoned_at(pass.replicas.get(&name)?));
     pass.actions.extend(due.map(Action::RequeueAt));
@@ -133,13 +137,13 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         (now.gains(after) && !(only_relieves && is_being_relieved(pass, old))).then_some((after, place))
     });
     if let Some((_, place)) = moves.min_by_key(|(after, _)| *after) {
-        let message = format!("a copy moves to {}/{}, which is a better place", place.node, place.disk);
+        let message = format!("moving a replica to {}/{} to improve placement", place.node, place.disk);
         replenish::make(pass, vec![Begin::empty(place)]);
         pass.actions.push(patch::event(pass.old, Severity::Normal, "MovingReplica", message));
     }
 }
 
-/// Whether another volume on the copy's disk has a move under way, which may be all that the disk needs.
+/// Whether another volume on the replica's disk has a move in progress, which may already free enough space.
 fn is_being_relieved(pass: &Pass<'_>, copy: &Replica) -> bool {
     let observed = pass.observed;
     let beside = observed.replicas.on_node(&copy.spec.node_id).filter(|other| other.spec.disk_id == copy.spec.disk_id);
@@ -150,7 +154,7 @@ fn is_being_relieved(pass: &Pass<'_>, copy: &Replica) -> bool {
     })
 }
 
-/// Says whether the volume has the local copy that it wants, or why not.
+/// Sets the condition that reports whether the volume has its requested local replica, and why not.
 pub(crate) fn judge(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let Some(node) = local_node(pass) else {
         condition::remove(&mut pass.status().conditions, CONDITION_LOCAL);
@@ -160,11 +164,11 @@ pub(crate) fn judge(pass: &mut Pass<'_>, config: &VolumeConfig) {
         return pass.set_condition(CONDITION_LOCAL, true, "Local", "");
     }
     let (reason, message) = match Restless::of(pass, config).filter(|_| incoming(pass, config).is_none()) {
-        None => ("MovingReplica", format!("no copy on {node} is in sync yet")),
+        None => ("MovingReplica", format!("no replica on node {node} is in sync yet")),
         Some(now) => match now.movable(pass).map(|old| now.instead_of(pass, old, true)).min_by_key(Result::is_err) {
-            None => ("Linked", "its copies share their data with other volumes, and stay with it".to_owned()),
+            None => ("Linked", "the replicas cannot be moved because they share data with other volumes".to_owned()),
             Some(Err(no_place)) => ("Unschedulable", no_place.to_string()),
-            Some(Ok(_)) => ("MovingReplica", format!("no copy on {node} is in sync yet")),
+            Some(Ok(_)) => ("MovingReplica", format!("no replica on node {node} is in sync yet")),
         },
     };
     pass.set_condition(CONDITION_LOCAL, false, reason, &message);

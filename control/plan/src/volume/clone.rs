@@ -1,11 +1,11 @@
-//! How a volume begins as a snapshot of another one: with the copies that can be made of it on the disks that have it.
+//! Creates a volume from a snapshot of another volume, with as many replicas as can be cloned.
 //!
-//! *Rules.* The first record names exactly the copies whose agents say that they began as the snapshot: in any other
-//! one hosts would read zeroes. There may be fewer of them than are wanted, but not than `minInSync`; the rest are made
-//! and rebuilt when the volume is attached, like lost ones.
+//! *Rules.* The first membership record names exactly the replicas that their agents report as initialized from the
+//! snapshot, because hosts would read zeroes from any other. There may be fewer than requested, but at least
+//! `minInSync`. The remaining replicas are created and rebuilt when the volume is attached, like lost ones.
 //!
-//! *When things fail.* The condition `Scheduled` says why the volume cannot begin yet. A copy that cannot be made is
-//! done without when others can.
+//! *Failures.* The `Scheduled` condition reports why the volume cannot be created yet. A replica that cannot be created
+//! is skipped if enough others can.
 
 use addax_api::volume::{CONDITION_INITIALIZED, CONDITION_SCHEDULED};
 
@@ -14,22 +14,24 @@ use super::create::{initialise, is_fresh};
 use super::replenish;
 use crate::source;
 
-/// Goes on towards the record. `doomed` copies cannot be made where they are, `good` ones are there or on their way.
+/// Advances toward the first membership record. `doomed` replicas cannot be created on their disks; `good` ones exist
+/// or are being created.
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {
     doomed.iter().for_each(|name| pass.delete_replica(name));
-    // All begin as the same snapshot, or they would differ.
+    // All replicas must be cloned from the same snapshot, or their data would differ.
     let begun = good.iter().find_map(|name| source::first(pass.replicas.get(name)?)).map(str::to_owned);
     let is_one = |name: &String| {
         let copy = pass.replicas.get(name);
         copy.is_some_and(|copy| begun.is_some() && source::first(copy) == begun.as_deref())
     };
     let others: Vec<String> = good.extract_if(.., |name| !is_one(name)).collect();
-    // Of a copy that this volume has not made nobody knows what it holds before its agent was asked (rule 21).
+    // A replica that this volume did not create may hold data, which is unknown until its agent has reported (missing
+    // record, rule 21).
     let (known, unknown): (Vec<&String>, Vec<&String>) =
         others.iter().partition(|name| pass.replicas.get(*name).and_then(is_fresh) == Some(true));
     known.into_iter().for_each(|name| pass.delete_replica(name));
     if !unknown.is_empty() {
-        let message = format!("waiting to hear what the copies {unknown:?} hold");
+        let message = format!("waiting for the agents to report the contents of the replicas {unknown:?}");
         return pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
     }
     let wanted = pass.new.spec.number_of_replicas as usize;
@@ -45,11 +47,11 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
         Ok(places) => {
             replenish::make(pass, places);
             pass.scheduled(Ok(()));
-            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the copies are being made");
+            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the replicas are being created");
         }
         Err(why) => {
             pass.set_condition(CONDITION_SCHEDULED, false, why.reason, &why.message);
-            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the volume cannot begin as its source yet");
+            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the volume cannot be created from its source snapshot yet");
         }
     }
 }

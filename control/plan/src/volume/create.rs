@@ -1,8 +1,9 @@
-//! From a wish to a record: places all copies at once or none, waits until they run, and writes the first record.
+//! Volume creation: schedules all replicas or none, waits until they are running, and writes the first membership
+//! record.
 //!
-//! *Invariant.* The record is written only when every wanted replica reports that it was never used. A replica that was
-//! used, without a record, means that the record was lost: then `recovery` holds the volume before this step is reached
-//! (consistency rule 21). How a volume begins as a snapshot is in `clone`.
+//! *Invariant.* The record is written only when every requested replica reports that it was never used. A used replica
+//! without a record means that the record was lost, in which case `recovery` puts the volume on hold before this step
+//! runs (missing record, rule 21). See `clone` for volumes that are created from a snapshot.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ use crate::model::predicates::state_of;
 use crate::scheduler::Place;
 use crate::{health, source};
 
-/// How long a new replica may be broken before another place is looked for, in seconds.
+/// Time in seconds after which a failed new replica is rescheduled.
 const GIVE_UP_AFTER_SECONDS: i64 = 60;
 
 pub(super) fn step(pass: &mut Pass<'_>) {
@@ -47,7 +48,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
         }
         let fault = doomed.iter().find_map(|name| pass.fault(&pass.replicas[name])).map(|fault| format!("{fault}; "));
         pass.scheduled(outcome.map_err(|why| fault.unwrap_or_default() + &why));
-        pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the copies are being made");
+        pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the replicas are being created");
         return;
     }
     pass.scheduled(Ok(()));
@@ -57,7 +58,8 @@ pub(super) fn step(pass: &mut Pass<'_>) {
     initialise(pass, &good[..wanted]);
 }
 
-/// Two managers may have made copies for each other's: of too many, the first ones are kept.
+/// Orders the replicas so that one per node comes first. Two managers may have created duplicates, and the first
+/// replicas are kept.
 fn one_of_each_node_first(copies: Vec<&Replica>) -> Vec<String> {
     let mut nodes = BTreeSet::new();
     let (first, more): (Vec<&Replica>, Vec<&Replica>) =
@@ -65,7 +67,7 @@ fn one_of_each_node_first(copies: Vec<&Replica>) -> Vec<String> {
     first.into_iter().chain(more).map(ResourceExt::name_any).collect()
 }
 
-/// Writes the first record if all its replicas run and are fresh.
+/// Writes the first membership record if all its replicas are running and fresh.
 pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
     let waiting: Vec<&str> = replicas
         .iter()
@@ -85,12 +87,12 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
                 error => format!("{name} ({error}; {})", health::fix_on_node(&pass.replicas[*name].spec.node_id)),
             },
         };
-        let message = format!("waiting for the copies {}", waiting.iter().map(told).collect::<Vec<_>>().join(", "));
+        let message = format!("waiting for the replicas {}", waiting.iter().map(told).collect::<Vec<_>>().join(", "));
         pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
         return;
     }
     let config = VolumeConfig {
-        // A volume that is made again under the same name has another uid, so nothing old compares with it.
+        // A volume that is recreated under the same name has another uid, so it never shares a lineage with old data.
         lineage: pass.old.uid().filter(|uid| !uid.is_empty()).unwrap_or_else(|| pass.name.to_owned()),
         epoch: 0,
         engine_incarnation: String::new(),
@@ -98,7 +100,7 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
         in_sync: replicas.to_vec(),
         rebuilding: Vec::new(),
         min_in_sync: pass.new.spec.min_in_sync,
-        // It may have been changed since its copies were made: then it grows afterwards.
+        // The size may have been raised since the replicas were created. The volume is then expanded afterwards.
         size: replicas.iter().map(|name| pass.replicas[name].spec.size).fold(pass.new.spec.size, i64::min),
         clean: true,
         snapshots: Default::default(),
@@ -116,23 +118,23 @@ pub(super) fn is_fresh(replica: &Replica) -> Option<bool> {
     replica.status.as_ref().and_then(|status| status.fresh)
 }
 
-/// Whether another place should be looked for; nothing is lost, the replica was never used.
+/// Whether the replica should be rescheduled. It was never used, so no data is lost.
 fn is_doomed(pass: &Pass<'_>, replica: &Replica) -> bool {
     if !pass.is_node_up(&replica.spec.node_id) {
-        // Of a replica that this volume has not made (the objects were re-created) nobody knows what it holds before its
-        // node has been asked: then its return is waited for (rule 21).
+        // A replica that this volume did not create (the objects were recreated) may hold data, so wait for its node to
+        // return and report (missing record, rule 21).
         return is_fresh(replica) == Some(true) || is_made_by(pass, replica);
     }
     give_up_at(replica).is_some_and(|due| due <= pass.now)
 }
 
-/// Whether the replica was made for just this volume object, not for an earlier one of the same name.
+/// Whether the replica was created for this Volume object rather than for an earlier one of the same name.
 fn is_made_by(pass: &Pass<'_>, replica: &Replica) -> bool {
     let uid = pass.old.uid().unwrap_or_default();
     replica.owner_references().iter().any(|owner| !uid.is_empty() && owner.uid == uid)
 }
 
-/// When a broken replica is given up.
+/// The time at which a failed replica is abandoned.
 pub(crate) fn give_up_at(replica: &Replica) -> Option<Timestamp> {
     let status = replica.status.as_ref().filter(|status| status.current_state == InstanceState::Error)?;
     let ready = condition::get(&status.conditions, CONDITION_INSTANCE_READY)?;

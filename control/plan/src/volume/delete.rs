@@ -1,8 +1,8 @@
-//! The end of a volume: refused while somebody wants it attached; then the state `deleting`, which is final; then the
-//! copies with their data, and the snapshots; then the object itself.
+//! Volume deletion. It is blocked while the volume is attached. The volume then enters the final state `deleting`, its
+//! replicas, their data and its snapshots are deleted, and finally the finalizer is removed.
 //!
-//! *Invariant.* Data goes only after `deleting` has been written, under the version that showed the volume detached:
-//! a ticket that came in between makes that write fail.
+//! *Invariant.* Data is deleted only after `deleting` has been written against the version that showed the volume
+//! detached. A concurrent attachment makes that write fail.
 
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, VolumeState};
 use addax_api::{ResourceExt, condition, replica};
@@ -12,7 +12,7 @@ use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
 
-/// Goes on with the deletion. False while the volume must go on living.
+/// Advances the deletion. Returns false while the volume must keep operating.
 pub(super) fn step(pass: &mut Pass<'_>) -> bool {
     if pass.state() != VolumeState::Deleting {
         if let Some(message) = blocked(pass) {
@@ -40,7 +40,8 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
     if let Some(attachment) = pass.observed.attachments.get(pass.name).filter(|attachment| !attachment.is_deleting()) {
         pass.actions.push(Action::Delete { object: attachment.reference() });
     }
-    // They hold nothing once the copies are gone; an object that stayed would speak of the next volume of that name.
+    // Snapshots hold no data once the replicas are deleted, and a leftover object would refer to the next volume of
+    // this name.
     let mut snapshots = 0;
     for snapshot in pass.observed.snapshots.of_volume(pass.name) {
         snapshots += 1;
@@ -64,7 +65,7 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
     true
 }
 
-/// Why the deletion has to wait.
+/// Why the deletion is blocked.
 fn blocked(pass: &Pass<'_>) -> Option<String> {
     let attachment = pass.observed.attachments.get(pass.name);
     let tickets = attachment.into_iter().flat_map(|found| &found.spec.tickets);

@@ -1,4 +1,4 @@
-//! What people are told of a volume: the transitions between what was written and what is about to be.
+//! Volume events, derived from the transition from the stored status to the new one.
 
 use addax_api::volume::{
     CONDITION_ENGINE_READY, CONDITION_RECOVERY_HOLD, CONDITION_REDUNDANT, CONDITION_SCHEDULED, Robustness,
@@ -9,7 +9,7 @@ use super::{Pass, integrity, revert};
 use crate::model::action::{Action, Severity};
 use crate::model::patch;
 
-/// The events of a pass that tell of the volume itself.
+/// The events of a reconcile about the volume itself.
 pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
     let mut events = Vec::new();
     let (Some(before), Some(after)) = (&pass.old.status, &pass.new.status) else {
@@ -30,7 +30,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
     if let (None, Some(why)) = (unscheduled(before), unscheduled(after)) {
         tell(Severity::Warning, "Unschedulable", why.message.clone());
     }
-    // Before there is a record nobody could have asked for its copies.
+    // Robustness is not meaningful before the first membership record exists.
     if before.robustness != after.robustness && before.config.is_some() {
         let (severity, reason) = match after.robustness {
             Robustness::Healthy => (Severity::Normal, "Healthy"),
@@ -49,7 +49,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
             tell(
                 Severity::Normal,
                 "RecoveryHoldEnded",
-                "the record can be relied on: the volume may be opened".to_owned(),
+                "the membership record has been verified, and the volume can be attached".to_owned(),
             );
         }
         _ => {}
@@ -67,19 +67,19 @@ fn hold(status: &VolumeStatus) -> Option<&Condition> {
     condition::get(&status.conditions, CONDITION_RECOVERY_HOLD).filter(|found| found.status == ConditionStatus::True)
 }
 
-/// A copy was lost, or has everything again. This follows the copy's own patch: after a conflict over a later one, the next pass
-/// would see no change any more.
+/// The event for a replica that has failed or is back in sync. It must directly follow the replica's patch: if a later
+/// patch caused a conflict, the next reconcile would no longer see the transition.
 pub(super) fn of_replica(pass: &Pass<'_>, name: &str, old: &Replica, draft: &Replica) -> Option<Action> {
     let tell = |severity, reason, what: &str| {
-        patch::event(pass.old, severity, reason, format!("copy {name} on node {} {what}", draft.spec.node_id))
+        patch::event(pass.old, severity, reason, format!("replica {name} on node {} {what}", draft.spec.node_id))
     };
     if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
         let why = draft.spec.last_failure.as_ref().map_or("", |cause| &cause.message);
         let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-        return Some(tell(Severity::Warning, "ReplicaLost", &format!("is out of use{why}")));
+        return Some(tell(Severity::Warning, "ReplicaLost", &format!("has failed{why}")));
     }
-    // The first copies of a volume are no news.
+    // The initial replicas of a volume cause no event.
     let began = pass.observed.replicas.of_volume(pass.name).any(|replica| replica.spec.last_healthy_at.is_some());
     (began && old.spec.last_healthy_at != draft.spec.last_healthy_at)
-        .then(|| tell(Severity::Normal, "ReplicaRebuilt", "has every acknowledged write"))
+        .then(|| tell(Severity::Normal, "ReplicaRebuilt", "is in sync"))
 }

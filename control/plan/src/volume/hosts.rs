@@ -1,9 +1,10 @@
-//! Who may reach a volume's engine, on what terms, and when hosts are told where it is.
+//! Determines which hosts may access a volume's engine, their access policy, and when the endpoint is published.
 //!
-//! *Rules.* The hosts are the volume's own and those of the tickets that hold it on the engine's node; with a frontend for the node
-//! itself, that node alone. A Secret that the volume names for a host goes before one that a ticket names.
+//! *Rules.* The hosts are the volume's own plus those of the tickets for the engine's node. With a node-local frontend,
+//! only that node is allowed. A Secret that the volume names for a host takes precedence over one that a ticket names.
 //!
-//! *Invariant.* A host and its Secret reach the engine in one change, so that it is never let in without.
+//! *Invariant.* A host and its Secret reach the engine in the same update, so the host is never admitted without
+//! authentication.
 
 use addax_api::access::{AccessPolicy, Frontend};
 use addax_api::nqn::LOCAL_HOST;
@@ -21,11 +22,11 @@ pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &
     all.filter(move |ticket| ticket.node_id == node)
 }
 
-/// The hosts of a new engine on that node, and their terms.
+/// The allowed hosts and the access policy for a new engine on that node.
 pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, AccessPolicy) {
     let spec = &pass.new.spec;
     let mut access_policy = AccessPolicy { qos: spec.qos, ..AccessPolicy::default() };
-    // What hosts remember of a volume is wrong once it is reverted.
+    // No host is allowed during a revert, which would invalidate the host's caches.
     let is_maintenance = pass.engine.map_or(frontend == Frontend::None, |engine| engine.spec.maintenance);
     if spec.frontend == Frontend::None || is_maintenance || revert::is_under_way(pass) || balance::hosts_wait(pass) {
         return (Vec::new(), access_policy);
@@ -48,8 +49,8 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
     (hosts, access_policy)
 }
 
-/// The same of an engine that goes on. One that no ticket holds any more is closed next, in order; who would be refused
-/// before that could lose commands that are to wait for the next engine.
+/// The allowed hosts and the access policy for an existing engine. An engine without a ticket is about to be closed and
+/// keeps its hosts, because denying them first could fail commands that should wait for the next engine.
 pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, AccessPolicy) {
     let node = engine.spec.node_id.as_str();
     let attachment = pass.observed.attachments.get(pass.name);
@@ -61,8 +62,8 @@ pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, AccessPoli
     }
 }
 
-/// Whether hosts that had to wait, for a copy on the node or for their keys, still do: they are told where to connect only when
-/// the engine lets them in.
+/// Whether hosts are still waiting for a local replica or for their keys. The endpoint is published only when the
+/// engine admits them.
 pub(super) fn wait(pass: &Pass<'_>, engine: &Engine) -> bool {
     let Some(status) = &engine.status else { return true };
     let is_shut =
@@ -71,7 +72,7 @@ pub(super) fn wait(pass: &Pass<'_>, engine: &Engine) -> bool {
     lacks_keys || (pass.old.spec.data_locality == DataLocality::StrictLocal && is_shut())
 }
 
-/// Where hosts reach the engine.
+/// The endpoint at which hosts access the engine.
 pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
     let (status, uuid) = (engine.status.as_ref()?, &engine.spec.uuid);
     match engine.spec.frontend.is_local() {
@@ -80,7 +81,7 @@ pub(super) fn endpoint(engine: &Engine) -> Option<Endpoint> {
     }
 }
 
-/// Tells what the engine has against hosts.
+/// Sets the `Accessible` condition from the access problem that the engine reports.
 pub(super) fn judge(pass: &mut Pass<'_>) {
     let problem = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.access_error.as_str());
     match problem.filter(|problem| !problem.is_empty()) {

@@ -1,12 +1,11 @@
-//! Which replicas are in use: what the engine and the record say is written into the replicas' specs.
+//! Tracks which replicas are in use: writes the engine's view and the membership record into the replicas' specs.
 //!
-//! *Rules.* A replica that the record calls in sync is healthy. One that the engine has put out, and that the record
-//! names no more, has failed. One that was given to the engine but went down before the engine took it has failed too,
-//! and so has a rebuild that ended outside: those count against its retries. A new replica that cannot be started has used up all
-//! its retries.
+//! *Rules.* A replica that the record lists as in sync is healthy. A replica that the engine has ejected, and that the
+//! record no longer names, has failed. So has one that went down before the engine added it, or whose rebuild was
+//! aborted; these cases count against its retries. A new replica that cannot be started has used up all its retries.
 //!
-//! *Invariant.* A replica fails only while the engine has it; a failed one leaves the engine's list, and only when the
-//! engine has let it go may it be used again. So one failure is never counted twice.
+//! *Invariant.* A replica is marked failed only while it is in the engine's list. It is then removed from the list, and
+//! can be reused only after the engine has released it, so a failure is never counted twice.
 
 use addax_api::engine::{FailureCause, Mode};
 use addax_api::replica::ReplicaFailure;
@@ -51,13 +50,13 @@ fn cause(pass: &Pass<'_>, replica: &Replica) -> ReplicaFailure {
     ReplicaFailure { message, out_of_space: mode.is_some_and(|mode| mode.cause == Some(FailureCause::OutOfSpace)) }
 }
 
-/// Whether the engine is running and its status is therefore worth something.
+/// Whether the engine is running, so that its status is valid.
 pub(crate) fn serving(pass: &Pass<'_>) -> bool {
     let status = pass.engine.and_then(|engine| engine.status.as_ref());
     status.is_some_and(|status| status.current_state == InstanceState::Running)
 }
 
-/// Whether a replica that the record does not name was given to the engine, and is out of use.
+/// Whether a replica that the record does not name was given to the engine and has failed.
 fn has_failed(pass: &Pass<'_>, name: &str) -> bool {
     let Some(engine) = pass.engine.filter(|engine| engine.spec.replica_addresses.contains_key(name)) else {
         return false;
@@ -82,7 +81,7 @@ fn mark_healthy(replica: &mut Replica, now: Time) {
 
 fn mark_failed(replica: &mut Replica, cause: ReplicaFailure, now: Time) {
     let spec = &mut replica.spec;
-    // It was not in sync since its last failure, or never: so it was a rebuild that failed.
+    // If the replica has not been in sync since its last failure, or ever, this was a failed rebuild.
     let was_rebuilt = spec.last_healthy_at.is_none() || spec.last_failed_at >= spec.last_healthy_at;
     if was_rebuilt {
         spec.rebuild_retry_count = spec.rebuild_retry_count.saturating_add(1);

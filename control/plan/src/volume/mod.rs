@@ -1,4 +1,4 @@
-//! Volume: from a wish to scheduled replicas, a record, an engine, and back.
+//! Volume: the lifecycle from a spec to scheduled replicas, a membership record and an engine, and finally to deletion.
 //!
 //! *States.*
 //! ```text
@@ -7,24 +7,30 @@
 //!                                              ▲                                  │ engine running
 //!                       engine object is gone  │                                  ▼
 //!                                           detaching ◀─────────────────────── attached
-//!                                                     spec.nodeID empty or another
-//! detached ──▶ deleting   when the object is deleted and nobody wants it attached; there is no way back
+//!                                                     spec.nodeID empty or changed
+//! detached ──▶ deleting   when the object is deleted and no ticket attaches it; this state is final
 //! ```
 //!
-//! *Flow of one pass.* Drafts of the volume, its replicas and its engine are edited by the steps below; what differs in
-//! the end is written, replicas first, then the engine, then the volume, then the events. `adopt` finds the
-//! record of a volume that is made from existing data. `recovery` looks whether the record
-//! is in doubt or being replaced: then nothing else is done. `create` until there is a record; then `members` (which replicas failed, which are used), `attach` (the engine), `replenish` (new copies,
-//! surplus ones); `delete` when asked. `revert` answers requests before and goes on with what it has begun after `attach`.
-//! `expand` makes copies, and then the volume, as large as is wanted; `integrity` has all copies compared. `maintenance` attaches a
-//! detached volume that has such work to do, and `report` writes its health and what it waits for. Whatever came of these,
-//! recurring jobs have their turn in the end.
+//! *Flow of one reconcile.* The steps below edit drafts of the volume, its replicas and its engine. The differences are
+//! then written in this order: replicas, engine, volume, events.
+//! 1. `delete` runs if the object is being deleted, and `revert` accepts or rejects a new request.
+//! 2. `adopt` recovers the membership record of a volume that is created from existing data.
+//! 3. `recovery` ends the reconcile if the record is stale, missing or being replaced.
+//! 4. `create` runs until there is a record.
+//! 5. `members` marks replicas as failed or healthy, `attach` manages the engine, and `revert` continues a revert in
+//!    progress.
+//! 6. `expand` expands the replicas and then the volume, and `integrity` verifies the replicas.
+//! 7. `replenish` creates missing replicas and removes surplus ones.
+//! 8. `maintenance` attaches a detached volume that has such work pending, and `report` writes its health and what it
+//!    is waiting for.
+//! 9. Recurring jobs run last, regardless of the outcome.
 //!
-//! *Invariants.* The record is initialised here once, when all wanted replicas run and are fresh; afterwards only the
-//! agent of the engine's node changes it (consistency rule 23). No step removes a replica that the record names while
-//! the volume would be left without as many as it wants.
+//! *Invariants.* The record is initialized here once, when all requested replicas are running and fresh. Afterwards
+//! only the agent of the engine's node changes it (membership updates, rule 23). No step removes a replica that the
+//! record names if that would leave the volume with fewer than requested.
 //!
-//! *When things fail.* A pass may end anywhere; every step looks at what is there, so the next one goes on from it.
+//! *Failures.* A reconcile may end at any point. Every step works from the current state, so the next reconcile
+//! continues from there.
 
 mod adopt;
 mod attach;
@@ -71,7 +77,7 @@ pub(crate) use create::give_up_at;
 pub(crate) use expand::needs_engine as expansion_needs_engine;
 pub(crate) use members::serving;
 
-/// What is to be done for a volume now.
+/// Plans the actions for a Volume.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let Some(volume) = observed.volumes.get(name) else {
         return Vec::new();
@@ -82,7 +88,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     pass.finish()
 }
 
-/// One look at one volume: what is there, and drafts of what should be.
+/// One reconcile of a volume: the observed objects, and drafts of their desired state.
 pub(crate) struct Pass<'a> {
     pub(crate) observed: &'a Observed,
     pub(crate) settings: Settings,
@@ -93,11 +99,11 @@ pub(crate) struct Pass<'a> {
     pub(crate) new: Volume,
     /// Drafts of all its replicas.
     pub(crate) replicas: BTreeMap<String, Replica>,
-    /// Its engine as it is.
+    /// The observed engine.
     pub(crate) engine: Option<&'a Engine>,
     /// The engine's draft.
     pub(crate) engine_new: Option<Engine>,
-    /// What is asked beside the drafts: creations, deletions, times.
+    /// Actions other than the drafts' patches: creations, deletions, agent calls and requeues.
     pub(crate) actions: Vec<Action>,
 }
 
@@ -142,6 +148,8 @@ impl<'a> Pass<'a> {
             None => create::step(self),
             Some(config) => {
                 self.set_condition(CONDITION_INITIALIZED, true, "Recorded", "");
+                // Mark failed replicas first, because the backoffs and the engine's replica list are derived from these
+                // marks.
                 members::step(self, &config);
                 rebuild_failures::record(self, &config);
                 let leaving = self.in_sync(&config).filter_map(|replica| attach::last_disk_checked_at(self, replica));
@@ -154,18 +162,20 @@ impl<'a> Pass<'a> {
                 revert::go_on(self, &config);
                 expand::step(self, &config);
                 integrity::step(self, &config);
+                // `replenish` measures its wait from the `Redundant` condition that this step sets.
                 report::health(self, &config);
                 if !self.old.is_deleting() {
                     replenish::step(self, &config);
                 }
                 balance::judge(self, &config);
                 maintenance::step(self, &config);
+                // This step runs last because it quotes the conditions that the earlier steps set.
                 report::progress(self, &config);
             }
         }
     }
 
-    /// The drafts as patches, in the order that the contract above gives.
+    /// Converts the drafts to patches, in the order that the module documentation specifies.
     pub(crate) fn finish(mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         for (name, draft) in &self.replicas {
@@ -178,12 +188,14 @@ impl<'a> Pass<'a> {
             actions.extend(patch::patches(old, draft));
         }
         actions.extend(patch::patches(self.old, &self.new));
+        // These actions follow the patches, so that state such as the UUID of an attempt is persisted before the agent
+        // is called.
         actions.append(&mut self.actions);
         actions.extend(events::of(&self));
         actions
     }
 
-    /// The volume's attachment is made with it, so that requesters only add tickets.
+    /// Creates the VolumeAttachment together with the volume, so that clients only have to add tickets.
     fn attachment(&mut self) {
         if self.observed.attachments.get(self.name).is_some() {
             return;
@@ -194,7 +206,7 @@ impl<'a> Pass<'a> {
         self.actions.push(Action::Create(Box::new(Object::VolumeAttachment(object))));
     }
 
-    /// Whether the copy was set aside: it is neither used nor removed.
+    /// Whether the replica is quarantined, and therefore neither used nor removed.
     pub(crate) fn is_discarded(&self, replica: &str) -> bool {
         self.new.status.as_ref().is_some_and(|status| status.is_discarded(replica))
     }
@@ -256,12 +268,12 @@ impl<'a> Pass<'a> {
         condition::set(&mut self.status().conditions, type_, holds, reason, message, now);
     }
 
-    /// The condition as the draft has it.
+    /// The condition in the draft.
     fn condition(&self, type_: &str) -> Option<&addax_api::Condition> {
         condition::get(&self.new.status.as_ref()?.conditions, type_)
     }
 
-    /// Since when the condition has been as the draft has it.
+    /// The last transition time of the condition in the draft.
     pub(crate) fn since(&self, type_: &str) -> Timestamp {
         self.condition(type_).map_or(self.now, |condition| condition.last_transition_time.0)
     }
@@ -275,7 +287,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Metadata of an object that belongs to the volume and goes with it.
+    /// Metadata for an object that the volume owns and that is deleted with it.
     pub(crate) fn meta(&self, name: &str, held: bool) -> ObjectMeta {
         let mut meta = ObjectMeta {
             name: Some(name.to_owned()),
@@ -303,7 +315,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether the node's object is there and its lease holds.
+    /// Whether the Node object exists and its lease is valid.
     pub(crate) fn is_node_up(&self, node: &str) -> bool {
         self.observed.nodes.get(node).is_some() && self.observed.is_alive(node, self.now)
     }

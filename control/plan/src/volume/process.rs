@@ -1,7 +1,7 @@
-//! Which process a volume's engine runs in, and which image that is.
+//! Selects the process that runs a volume's engine, and its engine image.
 //!
-//! *Rules.* A process of its own has a port of its own, which hosts have to be told: whether there is one is decided when the
-//! volume is attached. Its image changes while it serves. An engine is given only an image that its node has.
+//! *Rules.* A dedicated process has its own port, which hosts must know, so the choice is made when the volume is
+//! attached. Its image can be changed online. An engine is only given an image that its node has.
 
 use addax_api::condition;
 use addax_api::volume::CONDITION_ENGINE_CURRENT;
@@ -12,7 +12,7 @@ use crate::model::action::Action;
 use crate::model::patch;
 use crate::model::predicates::wants_own_process;
 
-/// Why the node where the volume is wanted cannot run its image.
+/// Why the requested node cannot run the volume's image.
 pub(super) fn lacks_image(pass: &Pass<'_>) -> Option<String> {
     let spec = Some(&pass.old.spec).filter(|spec| !spec.node_id.is_empty())?;
     engine_image::lacks(pass.observed, &spec.node_id, &spec.engine_image)
@@ -27,7 +27,7 @@ pub(super) fn step(pass: &mut Pass<'_>) {
     }
 }
 
-/// Gives the engine the image; says what is not as wanted.
+/// Sets the engine's image, and returns any remaining difference from the desired state.
 fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
     if let Some(why) = lacks_image(pass) {
         pass.actions.push(Action::RequeueAt(patch::after(pass.now, 2)));
@@ -39,10 +39,10 @@ fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
     }
     let status = engine.status.as_ref()?;
     if engine.spec.isolated != wants_own_process(pass.old, &pass.settings) {
-        Some(("NextAttachment", "its engine changes to another process when it is attached next".to_owned()))
+        Some(("NextAttachment", "the engine switches to another process when the volume is next attached".to_owned()))
     } else if !status.image_error.is_empty() {
         Some(("Failed", status.image_error.clone()))
     } else {
-        (!image.is_empty() && status.image != *image).then(|| ("Replacing", format!("{image} does not run yet")))
+        (!image.is_empty() && status.image != *image).then(|| ("Replacing", format!("engine image {image} is not running yet")))
     }
 }

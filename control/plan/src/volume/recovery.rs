@@ -1,22 +1,24 @@
-//! The record in doubt, and what operators do about it: requests in `spec.recovery`, the recovery hold, copies set aside.
+//! Recovery from a stale or missing membership record: requests in `spec.recovery`, the recovery hold, and quarantined
+//! replicas.
 //!
-//! *Flow of one pass.* Accounts that nobody was told of become events. Copies that are to be purged go. Then the request, if
-//! it has not been answered: it is refused here, or handed to the agent of this node, which carries it out and writes record
-//! and account in one update. Then the hold: while the record is in doubt nothing is opened and nothing initialised.
+//! *Flow of one reconcile.* History entries that have not been reported yet become events, and purged replicas are
+//! deleted. A pending request is then either rejected here or passed to this node's agent, which executes it and writes
+//! the record and the history entry in one update. While the record is in doubt, the hold prevents the volume from
+//! being opened or initialized.
 //!
-//! | hold | because | ends when |
+//! | Hold | Cause | Ends when |
 //! |---|---|---|
-//! | `RecordMissing` | there is no record, but a copy that was used | an operator recovers the record (rule 21) |
-//! | `ClusterRestored` | the setting `recovery-generation` was raised since the record was compared with its copies | all known copies were read, which happens by itself, or an operator names those that are lost |
-//! | `RecordOld` | an engine found a copy that knows more than the record | as above |
+//! | `RecordMissing` | there is no record, but a replica has been used | an operator recovers the record (rule 21) |
+//! | `ClusterRestored` | the setting `recovery-generation` was raised since the record was last checked against the replicas | all known replicas have been read automatically, or an operator names the lost ones |
+//! | `StaleRecord` | an engine found a replica with newer metadata than the record | as above |
 //!
-//! *Invariants.* A request is asked of the agent only while there is no Engine object, and in its pass no engine is made: so
-//! nothing serves the volume meanwhile, and what runs on a dead node is fenced by the agent. A request is answered once: what
-//! the agent refused is recorded as refused. No copy that was set aside is used, and none is removed unless an operator has
-//! asked for just that, or the volume itself goes.
+//! *Invariants.* A request is passed to the agent only while there is no Engine object, and no engine is created in the
+//! same reconcile. Nothing serves the volume meanwhile, and the agent fences any engine on a dead node. A request is
+//! handled once: if the agent rejects it, it is recorded as rejected. A quarantined replica is never used, and is
+//! deleted only if an operator purges it or the volume is deleted.
 //!
-//! *When things fail.* An operator's request that fails is refused with the reason; a comparison that is made by itself is
-//! tried again, and the hold says why it did not succeed.
+//! *Failures.* An operator's request that fails is rejected with the reason. An automatic check is retried, and the
+//! hold's condition reports why it failed.
 
 use addax_api::recovery::{self as api, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest};
 use addax_api::volume::{
@@ -30,19 +32,19 @@ use crate::model::action::{Action, AgentCall, CallTarget, Recovery, Severity};
 use crate::model::observed::{CallFailure, Tabled};
 use crate::model::patch;
 
-/// How long to wait for the agent of this node before looking again, in seconds.
+/// Interval in seconds at which to check again for this node's agent.
 const LOOK_AGAIN_SECONDS: i64 = 1;
 
-/// How a pass goes on.
+/// Whether the reconcile continues after the recovery step.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Course {
-    /// As if nothing were.
+    /// Continue normally.
     Go,
-    /// No further: the record is in doubt, or being replaced.
+    /// Stop, because the membership record is in doubt or being replaced.
     Held,
 }
 
-/// Why the record is in doubt.
+/// The reason for a recovery hold.
 #[derive(Debug, PartialEq, Eq)]
 enum Hold {
     Missing(Vec<String>),
@@ -50,7 +52,7 @@ enum Hold {
     Old,
 }
 
-/// What becomes of a request now.
+/// The decision about a pending request.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Refuse(String),
@@ -58,7 +60,7 @@ enum Verdict {
     Ask(Recovery),
 }
 
-/// See the module.
+/// Runs the recovery step that the module documentation describes.
 pub(super) fn step(pass: &mut Pass<'_>) -> Course {
     tell(pass);
     purge(pass);
@@ -89,7 +91,7 @@ pub(super) fn step(pass: &mut Pass<'_>) -> Course {
 
 // --- requests ---
 
-/// The operator's request, if it is about the record and has no answer yet.
+/// The operator's recovery request, if it has not been handled yet.
 pub(super) fn unanswered(pass: &Pass<'_>) -> Option<RecoveryRequest> {
     let request = pass.old.spec.recovery.as_ref().filter(|request| !is_answered(pass, &request.id))?;
     Some(request.clone())
@@ -117,10 +119,10 @@ fn judge(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
     }
 }
 
-/// Whether the request is meant, and now.
+/// Checks that the request is confirmed and has not expired.
 pub(super) fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     if request.not_after.0 < pass.now {
-        return Err(format!("notAfter is {}: the request was meant until then, ask again", request.not_after.0));
+        return Err(format!("notAfter is {}: the request has expired; submit it again", request.not_after.0));
     }
     if request.confirm != pass.name {
         return Err(format!("confirm is {:?}: the volume's name, {:?}, is required", request.confirm, pass.name));
@@ -131,30 +133,31 @@ pub(super) fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Res
     Ok(())
 }
 
-/// What can be said without asking anybody.
+/// The checks that need no agent call.
 fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     let known: Vec<&str> = pass.replicas.keys().map(String::as_str).collect();
     let is_known = |name: &str| known.contains(&name);
-    let allowed = if known.is_empty() { "none is known".to_owned() } else { format!("of {}", known.join(", ")) };
+    let allowed = if known.is_empty() { "none is known".to_owned() } else { format!("one of {}", known.join(", ")) };
     if request.action == RecoveryAction::ForceOpen {
         if !is_known(&request.replica) {
-            return Err(format!("replica is {:?}: a copy of the volume is required, {allowed}", request.replica));
+            return Err(format!("replica is {:?}: a replica of the volume is required, {allowed}", request.replica));
         }
         if pass.config().is_none() {
-            let why = "status.config is absent: only a volume that has a record can be forced open; recover it first";
+            let why = "status.config is absent: only a volume with a membership record can be forced open; recover it \
+             first";
             return Err(why.to_owned());
         }
     }
     if let Some(name) = request.lost.iter().find(|name| !is_known(name)) {
-        return Err(format!("lost names {name:?}: copies of the volume are allowed, {allowed}"));
+        return Err(format!("lost names {name:?}: a replica of the volume is required, {allowed}"));
     }
     if known.is_empty() {
-        return Err("no copy of the volume is known: there is nothing to recover from".to_owned());
+        return Err("no replica of the volume is known: there is nothing to recover from".to_owned());
     }
     match pass.engine.filter(|engine| !engine.spec.maintenance) {
         Some(engine) => {
             let node = &engine.spec.node_id;
-            Err(format!("the volume is attached to node {node}, or on its way there or back: detach it first"))
+            Err(format!("the volume is attached to node {node}, or is still attaching or detaching: detach it first"))
         }
         None => Ok(()),
     }
@@ -176,8 +179,8 @@ pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
     }
 }
 
-/// All copies with where they were last. Also those of nodes that give no sign of life are asked: only their managers are
-/// known to be away.
+/// All replicas with their last known addresses. Replicas on nodes with an expired lease are included, because only
+/// their managers are known to be down.
 fn places(pass: &Pass<'_>) -> Vec<(String, Option<ReplicaAddress>)> {
     pass.replicas.keys().map(|name| (name.clone(), attach::address_of(pass, name))).collect()
 }
@@ -225,7 +228,7 @@ pub(super) fn answer(
     tell(pass);
 }
 
-/// Makes events of the accounts that nobody was told of.
+/// Emits events for the history entries that have not been reported yet.
 pub(super) fn tell(pass: &mut Pass<'_>) {
     let (volume, mut events) = (pass.old, Vec::new());
     for account in pass.status().recoveries.iter_mut().filter(|account| !account.event_emitted) {
@@ -237,15 +240,15 @@ pub(super) fn tell(pass: &mut Pass<'_>) {
             (_, RecoveryAction::Purge) => (Severity::Normal, "ReplicaPurged"),
         };
         let message =
-            format!("{} ({}, asked for by {})", account.message, account.action.as_str(), account.requested_by);
+            format!("{} ({}, requested by {})", account.message, account.action.as_str(), account.requested_by);
         events.push(patch::event(volume, severity, reason, message));
     }
     pass.actions.append(&mut events);
 }
 
-// --- copies that were set aside ---
+// --- quarantined replicas ---
 
-/// Notes that a copy is to go. The removal itself is [`purge`]'s, in the passes that see the note.
+/// Marks a quarantined replica for deletion. [`purge`] deletes it in later reconciles.
 fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
     if let Err(why) = check_confirmed(pass, request) {
         return refuse(pass, request, why);
@@ -253,16 +256,16 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
     let name = request.replica.clone();
     let aside: Vec<String> = pass.status().quarantined.iter().map(|quarantined| quarantined.replica.clone()).collect();
     let Some(quarantined) = pass.status().quarantined.iter_mut().find(|quarantined| quarantined.replica == name) else {
-        let allowed = if aside.is_empty() { "there is none".to_owned() } else { format!("of {}", aside.join(", ")) };
-        let why = format!("replica is {name:?}: a copy that was set aside is required, {allowed}");
+        let allowed = if aside.is_empty() { "there is none".to_owned() } else { format!("one of {}", aside.join(", ")) };
+        let why = format!("replica is {name:?}: a quarantined replica is required, {allowed}");
         return refuse(pass, request, why);
     };
     quarantined.purging = true;
-    let message = format!("the copy {name}, which request {} set aside, goes with its data", quarantined.by);
+    let message = format!("replica {name}, which request {} quarantined, is being deleted with its data", quarantined.by);
     answer(pass, request, RecoveryOutcome::Done, message, vec![name]);
 }
 
-/// Removes the copies that a note of before lets go, and forgets those that are gone.
+/// Deletes the replicas that are marked for purging, and drops the entries of those that no longer exist.
 fn purge(pass: &mut Pass<'_>) {
     let lost: Vec<String> =
         pass.replicas.iter().filter(|(_, replica)| replica.spec.confirm_loss).map(|(name, _)| name.clone()).collect();
@@ -297,13 +300,13 @@ fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
     }
 }
 
-/// Names the comparison that ends this hold.
+/// The ID of the automatic recovery that ends this hold.
 fn id_of_hold(pass: &Pass<'_>) -> String {
     let since = pass.since(CONDITION_RECOVERY_HOLD).as_second();
     format!("hold-{}-{since}", pass.settings.recovery_generation)
 }
 
-/// The comparison of the record with all copies that ends a hold; made without being asked.
+/// Automatically checks the membership record against all replicas, which ends the hold.
 fn compare(pass: &mut Pass<'_>) {
     if pass.engine.is_some() {
         return;
@@ -344,20 +347,20 @@ fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     let id = id_of_hold(pass);
     let tried = failure(pass, &id).map(|failure| format!(" ({})", failure.message)).unwrap_or_default();
     let compared = format!(
-        "the volume is opened when its record was compared with all its copies, which is tried again and again{tried}; \
-         `{verb} --lost REPLICA` does without those that will not come back"
+        "the volume is on hold until its membership record has been checked against all replicas, which is \
+         retried{tried}; to exclude a permanently lost replica, run `{verb} --lost REPLICA`"
     );
     let (reason, message) = match hold {
         Hold::Missing(used) => (
             "RecordMissing",
             format!(
-                "the volume has no record of which copies are good, but {} in use before, so it is not made anew: \
-                 `{verb}` rebuilds the record from what the copies know",
+                "the volume has no membership record, but {} in use before, so it is not reinitialized; run \
+                 `{verb}` to rebuild the record from the replicas",
                 were(used)
             ),
         ),
         Hold::Restored => ("ClusterRestored", format!("the cluster was restored from a backup: {compared}")),
-        Hold::Old => ("StaleRecord", format!("a copy knows more than the record: {compared}")),
+        Hold::Old => ("StaleRecord", format!("a replica has newer metadata than the membership record: {compared}")),
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;
@@ -370,12 +373,12 @@ fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
 
 fn were(used: &[String]) -> String {
     match used {
-        [one] => format!("the copy {one} was"),
-        several => format!("the copies {} were", several.join(", ")),
+        [one] => format!("replica {one} was"),
+        several => format!("replicas {} were", several.join(", ")),
     }
 }
 
-/// What the volume is while it is held: an engine that is there is closed, and none is made.
+/// Keeps the volume closed during a hold: an existing engine is stopped, and none is created.
 fn hold_still(pass: &mut Pass<'_>) {
     if let Some(engine) = pass.engine {
         return attach::detach(pass, engine);

@@ -1,4 +1,4 @@
-//! A run on one volume, carried out by the volume's owner.
+//! A run of a recurring job on one volume, executed by the volume's owner.
 
 use addax_api::reason::SnapshotReason;
 use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, RecurringJob, Task};
@@ -14,9 +14,9 @@ use crate::model::patch;
 use crate::recurring::{RUN_SECONDS, begins_until, is_open, may_begin, retention, run_of};
 use crate::volume::Pass;
 
-/// Of how many jobs a volume keeps account.
+/// Maximum number of jobs tracked in a volume's status.
 const JOBS_MAX: usize = 64;
-/// How many snapshots are deleted at once.
+/// Maximum number of snapshots deleted in one reconcile.
 const DELETED_AT_ONCE: usize = 16;
 
 /// One step of every recurring job on the volume.
@@ -48,7 +48,7 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
     }
 }
 
-/// Takes the job's latest run up if it may begin now.
+/// Starts the job's latest run on the volume, if it may start now.
 fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Option<JobRun> {
     let until = begins_until(job)?;
     let number = job.status.as_ref().map_or(0, |status| status.run);
@@ -60,9 +60,9 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         ..JobRun::default()
     };
     if pass.now > until {
-        // One that never had a part in the job may not have been meant then.
+        // A volume that has never taken part in the job may not have been selected when the run started.
         before?;
-        let message = format!("it could not begin within {} s", job.spec.starting_deadline_seconds);
+        let message = format!("the run could not start within {} s", job.spec.starting_deadline_seconds);
         end(pass, job, &mut run, JobPhase::Failed, message);
         return Some(run);
     }
@@ -108,7 +108,7 @@ fn nothing_to_take(pass: &Pass<'_>, job: &RecurringJob) -> Option<String> {
     Some(format!("the volume is unchanged since snapshot {}", current.name_any()))
 }
 
-/// Does what is left of a run that is under way.
+/// Continues a run in progress.
 fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     let until = patch::after(run.since.as_ref().map_or(pass.now, |since| since.0), RUN_SECONDS);
     if job.spec.task == Task::FilesystemTrim {
@@ -126,7 +126,7 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
                 let message = if message.is_empty() { too_late("") } else { message };
                 return end(pass, job, run, JobPhase::Failed, message);
             };
-            // The run is not over before the wish is gone: nobody else would take it back.
+            // The run continues until the Snapshot object is deleted, because nothing else would clean it up.
             run.message = too_late(why.map_or("", |ready| ready.message.as_str()));
             return pass.actions.push(Action::Delete { object: wish.reference() });
         }
@@ -142,7 +142,7 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         {
             return;
         }
-        // The volume may have no more: the oldest goes first, unless it is the last one.
+        // The volume is at its limit, so delete the oldest snapshot first, unless it is the only one.
         room_for = 1;
     }
     let doomed = retention::doomed(observed, pass.name, job, &run.snapshot, room_for, pass.now);
@@ -157,11 +157,11 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     }
 }
 
-/// Waits for the answer to the volume's latest trim: the run's own, or one that has taken its place.
+/// Waits for the result of the volume's latest trim, which is the run's own or one that replaced it.
 fn follow_trim(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun, until: Timestamp) {
     let (phase, message) = match pass.status().trim.clone().filter(|done| done.id == pass.new.spec.trim) {
         None if pass.now < until => return pass.actions.push(Action::RequeueAt(until)),
-        None => (JobPhase::Failed, format!("the trim has not ended within {RUN_SECONDS} s")),
+        None => (JobPhase::Failed, format!("the trim did not finish within {RUN_SECONDS} s")),
         Some(done) if !done.error.is_empty() => (JobPhase::Failed, done.error),
         Some(done) if !done.skipped.is_empty() => (JobPhase::Skipped, done.skipped),
         Some(_) => (JobPhase::Done, String::new()),

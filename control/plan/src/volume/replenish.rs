@@ -1,18 +1,21 @@
 //! Restores the requested number of replicas of a volume whose engine is running, and removes surplus replicas.
 //!
-//! *Rules.* A failed replica that runs again is reused first, because most of its data is valid; a new replica is created only if
-//! none has returned within the replenishment interval. All missing replicas are rebuilt together, so that one read feeds them,
-//! but each node receives a limited number of rebuilds. A replica that has to leave its disk (see [`evict`]) counts as missing. A
-//! complete volume may have one more replica on its way to a better place (see [`balance`]).
+//! *Rules.* A failed replica that runs again is reused first, because most of its data is valid; a new replica is
+//! created only if none has returned within the replenishment interval. All missing replicas are rebuilt together, so
+//! that one read feeds them, but each node receives a limited number of rebuilds. A replica that has to leave its disk
+//! (see [`evict`]) counts as missing. A complete volume may have one extra replica while it moves to a better placement
+//! (see [`balance`]).
 //!
 //! *Invariants.*
-//! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if it does not
-//!   hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
-//! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space (rule 27).
-//! - Quarantined replicas (`status.discarded`) are not used, awaited or removed.
+//! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if
+//!   it does not hold the last copy of a snapshot (rule 26). Of surplus replicas, unhealthy ones are removed first.
+//! - A replica that ran out of space keeps its data, and is rebuilt in place only when its disk has enough free space
+//!   (rule 27).
+//! - Quarantined replicas (`status.quarantined`) are not used, awaited or removed.
 //!
-//! *When things fail.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new replica
-//! whose rebuild ran out of space is deleted immediately. See [`rebuild_failures`] for when its disk is used again.
+//! *Failures.* A failed rebuild is retried a few times with a growing backoff; then the replica is replaced. A new
+//! replica whose rebuild ran out of space is deleted immediately. See [`rebuild_failures`] for when its disk is used
+//! again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,13 +38,13 @@ use crate::source::Begin;
 use crate::volume::evict::{self, is_evicting};
 use crate::{loss, rebuilds, source};
 
-/// How often a rebuild of one replica may fail before another replica is made.
+/// Maximum number of failed rebuilds of a replica before it is replaced.
 pub(crate) const RETRIES_MAX: u32 = 5;
-/// The wait after the first failed rebuild, in seconds; it doubles with each.
+/// Backoff after the first failed rebuild, in seconds. It doubles with each failure.
 const BACKOFF_FIRST_SECONDS: i64 = 10;
-/// The longest wait after a failed rebuild, in seconds.
+/// Maximum backoff after a failed rebuild, in seconds.
 const BACKOFF_MAX_SECONDS: i64 = 180;
-/// How often a replica that waits for its turn on its node looks by itself, in seconds.
+/// Interval in seconds at which a replica that waits for a rebuild slot on its node is checked again.
 const TURN_SECONDS: i64 = 5;
 
 /// Creates missing replicas and removes surplus ones.
@@ -68,7 +71,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
 }
 
-/// Whether the replica is in sync and stays, or is on its way to be.
+/// Whether the replica is in sync, or is becoming in sync, and is not leaving.
 pub(crate) fn is_in_use(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let name = replica.name_any();
     // A new replica that fails to start counts until `members` abandons it.
@@ -149,10 +152,11 @@ pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec
     found.ok()
 }
 
-/// What one more copy needs, beside those in these places.
+/// Builds the scheduling request for one more replica in addition to the given placements.
 pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     let spec = &pass.old.spec;
-    // As large as the others, or as the volume is: what more is wanted all copies get together.
+    // Use the volume's recorded size, or else the size of the other replicas. A pending expansion applies to all
+    // replicas together.
     let others = pass.replicas.values().filter(|copy| !copy.is_deleting()).map(|copy| copy.spec.size).min();
     let size = pass.config().map_or(others.unwrap_or(spec.size), |config| config.size);
     let (local, only_local) = (balance::local_node(pass), spec.data_locality == DataLocality::StrictLocal);
@@ -170,10 +174,10 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
     }
 }
 
-/// Makes so many replicas, all or none.
+/// Creates `count` replicas, or none if they cannot all be scheduled.
 ///
 /// # Errors
-/// Why there is no place, in one sentence.
+/// A one-sentence reason why the replicas cannot be scheduled.
 pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> Result<(), String> {
     let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
     let places = scheduler.place_all(request(pass, beside), count).map_err(|no_place| no_place.to_string())?;
@@ -181,15 +185,15 @@ pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> R
     Ok(())
 }
 
-/// Makes replicas in these places.
+/// Creates replicas at the given placements.
 pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<Begin>) {
     let size = pass.config().map_or(pass.new.spec.size, |config| config.size);
     let object = pass.old.reference();
     let mut index = 0u32;
     for Begin { place, sources, full_clone_of } in places {
-        // The same snapshot gives the same names, so a pass that is made twice makes nothing twice; another version of
-        // the volume gives others, so a name is never used again. A pass that ended half way through has made some of
-        // them: those are there already, and the rest take the names behind them.
+        // Names derive from the Volume's version, so repeating a reconcile on the same cached state creates no
+        // duplicates, and a later version never reuses a name. If an interrupted reconcile already created some
+        // replicas, their names are skipped.
         let replica_name = loop {
             let parts = [object.uid.as_str(), object.resource_version.as_str(), &index.to_string()];
             index += 1;
@@ -242,6 +246,7 @@ pub(crate) fn choose_rebuild(
             Readiness::No => {}
         }
     }
+    // Prefer the fewest retries, then failed replicas over new ones, because most of their data is still valid.
     candidates.sort();
     let limit = pass.settings.concurrent_replica_rebuild_per_node_limit as usize;
     let mut receiving: BTreeMap<String, usize> = BTreeMap::new();
@@ -274,14 +279,15 @@ pub(crate) fn may_join(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica
         && (is_starting || state_of(replica) != InstanceState::Error)
 }
 
-/// Whether a replica is to stay, on a node that lives.
+/// Whether a replica is on a live node and is neither leaving nor quarantined.
 pub(crate) fn is_at_hand(pass: &Pass<'_>, replica: &Replica) -> bool {
     !evict::is_leaving(pass.observed, replica)
         && !pass.is_discarded(&replica.name_any())
         && pass.is_node_up(&replica.spec.node_id)
 }
 
-/// Whether its rebuild has failed as often as it may. A lack of space does not count, because space can be freed.
+/// Whether the replica has used all its rebuild retries. Running out of space does not count, because space can be
+/// freed.
 pub(crate) fn is_exhausted(replica: &Replica) -> bool {
     replica.spec.rebuild_retry_count >= RETRIES_MAX && !is_out_of_space(replica)
 }
@@ -317,7 +323,7 @@ fn readiness(
         && !addresses.contains_key(name)
         && held.is_none()
         && state_of(replica) == InstanceState::Running
-        // A copy that is smaller than the record joins nothing: it is made larger first (rule 10).
+        // A replica that is smaller than the recorded size must be expanded before it is rebuilt (join, rule 10).
         && replica.status.as_ref().is_some_and(|status| status.size >= config.size)
         && address_of(pass, name).is_some();
     if !usable {
@@ -329,7 +335,7 @@ fn readiness(
     }
 }
 
-/// The time before which a replica that failed is not tried again.
+/// The earliest time at which a failed replica may be retried.
 pub(crate) fn not_before(pass: &Pass<'_>, name: &str, replica: &Replica) -> Option<Timestamp> {
     let engine_node = pass.engine.map(|engine| engine.spec.node_id.as_str())?;
     let target = CallTarget::Member(pass.name.to_owned(), name.to_owned());

@@ -185,7 +185,7 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
     let pending = || pass.replicas.iter().filter(is_pending).map(|(name, _)| name.clone());
     let names = patch::some(pending())?;
     if let Some(name) = pending().find(|name| pass.is_discarded(name)) {
-        let command = format!("addax volume purge-discarded {} --replica {name}", pass.name);
+        let command = format!("addax volume purge-quarantined {} --replica {name}", pass.name);
         return Some(("Quarantined", format!("replica {name} is quarantined; `{command}` removes it")));
     }
     let rebuild = pass.condition(CONDITION_REBUILDING).map(|found| found.message.clone());

@@ -30,14 +30,14 @@ fn attached() -> Observed {
     )
 }
 
-/// Attached, c is out of the record and the engine says so.
+/// Attached; c has left the membership record, and the engine reports that.
 fn degraded() -> Observed {
     attached().with(volume("v").in_sync(&["a", "b"]).attached_to("n1")).with(
         engine("v").on("n1").replicas(&["a", "b", "c"]).modes(&[("a", Mode::RW), ("b", Mode::RW), ("c", Mode::ERR)]),
     )
 }
 
-/// Attached, c has failed and the engine has let it go.
+/// Attached; c has failed, and the engine has released it.
 fn without_c() -> Observed {
     degraded().with(engine("v").on("n1").replicas(&["a", "b"]).modes(&[("a", Mode::RW), ("b", Mode::RW)]))
 }
@@ -131,7 +131,7 @@ fn without_room_for_all_replicas_none_is_made_and_the_reason_is_told() {
     let (actions, after) = step(nodes().with(volume("v").replicas(4)), 0);
     assert_eq!(created(&actions), []);
     assert!(
-        message(&after, CONDITION_SCHEDULED).contains("already holding a copy"),
+        message(&after, CONDITION_SCHEDULED).contains("already holding a replica"),
         "{}",
         message(&after, CONDITION_SCHEDULED)
     );
@@ -165,7 +165,7 @@ fn a_lost_record_is_never_made_anew_while_a_replica_holds_data() {
         .with(replica("c", "v").on("n3", "d").running().fresh(true));
     let (actions, after) = step(seen, 0);
     assert_eq!(status(&after).config, None);
-    assert!(message(&after, CONDITION_INITIALIZED).contains("the copy b was in use before"));
+    assert!(message(&after, CONDITION_INITIALIZED).contains("replica b was in use before"));
     assert!(deleted(&actions).is_empty() && created(&actions).is_empty());
 }
 
@@ -241,7 +241,7 @@ fn hosts_follow_the_tickets_until_the_last_one_goes() {
     let ticket = |node, hosts: &[&str]| attachment("v").ticket_for("cli", TicketType::Api, node, hosts);
     assert_eq!(hosts(ticket("n1", &["nqn.new"])), ["nqn.new"]);
     assert_eq!(hosts(ticket("n1", &[])), [] as [&str; 0]);
-    // It is closed next: hosts are to keep their commands, and not to be refused before.
+    // The engine is about to be closed. Hosts must keep their commands queued, so they are not denied first.
     assert_eq!(hosts(ticket("n2", &["nqn.new"])), ["nqn.old"]);
     assert_eq!(hosts(attachment("v")), ["nqn.old"]);
 }
@@ -335,7 +335,7 @@ fn a_replica_that_is_out_fails_once_and_leaves_the_engine() {
     assert_eq!((spec.failed_at, spec.rebuild_retry_count), (Some(Time(at(5))), 0));
     assert!(!after.engine_of("v").unwrap().spec.replica_addresses.contains_key("c"));
     assert_eq!(status(&after).robustness, Robustness::Degraded);
-    // The engine's status still calls it out: it is not used again before the engine has let it go.
+    // The engine's status still lists it as out, so it is not reused before the engine has released it.
     let (_, again) = step(after, 6);
     assert_eq!(again.replicas.get("c").unwrap().spec.failed_at, Some(Time(at(5))));
     assert_eq!(again.replicas.get("c").unwrap().spec.rebuild_retry_count, 0);

@@ -1,6 +1,6 @@
-//! Trim: the agent of the node where the volume is attached has its mounted file systems give back what they do not use.
+//! Trim: the agent of the attached node discards the unused blocks of the volume's mounted file systems.
 //!
-//! *When things fail.* An agent that has forgotten the request is asked again: a second trim does no harm.
+//! *Failures.* If the agent has lost the request, it is sent again. A second trim is harmless.
 
 use addax_api::volume::{TrimStatus, VolumeState};
 
@@ -8,7 +8,7 @@ use super::Pass;
 use crate::model::action::{Action, AgentCall};
 use crate::model::patch;
 
-/// Answers `spec.trim`.
+/// Handles the request in `spec.trim`.
 pub(super) fn step(pass: &mut Pass<'_>) {
     let (id, node) = (&pass.old.spec.trim, pass.old.spec.node_id.as_str());
     if id.is_empty() || pass.status().trim.as_ref().is_some_and(|done| done.id == *id) {

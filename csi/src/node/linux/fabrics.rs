@@ -1,6 +1,7 @@
-//! The kernel's NVMe/TCP, without nvme-cli: one write to `/dev/nvme-fabrics` makes a controller, and sysfs does the rest.
+//! The kernel's NVMe/TCP host, used without nvme-cli. A write to `/dev/nvme-fabrics` creates a controller, and sysfs
+//! manages it.
 //!
-//! *Invariant.* Only controllers with this plugin's host NQN are seen, so those of others are never touched.
+//! *Invariants.* Only controllers with this plugin's host NQN are listed, so other controllers are never modified.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -17,8 +18,9 @@ use crate::node::host::{Connection, FileChange, HostKeys, Key};
 
 const DEVICE: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
-/// I/O waits for as long as the engine is away: the plugin ends a connection that leads nowhere any more. Each queue proves
-/// itself by a key exchange of its own, before keep-alives begin: so there are few queues, and a busy machine has a minute.
+/// Connection options. The kernel reconnects and blocks I/O indefinitely, and the plugin deletes connections that are
+/// obsolete. Each queue runs its own authentication before keep-alives start, so the queue count is low and the
+/// keep-alive timeout is one minute.
 const TERMS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
 const OWN_KEY: &str = "dhchap_secret";
 const CONTROLLER_KEY: &str = "dhchap_ctrl_secret";
@@ -30,14 +32,15 @@ pub struct Fabrics {
     id_file: Mutex<PathBuf>,
 }
 
-/// Why NVMe/TCP cannot be used, with keys or without.
+/// Checks that NVMe/TCP is available, including authentication if `keys` is set.
 pub fn check(keys: bool) -> Result<(), String> {
-    // Read before anything is written, it lists the options that it knows.
+    // Reading the device before writing to it returns the supported options.
     let mut known = [0; 4096];
     let length = File::open(DEVICE).and_then(|mut file| file.read(&mut known)).unwrap_or(0);
     match String::from_utf8_lossy(&known[..length]).contains(OWN_KEY) {
-        _ if !Path::new(DEVICE).exists() => Err(format!("there is no {DEVICE}")),
-        false if keys => Err("the kernel has no DH-HMAC-CHAP (Linux 6.0); --no-host-keys does without".to_owned()),
+        _ if !Path::new(DEVICE).exists() => Err(format!("{DEVICE} does not exist")),
+        false if keys => Err("the kernel does not support DH-HMAC-CHAP (added in Linux 6.0); pass --no-host-keys to connect \
+         without authentication".to_owned()),
         _ => Ok(()),
     }
 }
@@ -48,7 +51,7 @@ fn named(keys: &HostKeys) -> impl Iterator<Item = (&'static str, &Key)> {
         .filter_map(|(name, key)| Some((name, key.as_ref()?)))
 }
 
-/// Writes to a file of a controller, unless that has gone.
+/// Writes a sysfs attribute of a controller. Succeeds if the controller no longer exists.
 pub fn tell(controller: &str, file: &str, text: &str) -> io::Result<()> {
     let path = Path::new(CONTROLLERS).join(controller).join(file);
     match fs::write(&path, text) {
@@ -91,7 +94,7 @@ impl Fabrics {
         match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
             Err(error) if error.raw_os_error() != Some(nix::libc::EALREADY) => Err(io::Error::new(
                 io::ErrorKind::ConnectionRefused,
-                format!("connecting to {traddr}:{trsvcid}: {error}"),
+                format!("cannot connect to {traddr}:{trsvcid}: {error}"),
             )),
             _ => Ok(()),
         }

@@ -1,7 +1,8 @@
-//! Gives a file system to a pod's `fsGroup`. None of ours has a mount option for that, so its files are changed.
+//! Applies a pod's `fsGroup` to a file system. No supported file system has a mount option for this, so each file is
+//! changed.
 //!
-//! *Invariants.* The top folder is changed last, so when it is the group's all is, and nothing is walked again. A pod may be
-//! renaming files meanwhile: everything is reached by descriptors, and no symbolic link is followed.
+//! *Invariants.* The root directory is changed last. If it has the group, all files do, and the walk is skipped. A pod
+//! may rename files concurrently, so all access goes through file descriptors and symbolic links are never followed.
 
 use std::fs::{self, File, Permissions, ReadDir};
 use std::io;
@@ -12,14 +13,14 @@ use std::path::{Path, PathBuf};
 use nix::libc::{O_NOFOLLOW, O_PATH};
 
 const FILE_BITS: u32 = 0o660;
-/// With the bit by which new files get the folder's group.
+/// Includes the setgid bit, so that new files inherit the directory's group.
 const FOLDER_BITS: u32 = 0o2770;
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path)
 }
 
-/// A name of just what was opened, whatever has become of its own.
+/// Returns a path that refers to the open file, even if it has been renamed.
 fn name(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
@@ -42,7 +43,7 @@ pub fn give(path: &Path, group: u32) -> io::Result<()> {
     if has(&top, group, FOLDER_BITS)? {
         return Ok(());
     }
-    // The folders that are being walked; their depth is bounded by the descriptors that a process may have.
+    // Stack of open directories. Its depth is bounded by the process's file descriptor limit.
     let mut way: Vec<(ReadDir, File)> = vec![(fs::read_dir(name(&top))?, top)];
     while let Some((entries, folder)) = way.last_mut() {
         let Some(entry) = entries.next() else {

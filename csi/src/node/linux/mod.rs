@@ -1,8 +1,9 @@
-//! The real machine: NVMe/TCP by `/dev/nvme-fabrics`, devices by sysfs, and programs for mounts, file systems and encryption.
+//! The Linux implementation of the host interface. It uses `/dev/nvme-fabrics` for NVMe/TCP, sysfs for devices, and
+//! external commands for mounts, file systems and encryption.
 //!
-//! It needs the machine's `/dev`, `/sys` and network, and its mounts must reach the kubelet's.
+//! It needs the host's `/dev`, `/sys` and network, and its mounts must propagate to the kubelet.
 //!
-//! *When things fail.* An error has the command and what that printed. Every program has a deadline.
+//! *Failures.* Errors include the command line and its output. Every command has a timeout.
 
 mod fabrics;
 mod group;
@@ -29,28 +30,31 @@ use crate::pb::VolumeUsage;
 use crate::pb::volume_usage::Unit;
 
 const BLOCK: usize = 4096;
-/// The second choice of RFC 9106. Left to itself cryptsetup takes up to 1 GiB, for each volume that is opened.
+/// The second recommended option of RFC 9106. By default, cryptsetup uses up to 1 GiB of memory for each volume that it
+/// opens.
 const KEY_DERIVATION: [&str; 3] = ["--pbkdf=argon2id", "--pbkdf-memory=65536", "--pbkdf-force-iterations=4"];
-/// How cryptsetup ends for a wrong passphrase.
+/// Exit code of cryptsetup for a wrong passphrase.
 const WRONG_KEY: i32 = 2;
 
-/// This machine.
+/// The local Linux machine.
 #[derive(Debug)]
 pub struct Linux {
     fabrics: fabrics::Fabrics,
-    /// Has a file for each NBD device that names its volume, which the kernel does not know. Locked while one is chosen.
+    /// Directory with one file per NBD device that names its volume, because the kernel does not record it. Locked
+    /// while a device is chosen.
     claims: Mutex<PathBuf>,
     /// The directories in which the agent may create NBD sockets.
     run_dirs: Vec<PathBuf>,
     runtime: Handle,
 }
 
-/// A file of sysfs without its line's end; `None` when it is not there, or its device is going.
+/// Reads a sysfs attribute without its trailing newline. Returns `None` if it does not exist or its device is being
+/// removed.
 fn attribute(path: impl AsRef<Path>) -> Option<String> {
     fs::read_to_string(path).ok().map(|text| text.trim_end().to_owned())
 }
 
-/// The names in a folder that begin so; none when it is not there.
+/// Lists the directory entries that start with `prefix`. A missing directory has no entries.
 fn entries(folder: impl AsRef<Path>, prefix: &str) -> io::Result<Vec<String>> {
     let all = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -60,7 +64,7 @@ fn entries(folder: impl AsRef<Path>, prefix: &str) -> io::Result<Vec<String>> {
     Ok(names.filter(|name| name.starts_with(prefix)).collect())
 }
 
-/// The block device of a file, if the kernel has it.
+/// Returns the block device at a path, if the kernel has it.
 fn device(path: &Path) -> Option<Device> {
     let number = fs::metadata(path).ok().filter(|found| found.file_type().is_block_device())?.rdev();
     let sectors: u64 = attribute(format!("/sys/dev/block/{}:{}/size", major(number), minor(number)))?.parse().ok()?;
@@ -79,14 +83,13 @@ fn is_connected(nbd: &str) -> bool {
     Path::new("/sys/block").join(nbd).join("pid").exists()
 }
 
-/// What a claim on an NBD device says. After a reboot it says nothing.
+/// Returns the contents of a claim file for an NBD device. It includes the boot ID, so that claims expire at a reboot.
 fn claim(volume: &str) -> String {
     format!("{} {volume}", attribute("/proc/sys/kernel/random/boot_id").unwrap_or_default())
 }
 
 impl Linux {
-    /// For the plugin of a node, with its state folder. Called inside a runtime.
-    /// NBD sockets are accepted only directly in `run_dirs`.
+    /// Creates the host for a node plugin with its state directory. Must be called inside a runtime.
     pub fn new(node: &str, state: &Path, run_dirs: Vec<PathBuf>) -> Self {
         Self {
             run_dirs,
@@ -96,13 +99,13 @@ impl Linux {
         }
     }
 
-    /// Loads modules, and finds the best way to volumes among those allowed. Without `keys` NVMe/TCP needs no authentication.
-    /// It blocks.
+    /// Loads kernel modules and selects the first frontend in `allowed` that works. NVMe/TCP must support
+    /// authentication only if `keys` is set. This call blocks.
     pub fn abilities(&self, allowed: &[Frontend], keys: bool) -> Abilities {
         let has = |module: &str, sign: &str| {
-            // It may be built in, or loaded by somebody else.
+            // A modprobe failure is not fatal: the module may be built in or already loaded.
             let loaded = self.program("modprobe").arg(module).run();
-            let why = loaded.err().map_or_else(|| format!("there is no {sign}"), |error| error.to_string());
+            let why = loaded.err().map_or_else(|| format!("{sign} does not exist"), |error| error.to_string());
             Path::new(sign).exists().then_some(()).ok_or(why)
         };
         let works = |frontend: &Frontend| {
@@ -110,14 +113,14 @@ impl Linux {
                 Frontend::Nvmf => has("nvme-tcp", "/sys/module/nvme_tcp").and_then(|()| fabrics::check(keys)),
                 Frontend::Ublk => has("ublk_drv", "/dev/ublk-control"),
                 Frontend::Nbd => has("nbd", "/sys/block/nbd0"),
-                Frontend::Vhost | Frontend::None => Err("it gives no block device".to_owned()),
+                Frontend::Vhost | Frontend::None => Err("it does not provide a block device".to_owned()),
             };
-            found.inspect_err(|why| tracing::warn!(?frontend, "cannot be used: {why}")).is_ok()
+            found.inspect_err(|why| tracing::warn!(?frontend, "frontend is unavailable: {why}")).is_ok()
         };
         let frontend = allowed.iter().copied().find(works).unwrap_or(Frontend::None);
         let is_nvmf = frontend == Frontend::Nvmf;
         let multipath = is_nvmf && attribute("/sys/module/nvme_core/parameters/multipath").is_some_and(|on| on == "Y");
-        tracing::info!(?frontend, multipath, "this is how volumes are reached");
+        tracing::info!(?frontend, multipath, "selected the frontend for volumes");
         Abilities { frontend, multipath, keys: keys && is_nvmf, max_volumes: 0 }
     }
 
@@ -156,7 +159,8 @@ impl Linux {
         mkfs.args(options).arg(device).run()
     }
 
-    /// `mkfs.btrfs` refuses a UUID that any device has, also the one that it is to overwrite.
+    /// Erases the signatures, because `mkfs.btrfs` rejects a UUID that exists on any device, including the one being
+    /// formatted.
     fn wiped(&self, device: &Path) -> io::Result<()> {
         let file = File::options().write(true).custom_flags(O_EXCL).open(device).map_err(about(device))?;
         file.write_all_at(&vec![0; super::content::SIGNATURES], 0).and_then(|()| file.sync_all()).map_err(about(device))
@@ -193,7 +197,7 @@ impl Host for Linux {
                 .run(),
             Change::RemoveKey { device, key } => self.cryptsetup("luksRemoveKey").arg(device).key(key)?.run(),
             Change::Open { device, name, key, read_only } => {
-                // With its key in the kernel's keyring it could not be resized without the passphrase.
+                // With its key in the kernel keyring, the mapping could not be resized without the passphrase.
                 let open = self.cryptsetup("open").args(["--type=luks", "--allow-discards", "--disable-keyring"]);
                 let open =
                     open.args(read_only.then_some("--readonly")).arg("--key-file").key(key)?.arg(device).arg(name);
@@ -205,7 +209,7 @@ impl Host for Linux {
             Change::Resize { name } => self.cryptsetup("resize").arg(name).run(),
             Change::Close { name } => self.cryptsetup("close").arg(name).run(),
             Change::Format { device, file_system, uuid, options } => self.format(device, file_system, uuid, options),
-            // Below 4 it has repaired all that it found.
+            // An exit code below 4 means that all errors were corrected.
             Change::Check { device } => self.program("e2fsck").arg("-p").arg(device).ends(|code, _| code < 4).map(drop),
             Change::Mount { device, path, file_system, options } => {
                 let options = options.iter().flat_map(|option| ["-o", option]);
@@ -219,7 +223,7 @@ impl Host for Linux {
             Change::GiveToGroup { path, group } => group::give(path, group).map_err(about(path)),
             Change::Bind { from, to } => self.program("mount").args(["-n", "-o", "bind"]).arg(from).arg(to).run(),
             Change::Restrict { path } => {
-                // Flags that are not named again would be lost.
+                // A remount drops the flags that are not repeated.
                 let flags = mounts::top(path)?.map(|found| found.flags).unwrap_or_default();
                 self.program("mount").args(["-n", "-o", &format!("remount,bind,{flags},ro")]).arg(path).run()
             }
@@ -237,7 +241,7 @@ impl Host for Linux {
     }
 
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
-        // With multipath the single paths are here too, without files of their own.
+        // With multipath, the individual paths are also listed here, but have no device files.
         let of = |name: &String| {
             let folder = Path::new("/sys/block").join(name);
             attribute(folder.join("device/subsysnqn")).filter(|found| found == nqn)?;
@@ -293,7 +297,7 @@ impl Host for Linux {
     }
 
     fn is_held(&self, device: &Path) -> io::Result<bool> {
-        // One that cannot be opened for another reason is of no use to anybody.
+        // A device that cannot be opened for another reason is unusable, so it counts as not held.
         let opened = File::options().read(true).custom_flags(O_EXCL).open(device);
         Ok(opened.is_err_and(|error| error.raw_os_error() == Some(EBUSY)))
     }

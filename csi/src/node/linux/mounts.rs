@@ -1,4 +1,5 @@
-//! The kernel's table of mounts. Paths are looked up in it, never tried: a file system without its device does not answer.
+//! The kernel's mount table. Mount points are looked up here rather than accessed, because a file system whose device
+//! is gone may hang.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,13 +10,13 @@ use std::path::{Path, PathBuf};
 pub struct Mount {
     pub kind: String,
     pub source: PathBuf,
-    /// Those of the mount, with commas between.
+    /// Comma-separated mount flags.
     pub flags: String,
-    /// By the mount or by its file system.
+    /// Whether the mount or its file system is read-only.
     pub read_only: bool,
 }
 
-/// The last mount at a path.
+/// Returns the topmost mount at a path.
 pub fn top(path: &Path) -> io::Result<Option<Mount>> {
     let real = path.parent().and_then(|folder| folder.canonicalize().ok()).zip(path.file_name());
     let real = real.map_or_else(|| path.to_owned(), |(folder, name)| folder.join(name));
@@ -34,7 +35,7 @@ fn find(table: &str, path: &Path) -> Option<Mount> {
     })
 }
 
-/// Blanks and backslashes stand as three octal digits behind a backslash.
+/// Decodes a path from the mount table, which escapes white space and backslashes as three octal digits.
 fn unescape(text: &str) -> PathBuf {
     let mut parts = text.split('\\');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();

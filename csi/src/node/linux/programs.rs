@@ -1,4 +1,4 @@
-//! Programs of the machine, each with a deadline. Keys reach them as files in memory, never as arguments.
+//! Runs external commands with a timeout. Keys are passed as in-memory files, never as arguments.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,20 +13,20 @@ use tokio::runtime::Handle;
 
 use crate::node::host::Key;
 
-/// Enough to check a large file system; its caller gives up long before, and comes back.
+/// Timeout of a command, long enough to check a large file system. The CSI caller times out much earlier and retries.
 const DEADLINE: Duration = Duration::from_secs(3600);
 
 pub struct Program<'a> {
     runtime: &'a Handle,
     command: Command,
-    /// Open until it has ended.
+    /// Key files, which stay open until the command exits.
     keys: Vec<File>,
 }
 
 impl<'a> Program<'a> {
     pub fn new(runtime: &'a Handle, name: &str) -> Self {
         let mut command = Command::new(name);
-        // In a container nobody would tell the device mapper that udev is done.
+        // In a container, the device mapper would wait forever for a notification from udev.
         command.env("LC_ALL", "C").env("DM_DISABLE_UDEV", "1").stdin(Stdio::null()).kill_on_drop(true);
         Self { runtime, command, keys: Vec::new() }
     }
@@ -40,7 +40,7 @@ impl<'a> Program<'a> {
         self
     }
 
-    /// Adds the name of a file that holds the key.
+    /// Appends the path of an in-memory file that holds the key.
     pub fn key(mut self, key: &Key) -> io::Result<Self> {
         let mut file = File::from(memfd_create("key", MFdFlags::MFD_CLOEXEC)?);
         file.write_all(key.text().as_bytes())?;
@@ -53,7 +53,7 @@ impl<'a> Program<'a> {
         self.ends(|_, _| false).map(drop)
     }
 
-    /// Runs it, and gives its exit code if that is 0 or expected, with what it said.
+    /// Runs the command and returns its exit code, if that is 0 or `is_expected` accepts the code and the output.
     pub fn ends(self, is_expected: impl Fn(i32, &str) -> bool) -> io::Result<i32> {
         self.finish(is_expected).map(|(code, _)| code)
     }
@@ -69,8 +69,8 @@ impl<'a> Program<'a> {
             [command.get_program()].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy).collect();
         let line = words.join(" ");
         let output = self.runtime.block_on(async { tokio::time::timeout(DEADLINE, self.command.output()).await });
-        let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: it does not end")))?;
-        let output = output.map_err(|error| io::Error::other(format!("{line}: it cannot be started: {error}")))?;
+        let output = output.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{line}: timed out")))?;
+        let output = output.map_err(|error| io::Error::other(format!("{line}: cannot start the command: {error}")))?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         let code = output.status.code().filter(|code| *code == 0 || is_expected(*code, &said));

@@ -1,4 +1,4 @@
-//! The store that images are made from: small, with a blob of every kind.
+//! The base store for fuzzed images: small, with one blob of each kind.
 
 use std::ops::Range;
 
@@ -63,7 +63,7 @@ fn lvol(page: u32, name: &str, thin: bool) -> Metadata {
     blob
 }
 
-/// The store, unloaded in order or not.
+/// Builds the store, marked clean or dirty.
 pub fn store(clean: bool) -> Vec<u8> {
     let plan = Plan {
         device_size: u64::from(CLUSTER * CLUSTERS),
@@ -117,7 +117,7 @@ pub fn store(clean: bool) -> Vec<u8> {
     long.set_xattr("also-big", vec![8; 3000]);
     b.blob(&long, &[9]);
 
-    // Its map is already that of the blob it is made of.
+    // It already has the cluster map of its source blob.
     let mut unfinished = lvol(10, "unfinished", true);
     unfinished.set_internal_id(internal::SNAPSHOT_IN_PROGRESS, thick.id);
     b.blob(&unfinished, &[]);

@@ -1,5 +1,5 @@
-//! What the fuzz targets do with their input. The crate's own tests run the same on the kept seeds and on changes of
-//! them, so that every test run covers the targets without a fuzzer. Each tells whether its input was accepted.
+//! Bodies of the fuzz targets. The crate's tests also run them on the stored seeds and on mutations of those, so no
+//! fuzzer is needed for basic coverage. Each returns whether its input was accepted.
 #![allow(dead_code)]
 
 mod base;
@@ -13,7 +13,7 @@ use blobstore_format::raid::{self, RaidSuperblock};
 use blobstore_format::{Geometry, MaskKind, MdPage, Metadata, SuperBlock, crc};
 
 thread_local! {
-    /// The base store, unloaded in order and not.
+    /// The base store, clean and dirty.
     static BASES: [Vec<u8>; 2] = [base::store(true), base::store(false)];
 }
 /// Bytes of the device that super blocks are read for.
@@ -104,7 +104,7 @@ fn look_at(image: &[u8]) -> bool {
             whole(opened);
         }
         if mode == Mode::AsMarked {
-            // What the checker finds nothing wrong with opens as a whole.
+            // If the checker finds no error, the whole store opens.
             let errors = report.count(Severity::Error);
             let opens = matches!(report.outcome, Outcome::Opens { lost: 0, .. });
             assert!(opens || errors > 0, "{report}");
@@ -114,7 +114,7 @@ fn look_at(image: &[u8]) -> bool {
     matches!(report.outcome, Outcome::Opens { .. })
 }
 
-/// What opens can be read, and no two lvols have a cluster in common.
+/// Checks that an opened image is readable and that no two lvols share a cluster.
 fn whole(image: &Image<&[u8]>) {
     let mut owned = blobstore_format::Bits::new(image.geometry.total_clusters);
     for lvol in image.lvols() {
@@ -133,7 +133,7 @@ fn whole(image: &Image<&[u8]>) {
     assert!(owned.count() + image.free_clusters <= image.geometry.data_clusters());
 }
 
-/// A RAID superblock; shorter input is filled up to what it says to be its length.
+/// A RAID superblock. Short input is padded to its declared length.
 pub fn raid(bytes: &[u8]) -> bool {
     let mut bytes = bytes.to_vec();
     if bytes.len() >= raid::HEADER

@@ -1,4 +1,4 @@
-//! Whole images, with metadata changed at will and CRCs made valid again.
+//! Fuzzes whole images with arbitrary metadata changes and corrected CRCs.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

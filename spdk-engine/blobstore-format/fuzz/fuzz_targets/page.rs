@@ -1,4 +1,4 @@
-//! Metadata pages and descriptors: what is accepted is emitted and parsed to the same.
+//! Fuzzes metadata pages and descriptors: accepted input must round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! RAID superblocks: what is accepted is emitted to the same bytes.
+//! Fuzzes RAID superblocks: accepted input must round-trip byte for byte.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Super blocks: what is accepted is emitted to the same bytes, and its geometry stays on the device.
+//! Fuzzes super blocks: accepted input must round-trip byte for byte, and its geometry must fit the device.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

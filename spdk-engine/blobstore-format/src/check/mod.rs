@@ -1,15 +1,15 @@
-//! The checker: finds and names every inconsistency in a blobstore, without changing it.
+//! Read-only consistency checker for a blobstore.
 //!
-//! It looks at the whole store at once, whatever the super block says of its state: super block, geometry, masks (when
-//! the store is clean), every metadata page, every blob by itself, and all of them against each other. A damaged part
-//! does not end the check of the others. Like the [reader](crate::image) it ends on every input and takes memory in
-//! proportion to what was written; the number of findings listed is bounded too.
+//! It checks the whole store, whether clean or dirty: the super block, the geometry, the masks (if the store is clean),
+//! every metadata page, each blob, and the relations between blobs. A corrupt part does not stop the other checks. Like
+//! the [reader](crate::image), it terminates on any input and uses memory in proportion to the written metadata. The
+//! number of listed findings is also bounded.
 //!
 //! | Severity | Meaning |
 //! |---|---|
 //! | error | an lvol or the store cannot be opened, or data is at risk |
-//! | warning | inconsistent, but nothing is lost: loading repairs it, or leaves it as it is |
-//! | note | worth knowing, not wrong: such as a store that was not unloaded in order |
+//! | warning | inconsistent, but nothing is lost: loading repairs or tolerates it |
+//! | note | informational, such as a store that was not unloaded cleanly |
 
 mod rules;
 
@@ -26,11 +26,11 @@ use crate::{BlobId, ReadAt};
 /// Findings listed of one kind; further ones are counted.
 pub const MAX_OF_KIND: usize = 100;
 
-/// How bad a finding is.
+/// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Worth knowing.
+    /// Informational.
     Note,
     /// Inconsistent, but nothing is lost.
     Warning,
@@ -48,17 +48,17 @@ impl fmt::Display for Severity {
     }
 }
 
-/// What a finding is about.
+/// Category of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     /// The super block's CRC, version or a field of it.
     SuperBlock,
-    /// Not an lvolstore.
+    /// Not an lvstore.
     StoreType,
     /// The super block's numbers do not fit each other or the device.
     Geometry,
-    /// The store was not unloaded in order.
+    /// The store was not unloaded cleanly.
     NotClean,
     /// The device is larger than the store.
     DeviceLarger,
@@ -76,11 +76,11 @@ pub enum Kind {
     ClusterLeaked,
     /// A metadata page's CRC is wrong.
     PageDamaged,
-    /// A metadata page is in order, but no blob uses it.
+    /// A metadata page is valid, but no blob uses it.
     PageOrphaned,
     /// A page that belongs to a blob's chain is missing, damaged or elsewhere.
     Chain,
-    /// A chain of pages that goes round.
+    /// A page chain has a cycle.
     ChainCycle,
     /// A blob's descriptors.
     Metadata,
@@ -114,9 +114,9 @@ pub enum Kind {
     ParentLost,
     /// A snapshot that can be written.
     ParentWritable,
-    /// A snapshot was being made or deleted.
+    /// A snapshot was being created or deleted.
     UnfinishedSnapshot,
-    /// Of such a snapshot nothing can be decided.
+    /// An unfinished snapshot cannot be resolved.
     Undecided,
     /// The super blob is missing or cannot be used.
     SuperBlob,
@@ -183,14 +183,14 @@ impl fmt::Display for Place {
     }
 }
 
-/// Something that was found.
+/// One finding of the checker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// How bad it is.
+    /// Severity.
     pub severity: Severity,
-    /// What it is about.
+    /// Category.
     pub kind: Kind,
-    /// Where it is.
+    /// Location.
     pub place: Place,
     /// The blob it concerns.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -198,7 +198,7 @@ pub struct Finding {
     /// That blob's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// What is wrong: field, value, and what is allowed.
+    /// Description: the field, its value and the allowed values.
     pub message: String,
 }
 
@@ -214,7 +214,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What an engine would do with the store.
+/// The result that an engine would get from loading the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
@@ -227,11 +227,11 @@ pub enum Outcome {
         /// Unfinished snapshots that are removed.
         removed: usize,
     },
-    /// Refuse it, for this reason.
+    /// Reject it, for this reason.
     Refused(String),
 }
 
-/// Everything that was found.
+/// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Report {
     /// The findings, in the order of the store's parts.

@@ -1,4 +1,4 @@
-//! What is checked. Each rule looks at one part of the store and adds its findings.
+//! The checker's rules. Each examines one part of the store and adds its findings.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -27,7 +27,7 @@ pub(super) fn run(src: &(impl ReadAt + ?Sized)) -> Result<Findings, CheckError> 
     let ids: BTreeSet<BlobId> = scan.roots().chain(marked).collect();
     let mut blobs = examine(&scan, ids.into_iter());
     checker.learn_names(&blobs);
-    // Which blobs are lost, and why, is seen from the whole; every problem is then told once, with its blob.
+    // Determine the lost blobs across the whole store first, so that each problem is reported once, with its blob.
     let (removed, _) = decide_marks(&mut blobs);
     check_parents(&mut blobs);
     for blob in blobs.values() {
@@ -74,7 +74,7 @@ impl Checker {
         self.findings.push(Finding { severity, kind, place, blob, name, message: message.to_string() });
     }
 
-    /// The store as a whole cannot be looked at.
+    /// Reports a store that cannot be examined at all.
     fn unreadable(mut self, error: ImageError) -> Result<Findings, CheckError> {
         let (kind, place) = match error {
             ImageError::Io { offset, error } => return Err(CheckError::Io { offset, error }),
@@ -108,8 +108,8 @@ impl Checker {
             add(Severity::Warning, Kind::SuperBlock, "bytes 96 to 4091 are reserved, but not all zero".into());
         }
         if !sb.masks_are_valid() {
-            let why = if sb.clean == 0 { "it was not unloaded in order" } else { "it has no used-blobid mask" };
-            add(Severity::Note, Kind::NotClean, format!("{why}: masks are not looked at, loading recovers the store"));
+            let why = if sb.clean == 0 { "it was not unloaded cleanly" } else { "it has no used-blobid mask" };
+            add(Severity::Note, Kind::NotClean, format!("{why}: the masks are not checked, and loading recovers the store"));
         }
         if scan.geometry.size < device_size {
             let message = format!("the store uses {} of the device's {device_size} bytes", scan.geometry.size);
@@ -165,7 +165,7 @@ impl Checker {
                 Mark::Creating(other) => format!("this snapshot of blob {other} was being made"),
                 Mark::Deleting(other) => format!("this snapshot of blob {other} was being deleted"),
             };
-            let message = format!("{what}; loading the store finishes that or takes it back");
+            let message = format!("{what}; loading the store completes or rolls back the operation");
             self.add(Severity::Warning, Kind::UnfinishedSnapshot, Place::Blob, Some(blob.id), message);
         }
     }
@@ -187,7 +187,7 @@ impl Checker {
         };
         match (has(Flags::INTERNAL_XATTRS), blob.internal_xattrs.is_empty()) {
             (true, true) => contradicts("with 0x2, but there is no internal xattr"),
-            // A snapshot being made has the flags of the blob it is made of.
+            // A snapshot being created has the flags of its source blob.
             (false, false) if !unfinished => contradicts("without 0x2, but there are internal xattrs"),
             _ => {}
         }
@@ -233,7 +233,7 @@ impl Checker {
         }
     }
 
-    /// What blobs use, against each other and against the masks.
+    /// Checks the blobs' pages and clusters against each other and against the masks.
     fn claims(&mut self, scan: &Scan, masks: &Masks, blobs: &Blobs, removed: &[BlobId]) {
         let g = &scan.geometry;
         let md_clusters = g.md_clusters();
@@ -291,7 +291,7 @@ impl Checker {
         for (index, page) in scan.pages().filter(|(index, _)| !used.contains(index)) {
             match page {
                 Ok(page) => {
-                    let message = format!("in order, but of no blob's use (written by blob {})", page.id);
+                    let message = format!("valid, but not used by any blob (written by blob {})", page.id);
                     self.add(Severity::Note, Kind::PageOrphaned, Place::Page(index), None, message);
                 }
                 Err(damaged) => {

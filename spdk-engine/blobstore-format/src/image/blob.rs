@@ -1,7 +1,7 @@
-//! One blob of an image, with everything that is wrong with it taken by itself.
+//! One blob of an image, with the problems that can be found by examining it alone.
 //!
-//! Examining never gives up at the first problem: what the blob claims is gathered as far as it can be read, because
-//! even the clusters of a blob that cannot be opened must not be given to another.
+//! Examination continues after the first problem and collects all readable claims, because the clusters of a blob that
+//! cannot be opened must not be reallocated.
 
 use std::collections::BTreeSet;
 
@@ -112,7 +112,7 @@ impl Blob {
         if pages.is_empty() {
             return;
         }
-        // Of a chain that broke off only what it claims is of interest: that something is missing is known.
+        // For a broken chain only the claims matter; the missing part has already been reported.
         let broken = !self.problems.is_empty();
         match Metadata::parse(self.id, pages, if broken { Reading::Replay } else { Reading::Load }) {
             Ok(metadata) => self.metadata = Some(metadata),
@@ -136,7 +136,7 @@ impl Blob {
                 if rest > u64::from(CLUSTERS_PER_PAGE) {
                     self.problem(Problem::ExtentGap { page, found, expected });
                 } else {
-                    // The shorter of both: what was to be cut off is cut off, what was to be added is not there yet.
+                    // Use the shorter length: a shrink counts as done, and an expansion as not done.
                     len = len.min(start + found as u64);
                     let (table, listed) = (table.num_clusters, start + found as u64);
                     self.problem(Problem::Resized { table, listed });
@@ -163,7 +163,7 @@ impl Blob {
         match ExtentPage::parse_at(found, position) {
             Ok(extents) => Some(extents),
             Err(error) => {
-                // One that begins elsewhere still claims its clusters.
+                // A page with the wrong start cluster still claims its clusters.
                 let claims = matches!(error, ExtentPageError::Start { .. }).then(|| ExtentPage::parse(found).ok());
                 self.problem(Problem::ExtentPage { page, error });
                 claims.flatten()

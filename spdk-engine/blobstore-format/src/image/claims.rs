@@ -1,11 +1,11 @@
-//! Who claims which clusters or metadata pages: as runs, so that neither time nor memory grow with the length of runs.
+//! Ownership of clusters and metadata pages. Stored as runs, so time and memory do not depend on run length.
 
 use std::collections::BTreeMap;
 
 use super::blob::Blob;
 use crate::{Bits, BlobId, Geometry};
 
-/// A run of clusters (or one page) and who claims it.
+/// A run of clusters (or one page) and its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
     first: u64,
@@ -13,7 +13,7 @@ struct Claim {
     owner: BlobId,
 }
 
-/// Something that two claim, or one claims twice.
+/// A range that is claimed twice, by two blobs or by the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Conflict {
     /// The first of them.
@@ -57,7 +57,7 @@ impl Claims {
         Self { claims, limit }
     }
 
-    /// What is claimed twice. Of many claims to the same, each is named with one other.
+    /// Returns the ranges that are claimed twice. If many claims overlap, each is reported with one other.
     pub fn conflicts(&self) -> impl Iterator<Item = Conflict> + '_ {
         let mut longest: Option<Claim> = None;
         self.claims.iter().filter_map(move |claim| {
@@ -150,7 +150,7 @@ mod tests {
             prop_assert_eq!(&merged, &used);
             prop_assert_eq!(claims.count(from) as usize, used.iter().filter(|n| **n >= from as usize).count());
 
-            // Everything claimed twice is in some conflict, nothing else is, and everybody concerned is named.
+            // Exactly the doubly claimed items are in a conflict, and every owner involved is reported.
             let mut twice = [false; N];
             let mut named = std::collections::BTreeSet::new();
             for conflict in claims.conflicts() {

@@ -1,4 +1,4 @@
-//! Loading: which blobs there are, which of them open, and what the masks have to say.
+//! Loading: finds the blobs, determines which can be opened, and validates the masks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -95,8 +95,8 @@ fn check_recovery(scan: &Scan, blobs: &Blobs) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// What keeps a store with this blob from being recovered, if anything. Replaying refuses what an ordinary load passes
-/// over: descriptors that may claim clusters in a way not known here.
+/// Returns the problem of this blob that prevents recovery, if any. Unlike a normal load, recovery rejects unknown
+/// descriptors, because they may claim clusters.
 pub(crate) fn stops_recovery(scan: &Scan, blob: &Blob) -> Option<Problem> {
     if let Some(problem) = blob.problems.iter().find(|p| p.stops_recovery()) {
         return Some(problem.clone());
@@ -128,7 +128,7 @@ fn super_blob(scan: &Scan, blobs: &Blobs) -> Result<StoreNames, ImageError> {
     }
 }
 
-/// Decides on unfinished snapshots: those to remove, and those that stay. One of which nothing can be decided gets a
+/// Sorts unfinished snapshots into those to remove and those to keep. A snapshot that cannot be resolved is given a
 /// problem instead.
 pub(crate) fn decide_marks(blobs: &mut Blobs) -> (Vec<BlobId>, BTreeSet<BlobId>) {
     let (mut removed, mut kept, mut wrong) = (Vec::new(), BTreeSet::new(), Vec::new());
@@ -182,8 +182,7 @@ fn check_shared(blobs: &mut Blobs, scan: &Scan) {
     add_problems(blobs, found);
 }
 
-/// Follows parents: clones whose parents are missing, go round or cannot be opened get a problem. Every blob is
-/// visited once.
+/// Flags clones whose parents are missing, form a cycle or cannot be opened. Each blob is visited once.
 pub(crate) fn check_parents(blobs: &mut Blobs) {
     let ids: Vec<BlobId> = blobs.keys().copied().collect();
     let mut done = BTreeSet::new();
@@ -224,7 +223,7 @@ pub(crate) fn check_parents(blobs: &mut Blobs) {
     }
 }
 
-/// Lvols need names, which one alone may have; the first keeps it. So it is with UUIDs.
+/// Checks that lvols have unique names and UUIDs. Of duplicates, the first is kept.
 fn check_names(blobs: &mut Blobs, super_id: BlobId) -> Result<(), LvsError> {
     let (mut names, mut uuids, mut found) = (HashMap::new(), HashMap::new(), Vec::new());
     for blob in blobs.values().filter(|blob| blob.opens() && blob.id != super_id) {
@@ -258,7 +257,7 @@ fn sort_out(blobs: Blobs, kept: &BTreeSet<BlobId>, super_id: BlobId) -> Result<S
                 lost.push(Lost { id, name, problem });
             }
             (None, Some(metadata)) => {
-                // Both were parsed before; there is no blob for which that went wrong.
+                // Both were parsed successfully earlier.
                 let (names, parent) = (LvolNames::of(&metadata)?, metadata.parent().unwrap_or(Parent::None));
                 let read_only = metadata.flags.metadata_is_read_only() || kept.contains(&id);
                 let lvol = Lvol { id, names, read_only, parent, clones: Vec::new(), metadata, map: blob.map };

@@ -1,4 +1,4 @@
-//! Where a blob's clusters lie, as far as they are allocated.
+//! Locations of a blob's allocated clusters.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ impl ClusterMap {
         }
         let found = self.runs.partition_point(|(first, _)| *first <= at).checked_sub(1)?;
         let (first, run) = self.runs[found];
-        // A run that leaves the numbers of clusters is found and named when the blob is examined.
+        // A run that overflows the cluster number is reported when the blob is examined.
         (run.cluster != 0).then(|| run.cluster.wrapping_add((at - first) as u32))
     }
 

@@ -1,18 +1,18 @@
-//! A read-only reader of a whole lvolstore in an image.
+//! A read-only reader of a whole lvstore image.
 //!
-//! [`Image::open`] finds what an engine would find after loading the store, without writing anything: by the masks when
-//! the store was unloaded in order, by scanning all metadata when not, with unfinished snapshots decided (see
-//! [`repair`](crate::repair)). An lvol that cannot be opened is listed as lost, with the reason, and so is every clone of
-//! it. The store is refused
-//! * when its super block, its super blob or an lvol's name cannot be used,
-//! * when it is clean, but its masks contradict its metadata: whoever trusts them writes over lvols,
-//! * when it is not clean, and it cannot be known which clusters are used.
+//! [`Image::open`] returns what an engine would see after loading the store, without writing anything. It uses the
+//! masks if the store was unloaded cleanly and scans all metadata otherwise, and it resolves unfinished snapshots (see
+//! [`repair`](crate::repair)). An lvol that cannot be opened is listed as lost, with the reason, as are its clones. The
+//! store is rejected if:
+//! * its super block, its super blob or an lvol's name is unusable,
+//! * it is clean but its masks contradict its metadata, so that trusting them would overwrite lvols, or
+//! * it is dirty and the used clusters cannot be determined.
 //!
 //! It is stricter than SPDK where SPDK would serve two lvols from one cluster, or an lvol from the store's metadata.
 //!
 //! # Bounds
-//! Time and memory are bounded by what was written to the image's metadata, whatever it says: chains that go round are
-//! noticed, lengths that are only claimed cost nothing. Masks take a bit per cluster and page of the device.
+//! Time and memory are bounded by the amount of written metadata, regardless of its content: chain cycles are detected,
+//! and declared lengths cost nothing. Masks use one bit per cluster and page of the device.
 
 mod blob;
 mod claims;
@@ -39,21 +39,21 @@ use crate::metadata::Parent;
 use crate::superblock::{BsType, SuperError};
 use crate::{BlobId, Geometry, MaskKind, Metadata, ReadAt, SuperBlock};
 
-/// Why a store is refused.
+/// Why a store is rejected.
 #[derive(Debug, Error)]
 pub enum ImageError {
     /// It cannot be read.
     #[error("reading at byte {offset}: {error}")]
     Io {
-        /// Where.
+        /// Byte offset.
         offset: u64,
-        /// Why.
+        /// The I/O error.
         error: io::Error,
     },
     /// The super block.
     #[error(transparent)]
     Super(#[from] SuperError),
-    /// Not an lvolstore.
+    /// Not an lvstore.
     #[error("the blobstore's type is {found:?}; {expected:?} is expected")]
     Type {
         /// Its type.
@@ -94,7 +94,7 @@ pub enum ImageError {
     #[error(transparent)]
     Lvs(#[from] LvsError),
     /// A blob for which it cannot be known which clusters are used.
-    #[error("the store was not unloaded in order and cannot be recovered: blob {blob}: {problem}")]
+    #[error("the store was not unloaded cleanly and cannot be recovered: blob {blob}: {problem}")]
     Recovery {
         /// The blob.
         blob: BlobId,
@@ -120,16 +120,15 @@ pub struct Lvol {
     pub id: BlobId,
     /// Its name and UUID.
     pub names: LvolNames,
-    /// Whether it must not be written: also when only its metadata must not, and when it is an unfinished snapshot that
-    /// stays.
+    /// Whether it is read-only. Also set if only its metadata is, or if it is an unfinished snapshot that is kept.
     pub read_only: bool,
-    /// What lies below clusters that are not allocated.
+    /// The data source for its unallocated clusters.
     pub parent: Parent,
     /// The lvols that have it as parent.
     pub clones: Vec<BlobId>,
-    /// Everything its metadata says.
+    /// Its metadata.
     pub metadata: Metadata,
-    /// Where its clusters lie.
+    /// Its cluster locations.
     pub map: ClusterMap,
 }
 
@@ -149,7 +148,7 @@ pub struct Image<S> {
     src: S,
     /// Its super block.
     pub super_block: SuperBlock,
-    /// Where everything lies.
+    /// The on-disk layout.
     pub geometry: Geometry,
     /// The store's name and UUID.
     pub names: StoreNames,
@@ -180,15 +179,15 @@ pub enum ReadError {
         /// The lvol's size.
         size: u64,
     },
-    /// The device below an external clone is not there.
+    /// The backing device of an external clone is missing.
     #[error("external device {0:?} is not there")]
     NoExternal(String),
     /// The image or the external device cannot be read.
     #[error("reading at byte {offset}: {error}")]
     Io {
-        /// Where.
+        /// Byte offset.
         offset: u64,
-        /// Why.
+        /// The I/O error.
         error: io::Error,
     },
 }
@@ -207,7 +206,7 @@ impl Externals for () {
 }
 
 impl<S: ReadAt> Image<S> {
-    /// Opens the lvolstore in `src`.
+    /// Opens the lvstore in `src`.
     pub fn open(src: S, mode: Mode) -> Result<Self, ImageError> {
         load::open(src, mode)
     }
@@ -270,8 +269,8 @@ impl<S: ReadAt> Image<S> {
         }
     }
 
-    /// Reads within one cluster: from the lvol itself or the nearest parent that has the cluster. Parents never go
-    /// round: lvols for which they do are lost.
+    /// Reads within one cluster, from the lvol or the nearest ancestor that has it. The loop terminates because lvols
+    /// with a parent cycle are lost.
     fn read_part(&self, lvol: &Lvol, at: u64, buf: &mut [u8], ext: &dyn Externals) -> Result<(), ReadError> {
         let cluster_size = u64::from(self.geometry.cluster_size);
         let cluster = at / cluster_size;

@@ -1,4 +1,4 @@
-//! What can be wrong with one blob.
+//! Problems of a single blob.
 
 use thiserror::Error;
 
@@ -36,7 +36,7 @@ pub enum Problem {
         /// What is wrong.
         problem: PageProblem,
     },
-    /// A chain that comes back to itself.
+    /// A page chain with a cycle.
     #[error("metadata page {from} names page {to} as next, which is already in the chain")]
     Cycle {
         /// The last page.
@@ -47,7 +47,7 @@ pub enum Problem {
     /// The contents of its chain.
     #[error("its metadata is wrong: {0}")]
     Metadata(#[from] MetadataError),
-    /// A page that its table names, but cannot be used at all.
+    /// A page that its table references is unusable.
     #[error("extent page {page} {problem}")]
     ExtentPageLost {
         /// Its index.
@@ -55,7 +55,7 @@ pub enum Problem {
         /// What is wrong.
         problem: PageProblem,
     },
-    /// A page that its table names, but is not the extent page for that place.
+    /// A page that its table references is not the extent page for that position.
     #[error("page {page} cannot be its extent page: {error}")]
     ExtentPage {
         /// Its index.
@@ -81,7 +81,7 @@ pub enum Problem {
         /// By the extent page.
         listed: u64,
     },
-    /// A cluster that no device has.
+    /// A cluster beyond the end of the device.
     #[error("cluster {at} of it is cluster {cluster} of the device, which has {total}")]
     ClusterBeyond {
         /// Cluster of the blob.
@@ -128,7 +128,7 @@ pub enum Problem {
     /// A clone whose snapshot cannot be opened.
     #[error("its parent, blob {0}, cannot be opened")]
     ParentLost(BlobId),
-    /// An unfinished snapshot whose other blob cannot be opened, so that nothing can be decided.
+    /// An unfinished snapshot that cannot be resolved because the other blob cannot be opened.
     #[error(
         "it is a snapshot that was not finished, and blob {0}, which it was made of or is the parent of, cannot be opened"
     )]

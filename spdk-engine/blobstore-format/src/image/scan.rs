@@ -1,6 +1,6 @@
-//! Everything an image's metadata region holds, before it is given a meaning.
+//! The raw pages of an image's metadata region.
 //!
-//! Memory is bounded by what was written to the region: pages that are all zero are not kept.
+//! All-zero pages are not kept, so memory is bounded by the written metadata.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{Bits, BlobId, Geometry, MaskKind, MdPage, ReadAt, SuperBlock, mask};
 const CHUNK: u64 = 1 << 20;
 static ZEROES: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
-/// A page that is not all zero, but damaged: what its header seems to say.
+/// A corrupt, non-zero page, with its unverified header fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damaged {
     /// What is wrong with it.
@@ -29,7 +29,7 @@ pub struct Damaged {
 pub struct Scan {
     /// The super block.
     pub super_block: SuperBlock,
-    /// Where everything lies.
+    /// The on-disk layout.
     pub geometry: Geometry,
     pages: BTreeMap<u32, Result<MdPage, Damaged>>,
 }

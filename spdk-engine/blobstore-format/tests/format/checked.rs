@@ -1,10 +1,11 @@
-//! The checker over every golden image: nothing wrong where nothing is, every damage named where it is.
+//! Runs the checker on every golden image: intact images have no findings, and each corruption is reported at its
+//! location.
 
 use blobstore_format::check::{CheckError, Kind, Outcome, Place, Report, Severity, check};
 use blobstore_format::dump::dump;
 use blobstore_golden::{Class, case, cases};
 
-/// For each kind of damage: where it is named, as (image, kind, part of the finding's text).
+/// The expected finding for each corruption: (image, kind, substring of the message).
 const DAMAGE: &[(&str, Kind, &str)] = &[
     ("crafted-super-crc", Kind::SuperBlock, "CRC"),
     ("crafted-super-bit", Kind::SuperBlock, "CRC"),
@@ -85,7 +86,7 @@ fn every_damage_is_named() {
 
 #[test]
 fn every_damaged_image_is_covered() {
-    // Wrong masks of a store that is not clean are no damage: nobody trusts them.
+    // Wrong masks in a dirty store are harmless, because they are not used.
     let harmless = ["crafted-mask-clusters-zero-dirty", "crafted-mask-pages-wiped-dirty"];
     for case in cases().iter().filter(|case| case.is_damaged()) {
         if harmless.contains(&case.name.as_str()) {

@@ -37,7 +37,7 @@ fn super_blocks_and_masks() {
             masks += 1;
         }
     }
-    // All three masks of the 30 clean images: none was passed over.
+    // All three masks of the 30 clean images were checked.
     assert_eq!(masks, 90);
 }
 
@@ -112,7 +112,7 @@ fn blobs_and_extent_pages() {
             extent_pages += blob.extent_pages.len();
         }
     }
-    // None was passed over; the chains are those of the two long tables.
+    // None was skipped; the chains are those of the two long tables.
     assert_eq!((blobs, chains, extent_pages), (708, 2, 1110));
 }
 

@@ -1,4 +1,4 @@
-//! The fuzz targets without a fuzzer: on their kept seeds, and on changes of these drawn from a fixed sequence.
+//! Runs the fuzz targets without a fuzzer, on their stored seeds and on deterministic mutations of them.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 #[path = "../../fuzz/bodies/mod.rs"]
 mod bodies;
 
-/// A target, which tells whether its input was accepted.
+/// A fuzz target. Returns whether its input was accepted.
 type Body = fn(&[u8]) -> bool;
 
 /// The seeds of a target.

@@ -1,4 +1,4 @@
-//! Every golden image, read as an engine would: exactly what SPDK finds in it, or a refusal that says why.
+//! Reads every golden image as an engine would. The result must match SPDK's, or be an error with a reason.
 
 use std::collections::BTreeMap;
 

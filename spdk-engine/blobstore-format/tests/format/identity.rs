@@ -1,4 +1,4 @@
-//! What is emitted is parsed to the same, and what is parsed is emitted to the same bytes.
+//! Round-trip tests for the parsers and emitters.
 
 use blobstore_format::descriptor::{Flags, Xattr};
 use blobstore_format::extent::{ExtentPage, ExtentTable, Run, TableRun, pages_for, push_run};

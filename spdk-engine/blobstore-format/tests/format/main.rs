@@ -1,4 +1,4 @@
-//! The format's parsers and emitters from outside.
+//! Integration tests of the parsers and emitters.
 #![allow(clippy::unwrap_used)]
 
 mod checked;

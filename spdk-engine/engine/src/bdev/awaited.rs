@@ -1,5 +1,5 @@
-//! I/O that a task awaits, at the cost of two allocations: for sequences, not for the fast path. The I/O goes on when its future is
-//! dropped; deadlines are those of the device.
+//! Awaitable I/O for multi-step operations. Each I/O costs two allocations, so this is not for the fast path. Dropping
+//! the future does not cancel the I/O, and only the device's own timeouts apply.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,14 +10,14 @@ use nvme_wire::Status;
 use super::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
-/// Bytes that any device moves in one I/O.
+/// Transfer size in bytes that every device supports in a single I/O.
 pub const PIECE_BYTES: u64 = 128 << 10;
 
 /// Resolves a future with the status of one I/O.
 pub struct Once(RefCell<Option<oneshot::Sender<IoStatus>>>);
 
 impl Once {
-    /// A sink, and what resolves when it is told.
+    /// Returns a sink and a receiver that resolves when the I/O completes.
     pub fn new() -> (Rc<Self>, oneshot::Receiver<IoStatus>) {
         let (sender, receiver) = oneshot::channel();
         (Rc::new(Self(RefCell::new(Some(sender)))), receiver)
@@ -32,20 +32,20 @@ impl IoSink for Once {
     }
 }
 
-/// One I/O on a channel.
+/// Submits one I/O on a channel and waits for its status.
 pub async fn run(core: &Core, chan: &Chan, op: IoOp, (lba, blocks): (u64, u64), bufs: Bufs) -> IoStatus {
     let (sink, done) = Once::new();
     chan.submit(core, Io::new(op, lba, blocks, bufs, sink, 0));
     done.await.unwrap_or(Status::INTERNAL_ERROR)
 }
 
-/// As [`run`], for sequences that end at the first error.
+/// Like [`run`], but returns a `Result` so that a sequence can stop at the first error.
 pub async fn try_run(core: &Core, chan: &Chan, op: IoOp, range: (u64, u64), bufs: Bufs) -> Result<(), IoStatus> {
     let status = run(core, chan, op, range, bufs).await;
     if status.is_success() { Ok(()) } else { Err(status) }
 }
 
-/// `(start, length)` cut into such of at most `most`.
+/// Splits `(start, length)` into ranges no longer than `most`.
 pub fn pieces((start, length): (u64, u64), most: u64) -> impl Iterator<Item = (u64, u64)> {
     (0..length).step_by(most as usize).map(move |at| (start + at, most.min(length - at)))
 }

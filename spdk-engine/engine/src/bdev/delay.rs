@@ -1,7 +1,8 @@
-//! `delay`: a device that answers late, for tests of everything above it.
+//! `delay` bdev: adds latency to a base bdev, for testing the layers above it.
 //!
-//! *Invariants.* Completions are delayed, not submissions. One in a hundred I/Os of a direction gets the p99 delay, by a
-//! counter and not by chance, so that a run repeats. An I/O can be aborted while its completion is delayed: a write has landed by then.
+//! *Invariants.* Completions are delayed, not submissions. Every hundredth I/O on a channel gets the p99 delay. A
+//! counter selects it, so runs are reproducible. An I/O can be aborted while its completion is delayed; a write has
+//! already reached the base bdev by then.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -16,7 +17,7 @@ use super::registry::Entry;
 use super::{Bdev, BdevError, BdevInfo, Chan, Channel, CommandId, Io, IoOp, IoSink, IoStatus, Withdrawal};
 use crate::reactor::Core;
 
-/// Delays in microseconds; changed by RPC while I/O runs.
+/// Delays in microseconds. An RPC can change them while I/O is running.
 #[derive(Debug, Default)]
 pub struct Latencies {
     pub avg_read: AtomicU64,
@@ -25,7 +26,7 @@ pub struct Latencies {
     pub p99_write: AtomicU64,
 }
 
-/// The device.
+/// The delay bdev.
 #[derive(Debug)]
 pub struct Delay {
     name: String,
@@ -35,7 +36,7 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// A device over `base`.
+    /// Creates a delay bdev on top of `base`.
     #[must_use]
     pub fn new(name: String, uuid: Option<Uuid>, base: Arc<Entry>, latencies: Latencies) -> Self {
         let namespace = Uuid::from_u128(0x4009_b574_6430_4f1b_bc40_ace8_1109_1027);
@@ -43,7 +44,7 @@ impl Delay {
         Self { name, uuid, base, latencies: Arc::new(latencies) }
     }
 
-    /// The delays.
+    /// Returns the configured delays.
     #[must_use]
     pub fn latencies(&self) -> &Latencies {
         &self.latencies
@@ -134,7 +135,7 @@ impl Channel for DelayChannel {
     }
 }
 
-/// What the base has completed.
+/// I/Os that the base bdev has completed and whose completion is being delayed.
 type Delayed = RefCell<slab::Slab<Weak<Late>>>;
 
 struct Late {

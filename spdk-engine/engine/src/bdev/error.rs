@@ -1,7 +1,9 @@
-//! `error`: a device that fails on request, for tests of everything above it.
+//! `error` bdev: injects errors on request, for testing the layers above it.
 //!
-//! *What it is.* A virtual device over a base. Each injection names kinds of I/O, a way to fail and a count. *Invariants.*
-//! Injections are taken in the order they were made; the newest of a kind replaces the older one, as in SPDK.
+//! This is a virtual bdev on top of a base bdev. Each injection specifies an I/O type, a failure mode and a count.
+//!
+//! *Invariants.* Injections apply in the order in which they were made. As in SPDK, a new injection replaces an older
+//! one for the same I/O type.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -18,7 +20,7 @@ use super::registry::Entry;
 use super::{Bdev, BdevError, BdevInfo, Chan, Channel, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
-/// Which I/O an injection is for.
+/// I/O type that an injection applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
@@ -33,25 +35,25 @@ pub enum Kind {
 /// How an I/O fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Ends with this status.
+    /// The I/O completes with this status.
     Status(Status),
-    /// Stays until `bdev_error_resume_pending`.
+    /// The I/O stays pending until `bdev_error_resume_pending`.
     Pending,
-    /// Goes through with one byte of each block's data changed.
+    /// The I/O succeeds, but the byte at `offset` in its data is replaced with `value`.
     Corrupt { offset: u64, value: u8 },
 }
 
-/// One kind's injection.
+/// The injection for one I/O type.
 #[derive(Debug, Clone, Copy)]
 pub struct Injection {
     pub fault: Fault,
-    /// How many more I/Os fail.
+    /// Number of remaining I/Os to fail.
     pub left: u32,
 }
 
 type Injections = Arc<Mutex<HashMap<Kind, Injection>>>;
 
-/// The device.
+/// The error injection bdev.
 #[derive(Debug)]
 pub struct ErrorBdev {
     name: String,
@@ -59,12 +61,12 @@ pub struct ErrorBdev {
     given_uuid: bool,
     base: Arc<Entry>,
     injections: Injections,
-    /// Raised to let pending I/O go; channels compare it with what they have seen.
+    /// Incremented to resume pending I/O. Each channel compares it with the last value that it saw.
     resumed: Arc<std::sync::atomic::AtomicU64>,
 }
 
 impl ErrorBdev {
-    /// A device `EE_<base>`.
+    /// Creates a bdev named `EE_<base>`.
     #[must_use]
     pub fn new(base: Arc<Entry>, uuid: Option<Uuid>) -> Self {
         let info = base.bdev.info();
@@ -95,7 +97,7 @@ impl ErrorBdev {
         }
     }
 
-    /// Lets pending I/O go on, on every core.
+    /// Resumes pending I/O on every core.
     pub fn resume_pending(&self, core: &Core) {
         self.resumed.fetch_add(1, std::sync::atomic::Ordering::AcqRel);
         for peer in core.peers().iter() {
@@ -153,7 +155,7 @@ impl Bdev for ErrorBdev {
     }
 }
 
-/// The channels of one core, so that pending I/O can be let go.
+/// Open channels of one core, tracked so that their pending I/O can be resumed.
 #[derive(Default)]
 struct OpenChannels(RefCell<Vec<Weak<ErrorChannel>>>);
 
@@ -246,7 +248,7 @@ impl Channel for ErrorChannel {
     }
 }
 
-/// Gives a base device's answer to the original I/O.
+/// Completes the original I/O with the status from the base bdev.
 struct Forward {
     io: RefCell<Option<Io>>,
     corrupt: Option<(u64, u8)>,

@@ -1,16 +1,18 @@
-//! Examination of new devices: modules that keep their metadata on a medium look for it and bring up what they find.
+//! Examination of new bdevs: modules look for their on-disk metadata and bring up the devices that it describes.
 //!
-//! *Flow.* A device is registered → each examiner in turn looks at it, until one has claimed it → whoever waits in
-//! [`settled`] goes on. Devices registered meanwhile (what was found, too) are examined in tasks of their own.
+//! *Flow.* When a bdev is registered, the examiners inspect it in turn until one claims it. Tasks waiting in
+//! [`settled`] then resume. Bdevs registered in the meantime, including those that an examiner found, are examined in
+//! separate tasks.
 //!
-//! *What is examined.* With automatic examination (the default), every device but those that hold a guest's data
-//! ([`super::Bdev::holds_guest_data`]): a guest's bytes must never be taken for a store or an array of ours. Those, and
-//! any device when automatic examination is off, are examined when `bdev_examine` names them, now or when they appear.
+//! *Scope.* Automatic examination (the default) covers every bdev except those that hold guest data
+//! ([`super::Bdev::holds_guest_data`]), because guest data must never be mistaken for one of our lvstores or arrays.
+//! Those bdevs, and all bdevs if automatic examination is off, are examined only if `bdev_examine` names them, either
+//! immediately or when they appear.
 //!
-//! *Invariants.* A device that is claimed is not examined. Examiners see a device one after another.
+//! *Invariants.* A claimed bdev is not examined. Examiners inspect a bdev sequentially.
 //!
-//! *When things fail.* An examiner that finds nothing, or damage, says so in the log and leaves the device alone. One
-//! that does not end holds up those who wait for [`WAIT_NS`] at most; its work goes on.
+//! *Failures.* An examiner that finds no metadata or corrupt metadata logs this and leaves the bdev unchanged. An
+//! examiner that hangs blocks waiters for at most [`WAIT_NS`], and keeps running afterwards.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -27,10 +29,10 @@ use crate::app::App;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::rpc::{Methods, RpcError, RpcResult, When, params};
 
-/// Longest wait for examinations to end.
+/// Maximum time to wait for examinations to finish.
 pub const WAIT_NS: Nanos = 120 * NANOS_PER_S;
 
-/// Looks at one device; ready when all that it found is registered.
+/// Examines one bdev. The future resolves when everything that it found is registered.
 pub type Examiner = Rc<dyn Fn(App, Arc<Entry>) -> LocalBoxFuture<'static, ()>>;
 
 /// The state of examination, on the control core.
@@ -55,7 +57,7 @@ impl Default for Examination {
     }
 }
 
-/// Examines what is registered from now on by `examiners`, in their order.
+/// Starts running `examiners`, in order, on every bdev that is registered from now on.
 pub fn start(app: &App, examiners: Vec<(&'static str, Examiner)>) {
     let state = app.module(Examination::default);
     *state.examiners.borrow_mut() = examiners;
@@ -86,10 +88,10 @@ fn examine(app: &App, state: &Rc<Examination>, entry: &Arc<Entry>) {
     });
 }
 
-/// While it lives, [`settled`] waits: for what a new device brings about beside its examination.
+/// Guard that makes [`settled`] wait. It also covers work other than examination that a new bdev triggers.
 pub struct Busy(Rc<Examination>);
 
-/// Something that a new device brings about begins.
+/// Marks the start of work triggered by a new bdev.
 #[must_use]
 pub fn busy(app: &App) -> Busy {
     let state = app.module(Examination::default);
@@ -113,7 +115,7 @@ async fn run_examiners(app: &App, state: &Examination, entry: &Arc<Entry>) {
     let examiners = state.examiners.borrow().clone();
     for (module, examiner) in examiners {
         if let Some(by) = app.registry().claimed_by(&name) {
-            tracing::debug!(bdev = name, by, "claimed: not examined further");
+            tracing::debug!(bdev = name, by, "bdev is claimed; skipping the remaining examiners");
             return;
         }
         tracing::debug!(bdev = name, module, "examine");
@@ -121,7 +123,7 @@ async fn run_examiners(app: &App, state: &Examination, entry: &Arc<Entry>) {
     }
 }
 
-/// Waits until no examination runs, [`WAIT_NS`] at most.
+/// Waits until no examination is running, for at most [`WAIT_NS`].
 pub async fn settled(app: &App) {
     let state = app.module(Examination::default);
     if state.pending.get() == 0 {
@@ -131,16 +133,16 @@ pub async fn settled(app: &App) {
     state.waiting.borrow_mut().push(sender);
     if app.core().timeout(WAIT_NS, receiver).await.is_none() {
         let pending = state.pending.get();
-        tracing::warn!(pending, "examination of devices takes long; it goes on, but is not waited for any more");
+        tracing::warn!(pending, "timed out waiting for bdev examination; it continues in the background");
     }
 }
 
-/// Sets whether new devices are examined without being named.
+/// Enables or disables automatic examination of new bdevs.
 pub fn set_automatic(app: &App, automatic: bool) {
     app.module(Examination::default).automatic.set(automatic);
 }
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_examine", When::Runtime, |app, params| async move { examine_named(&app, params) });
     m.add("bdev_wait_for_examine", When::Runtime, |app, params| async move {
@@ -165,7 +167,8 @@ fn examine_named(app: &App, params: Option<Value>) -> RpcResult {
     let request: Examine = params::decode(params, params::decode_failed)?;
     let state = app.module(Examination::default);
     let entry = app.registry().find(&request.name);
-    // SPDK refuses it whenever it examines by itself; here some devices are never examined by themselves.
+    // SPDK always rejects this call when automatic examination is on. Here it is allowed for bdevs that are never
+    // examined automatically.
     let is_guest = entry.as_ref().is_some_and(|e| e.bdev.holds_guest_data());
     if state.automatic.get() && !is_guest {
         return Err(RpcError::errno(libc::EINVAL));

@@ -1,15 +1,16 @@
-//! Hashes of a device's blocks (see `nvme_wire::hash`): for a mirror that compares its members.
+//! Block hashing (see `nvme_wire::hash`), which the mirror uses to compare replicas.
 //!
-//! *What it is.* [`IoOp::Hash`](super::IoOp) on a device that does not do it by itself: the range is read piece by piece and
-//! hashed. Its buffers are two: where the hashes go, and the key.
+//! This module emulates [`IoOp::Hash`](super::IoOp) for bdevs without native support by reading and hashing the range
+//! in chunks. The I/O has two buffers: the output for the hashes, and the key.
 //!
-//! *Bounds.* A core hashes [`PIECE_BYTES`] at most between two looks at everything else it has to do, for all that ask; it
-//! reads at most [`RUNS_MAX`] pieces at a time, each into a buffer of that size. Whoever comes then waits, bounded by
-//! the depths of the queues above. What a device lends without reading (holes) is not copied, and zeroes are hashed once.
+//! *Bounds.* A core hashes at most [`PIECE_BYTES`] per poll iteration, across all requests. It reads at most
+//! [`RUNS_MAX`] chunks concurrently, each into a buffer of that size. Further requests wait; the queue depths of the
+//! upper layers bound their number. Buffers that a bdev lends without reading (holes) are not copied, and the hash of
+//! zeroes is computed only once.
 //!
-//! *Invariants.* An I/O ends exactly once. Nothing of what is hashed is kept.
+//! *Invariants.* An I/O completes exactly once. The hashed data is not retained.
 //!
-//! *When things fail.* The first error of a read is the answer; the hashes that are there already mean nothing then.
+//! *Failures.* The I/O completes with the first read error, and any hashes already written are then invalid.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,16 +23,16 @@ use nvme_wire::hash::{HASH_SIZE, HASH_UNIT, KEY_CONTEXT, KEY_SIZE, hashes};
 use super::{Channel, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
-/// Bytes read and hashed at once: some 50 µs of a core.
+/// Bytes read and hashed in one step, which takes about 50 µs of CPU time.
 const PIECE_BYTES: usize = 64 << 10;
-/// Runs at a time on a core.
+/// Maximum number of concurrent hash requests per core.
 const RUNS_MAX: usize = 8;
 const UNIT: usize = HASH_UNIT as usize;
 
-/// A hash under one key.
+/// A keyed hash function.
 struct Hasher {
     key: [u8; 32],
-    /// Of a whole unit of zeroes.
+    /// Cached hash of a full unit of zeroes.
     zeroes: Cell<Option<[u8; HASH_SIZE]>>,
 }
 
@@ -53,7 +54,7 @@ impl Hasher {
         short
     }
 
-    /// Hashes of some data, in order.
+    /// Returns the concatenated hashes of the units in `data`.
     fn hash_all(&self, data: &BufSlice) -> Vec<u8> {
         let mut out = Vec::with_capacity(data.len().div_ceil(UNIT) * HASH_SIZE);
         let mut unit = [0; UNIT];
@@ -66,32 +67,32 @@ impl Hasher {
     }
 }
 
-/// The runs of a core.
+/// Hash requests of one core.
 #[derive(Default)]
 struct Runs {
     active: Cell<usize>,
     waiting: RefCell<VecDeque<Rc<Run>>>,
-    /// Runs whose piece has been read.
+    /// Requests whose current chunk has been read.
     read: RefCell<VecDeque<Rc<Run>>>,
-    /// A piece is hashed in the next turn.
+    /// Whether a hashing step is scheduled for the next poll iteration.
     turning: Cell<bool>,
 }
 
-/// One range on its way.
+/// A hash request in progress.
 struct Run {
     channel: Rc<dyn Channel>,
     block_size: u64,
     hasher: Hasher,
     io: RefCell<Option<Io>>,
     out: BufSlice,
-    /// Blocks that are hashed, and those of the piece under way.
+    /// Number of blocks hashed so far. `piece` is the number of blocks in the current chunk.
     done: Cell<u64>,
     piece: Cell<u64>,
     buffer: RefCell<Option<BufSlice>>,
     lent: RefCell<Option<BufSlice>>,
 }
 
-/// Takes a hash I/O for a device of blocks of `block_size` bytes. The range is within the device.
+/// Starts a hash I/O on a bdev with `block_size`-byte blocks. The range must be within the bdev.
 pub(super) fn start(core: &Core, channel: Rc<dyn Channel>, block_size: u32, io: Io) {
     let bytes = io.blocks * u64::from(block_size);
     let aligned = (u128::from(io.lba) * u128::from(block_size)).is_multiple_of(u128::from(HASH_UNIT));
@@ -122,7 +123,7 @@ pub(super) fn start(core: &Core, channel: Rc<dyn Channel>, block_size: u32, io: 
 }
 
 impl Runs {
-    /// One piece in each turn of the loop, whoever asked.
+    /// Schedules a hashing step. One chunk is hashed per poll iteration, across all requests.
     fn turn_later(self: &Rc<Self>, core: &Core) {
         if !self.turning.replace(true) {
             let runs = Rc::clone(self);
@@ -150,7 +151,7 @@ impl Runs {
 }
 
 impl Run {
-    /// Reads the next piece, or ends.
+    /// Reads the next chunk, or completes the I/O if none is left.
     fn read(self: &Rc<Self>, core: &Core) {
         let Some((lba, blocks)) = self.io.borrow().as_ref().map(|io| (io.lba, io.blocks)) else { return };
         let left = blocks - self.done.get();

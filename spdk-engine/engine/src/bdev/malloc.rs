@@ -1,7 +1,7 @@
-//! `malloc`: a device in memory.
+//! `malloc` bdev: a RAM disk.
 //!
-//! *Invariants.* The medium starts as zeroes, and unmapped blocks read as zeroes. Channels on several cores share it;
-//! the order of overlapping I/O that is in flight at once is not defined, as on any drive.
+//! *Invariants.* The memory is initially zeroed, and unmapped blocks read as zeroes. Channels on all cores share it. As
+//! on any drive, the order of concurrent overlapping I/O is undefined.
 
 use std::any::Any;
 use std::rc::Rc;
@@ -14,14 +14,14 @@ use serde_json::{Value, json};
 use super::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
 use crate::reactor::Core;
 
-/// A device in memory.
+/// A RAM disk.
 #[derive(Debug)]
 pub struct Malloc {
     info: BdevInfo,
     medium: Arc<Buf>,
 }
 
-/// Refuses block sizes and counts that no device has.
+/// Validates a block size and a block count.
 pub fn check_geometry(block_size: u32, num_blocks: u64) -> Result<(), BdevError> {
     if !block_size.is_multiple_of(512) || !block_size.is_power_of_two() || block_size > 65536 {
         let allowed = "a power of two from 512 to 65536";
@@ -36,7 +36,7 @@ pub fn check_geometry(block_size: u32, num_blocks: u64) -> Result<(), BdevError>
 }
 
 impl Malloc {
-    /// A zeroed device of that description.
+    /// Creates a zeroed bdev as described by `info`.
     pub fn new(mut info: BdevInfo) -> Result<Self, BdevError> {
         check_geometry(info.block_size, info.num_blocks)?;
         info.product_name = "Malloc disk";
@@ -62,7 +62,7 @@ impl Malloc {
     }
 }
 
-/// `MemAvailable` of the host; none where it cannot be read.
+/// Returns the host's `MemAvailable`, or `None` if it cannot be read.
 fn available_memory_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|l| l.strip_prefix("MemAvailable:"))?;

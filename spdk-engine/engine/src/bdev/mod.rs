@@ -1,18 +1,19 @@
-//! Block devices: one trait, submit and complete.
+//! The block device (bdev) layer.
 //!
-//! *What it is.* A [`Bdev`] is what any core may hold: the device's description and a way to [`Bdev::open`] a
-//! [`Channel`] on a core. A channel belongs to its core and takes [`Io`]s. The submitter names a sink and a tag; the
-//! device gives the `Io` back through [`Core::complete`], and the sink is told from the core's loop. There is no boxed
-//! future and no allocation per I/O.
+//! A [`Bdev`] can be shared between cores. It describes the device and opens a [`Channel`] on a core with
+//! [`Bdev::open`]. A channel belongs to its core and accepts [`Io`]s. The submitter supplies a sink and a tag. The
+//! device returns the `Io` through [`Core::complete`], and the core's loop notifies the sink. I/O needs no boxed future
+//! and no allocation.
 //!
-//! *Flow.* submitter → [`Chan::submit`] (limits, bounds, support, statistics, emulation) → [`Channel::submit`] → … →
-//! [`Core::complete`] → [`IoSink::io_done`].
+//! *Flow.* submitter → [`Chan::submit`] (QoS, bounds and support checks, statistics, emulation) → [`Channel::submit`] →
+//! … → [`Core::complete`] → [`IoSink::io_done`].
 //!
-//! *Invariants.* Each submitted `Io` is completed exactly once, whatever happens to the device. Buffers are whole blocks
-//! in total length. A channel that was dropped by its owner still completes what it had accepted.
+//! *Invariants.* Each submitted `Io` completes exactly once, regardless of what happens to the device. The total length
+//! of its buffers is a multiple of the block size. A channel that its owner has dropped still completes the I/O that it
+//! accepted.
 //!
-//! *When things fail.* Errors are NVMe statuses: what a remote drive says passes through unchanged. A device that has no
-//! room now queues (bounded by the queue depths above it); it never refuses for lack of memory.
+//! *Failures.* Errors are NVMe statuses, and those of a remote drive pass through unchanged. A device that is out of
+//! resources queues the I/O, bounded by the queue depths of the upper layers. It never fails an I/O for lack of memory.
 
 pub mod awaited;
 pub mod crypto;
@@ -49,7 +50,8 @@ use crate::reactor::{Core, CoreId};
 use stats::CoreIoStats;
 pub use stats::IoStats;
 
-/// Handles to the same data, for another I/O with it. Nearly always it is one buffer.
+/// Clones the buffer handles so that another I/O can use the same data. Optimized for the common case of a single
+/// buffer.
 #[must_use]
 pub fn share(bufs: &Bufs) -> Bufs {
     match bufs.as_slice() {
@@ -58,66 +60,66 @@ pub fn share(bufs: &Bufs) -> Bufs {
     }
 }
 
-/// How an I/O ended: an NVMe status.
+/// Completion status of an I/O, as an NVMe status.
 pub type IoStatus = Status;
 
-/// What an I/O asks for.
+/// I/O operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IoOp {
     Read,
-    /// `fua`: durable before completion.
+    /// Writes data. With `fua`, the data is durable before the write completes.
     Write {
         fua: bool,
     },
-    /// Everything completed before is durable afterwards.
+    /// Makes all previously completed I/O durable.
     Flush,
-    /// The range need not be kept; it reads as zeroes where the device says so.
+    /// Deallocates the range. It reads as zeroes afterwards if the device guarantees that.
     Unmap,
     WriteZeroes,
-    /// The range must hold the buffers' bytes, else Compare Failure.
+    /// Compares the range with the buffers, and fails with Compare Failure if they differ.
     Compare,
-    /// Hashes of the range ([`hash`]); its buffers are where they go, and the key.
+    /// Hashes the range (see [`hash`]). The buffers are the output and the key.
     Hash,
-    /// Ends all I/O of this channel, one way or another.
+    /// Completes or aborts all I/O of this channel.
     Reset,
 }
 
-/// Whom to tell when an I/O has ended.
+/// Receiver of I/O completions.
 pub trait IoSink {
     /// Called once per I/O, from the core's loop.
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus);
-    /// Offers the data of a whole read where it lies, instead of a copy of it in the read's buffers; false when it must
-    /// be copied. What is lent never changes. [`Self::io_done`] follows in either case.
+    /// Offers the data of an entire read by reference, to avoid copying it into the read's buffers. Returns false if
+    /// the data must be copied. Lent data is immutable. [`Self::io_done`] is called in either case.
     fn lend(&self, _tag: u64, _data: &addax_hugepages::BufSlice) -> bool {
         false
     }
-    /// The command that an I/O serves, if its submitter may want it back ([`Chan::withdraw`]).
+    /// Returns the command that an I/O belongs to, if the submitter may abort it with [`Chan::withdraw`].
     fn command(&self, _tag: u64) -> Option<CommandId> {
         None
     }
 }
 
-/// Names a command of a frontend: its queue, and its place there.
+/// Identifies a frontend command by its queue and its slot in that queue.
 pub type CommandId = (u64, u16);
 
-/// Which I/O is wanted back, and how it is to end.
+/// Selects the I/O to abort and the status to complete it with.
 #[derive(Debug, Clone, Copy)]
 pub struct Withdrawal {
     pub queue: u64,
-    /// One command, to be stopped wherever that is possible; or none, for all I/O of the queue that has not begun.
+    /// The command to abort wherever possible, or `None` for all I/O of the queue that has not started.
     pub slot: Option<u16>,
     pub status: IoStatus,
 }
 
 impl Withdrawal {
-    /// Whether this I/O is meant.
+    /// Whether `io` is selected.
     #[must_use]
     pub fn means(&self, io: &Io) -> bool {
         io.command().is_some_and(|(queue, slot)| queue == self.queue && self.slot.is_none_or(|meant| meant == slot))
     }
 }
 
-/// One I/O on its way through a device.
+/// An I/O request.
 pub struct Io {
     pub op: IoOp,
     /// First block.
@@ -131,10 +133,11 @@ pub struct Io {
     account: Option<Account>,
 }
 
-/// The counters of a channel, counted by `Rc`: a clone per I/O must not touch what other cores hold too.
+/// A channel's counters, wrapped in an `Rc` so that cloning them per I/O does not touch a reference count shared with
+/// other cores.
 struct Counters(Arc<CoreIoStats>);
 
-/// Where and since when an I/O is counted.
+/// Counters and start time for the statistics of one I/O.
 struct Account {
     stats: Rc<Counters>,
     start: Nanos,
@@ -148,13 +151,13 @@ impl Debug for Io {
 }
 
 impl Io {
-    /// An I/O with its data.
+    /// Creates an I/O.
     #[must_use]
     pub fn new(op: IoOp, lba: u64, blocks: u64, bufs: Bufs, sink: Rc<dyn IoSink>, tag: u64) -> Self {
         Self { op, lba, blocks, bufs, sink, tag, account: None }
     }
 
-    /// Bytes of data.
+    /// Total length of the buffers in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.bufs.iter().map(|b| b.len()).sum()
@@ -166,14 +169,15 @@ impl Io {
         self.sink.command(self.tag)
     }
 
-    /// Puts `sink` and `tag` in the place of whom to tell, and gives back who that was: for a device that passes the
-    /// very I/O on to another and wants to see it end.
+    /// Replaces the sink and the tag, and returns the original ones. A device uses this to pass the same `Io` to
+    /// another device and still observe its completion.
     pub(crate) fn divert(&mut self, sink: Rc<dyn IoSink>, tag: u64) -> Origin {
         let (sink, tag) = (std::mem::replace(&mut self.sink, sink), std::mem::replace(&mut self.tag, tag));
         Origin { sink, tag, op: self.op, blocks: self.blocks, account: self.account.take() }
     }
 
-    /// Answers a read with zeroes: lent where the submitter takes that, else written to the buffers.
+    /// Returns zeroes for a read, by lending a zero buffer if the sink accepts one, or else by filling the read's
+    /// buffers.
     pub fn zero(&self, core: &Core) {
         let bytes = self.bytes();
         if bytes <= ZERO_BUFFER_BYTES && self.sink.lend(self.tag, &zeroes(core, bytes)) {
@@ -182,7 +186,7 @@ impl Io {
         self.bufs.iter().for_each(|b| b.fill(0));
     }
 
-    /// Called by the core's loop: books the I/O and says whom to tell.
+    /// Records the I/O's statistics and returns the sink and tag to notify. Called by the core's loop.
     pub(crate) fn finish(self, now: Nanos, status: IoStatus) -> (Rc<dyn IoSink>, u64) {
         if let Some(Account { stats, start, block_size }) = &self.account {
             stats.0.book(self.op, self.blocks * u64::from(*block_size), now.saturating_sub(*start), status);
@@ -191,7 +195,7 @@ impl Io {
     }
 }
 
-/// Whom to tell of the end of a diverted I/O (see [`Io::divert`]).
+/// Original completion target of a diverted I/O (see [`Io::divert`]).
 pub(crate) struct Origin {
     sink: Rc<dyn IoSink>,
     tag: u64,
@@ -201,7 +205,8 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// Books the I/O and tells its submitter; to be called from the core's loop, as [`IoSink::io_done`] is.
+    /// Records the I/O's statistics and notifies its submitter. Like [`IoSink::io_done`], it must be called from the
+    /// core's loop.
     pub(crate) fn finish(self, core: &Core, status: IoStatus) {
         if let Some(Account { stats, start, block_size }) = &self.account {
             let bytes = self.blocks * u64::from(*block_size);
@@ -211,7 +216,7 @@ impl Origin {
     }
 }
 
-/// Which kinds of I/O a device does itself (SPDK's `supported_io_types`).
+/// I/O types that a device supports natively (SPDK's `supported_io_types`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IoTypes {
     pub read: bool,
@@ -219,7 +224,7 @@ pub struct IoTypes {
     pub unmap: bool,
     pub flush: bool,
     pub reset: bool,
-    /// Natively; a device that writes has it by emulation anyway.
+    /// Native support only. Write-zeroes is emulated for other writable devices.
     pub write_zeroes: bool,
     pub compare: bool,
     pub compare_and_write: bool,
@@ -230,12 +235,12 @@ pub struct IoTypes {
     pub nvme_io: bool,
     pub seek_hole: bool,
     pub seek_data: bool,
-    /// Takes [`IoOp::Hash`]; others are read for it.
+    /// Native support for [`IoOp::Hash`]. It is emulated with reads for other devices.
     pub hash: bool,
 }
 
 impl IoTypes {
-    /// Reads, writes, nothing else.
+    /// Only reads and writes.
     pub const READ_WRITE: Self = Self {
         read: true,
         write: true,
@@ -255,7 +260,7 @@ impl IoTypes {
         hash: false,
     };
 
-    /// What all of several devices do.
+    /// Returns the I/O types that both sets support.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self {
@@ -279,7 +284,7 @@ impl IoTypes {
     }
 }
 
-/// A device's description. Numbers that may change (size) are read anew through [`Bdev::info`].
+/// Description of a device. The size can change; call [`Bdev::info`] again for the current value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BdevInfo {
     pub name: String,
@@ -288,89 +293,90 @@ pub struct BdevInfo {
     /// Bytes per block: a power of two, 512 to 65536.
     pub block_size: u32,
     pub num_blocks: u64,
-    /// Bytes that the medium writes at once; 0 when unknown.
+    /// Physical block size in bytes, or 0 if unknown.
     pub physical_block_size: u32,
-    /// Blocks that one I/O should not cross; 0 for none.
+    /// Boundary that an I/O should not cross, in blocks, or 0 for none.
     pub optimal_io_boundary: u32,
     pub io_types: IoTypes,
-    /// Whether completed writes may be lost with power until flushed.
+    /// Whether a power failure can lose completed writes that have not been flushed.
     pub write_cache: bool,
 }
 
 /// A block device.
 pub trait Bdev: Send + Sync + Debug {
-    /// The description now.
+    /// Returns the current description.
     fn info(&self) -> BdevInfo;
-    /// Number of blocks now; read for every I/O, so it must be cheap.
+    /// Returns the current number of blocks. Called for every I/O, so it must be cheap.
     fn num_blocks(&self) -> u64;
-    /// Makes a channel for `core`. May be called on any core and more than once.
+    /// Creates a channel for `core`. May be called on any core and more than once.
     fn open(&self, core: &Core) -> Result<Rc<dyn Channel>, BdevError>;
-    /// The only core that can open it, if there is one; others go through [`remote`].
+    /// Returns the only core that can open the device, if it is restricted to one. Other cores use [`remote`].
     fn home(&self) -> Option<CoreId> {
         None
     }
-    /// Whether an unmapped range reads as zeroes from then on.
+    /// Whether an unmapped range reads as zeroes.
     fn unmap_reads_zeroes(&self) -> bool {
         false
     }
-    /// Whether a guest writes what it holds: such a device is never searched for stores and arrays of ours by itself.
+    /// Whether a guest controls the contents. Such a device is never examined automatically for lvstores or arrays.
     fn holds_guest_data(&self) -> bool {
         false
     }
-    /// Whether other processes may serve the same data to the same hosts: when it goes away here, hosts are to look for
-    /// another path, not to take its namespace for deleted.
+    /// Whether other processes may serve the same data to the same hosts. If so, hosts should fail over to another path
+    /// when this device is removed, instead of treating the namespace as deleted.
     fn has_other_paths(&self) -> bool {
         false
     }
-    /// The member `driver_specific` of `bdev_get_bdevs`.
+    /// Returns the `driver_specific` field of `bdev_get_bdevs`.
     fn driver_specific(&self) -> Value {
         Value::Object(serde_json::Map::new())
     }
-    /// The RPC `(method, params)` that makes this device again, for `save_config`; none when examine finds it.
+    /// Returns the RPC `(method, params)` that recreates this device, for `save_config`, or `None` if examination finds
+    /// the device.
     fn config(&self) -> Option<(&'static str, Value)>;
-    /// For downcasts by the module that made it.
+    /// Allows the owning module to downcast the device.
     fn as_any(&self) -> &dyn std::any::Any;
 }
 
-/// A device as one core uses it.
+/// Per-core I/O channel of a device.
 pub trait Channel {
-    /// Takes an I/O; it comes back through [`Core::complete`].
+    /// Submits an I/O, which is completed through [`Core::complete`].
     fn submit(&self, core: &Core, io: Io);
-    /// The owner lets the channel go. I/O already taken is still completed.
+    /// Closes the channel. I/O that was already submitted still completes.
     fn close(&self, _core: &Core) {}
-    /// Ends such I/O now as can have no effect from now on; whether there was any.
+    /// Aborts the selected I/O where it is certain to have no further effect. Returns whether any I/O was aborted.
     fn withdraw(&self, _core: &Core, _which: Withdrawal) -> bool {
         false
     }
-    /// Copies blocks within the medium at once, where that is no more than moving memory; none where it is more.
+    /// Copies blocks within the device synchronously if that is only a memory copy. Returns `None` otherwise.
     fn copy_now(&self, _from: u64, _to: u64, _blocks: u64) -> Option<IoStatus> {
         None
     }
-    /// Of the `most` blocks from `lba` on, how many at least are like the first, and whether that is a hole, which reads as zeroes.
-    /// Data is always a right answer.
+    /// Returns a lower bound on the length of the extent at `lba`, up to `most` blocks, and whether it is a hole (which
+    /// reads as zeroes). Reporting data is always correct.
     fn extent(&self, _lba: u64, most: u64) -> (u64, bool) {
         (most, false)
     }
 
-    /// Tells `watcher` of every change of the way to the medium from now on; a local medium has none.
+    /// Registers `watcher` for changes of the path to the device. Local devices have no path.
     fn watch_path(&self, _core: &Core, _watcher: PathWatcher) {}
 }
 
-/// Whether a remote medium can be reached through a channel.
+/// Reachability of a remote device through a channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathState {
-    /// A new session serves the channel; the one before it is closed for good.
+    /// A new session serves the channel. The previous one is permanently closed.
     Up,
-    /// The session is lost; everything in flight has been completed with a path error.
+    /// The session is lost. All in-flight I/O has completed with a path error.
     Down,
-    /// The other side refuses a session.
+    /// The target rejects the session.
     Refused,
 }
 
-/// Told of changes of a path, on the channel's core.
+/// Callback for path state changes, invoked on the channel's core.
 pub type PathWatcher = Rc<dyn Fn(&Core, PathState)>;
 
-/// Why a device operation was refused.
+/// Error of a device operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BdevError {
     #[error("no block device {0}")]
@@ -388,7 +394,7 @@ pub enum BdevError {
 }
 
 impl BdevError {
-    /// The errno that SPDK answers in this case (positive).
+    /// Returns the positive errno that SPDK uses for this error.
     #[must_use]
     pub fn errno(&self) -> i32 {
         match self {
@@ -401,19 +407,19 @@ impl BdevError {
         }
     }
 
-    /// From an operating system error.
+    /// Wraps an operating system error.
     #[must_use]
     pub fn io(what: impl Into<String>, error: &std::io::Error) -> Self {
         Self::Io { what: what.into(), errno: error.raw_os_error().unwrap_or(libc::EIO), source_text: error.to_string() }
     }
 }
 
-/// A channel with what the layer above all devices does: limits, bounds, support, statistics, emulation.
+/// A channel wrapped in the generic bdev layer: QoS, bounds and support checks, statistics and emulation.
 #[derive(Clone)]
 pub struct Chan {
     channel: Rc<dyn Channel>,
     bdev: Arc<dyn Bdev>,
-    /// Counted without touching a shared counter: I/O of this channel stays on its core.
+    /// Per-core counters, so that I/O on this channel touches no shared counter.
     stats: Rc<Counters>,
     throttle: Rc<qos::Throttle>,
     block_size: u32,
@@ -426,12 +432,12 @@ impl Debug for Chan {
     }
 }
 
-/// Zeroes for emulated write-zeroes: one buffer per core, sent as often as needed.
+/// Size of the per-core zero buffer, which emulated write-zeroes writes repeatedly.
 const ZERO_BUFFER_BYTES: usize = 128 << 10;
 
 struct ZeroBuffer(addax_hugepages::BufSlice);
 
-/// So many zeroes, at most [`ZERO_BUFFER_BYTES`].
+/// Returns a slice of `bytes` zeroes, at most [`ZERO_BUFFER_BYTES`].
 fn zeroes(core: &Core, bytes: usize) -> addax_hugepages::BufSlice {
     let zeroes = core.local(|| ZeroBuffer(addax_hugepages::Buf::alloc_unpooled(ZERO_BUFFER_BYTES).into_slice()));
     zeroes.0.slice(..bytes)
@@ -460,19 +466,19 @@ impl Chan {
         })
     }
 
-    /// The device behind it.
+    /// Returns the underlying device.
     #[must_use]
     pub fn bdev(&self) -> &Arc<dyn Bdev> {
         &self.bdev
     }
 
-    /// Number of blocks now.
+    /// Returns the current number of blocks.
     #[must_use]
     pub fn num_blocks(&self) -> u64 {
         self.bdev.num_blocks()
     }
 
-    /// Takes an I/O; it comes back through its sink.
+    /// Submits an I/O. Its sink is notified on completion.
     pub fn submit(&self, core: &Core, mut io: Io) {
         let stats = Rc::clone(&self.stats);
         io.account = Some(Account { stats, start: core.now(), block_size: self.block_size });
@@ -527,12 +533,13 @@ impl Chan {
         run.step(core);
     }
 
-    /// Ends I/O that limits hold back, and what the device can ([`Channel::withdraw`]); whether there was any.
+    /// Aborts the selected I/O if it is queued by QoS or if the device can abort it ([`Channel::withdraw`]). Returns
+    /// whether any I/O was aborted.
     pub fn withdraw(&self, core: &Core, which: Withdrawal) -> bool {
         self.withdraw_waiting(core, which) | self.channel.withdraw(core, which)
     }
 
-    /// Copies blocks within the medium, see [`Channel::copy_now`].
+    /// Copies blocks within the device. See [`Channel::copy_now`].
     pub fn copy_now(&self, from: u64, to: u64, blocks: u64) -> Option<IoStatus> {
         let end = from.max(to).checked_add(blocks);
         if end.is_none_or(|end| end > self.bdev.num_blocks()) {
@@ -547,19 +554,19 @@ impl Chan {
         self.channel.extent(lba, most)
     }
 
-    /// Tells `watcher` of changes of the path, see [`Channel::watch_path`].
+    /// Registers `watcher` for path state changes. See [`Channel::watch_path`].
     pub fn watch_path(&self, core: &Core, watcher: PathWatcher) {
         self.channel.watch_path(core, watcher);
     }
 
-    /// Lets the channel go.
+    /// Closes the channel.
     pub fn close(&self, core: &Core) {
         self.release_all(core);
         self.channel.close(core);
     }
 }
 
-/// One emulated write-zeroes: writes of the zero buffer, one after another.
+/// An emulated write-zeroes, performed as sequential writes of the zero buffer.
 struct ZeroRun {
     channel: Rc<dyn Channel>,
     zeroes: addax_hugepages::BufSlice,

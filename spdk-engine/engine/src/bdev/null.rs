@@ -1,4 +1,4 @@
-//! `null`: reads give whatever the buffer holds zeroed, writes vanish. For measuring everything else.
+//! `null` bdev: reads return zeroes and writes are discarded. Used to benchmark the other layers.
 
 use std::any::Any;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoTypes};
 use crate::reactor::Core;
 
-/// A device without a medium.
+/// A bdev without backing storage.
 #[derive(Debug)]
 pub struct Null {
     info: BdevInfo,
@@ -18,7 +18,7 @@ pub struct Null {
 }
 
 impl Null {
-    /// A device of that description; `num_blocks` may change by [`Null::resize`].
+    /// Creates a bdev as described by `info`. [`Null::resize`] can change `num_blocks` later.
     pub fn new(mut info: BdevInfo) -> Result<Self, BdevError> {
         super::malloc::check_geometry(info.block_size, info.num_blocks)?;
         info.product_name = "Null disk";
@@ -27,7 +27,7 @@ impl Null {
         Ok(Self { info, num_blocks })
     }
 
-    /// Changes the size; the caller tells the registry.
+    /// Changes the size. The caller must notify the registry.
     pub fn resize(&self, num_blocks: u64) {
         self.num_blocks.store(num_blocks, Ordering::Relaxed);
     }
@@ -59,7 +59,7 @@ struct NullChannel;
 impl Channel for NullChannel {
     fn submit(&self, core: &Core, io: Io) {
         if io.op == IoOp::Read {
-            // Old bytes of somebody else's I/O must not leave through a device that has none of its own.
+            // Zero the buffers so that stale data from another I/O does not leak.
             io.zero(core);
         }
         core.complete(io, Status::SUCCESS);

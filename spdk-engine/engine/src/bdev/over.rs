@@ -1,10 +1,10 @@
-//! Virtual devices over one base that may come later: what `passthru` and `crypto` have in common.
+//! Common code of `passthru` and `crypto`: virtual bdevs on a single base bdev that may appear later.
 //!
-//! *Invariants.* A device is there exactly while its base is, and claims it. Its name is known from the call that makes it
-//! to the one that deletes it: when the base goes and comes back, so does the device.
+//! *Invariants.* A virtual bdev exists exactly as long as its base does, and claims the base. Its name is reserved from
+//! the create call until the delete call. If the base is removed and returns, the virtual bdev is recreated.
 //!
-//! *When things fail.* A call that is refused leaves nothing behind. A device that cannot be made over a base that
-//! appears later is said in the log, and stays awaited.
+//! *Failures.* A failed call leaves no state behind. If the bdev cannot be created when its base appears later, the
+//! error is logged and the bdev stays pending.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -18,10 +18,10 @@ use super::{Bdev, BdevError};
 use crate::app::App;
 use crate::rpc::RpcError;
 
-/// Makes the device over its base.
+/// Creates the virtual bdev on its base.
 pub type Make = Rc<dyn Fn(&Arc<Entry>) -> Result<Arc<dyn Bdev>, BdevError>>;
 
-/// A device that a call asked for.
+/// Configuration of a requested virtual bdev.
 pub struct Over {
     pub name: String,
     /// Name, alias or UUID of the base.
@@ -34,17 +34,17 @@ pub struct Over {
 
 #[derive(Default)]
 struct Overs {
-    /// In the order of the calls.
+    /// Requested bdevs, in order of creation.
     list: RefCell<Vec<Rc<Over>>>,
-    /// Claims of the bases, by the device's name.
+    /// Claims on the base bdevs, by the name of the virtual bdev.
     claims: RefCell<HashMap<String, Desc>>,
     watching: Cell<bool>,
 }
 
-/// Makes a device now or as soon as its base is there.
+/// Creates a virtual bdev, either now or as soon as its base appears.
 ///
 /// # Errors
-/// EEXIST for a name that is taken, EPERM for a base that is claimed, and what keeps the device from being made.
+/// Returns EEXIST if the name is in use, EPERM if the base is claimed, or the error from creating the bdev.
 pub fn create(app: &App, over: Over) -> Result<(), RpcError> {
     let overs = app.module(Overs::default);
     let taken = overs.list.borrow().iter().any(|o| o.name == over.name) || app.registry().find(&over.name).is_some();
@@ -55,16 +55,16 @@ pub fn create(app: &App, over: Over) -> Result<(), RpcError> {
     let over = Rc::new(over);
     match app.registry().find(&over.base) {
         Some(base) => raise(app, &overs, &over, &base)?,
-        None => tracing::info!(bdev = over.name, base = over.base, "made as soon as its base is there"),
+        None => tracing::info!(bdev = over.name, base = over.base, "bdev creation deferred until its base bdev appears"),
     }
     overs.list.borrow_mut().push(over);
     Ok(())
 }
 
-/// Takes a device away and forgets it.
+/// Removes a virtual bdev and its configuration.
 ///
 /// # Errors
-/// ENODEV when the module has none of that name.
+/// Returns ENODEV if the module has no bdev with that name.
 pub async fn delete(app: &App, module: &'static str, name: &str) -> Result<(), RpcError> {
     let overs = app.module(Overs::default);
     let at = overs.list.borrow().iter().position(|o| o.module == module && o.name == name);
@@ -78,7 +78,7 @@ pub async fn delete(app: &App, module: &'static str, name: &str) -> Result<(), R
     Ok(())
 }
 
-/// The calls that make a module's devices again.
+/// Returns the RPC calls that recreate a module's bdevs.
 #[must_use]
 pub fn saved(app: &App, module: &'static str) -> Vec<(String, Value)> {
     let overs = app.module(Overs::default);
@@ -94,7 +94,7 @@ fn raise(app: &App, overs: &Rc<Overs>, over: &Rc<Over>, base: &Arc<Entry>) -> Re
     };
     let claim = app.registry().open(&base.bdev.info().name, Access::Exclusive(over.module), listener)?;
     let device = (over.make)(base)?;
-    // Before the device is registered: whoever then looks at it finds its base claimed.
+    // Record the claim before registering, so that watchers of the new bdev find its base claimed.
     overs.claims.borrow_mut().insert(over.name.clone(), claim);
     if let Err(error) = app.registry().register(device, Vec::new(), over.module) {
         let claim = overs.claims.borrow_mut().remove(&over.name);
@@ -106,7 +106,7 @@ fn raise(app: &App, overs: &Rc<Overs>, over: &Rc<Over>, base: &Arc<Entry>) -> Re
 
 async fn base_goes(app: App, name: String) {
     if let Err(error) = app.registry().unregister(app.core(), &name).await {
-        tracing::warn!(bdev = name, %error, "a device over a removed base did not go");
+        tracing::warn!(bdev = name, %error, "cannot remove the bdev after its base bdev was removed");
     }
     let claim = app.module(Overs::default).claims.borrow_mut().remove(&name);
     drop(claim);
@@ -122,7 +122,7 @@ fn watch(app: &App, overs: &Rc<Overs>) {
         let found = overs.list.borrow().iter().find(waits).cloned();
         let Some(over) = found else { return };
         if let Err(error) = raise(&on_app, &overs, &over, entry) {
-            tracing::error!(bdev = over.name, %error, "a device could not be made over its base");
+            tracing::error!(bdev = over.name, %error, "cannot create the bdev on its base bdev");
         }
     });
 }

@@ -1,6 +1,6 @@
-//! `passthru`: a device that hands everything to its base; for tests of what sits on virtual devices.
+//! `passthru` bdev: forwards all I/O to its base. Used to test the layers above virtual bdevs.
 //!
-//! *Invariants.* Same size, same blocks, same abilities as the base; it follows the base's size.
+//! *Invariants.* Size, block size and capabilities are those of the base, also after the base is resized.
 
 use std::any::Any;
 use std::rc::Rc;
@@ -19,10 +19,10 @@ use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcResult, When};
 
 const MODULE: &str = "passthru";
-/// What a device's UUID is derived in, from its base's.
+/// UUID namespace for deriving a bdev's UUID from that of its base.
 const NAMESPACE: Uuid = Uuid::from_u128(0x7e25_812e_c8c0_4d3f_8599_16d7_9055_5b85);
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_passthru_create", When::Runtime, |app, p| async move { create(&app, p) });
     m.add("bdev_passthru_delete", When::Runtime, |app, p| async move {
@@ -100,7 +100,7 @@ impl Bdev for Passthru {
         json!({ "passthru": { "name": self.name, "base_bdev_name": self.base.bdev.info().name } })
     }
     fn config(&self) -> Option<(&'static str, Value)> {
-        // Saved by the module, which also knows devices whose base is away.
+        // The module saves the configuration, because it also knows the bdevs whose base is missing.
         None
     }
     fn as_any(&self) -> &dyn Any {

@@ -1,11 +1,11 @@
-//! The registry of block devices: names, claims, and who has what open. Lives on the control core.
+//! Registry of bdev names, claims and open descriptors. It lives on the control core.
 //!
-//! *Invariants.* Names, aliases and UUIDs are unique. A device leaves the registry only after every opener was told
-//! ([`BdevEvent::Removing`]) and has closed its [`Desc`]; until then it refuses new openers. All claims of a device are
-//! of one kind (see [`Access`]); a claimed device is opened by others for reading only.
+//! *Invariants.* Names, aliases and UUIDs are unique. A bdev leaves the registry only after every opener has been
+//! notified ([`BdevEvent::Removing`]) and has closed its [`Desc`]. It cannot be opened in the meantime. All claims on a
+//! bdev are of the same type (see [`Access`]), and other modules can open a claimed bdev only for reading.
 //!
-//! *When things fail.* An opener that never closes keeps an unregister waiting; [`Registry::unregister`] gives up
-//! waiting after [`UNREGISTER_DEADLINE_NS`], says so and removes the name, so that a control call cannot hang.
+//! *Failures.* If an opener never closes its descriptor, [`Registry::unregister`] times out after
+//! [`UNREGISTER_DEADLINE_NS`], logs an error and removes the name, so that a control call cannot hang.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -18,35 +18,35 @@ use super::{Bdev, BdevError, Chan, IoStats};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
-/// How long an unregister waits for openers to let go.
+/// Maximum time that unregistering waits for open descriptors to be closed.
 pub const UNREGISTER_DEADLINE_NS: Nanos = 30_000 * NANOS_PER_MS;
 
-/// What an opener is told.
+/// Event delivered to the openers of a bdev.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BdevEvent {
-    /// The device goes away: finish, then close the descriptor.
+    /// The bdev is being removed. The opener must finish its I/O and close the descriptor.
     Removing,
     /// The number of blocks has changed.
     Resized,
 }
 
-/// What an opener wants to do. A claim names the module that makes it.
+/// Access mode of a descriptor. Claims carry the name of the claiming module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Read and write it beside other openers.
+    /// Read-write access, shared with other openers.
     Shared,
-    /// Only read it, whoever else does what.
+    /// Read-only access, compatible with all other modes.
     ReadOnly,
-    /// Be its only user (a virtual device over it): SPDK's claim `exclusive_write`.
+    /// Exclusive use by a virtual bdev (SPDK's `exclusive_write` claim).
     Exclusive(&'static str),
-    /// Be its only writer, others may read it: SPDK's claim `read_many_write_one`.
+    /// Single writer, with readers allowed (SPDK's `read_many_write_one` claim).
     WriteOne(&'static str),
-    /// Keep everybody from writing it; several may claim so: SPDK's claim `read_many_write_none`.
+    /// No writers allowed. Several modules can hold this claim (SPDK's `read_many_write_none` claim).
     WriteNone(&'static str),
 }
 
 impl Access {
-    /// The module that claims by it, and SPDK's name of the claim.
+    /// Returns the claiming module and SPDK's name for the claim type, if this mode is a claim.
     #[must_use]
     pub fn claim(self) -> Option<(&'static str, &'static str)> {
         match self {
@@ -57,38 +57,38 @@ impl Access {
         }
     }
 
-    /// Whether it may be granted beside `other`, which is held already.
+    /// Whether this mode can be granted while `other` is held.
     fn agrees_with(self, other: Self) -> bool {
         match (self, other) {
             (Self::ReadOnly, _) | (_, Self::ReadOnly) | (Self::Shared, Self::Shared) => true,
             (Self::WriteNone(_), Self::WriteNone(_)) => true,
-            // Who has it open for writing from before an exclusive claim goes on; it is told of nothing.
+            // A writer that opened the bdev before the exclusive claim keeps its access and is not notified.
             (Self::Exclusive(_), Self::Shared) => true,
             _ => false,
         }
     }
 }
 
-/// A registered device, as any core may hold it.
+/// A registered bdev. It can be shared between cores.
 #[derive(Debug)]
 pub struct Entry {
     pub bdev: Arc<dyn Bdev>,
     pub stats: Arc<IoStats>,
     pub qos: Arc<super::qos::Qos>,
-    /// Other names; the UUID is one unless the name already is it. Changed by [`Registry::rename_alias`] only.
+    /// Aliases, including the UUID unless that is the name. Only [`Registry::rename_alias`] modifies them.
     aliases: Mutex<Vec<String>>,
-    /// The module that made it.
+    /// The module that created the bdev.
     pub module: &'static str,
 }
 
 impl Entry {
-    /// Its other names.
+    /// Returns the aliases.
     #[must_use]
     pub fn aliases(&self) -> Vec<String> {
         self.aliases.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether it is found by `name`.
+    /// Whether `name` is the bdev's name or one of its aliases.
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         self.bdev.info().name == name || self.aliases().iter().any(|a| a == name)
@@ -113,7 +113,7 @@ struct Slot {
 /// All block devices, by name.
 pub struct Registry {
     slots: RefCell<BTreeMap<String, Slot>>,
-    /// Names of devices by their aliases.
+    /// Map from alias to bdev name.
     by_alias: RefCell<HashMap<String, String>>,
     next: Cell<u64>,
     watchers: RefCell<Vec<Rc<dyn Fn(&Arc<Entry>)>>>,
@@ -125,7 +125,7 @@ impl std::fmt::Debug for Registry {
     }
 }
 
-/// An open device. Dropping it closes it.
+/// Descriptor of an open bdev. Dropping it closes the bdev.
 pub struct Desc {
     entry: Arc<Entry>,
     id: u64,
@@ -205,7 +205,7 @@ impl Registry {
         Ok(entry)
     }
 
-    /// The device of that name, alias or UUID.
+    /// Looks up a bdev by name, alias or UUID.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<Arc<Entry>> {
         let slots = self.slots.borrow();
@@ -221,10 +221,10 @@ impl Registry {
         slots.get(&key).map(|s| Arc::clone(&s.entry))
     }
 
-    /// Gives a device another name in place of the alias `from`.
+    /// Renames the alias `from` to `to`.
     ///
     /// # Errors
-    /// [`BdevError::Exists`] when another device is called `to`, [`BdevError::NotFound`] when there is no such alias.
+    /// Returns [`BdevError::Exists`] if `to` is in use, or [`BdevError::NotFound`] if the alias does not exist.
     pub fn rename_alias(&self, from: &str, to: &str) -> Result<(), BdevError> {
         if self.find(to).is_some() {
             return Err(BdevError::Exists(to.to_owned()));
@@ -261,7 +261,7 @@ impl Registry {
         self.slots.borrow().get(name)?.openers.iter().find_map(|(_, access, _)| access.claim())
     }
 
-    /// Whether anybody has the device open.
+    /// Whether the bdev has an open descriptor.
     #[must_use]
     pub fn is_open(&self, name: &str) -> bool {
         self.slots.borrow().get(name).is_some_and(|s| !s.openers.is_empty())
@@ -293,7 +293,7 @@ impl Registry {
         self.watchers.borrow_mut().push(Rc::new(watcher));
     }
 
-    /// Tells the openers that the device has another size.
+    /// Notifies the openers that the bdev was resized.
     pub fn resized(&self, name: &str) {
         self.tell(name, BdevEvent::Resized);
     }
@@ -308,7 +308,7 @@ impl Registry {
         }
     }
 
-    /// Takes a device out: openers are told and awaited.
+    /// Removes a bdev after notifying its openers and waiting for them to close it.
     pub async fn unregister(&self, core: &Core, name: &str) -> Result<(), BdevError> {
         let entry = self.find(name).ok_or_else(|| BdevError::NotFound(name.to_owned()))?;
         let key = entry.bdev.info().name;
@@ -325,7 +325,7 @@ impl Registry {
         if let Some(wait) = wait {
             self.tell(&key, BdevEvent::Removing);
             if core.timeout(UNREGISTER_DEADLINE_NS, wait).await.is_none() {
-                tracing::error!(bdev = key, "openers did not let go in time; the device is removed under them");
+                tracing::error!(bdev = key, "timed out waiting for descriptors to be closed; removing the bdev anyway");
             }
         }
         self.slots.borrow_mut().remove(&key);
@@ -350,7 +350,7 @@ impl Registry {
     }
 }
 
-/// Longest device name, in bytes.
+/// Maximum length of a bdev name, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
 fn check_name(name: &str) -> Result<(), BdevError> {
@@ -390,7 +390,7 @@ mod tests {
     fn claims_go_together_as_their_kinds_say() {
         let kinds =
             [Access::Shared, Access::ReadOnly, Access::Exclusive("a"), Access::WriteOne("a"), Access::WriteNone("a")];
-        // One row per access held, one column per access asked for.
+        // Rows are the access mode held, and columns are the mode requested.
         let allowed = [
             [true, true, true, false, false],
             [true, true, true, true, true],

@@ -1,7 +1,7 @@
-//! A channel to a device whose home is another core: each I/O travels there as a message and back.
+//! Proxy channel for a bdev whose home is another core. Each I/O and its completion are passed as messages.
 //!
-//! *Invariants.* The home core opens the device once per remote channel. Completions arrive in any order, matched by a
-//! slot number. When the home core cannot open the device, every I/O fails with an internal error.
+//! *Invariants.* The home core opens the bdev once per remote channel. Completions arrive in any order and are matched
+//! by slot number. If the home core cannot open the bdev, every I/O fails with an internal error.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -27,7 +27,7 @@ pub fn open(core: &Core, bdev: Arc<dyn Bdev>, home: CoreId) -> Rc<dyn Channel> {
     channel
 }
 
-/// Both ends of remote channels on one core: those this core asked for, and those it serves.
+/// Remote channels of one core: those that it opened (`local`) and those that it serves (`remote`).
 #[derive(Default)]
 struct Table {
     next: std::cell::Cell<u32>,
@@ -50,7 +50,7 @@ struct RemoteChannel {
 }
 
 impl RemoteChannel {
-    /// Closed and with nothing on its way: nobody will ask for it any more.
+    /// Removes the channel from the table once it is closed and has no I/O in flight.
     fn forget_if_over(&self, core: &Core) {
         if self.closed.get() && self.pending.borrow().is_empty() {
             core.local(Table::default).local.borrow_mut().remove(&self.id);
@@ -85,7 +85,7 @@ impl Channel for RemoteChannel {
     }
 }
 
-/// Sends one completion home.
+/// Sends a completion back to the submitting core.
 struct Reply {
     id: u64,
     back: CoreId,

@@ -1,4 +1,4 @@
-//! RPC methods that make and remove the simple devices: malloc, null, aio, uring, error, delay.
+//! RPC methods that create and delete the basic bdevs: malloc, null, aio, uring, error and delay.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -24,7 +24,7 @@ use crate::app::App;
 use crate::rpc::params::{decode, decode_failed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_malloc_create", When::Runtime, |app, p| async move { malloc_create(&app, p) });
     m.add("bdev_malloc_delete", When::Runtime, |app, p| async move { delete(&app, p, "malloc").await });
@@ -83,7 +83,7 @@ async fn delete(app: &App, params: Option<Value>, module: &'static str) -> RpcRe
     Ok(json!(true))
 }
 
-/// Unregisters a device and lets its base go.
+/// Unregisters a bdev and releases the claim on its base.
 async fn remove(app: &App, name: &str) -> Result<(), RpcError> {
     app.registry().unregister(app.core(), name).await?;
     app.module(Bases::default).0.borrow_mut().remove(name);
@@ -101,7 +101,7 @@ fn claim_base(app: &App, base: &str, name: &str, module: &'static str) -> Result
             let (app, name) = (on_app.clone(), on_name.clone());
             on_app.core().spawn(async move {
                 if let Err(error) = remove(&app, &name).await {
-                    tracing::warn!(bdev = name, ?error, "a device over a removed base did not go");
+                    tracing::warn!(bdev = name, ?error, "cannot remove the bdev after its base bdev was removed");
                 }
             });
         }
@@ -119,7 +119,7 @@ fn with<T: 'static, R>(app: &App, name: &str, f: impl FnOnce(&T) -> R) -> Result
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(dead_code, reason = "members without effect are decoded so that they are accepted and checked")]
+#[allow(dead_code, reason = "ignored fields are decoded so that they are accepted and validated")]
 struct MallocCreate {
     name: Option<String>,
     #[serde(deserialize_with = "crate::rpc::params::whole")]
@@ -180,7 +180,7 @@ fn malloc_create(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(name))
 }
 
-/// Checked before a large medium is made, so that a refused call costs nothing.
+/// Fails if the name is in use. Called before allocating a large backing store, so that a failed call is cheap.
 fn refuse_taken(app: &App, name: &str) -> Result<(), RpcError> {
     if app.registry().find(name).is_some() { Err(RpcError::errno(libc::EEXIST)) } else { Ok(()) }
 }
@@ -198,7 +198,7 @@ fn first_free(app: &App, prefix: &str) -> String {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(dead_code, reason = "members without effect are decoded so that they are accepted and checked")]
+#[allow(dead_code, reason = "ignored fields are decoded so that they are accepted and validated")]
 struct NullCreate {
     name: String,
     #[serde(deserialize_with = "crate::rpc::params::whole")]
@@ -280,7 +280,7 @@ struct AioCreate {
 
 fn aio_create(app: &App, params: Option<Value>) -> RpcResult {
     let request: AioCreate = decode(params, decode_failed)?;
-    // Every disk operation here may sleep in the kernel's workers; `nowait` would only turn that into errors.
+    // Disk operations may block in the kernel's worker threads, and `nowait` would only turn that into errors.
     let _ = request.nowait;
     let flavour = Flavour::Aio { readonly: request.readonly, fallocate: request.fallocate };
     let name = request.name.clone();
@@ -408,7 +408,7 @@ fn error_inject(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(true))
 }
 
-/// Delay devices whose base is not there yet: they appear with it.
+/// Delay bdevs that will be created when their base appears.
 #[derive(Default)]
 struct Delays {
     waiting: RefCell<HashMap<String, DelayCreate>>,
@@ -480,7 +480,7 @@ fn watch_for_bases(app: &App, delays: &Rc<Delays>) {
         let Some(request) = found else { return };
         delays.waiting.borrow_mut().remove(&request.name);
         if let Err(error) = make_delay(&app_in_watch, &request, Arc::clone(entry)) {
-            tracing::error!(bdev = request.name, ?error, "a delay device could not be made over its base");
+            tracing::error!(bdev = request.name, ?error, "cannot create the delay bdev on its base bdev");
         }
     });
 }

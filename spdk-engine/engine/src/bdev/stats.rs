@@ -1,7 +1,7 @@
-//! Counters of a device: one set per core, so that counting costs a core no more than a few plain additions.
+//! I/O statistics of a bdev. Each core has its own counters, so an update costs only a few plain additions.
 //!
-//! *Invariants.* A [`CoreIoStats`] is written by the thread of its core only; everything else reads. A reset never
-//! writes the counters: it remembers where they stood, and asks the core to start its extremes anew.
+//! *Invariants.* Only the thread of its own core writes a [`CoreIoStats`]. A reset never writes the counters: it saves
+//! their values as a baseline and signals the core to reset its minimum and maximum.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,11 +10,12 @@ use super::{IoOp, IoStatus};
 use crate::reactor::CoreId;
 use crate::reactor::driver::Nanos;
 
-/// Buckets of latencies: the first ends at about 16 µs, each next one at twice that, the last nowhere.
+/// Number of latency histogram buckets. The first ends at about 16 µs, each bound is twice the previous one, and the
+/// last bucket is unbounded.
 pub const BUCKETS: usize = 21;
 const FIRST_BUCKET_BITS: u32 = 14;
 
-/// The upper ends of all buckets but the last.
+/// Returns the upper bounds of all buckets except the last.
 pub fn bucket_bounds() -> impl Iterator<Item = Nanos> {
     (0..BUCKETS - 1).map(|bucket| 1 << FIRST_BUCKET_BITS << bucket)
 }
@@ -32,12 +33,12 @@ pub struct CoreIoStats {
 #[derive(Debug)]
 struct OpStats {
     bytes: AtomicU64,
-    /// How many took that long.
+    /// Latency histogram.
     buckets: [AtomicU64; BUCKETS],
     latency_ns: AtomicU64,
     max_ns: AtomicU64,
     min_ns: AtomicU64,
-    /// The extremes are to be started anew.
+    /// Set when the owning core must reset the minimum and maximum.
     renew: AtomicBool,
 }
 
@@ -90,7 +91,7 @@ impl OpStats {
 }
 
 impl CoreIoStats {
-    /// Books an I/O that took `ns`; on the core's own thread.
+    /// Records an I/O that took `ns`. Must be called on the owning core's thread.
     pub fn book(&self, op: IoOp, bytes: u64, ns: Nanos, status: IoStatus) {
         if !status.is_success() {
             return add(&self.errors, 1);
@@ -113,15 +114,15 @@ impl CoreIoStats {
     }
 }
 
-/// What was counted of one kind of I/O.
+/// Counter values for one I/O type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpCounts {
     pub bytes: u64,
     pub ops: u64,
-    /// Sum over all, in nanoseconds.
+    /// Total latency in nanoseconds.
     pub latency_ns: u64,
     pub max_ns: u64,
-    /// `u64::MAX` when there was none.
+    /// Minimum latency, or `u64::MAX` if there was no I/O.
     pub min_ns: u64,
 }
 
@@ -152,13 +153,13 @@ impl OpCounts {
     }
 }
 
-/// What was counted of a device, or of a device on one core.
+/// Counter values of a bdev, in total or for one core.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
     pub read: OpCounts,
     pub write: OpCounts,
     pub unmap: OpCounts,
-    /// I/O that failed.
+    /// Number of failed I/Os.
     pub errors: u64,
 }
 
@@ -182,12 +183,12 @@ impl Counts {
     }
 }
 
-/// What [`IoStats::reset`] forgets.
+/// Counters that [`IoStats::reset`] clears.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reset {
-    /// Everything.
+    /// All counters.
     All,
-    /// The longest and the shortest times.
+    /// The minimum and maximum latencies.
     Extremes,
     /// The number of errors.
     Errors,
@@ -197,7 +198,7 @@ pub enum Reset {
 struct Shard {
     core: CoreId,
     counters: Arc<CoreIoStats>,
-    /// Where they stood at the last reset.
+    /// Counter values at the last reset.
     base: Counts,
 }
 
@@ -222,19 +223,19 @@ impl IoStats {
         counters
     }
 
-    /// What was counted since the last reset, over all cores.
+    /// Returns the totals over all cores since the last reset.
     #[must_use]
     pub fn total(&self) -> Counts {
         self.by_core().into_iter().fold(Counts::default(), |sum, (_, counts)| sum.plus(counts))
     }
 
-    /// The same for each core that has used the device.
+    /// Returns the counts since the last reset for each core that has used the bdev.
     #[must_use]
     pub fn by_core(&self) -> Vec<(CoreId, Counts)> {
         self.shards().iter().map(|s| (s.core, s.counters.counts().since(s.base))).collect()
     }
 
-    /// Reads and writes since the device is there, whatever was reset: what was counted, and how many fell into each bucket.
+    /// Returns the counts and latency histograms for reads and writes since the bdev was created, ignoring resets.
     #[must_use]
     pub fn latencies(&self) -> [(OpCounts, [u64; BUCKETS]); 2] {
         let mut sums = [(OpCounts::default(), [0; BUCKETS]); 2];
@@ -247,7 +248,7 @@ impl IoStats {
         sums
     }
 
-    /// Starts to count anew.
+    /// Resets the selected counters.
     pub fn reset(&self, what: Reset) {
         for shard in self.shards().iter_mut() {
             let now = shard.counters.counts();

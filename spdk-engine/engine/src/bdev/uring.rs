@@ -1,13 +1,13 @@
-//! `uring` and `aio`: a file or block device through the core's io_uring.
+//! `uring` and `aio` bdevs: a file or block device accessed through the core's io_uring.
 //!
-//! *What it is.* Both of SPDK's modules have the same device here; they differ in name, description and in what their
-//! RPCs take. O_DIRECT is used where the file system has it.
+//! One implementation serves both SPDK modules, which differ only in name, description and RPC parameters. O_DIRECT is
+//! used if the file system supports it.
 //!
-//! *Invariants.* A hole of a file reads as zeroes. Write-zeroes frees space where the file can (`PUNCH_HOLE` reads as
-//! zeroes too); a block device zeroes the range. Flush is `fdatasync`.
+//! *Invariants.* A hole in a file reads as zeroes. Write-zeroes punches a hole in a file where supported
+//! (`PUNCH_HOLE`), and zeroes the range on a block device. Flush is `fdatasync`.
 //!
-//! *When things fail.* Errno becomes a status: ENOSPC is Capacity Exceeded (never a media error, so that a full disk is
-//! not taken for a broken one), others are media errors of their direction.
+//! *Failures.* Errno values map to NVMe statuses. ENOSPC becomes Capacity Exceeded, never a media error, so that a full
+//! disk is not mistaken for a broken one. Other errors become read or write media errors.
 
 use std::any::Any;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use super::{Bdev, BdevError, BdevInfo, Bufs, Channel, Io, IoOp, IoTypes};
 use crate::reactor::disk::{DiskFile, DiskOp, DiskVerb};
 use crate::reactor::{Core, OnDisk};
 
-/// Which of SPDK's modules the device was made by.
+/// The SPDK module that the bdev was created as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flavour {
     Uring,
@@ -47,12 +47,12 @@ pub struct FileBdev {
     num_blocks: AtomicU64,
 }
 
-/// What to open.
+/// Parameters for opening a file bdev.
 #[derive(Debug, Clone)]
 pub struct FileParams {
     pub name: String,
     pub path: PathBuf,
-    /// Bytes; none to take the device's own (512 for files).
+    /// Block size in bytes. Defaults to that of the device, or 512 for files.
     pub block_size: Option<u32>,
     pub uuid: Option<Uuid>,
 }
@@ -66,13 +66,13 @@ impl FileBdev {
         Self::over(params, flavour, file)
     }
 
-    /// A device over an open file (a simulated one, too).
+    /// Creates a bdev on an open file, which may be simulated.
     pub fn over(params: FileParams, flavour: Flavour, file: Arc<DiskFile>) -> Result<Self, BdevError> {
         let block_size = params.block_size.unwrap_or(file.alignment_bytes.max(512));
         let bytes = if flavour == Flavour::Uring { whole_blocks(file.size_bytes, block_size) } else { file.size_bytes };
         let num_blocks = blocks_of(bytes, block_size)?;
         let readonly = matches!(flavour, Flavour::Aio { readonly: true, .. });
-        // Without it zeroes are written, by the layer above: slower, and right.
+        // Without hole punching, the bdev layer writes zeroes instead, which is slower but correct.
         let discards = matches!(flavour, Flavour::Uring | Flavour::Aio { fallocate: true, .. }) && file.punches_holes;
         let info = BdevInfo {
             name: params.name,
@@ -102,7 +102,7 @@ impl FileBdev {
         })
     }
 
-    /// Takes up a grown file; the caller tells the registry. True when the size has changed.
+    /// Rereads the file size and returns whether it has changed. The caller must notify the registry.
     pub fn rescan(&self) -> Result<bool, BdevError> {
         let bytes = self.file.current_size().map_err(|e| BdevError::io("rescan", &e))?;
         let blocks = blocks_of(whole_blocks(bytes, self.info.block_size), self.info.block_size)?;
@@ -122,7 +122,7 @@ impl FileBdev {
     }
 }
 
-/// Leaves out a partial last block: a partition or a file that an operator has enlarged can end anywhere.
+/// Rounds down to whole blocks, because a partition or file that an operator has expanded can have any size.
 fn whole_blocks(bytes: u64, block_size: u32) -> u64 {
     bytes - bytes.checked_rem(u64::from(block_size)).unwrap_or(0)
 }
@@ -150,7 +150,7 @@ impl Bdev for FileBdev {
         let (file, block_size) = (Arc::clone(&self.file), u64::from(self.info.block_size));
         Ok(Rc::new(FileChannel(Rc::new(Inner { file, block_size, running: std::cell::RefCell::default() }))))
     }
-    /// Punching a hole zeroes the range, of a file and of a block device, or fails.
+    /// On both files and block devices, punching a hole either zeroes the range or fails.
     fn unmap_reads_zeroes(&self) -> bool {
         true
     }
@@ -188,7 +188,7 @@ struct FileChannel(Rc<Inner>);
 struct Inner {
     file: Arc<DiskFile>,
     block_size: u64,
-    /// I/O in the kernel, with whether a flush must follow (forced unit access).
+    /// In-flight I/O, each with a flag that is set if a flush must follow (forced unit access).
     running: std::cell::RefCell<Slab<(Io, bool)>>,
 }
 
@@ -201,7 +201,7 @@ impl Channel for FileChannel {
             IoOp::Write { .. } => DiskOp::transfer(file(), DiskVerb::Write, offset, self.0.aligned(core, &io.bufs)),
             IoOp::Flush => DiskOp::plain(file(), DiskVerb::Flush, 0, 0),
             IoOp::Unmap => DiskOp::plain(file(), DiskVerb::PunchHole, offset, len),
-            // Freed space of a file reads as zeroes; a block device may keep old bytes in what it frees.
+            // Deallocated ranges of a file read as zeroes, but a block device may return stale data for them.
             IoOp::WriteZeroes if self.0.file.is_block_device => DiskOp::plain(file(), DiskVerb::ZeroRange, offset, len),
             IoOp::WriteZeroes => DiskOp::plain(file(), DiskVerb::PunchHole, offset, len),
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
@@ -214,7 +214,8 @@ impl Channel for FileChannel {
 }
 
 impl Inner {
-    /// The buffers as direct I/O takes them: payloads that lie where they were received are copied together.
+    /// Returns buffers suitable for direct I/O. Unaligned payloads, such as those still in a receive buffer, are copied
+    /// into one aligned buffer.
     fn aligned(&self, core: &Core, bufs: &Bufs) -> Bufs {
         let alignment = self.file.alignment_bytes as usize;
         if bufs.iter().all(|b| b.is_direct_io(alignment)) {

@@ -1,12 +1,15 @@
-//! What the ublk and vhost-user frontends share: a disk that outlives its device.
+//! Code shared by the ublk and vhost-user frontends: a disk that outlives its bdev.
 //!
-//! *What it is.* Their hosts have no other path to try, so what an NVMe host does by reconnecting is done here. A [`Tether`] on the
-//! control core claims the device; its [`Port`] on one data core carries out requests, and holds them while there is no device.
+//! The hosts of these frontends have no other path to fail over to, so this module provides what an NVMe host gets by
+//! reconnecting. A [`Tether`] on the control core claims the bdev. Its [`Port`] on one data core executes requests, and
+//! queues them while there is no bdev.
 //!
-//! *States.* Serving → (the device is removed) → paused → ([`Tether::resume`]) → serving, until [`Tether::close`]. A device that comes
-//! again is not taken up unasked: only who opens it knows whether it still has all that its hosts were told (rule 1).
+//! *States.* serving → (bdev removed) → paused → ([`Tether::resume`]) → serving, until [`Tether::close`]. A bdev that
+//! reappears is not resumed automatically, because only its opener knows whether it still has all acknowledged writes
+//! (rule 1).
 //!
-//! *Invariants.* Every device of a tether has the same UUID and block size. One is let go only when all its I/O has completed.
+//! *Invariants.* All bdevs of one device handle have the same UUID and block size. A bdev is released only after all
+//! its I/O has completed.
 
 pub mod nbd;
 mod port;
@@ -30,12 +33,12 @@ use crate::reactor::{Core, CoreId};
 use crate::rpc::RpcError;
 pub use port::{Client, Port, PortId, Request};
 
-/// Bytes of the unit in which both kinds of hosts count, whatever the block size is.
+/// Sector size in bytes. Both frontends use it regardless of the block size.
 pub const SECTOR_BYTES: u64 = 512;
-/// Sectors that one discard or write of zeroes may have.
+/// Maximum number of sectors in one discard or write-zeroes request.
 pub const CLEAR_SECTORS_MAX: u32 = 1 << 21;
 
-/// What a host is told of a disk, and which never changes.
+/// Immutable disk properties that are reported to the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
     pub uuid: Uuid,
@@ -58,10 +61,10 @@ impl Shape {
     }
 }
 
-/// A frontend's hold on its device; see the module.
+/// A frontend's handle to its bdev. See the module documentation.
 pub struct Tether {
     pub shape: Shape,
-    /// Where its port is.
+    /// The core that its port runs on.
     pub core: CoreId,
     pub port: PortId,
     app: App,
@@ -78,7 +81,8 @@ struct Tethers {
 }
 
 impl Tether {
-    /// Claims a device for `module`. It is served by its home if that is among `cores`, else by the next of them.
+    /// Claims a bdev for `module`. I/O runs on the bdev's home core if that is in `cores`, and otherwise on one of
+    /// `cores`, chosen round-robin.
     pub async fn new(
         app: &App,
         module: &'static str,
@@ -108,17 +112,17 @@ impl Tether {
         Ok(tether)
     }
 
-    /// The name of its device; none while it is paused.
+    /// Returns the name of the bdev, or `None` while paused.
     pub fn bdev_name(&self) -> Option<String> {
         self.desc.borrow().as_ref().map(|desc| desc.entry().bdev.info().name)
     }
 
-    /// Whether it was asked not to claim the device for writing.
+    /// Whether the handle was created read-only, without a write claim.
     pub fn is_read_only(&self) -> bool {
         self.access == Access::ReadOnly
     }
 
-    /// The size of its last device.
+    /// Returns the size in sectors of the most recent bdev.
     pub fn sectors(&self) -> u64 {
         self.sectors.get()
     }
@@ -128,7 +132,7 @@ impl Tether {
         *self.on_resize.borrow_mut() = Some(Box::new(tell));
     }
 
-    /// Goes on with a device, unless it serves that one already.
+    /// Resumes I/O on a bdev. Does nothing if that bdev is already being served.
     pub async fn resume(self: &Rc<Self>, bdev_name: &str) -> Result<(), RpcError> {
         let entry = self.app.registry().find(bdev_name).ok_or_else(|| missing(bdev_name))?;
         let (info, Shape { uuid, block_size, .. }) = (entry.bdev.info(), self.shape);
@@ -168,7 +172,7 @@ impl Tether {
         }
     }
 
-    /// Begins no more I/O; the future lets the device go when all has completed.
+    /// Stops submitting I/O. The future releases the bdev once in-flight I/O has completed.
     fn pause(&self) -> impl Future<Output = ()> + use<> {
         let (desc, port) = (self.desc.take(), self.port);
         let drained = self.app.core().call_async(self.core, move |core| port.on(core).pause(core)).boxed_local();
@@ -178,7 +182,8 @@ impl Tether {
         }
     }
 
-    /// Lets the device go, after its clients have withdrawn. If its I/O does not end in time, the claim is kept until it has.
+    /// Releases the bdev, after its clients have withdrawn. If I/O does not drain in time, this fails and the claim is
+    /// kept until it has drained.
     pub async fn close(&self) -> Result<(), RpcError> {
         let (paused, (done, ended)) = (self.pause(), futures::channel::oneshot::channel());
         self.app.core().spawn(async move {
@@ -186,7 +191,7 @@ impl Tether {
             let _ = done.send(());
         });
         let ended = self.app.core().timeout(UNREGISTER_DEADLINE_NS, ended).await;
-        ended.map(drop).ok_or_else(|| refusal(libc::ETIMEDOUT, "the I/O of the device has not ended"))
+        ended.map(drop).ok_or_else(|| refusal(libc::ETIMEDOUT, "timed out waiting for the device's I/O to complete"))
     }
 }
 
@@ -197,24 +202,25 @@ impl Drop for Tether {
     }
 }
 
-/// For the orderly end of the process: hosts are to wait for the next one, not to see its disks being unloaded.
+/// Pauses all frontends for a graceful shutdown, so that hosts wait for the next process instead of seeing their disks
+/// being unloaded.
 pub async fn pause_all(app: &App) {
     let all = app.module(Tethers::default).all.take();
     let paused = all.iter().filter_map(Weak::upgrade).map(|tether| tether.pause());
     app.core().timeout(UNREGISTER_DEADLINE_NS, join_all(paused)).await;
 }
 
-/// The data cores that a `cpumask` names; all without one.
+/// Returns the data cores that `cpumask` selects, or all of them if it is `None`.
 pub fn cores(app: &App, cpumask: Option<&str>) -> Result<Vec<CoreId>, RpcError> {
     let (all, cpus) = (app.core().data_cores(), &app.options().cpus);
     let Some(text) = cpumask else { return Ok(all) };
     let wanted = parse_cpus(text).map_err(|error| refusal(libc::EINVAL, format!("cpumask {error}")))?;
     let core_of = |cpu: &u32| all.get(cpus.iter().position(|ours| ours == cpu)?).copied();
     let chosen: Option<Vec<_>> = wanted.0.iter().map(core_of).collect();
-    chosen.ok_or_else(|| refusal(libc::EINVAL, format!("cpumask {text:?}: the processors {cpus:?} are allowed")))
+    chosen.ok_or_else(|| refusal(libc::EINVAL, format!("cpumask {text:?}: only the CPUs {cpus:?} are allowed")))
 }
 
-/// The processors of some data cores as a hexadecimal mask.
+/// Formats the CPUs of the given data cores as a hexadecimal mask.
 pub fn cpumask(app: &App, cores: &[CoreId]) -> String {
     let all = app.core().data_cores();
     let cpus: Vec<_> = all.iter().zip(&app.options().cpus).filter(|(core, _)| cores.contains(core)).collect();
@@ -223,12 +229,12 @@ pub fn cpumask(app: &App, cores: &[CoreId]) -> String {
     (0..=last).rev().fold("0x".to_owned(), |text, place| format!("{text}{:x}", digit(place)))
 }
 
-/// An errno with words of its own.
+/// Returns an RPC error with an errno code and a custom message.
 pub fn refusal(errno: i32, text: impl Into<String>) -> RpcError {
     RpcError::new((-errno).into(), text)
 }
 
-/// The refusal of a name that no device has.
+/// Returns the RPC error for an unknown bdev name.
 pub fn missing(bdev_name: &str) -> RpcError {
     told(BdevError::NotFound(bdev_name.to_owned()))
 }

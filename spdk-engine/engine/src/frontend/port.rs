@@ -1,14 +1,15 @@
-//! The requests of one disk on its data core: cut into pieces, carried out, and held while the device is away.
+//! Request processing for one disk on its data core. Requests are split into child I/Os, executed, and queued while the
+//! bdev is unavailable.
 //!
-//! *Invariants.* Data of a write is read from the host once, into a buffer that the host cannot reach (rule 4); a piece that is tried
-//! again has the same bytes. Nothing begins while I/O of a former device, or of a client that has withdrawn, is under way: it could land
-//! on top of what follows (rule 17).
+//! *Invariants.* Write data is copied from the host once, into a buffer that the host cannot access (single capture,
+//! rule 4), so a retried child I/O writes the same bytes. No I/O starts while I/O of a previous bdev or of a withdrawn
+//! client is in flight, because that could overwrite newer data (ghost writes, rule 17).
 //!
-//! *Bounds.* Requests by the queues of the clients; buffers by [`PIECES_MAX`] for reads and as many for changes, apart so that a limit of
-//! the one does not hold the other back.
+//! *Bounds.* The clients' queues bound the number of requests. At most [`PIECES_MAX`] buffers are used for reads and as
+//! many for writes. The bounds are separate so that throttling one direction does not block the other.
 //!
-//! *When things fail.* What the device refuses for now (a path error, an interruption) and whatever fails during its removal is held, for
-//! as long as the client stays. Other errors are the request's.
+//! *Failures.* Transient errors (path error, command interrupted) and all errors during the removal of the bdev are
+//! retried for as long as the client remains. Any other error fails the request.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -26,35 +27,35 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::wait::Waiters;
 
 const PIECES_MAX: usize = 128;
-/// Bytes that are zeroed or discarded by one piece, as by the largest NVMe command.
+/// Maximum bytes that one child I/O zeroes or discards, equal to the largest NVMe command.
 const CLEAR_BYTES: u64 = 32 << 20;
-/// The rest before what was refused for now is tried again.
+/// Delay before retrying after a transient error.
 const RETRY_NS: Nanos = 100 * NANOS_PER_MS;
-/// Buffers of a class that are left in the pool for NVMe hosts, which wait when there is none.
+/// Buffers per size class that are left in the pool for NVMe hosts, which must wait if it is empty.
 const POOL_RESERVE: u32 = 128;
 
-/// What a host asks for.
+/// An I/O request from a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Request {
-    /// The `fua` of a write is not looked at.
+    /// The operation. The `fua` flag of a write is ignored in favor of `durable`.
     pub op: IoOp,
     pub sector: u64,
     pub bytes: u64,
-    /// A change has to be durable before it is answered.
+    /// Whether a modification must be durable before it completes.
     pub durable: bool,
 }
 
-/// The queues of a host. `at` counts bytes from the start of a request's data.
+/// The queues of a host. `at` is a byte offset into a request's data.
 pub trait Client {
-    /// Copies data of a write from the host; false if it is not there.
+    /// Copies write data from the host. Returns false if the data is inaccessible.
     fn capture(&self, tag: u32, at: u64, into: &mut [u8]) -> bool;
-    /// Copies data of a read to the host; false if it has no place.
+    /// Copies read data to the host. Returns false if the host's buffer is inaccessible.
     fn deliver(&self, tag: u32, at: u64, data: &BufSlice) -> bool;
-    /// A request has ended; possibly from within [`Port::submit`].
+    /// Completes a request. May be called from within [`Port::submit`].
     fn done(self: Rc<Self>, core: &Core, tag: u32, status: IoStatus);
 }
 
-/// Names a port on its core.
+/// Identifies a port on its core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PortId(pub(super) u64);
 
@@ -72,25 +73,25 @@ impl PortId {
         core.local(Ports::default).0.borrow_mut().remove(&self);
     }
 
-    /// The port.
+    /// Returns the port.
     ///
     /// # Panics
-    /// Unless called on its core, by a message that was sent while its tether lived.
+    /// Panics unless it is called on the port's core, from a message that was sent while its device handle existed.
     pub fn on(self, core: &Core) -> Rc<Port> {
         Rc::clone(&core.local(Ports::default).0.borrow()[&self])
     }
 }
 
-/// A request that has not ended.
+/// An outstanding request.
 struct Job {
-    /// None once it has withdrawn.
+    /// `None` after the client has withdrawn.
     client: Option<Rc<dyn Client>>,
     tag: u32,
     op: IoOp,
     flush_after: bool,
     start: u64,
     end: u64,
-    /// The first block that is in no piece yet; none when it has left its line.
+    /// First block not yet assigned to a child I/O, or `None` once the request has left its queue.
     next: Option<u64>,
     pieces: u32,
     status: IoStatus,
@@ -111,7 +112,7 @@ struct Piece {
 
 #[derive(Default)]
 struct Line {
-    /// Only the first may have pieces.
+    /// Queued requests. Only the first may have child I/Os.
     jobs: VecDeque<usize>,
     pieces: usize,
 }
@@ -121,16 +122,16 @@ struct State {
     jobs: Slab<Job>,
     pieces: Slab<Piece>,
     lines: [Line; 2],
-    /// Pieces to be tried again: after a rest, and now.
+    /// Child I/Os to retry: `held` after a delay, and `due` immediately.
     held: Vec<usize>,
     due: VecDeque<usize>,
-    /// Pieces that a device has; and whether that is a former one.
+    /// Number of child I/Os in flight. `is_stale` is set if they were submitted to a previous bdev.
     issued: usize,
     is_stale: bool,
 }
 
 impl State {
-    /// The next piece that may begin.
+    /// Returns the next child I/O that may start.
     fn next(&mut self, block_size: u32) -> Option<usize> {
         if let Some(key) = self.due.pop_front() {
             return Some(key);
@@ -155,7 +156,7 @@ impl State {
         self.lines[line].jobs.push_back(self.jobs.insert(job));
     }
 
-    /// Ends a piece; gives its job if that has ended with it.
+    /// Completes a child I/O. Returns its request if that is now complete.
     fn end(&mut self, key: usize, status: IoStatus) -> Option<Job> {
         let key = self.pieces.remove(key).job;
         let job = &mut self.jobs[key];
@@ -177,29 +178,29 @@ impl State {
     }
 }
 
-/// See the module.
+/// Request processor of one disk. See the module documentation.
 pub struct Port {
     shape: Shape,
     chan: RefCell<Option<Rc<Chan>>>,
     state: RefCell<State>,
-    /// Nothing begins until all that was issued has completed.
+    /// While set, no I/O starts until all in-flight I/O has completed.
     draining: Cell<bool>,
     retry_is_due: Cell<bool>,
     drained: Waiters,
 }
 
 impl Port {
-    /// What its hosts are told.
+    /// Returns the disk properties that are reported to hosts.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// Requests that have not ended.
+    /// Returns the number of outstanding requests.
     pub fn requests(&self) -> usize {
         self.state.borrow().jobs.len()
     }
 
-    /// Takes a request; `client` is told of its end unless it withdraws.
+    /// Submits a request. `client` is notified of its completion unless it withdraws first.
     pub fn submit(self: &Rc<Self>, core: &Core, client: Rc<dyn Client>, tag: u32, request: Request) {
         let (start, end) = match blocks(&self.shape, &request) {
             Ok((start, end)) if start < end || request.op == IoOp::Flush => (start, end),
@@ -214,7 +215,7 @@ impl Port {
         self.pump(core);
     }
 
-    /// Forgets the requests of a client, which is never called again for them. What has begun may still take effect.
+    /// Drops the requests of a client without ever completing them. I/O that has already started may still take effect.
     pub fn withdraw(self: &Rc<Self>, core: &Core, client: &Rc<dyn Client>) {
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
@@ -241,7 +242,7 @@ impl Port {
         self.pump(core);
     }
 
-    /// Begins nothing from now on; the future closes the channel when its I/O has completed.
+    /// Stops starting I/O. The future closes the channel once in-flight I/O has completed.
     pub(super) fn pause(self: Rc<Self>, core: &Core) -> impl Future<Output = ()> + use<> {
         let (chan, core) = (self.chan.take(), core.clone());
         if self.state.borrow().issued > 0 {
@@ -293,7 +294,7 @@ impl Port {
             pooled.unwrap_or_else(|| Buf::alloc_unpooled(bytes)).into_slice()
         };
         match job.op {
-            // A new one for each attempt: what a device has given up may still be received into the old.
+            // Use a new buffer for each attempt, because data for an abandoned attempt may still arrive in the old one.
             IoOp::Read => piece.data = Some(buffer()),
             IoOp::Write { .. } if piece.data.is_none() => {
                 let (mut data, at) = (buffer(), (piece.lba - job.start) * block);
@@ -317,7 +318,7 @@ impl Port {
         }
     }
 
-    /// How a piece ends that its device has answered; none if it is held.
+    /// Returns the final status of a child I/O that the bdev has completed, or `None` if it will be retried.
     fn judge(&self, key: usize, status: IoStatus) -> Option<IoStatus> {
         let state = &mut *self.state.borrow_mut();
         state.issued -= 1;
@@ -366,7 +367,7 @@ impl IoSink for Port {
     }
 }
 
-/// The first block of a request and the one after its last, if a disk of that shape can do it.
+/// Validates a request against the disk's properties and returns its half-open block range.
 fn blocks(shape: &Shape, request: &Request) -> Result<(u64, u64), IoStatus> {
     match request.op {
         IoOp::Flush => return Ok((0, 0)),

@@ -1,4 +1,4 @@
-//! A port and its tether over a device that fails, goes and comes, on simulated time.
+//! Tests of a port and its device handle on a bdev that fails, is removed and returns, in simulated time.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -127,7 +127,7 @@ fn durable_zeroes_are_followed_by_a_flush() {
 #[test]
 fn a_device_that_goes_and_comes_is_a_pause_and_a_write_keeps_its_first_bytes() {
     let mut rig = Rig::new(false);
-    // As a mirror: closed first, removed later.
+    // Like a mirror, the bdev is closed first and removed later.
     rig.medium.dead.store(true, Relaxed);
     rig.fill(1, 7);
     rig.begin(1, WRITE, 0, 1);

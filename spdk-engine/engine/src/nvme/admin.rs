@@ -1,4 +1,4 @@
-//! Admin commands that are awaited one by one, for bring-up and for reading what a controller says.
+//! Admin commands that are awaited individually, for controller bring-up and for reading controller data.
 
 use std::rc::Rc;
 
@@ -19,14 +19,14 @@ use super::qpair::Command;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
-/// How often a controller is asked whether it is ready.
+/// Polling interval while waiting for the controller to become ready.
 const READY_POLL_NS: Nanos = 10 * NANOS_PER_MS;
-/// Unit of the property that says how long a controller may take to become ready.
+/// Unit of CAP.TO, the maximum time that a controller may take to become ready.
 const READY_UNIT_NS: Nanos = 500 * NANOS_PER_MS;
-/// Most bytes of an ANA log page that are read.
+/// Maximum number of bytes read from the ANA log page.
 const ANA_BYTES_MAX: usize = 1 << 20;
 
-/// Reads an answer.
+/// Parses response data.
 pub(super) fn parse<T>(
     bytes: &[u8],
     parse: impl Fn(&[u8]) -> Result<T, nvme_wire::ShortBuffer>,
@@ -70,7 +70,7 @@ impl Admin<'_> {
         self.read("identify", command, nsid, IDENTIFY_SIZE).await
     }
 
-    /// The limits of the NVM command set; controllers before 2.0 have none to tell.
+    /// Reads the limits of the NVM command set. Controllers older than version 2.0 do not report any.
     pub(super) async fn nvm_limits(&self, version: u32) -> Result<NvmControllerData, HostError> {
         if version >> 16 < 2 {
             return Ok(NvmControllerData::default());
@@ -146,21 +146,21 @@ impl Admin<'_> {
         match self.set_feature(fid::ASYNC_EVENT_CONFIG, config).await {
             Ok(_) => Ok(()),
             Err(HostError::Command { status, .. }) => {
-                tracing::warn!(%status, "the controller takes no event configuration");
+                tracing::warn!(%status, "the controller rejected the asynchronous event configuration");
                 Ok(())
             }
             Err(error) => Err(error),
         }
     }
 
-    /// The keep-alive timeout to go by, in milliseconds.
+    /// Returns the effective keep-alive timeout in milliseconds.
     pub(super) async fn keep_alive_timeout(&self, asked_ms: u32) -> Result<u32, HostError> {
         if asked_ms == 0 {
             return Ok(0);
         }
         let get = AdminCommand::GetFeatures(GetFeatures { fid: fid::KEEP_ALIVE_TIMER, ..GetFeatures::default() });
         match self.run("get features", Command::plain(get.to_sqe(0, 0, Sgl::NONE))).await {
-            // A controller may count longer than asked; the shorter time still finds out sooner that it is gone.
+            // A controller may round the timeout up. The shorter value detects a lost controller sooner.
             Ok(cqe) if cqe.dw0.get() > 0 => Ok(cqe.dw0.get().min(asked_ms)),
             Ok(_) | Err(HostError::Command { .. }) => Ok(asked_ms),
             Err(error) => Err(error),

@@ -1,4 +1,5 @@
-//! TLS and DH-HMAC-CHAP on one queue of the host. Every command has the deadline of admin commands; the key exchange runs beside the reactor.
+//! TLS and DH-HMAC-CHAP for one host queue. Every command uses the admin timeout, and the key exchange runs on a worker
+//! thread.
 
 use std::io::ErrorKind;
 
@@ -16,7 +17,7 @@ use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
 use crate::reactor::{Core, tls, worker};
 
-/// A fresh socket as the queue is to use it: after a TLS handshake if there is a key for one.
+/// Performs the TLS handshake on a new socket if there is a PSK, and otherwise returns the socket unchanged.
 pub(super) async fn secure(
     core: &Core,
     stream: Box<dyn Stream>,
@@ -31,17 +32,18 @@ pub(super) async fn secure(
     let shaken = core.timeout(params.socket_ns, tls::connect(Socket::new(core, stream), tls_key(key))).await;
     shaken.ok_or(HostError::Deadline { what: "TLS handshake" })?.map_err(|error| HostError::Handshake {
         reason: error.to_string(),
-        // A firewall of this machine has the same kind of error.
+        // A local firewall causes the same error kind, but with an OS error code.
         is_denied: error.kind() == ErrorKind::PermissionDenied && error.raw_os_error().is_none(),
     })
 }
 
 impl Admin<'_> {
-    /// Proves the host, and has the controller prove itself if the terms ask for that. Gives the key of TLS that they ask for.
+    /// Authenticates the host, and also the controller if `terms` require bidirectional authentication. Returns the
+    /// generated TLS PSK if they request one.
     pub(super) async fn authenticate(&self, terms: Terms, id: u16) -> Result<Option<Psk>, HostError> {
         let outcome = self.transact(terms, id).await;
         if let Err(HostError::Authentication(why)) = outcome {
-            // A courtesy: the queue is closed anyway.
+            // Best effort, since the queue is closed anyway.
             let _ = self.send(host::give_up(id, why)).await;
         }
         outcome
@@ -69,7 +71,7 @@ impl Admin<'_> {
 
     async fn receive(&self) -> Result<Vec<u8>, HostError> {
         let sqe = FabricsCommand::AuthRecv(AuthTransfer::nvme(MESSAGE_BYTES_MAX as u32)).to_sqe(0, Sgl::NONE);
-        // Linux fills the room; SPDK sends the message alone.
+        // Linux pads the response to the buffer size, whereas SPDK sends only the message.
         let room = Buf::copy_of(&[0; MESSAGE_BYTES_MAX]).into_slice();
         self.run("authentication receive", Command { sqe, data: Data::ReceiveUpTo(smallvec![room.clone()]) }).await?;
         Ok(room.to_vec())

@@ -1,16 +1,16 @@
-//! A connection of the initiator: one socket and its [`Qpair`] on the core that uses them.
+//! An initiator connection: one socket and its [`Qpair`], on the core that uses them.
 //!
-//! *Flow.* [`Conn::open`] waits for the socket and for the initialisation; then [`Conn::submit`] for I/O, whose end
-//! the [`Owner`] hears, and [`Conn::call`] for commands that are awaited. What is submitted in a turn of the loop goes
-//! out in one vectored send.
+//! *Flow.* [`Conn::open`] waits until the socket is connected and initialized. [`Conn::submit`] then sends I/O, whose
+//! completions go to the [`Owner`], and [`Conn::call`] sends commands that are awaited. Everything submitted in one
+//! poll iteration goes out in one vectored send.
 //!
-//! *Invariants.* One turn does bounded work for a connection: one receive and what is in it.
-//! [`Owner::lost`] is called at most once, never from inside a call into the connection, and only after the socket was
-//! closed: nothing of the session can reach the controller any more from here.
+//! *Invariants.* The work per connection and poll iteration is bounded to one receive and the processing of its data.
+//! [`Owner::lost`] is called at most once, never from within a call into the connection, and only after the socket has
+//! been closed, so the host sends nothing further for that session.
 //!
-//! *When things fail.* Any error of the socket or the protocol, and any command that misses its deadline, loses the
-//! whole connection: a controller that does not answer cannot be told apart from one that is gone. Only its
-//! owner can give a command a second deadline ([`Owner::grace`]).
+//! *Failures.* Any socket error, protocol error or command timeout ends the whole connection, because an unresponsive
+//! controller cannot be distinguished from a dead one. Only the owner can extend a command's deadline
+//! ([`Owner::grace`]).
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
@@ -26,28 +26,28 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{Core, OnReady, Polled, WatchId};
 
-/// Completions handled per turn.
+/// Maximum number of completions handled per poll iteration.
 const PUMP_COMPLETIONS: u32 = 128;
-/// How often deadlines are looked at while there are any.
+/// Interval between deadline checks while any command has a deadline.
 const DEADLINE_TICK_NS: Nanos = 100 * NANOS_PER_MS;
 /// Marks tags of awaited commands.
 const CALL: u64 = 1 << 63;
 
-/// Who uses a connection.
+/// Receiver of a connection's events.
 pub trait Owner {
-    /// A command given to [`Conn::submit`] has ended.
+    /// Called when a command passed to [`Conn::submit`] has completed.
     fn completed(self: Rc<Self>, core: &Core, tag: u64, cqe: &Cqe);
-    /// The connection has ended, and every command with it.
+    /// Called when the connection is lost, which ends all its commands.
     fn lost(self: Rc<Self>, core: &Core, loss: &Loss);
-    /// How much longer a command may take, once, that has missed its deadline.
+    /// Returns the one-time grace period for a command that has missed its deadline.
     fn grace(&self) -> Option<Nanos> {
         None
     }
-    /// Commands have got their grace; [`Conn::is_overdue`] tells whether they still use it.
+    /// Called when commands enter their grace period. [`Conn::is_overdue`] reports whether they are still outstanding.
     fn overdue(self: Rc<Self>, _core: &Core, _cids: Vec<u16>) {}
 }
 
-/// A connection; see the module.
+/// An initiator connection. See the module documentation.
 pub struct Conn {
     stream: RefCell<Option<Box<dyn Stream>>>,
     qpair: RefCell<Qpair>,
@@ -60,7 +60,7 @@ pub struct Conn {
     writing: Cell<bool>,
     flush_queued: Cell<bool>,
     ticking: Cell<bool>,
-    /// Commands with their second deadline.
+    /// Commands in their grace period, with their extended deadlines.
     graced: RefCell<Vec<(u16, Nanos)>>,
 }
 
@@ -77,7 +77,7 @@ enum Step {
     Lost(Loss),
 }
 
-/// Closes a connection whose opening was given up.
+/// Guard that closes the connection if opening it fails or is canceled.
 struct Opening<'a> {
     core: &'a Core,
     conn: Option<Rc<Conn>>,
@@ -134,7 +134,7 @@ impl Conn {
         }
     }
 
-    /// Who hears of submitted commands and of the end.
+    /// Sets the receiver of completions and of the connection loss.
     pub fn set_owner(&self, owner: Rc<dyn Owner>) {
         *self.owner.borrow_mut() = Some(owner);
     }
@@ -145,7 +145,7 @@ impl Conn {
         self.stream.borrow().is_some() && self.qpair.borrow().is_ready()
     }
 
-    /// Commands that can be submitted now.
+    /// Returns the number of commands that can be submitted now.
     #[must_use]
     pub fn room(&self) -> usize {
         if self.is_open() { self.qpair.borrow().slots().free() } else { 0 }
@@ -161,7 +161,7 @@ impl Conn {
         self.loss.borrow().clone().unwrap_or(Loss::Closed)
     }
 
-    /// Closes the socket. Nobody is told of what was in flight, but awaited commands fail.
+    /// Closes the socket. The owner is not notified about commands in flight, but awaited commands fail.
     pub fn close(&self, core: &Core) {
         drop(self.owner.borrow_mut().take());
         self.shut(core, Loss::Closed);
@@ -186,8 +186,9 @@ impl Conn {
         }
     }
 
-    /// Sends a command that must end within `limit_ns`, later in this turn together with others. The owner hears of its
-    /// end by `tag` (below 2^63). Back when there is no room, see [`Self::room`].
+    /// Queues a command that must complete within `limit_ns`. It is sent with others at the end of this poll iteration.
+    /// The owner receives its completion under `tag`, which must be below 2^63. Returns the command if no slot is free
+    /// (see [`Self::room`]).
     pub fn submit(self: &Rc<Self>, core: &Core, command: Command, tag: u64, limit_ns: Nanos) -> Result<(), Command> {
         if self.stream.borrow().is_none() {
             return Err(command);
@@ -201,10 +202,10 @@ impl Conn {
         Ok(())
     }
 
-    /// Sends a command and waits for its completion, whatever its status; without `limit_ns` for as long as it takes.
+    /// Sends a command and waits for its completion, whatever its status. Without `limit_ns` there is no timeout.
     ///
     /// # Errors
-    /// When there is no room, or the connection ends.
+    /// Fails if no slot is free or the connection ends.
     pub async fn call(
         self: &Rc<Self>,
         core: &Core,
@@ -253,7 +254,7 @@ impl Conn {
         }
     }
 
-    /// None when the connection is to be given up.
+    /// Extends the deadlines of overdue commands. Returns `None` if the connection must be closed instead.
     fn grant_grace(&self, core: &Core) -> Option<()> {
         let owner = self.owner.borrow().clone()?;
         let until = core.now().saturating_add(owner.grace()?);
@@ -271,7 +272,7 @@ impl Conn {
         Some(())
     }
 
-    /// Whether the command that got its grace under this identifier is still outstanding.
+    /// Whether the command that was given a grace period under this ID is still outstanding.
     #[must_use]
     pub fn is_overdue(&self, cid: u16) -> bool {
         let deadline = self.qpair.borrow().slots().get(cid).map(|busy| busy.deadline);
@@ -284,7 +285,7 @@ impl Conn {
         }
     }
 
-    /// Takes what was received, or receives once and takes that.
+    /// Processes buffered input or, if there is none, receives once and processes that.
     fn pump(self: &Rc<Self>, core: &Core) -> Polled {
         let (mut completions, mut received) = (0, false);
         while completions < PUMP_COMPLETIONS {
@@ -307,7 +308,7 @@ impl Conn {
     }
 
     fn broken(&self, core: &Core, loss: Loss) -> Polled {
-        // Best effort: the peer should hear why, if its socket still takes it.
+        // Best effort: send the termination request if the socket still accepts it.
         let _ = self.send();
         self.lost(core, loss);
         Polled::Worked
@@ -348,7 +349,7 @@ impl Conn {
         }
     }
 
-    /// Receives once; false when nothing is there.
+    /// Receives once. Returns false if no data is available.
     fn receive(&self) -> Result<bool, Loss> {
         let mut stream = self.stream.borrow_mut();
         let Some(stream) = stream.as_mut() else { return Ok(false) };

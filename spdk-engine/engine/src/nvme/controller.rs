@@ -1,16 +1,16 @@
-//! An association with a controller: admin queue, bring-up, keep-alive, events, I/O queues.
+//! An association with a controller: admin queue, bring-up, keep-alive, events and I/O queues.
 //!
-//! *Flow.* [`Controller::connect`]: socket → TLS, with a key for it → initialisation → Connect → properties (disable, enable, wait for ready) →
-//! Identify → features (queues, events, keep-alive). Then [`Controller::watch`] starts keep-alives and event requests,
-//! [`Controller::namespaces`] reads the namespaces, and [`Controller::queue`] describes an I/O queue, which
-//! [`open_queue`] connects on any core.
-//! A host that generates its key of TLS does so first, on a plain admin queue that it leaves again.
+//! *Flow.* [`Controller::connect`]: socket → TLS, if there is a PSK → initialization → Connect → properties (disable,
+//! enable, wait for ready) → Identify → features (queues, events, keep-alive). [`Controller::watch`] then starts
+//! keep-alives and event requests, [`Controller::namespaces`] reads the namespaces, and [`Controller::queue`] describes
+//! an I/O queue, which [`open_queue`] connects on any core. A host that generates its TLS PSK does so first, on a
+//! temporary unencrypted admin queue.
 //!
-//! *Invariants.* Every step has a deadline. Keep-alives go out at half the timeout agreed on, since the controller is
-//! free to count them late.
+//! *Invariants.* Every step has a deadline. Keep-alives are sent at half the negotiated timeout, because the controller
+//! may process them late.
 //!
-//! *When things fail.* Bring-up says which step failed and leaves no socket behind. After it, the loss of the admin
-//! queue is told once to [`ControllerEvents::lost`].
+//! *Failures.* A failed bring-up reports the step that failed and leaves no socket open. After bring-up, the loss of
+//! the admin queue is reported once to [`ControllerEvents::lost`].
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -41,37 +41,38 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Net, Stream};
 use crate::reactor::wait::Waiters;
 
-/// Entries of the admin queue, as SPDK's and Linux' hosts ask for.
+/// Admin queue size, the same as the SPDK and Linux hosts request.
 const ADMIN_ENTRIES: u16 = 32;
-/// Event requests kept outstanding, if the controller takes as many.
+/// Maximum number of outstanding Asynchronous Event Requests, subject to the controller's limit.
 const EVENT_REQUESTS: u8 = 4;
-/// Aborts outstanding, likewise.
+/// Maximum number of outstanding Aborts, subject to the controller's limit.
 const ABORTS: u8 = 8;
-/// Pages of the list of namespaces that are read: a controller may name ever more.
+/// Maximum number of namespace list pages to read, since a controller could return pages indefinitely.
 const LIST_PAGES_MAX: usize = 64;
 
-/// Whom to connect to, as whom, and how.
+/// Target address, host identity and connection options.
 #[derive(Debug, Clone)]
 pub struct ControllerParams {
     pub address: SocketAddr,
-    /// This end; none to let the system choose.
+    /// Local address, or `None` to let the system choose.
     pub from: Option<SocketAddr>,
     pub subnqn: String,
     pub hostnqn: String,
     pub hostid: [u8; 16],
-    /// How to encrypt; how to authenticate, if the controller asks for it or has to prove itself.
+    /// Keys for TLS and for authentication, which takes place if the controller requests it or must itself
+    /// authenticate.
     pub keys: HostKeys,
     pub header_digest: bool,
     pub data_digest: bool,
     /// Keep-alive timeout in milliseconds; 0 for none.
     pub keep_alive_ms: u32,
-    /// Ask the controller to do without submission queue flow control, which allows it to leave out responses to reads.
+    /// Requests that submission queue flow control be disabled, which lets the controller omit the responses to reads.
     pub disable_sq_flow_control: bool,
-    /// I/O queues to ask for, 1 to 65535.
+    /// Number of I/O queues to request, from 1 to 65535.
     pub io_queues: u32,
-    /// Entries of an I/O queue; one less commands are in flight.
+    /// Number of entries per I/O queue. The queue depth is one less.
     pub queue_entries: u16,
-    /// Deadline of the socket with its TLS handshake, and of the initialisation.
+    /// Timeout for connecting the socket, including the TLS handshake, and for the initialization.
     pub socket_ns: Nanos,
     /// Deadline of a Fabrics Connect.
     pub connect_ns: Nanos,
@@ -87,21 +88,21 @@ pub struct QueueSpec {
     pub params: ControllerParams,
     pub cntlid: u16,
     pub qid: u16,
-    /// Entries; at most one less commands are in flight.
+    /// Number of entries. The queue depth is one less.
     pub entries: u16,
     /// In-capsule data in bytes.
     pub in_capsule: u32,
 }
 
-/// Who hears of a controller after its bring-up.
+/// Receiver of a controller's events after bring-up.
 pub trait ControllerEvents {
-    /// An event came in; its log page was read, so that the next of its kind will come, too.
+    /// Called for an asynchronous event. Its log page has been read, which re-enables events of that type.
     fn event(self: Rc<Self>, core: &Core, event: AsyncEvent);
     /// The admin queue is lost.
     fn lost(self: Rc<Self>, core: &Core, loss: &Loss);
 }
 
-/// An association; see the module.
+/// An association with a controller. See the module documentation.
 pub struct Controller {
     conn: Rc<Conn>,
     params: ControllerParams,
@@ -111,9 +112,9 @@ pub struct Controller {
     data: ControllerData,
     nvm: NvmControllerData,
     io_queues: u32,
-    /// Keep-alive timeout that was agreed on, in milliseconds.
+    /// Negotiated keep-alive timeout in milliseconds.
     keep_alive_ms: u32,
-    /// It was asked for a sign of life and has not answered yet.
+    /// Whether a liveness probe is outstanding.
     asked: Cell<bool>,
     aborts: Cell<u8>,
     abort_ended: Waiters,
@@ -201,13 +202,13 @@ impl Controller {
         &self.data
     }
 
-    /// I/O queues that may be connected: identifiers from 1 to this.
+    /// Returns the number of I/O queues that may be connected. Their IDs start at 1.
     #[must_use]
     pub fn io_queues(&self) -> u32 {
         self.io_queues
     }
 
-    /// What it was connected with.
+    /// Returns the connection parameters.
     #[must_use]
     pub fn params(&self) -> &ControllerParams {
         &self.params
@@ -217,10 +218,10 @@ impl Controller {
         Admin { core, conn: &self.conn, limit_ns: self.params.admin_ns }
     }
 
-    /// Authenticates the admin queue once more, by the keys of now; without any there is nothing to do. I/O goes on meanwhile.
+    /// Reauthenticates the admin queue with the current keys, if there are any. I/O continues in the meantime.
     ///
     /// # Errors
-    /// As at the Connect. A controller ends the association after a proof that has failed.
+    /// Same as for authentication during Connect. A controller ends the association after a failed authentication.
     pub async fn authenticate(&self, core: &Core) -> Result<(), HostError> {
         let Some(terms) = self.params.keys.terms() else { return Ok(()) };
         self.authenticating.set(true);
@@ -229,7 +230,7 @@ impl Controller {
         outcome.map(drop)
     }
 
-    /// Whether [`Self::authenticate`] runs.
+    /// Whether [`Self::authenticate`] is in progress.
     #[must_use]
     pub fn is_authenticating(&self) -> bool {
         self.authenticating.get()
@@ -247,10 +248,10 @@ impl Controller {
         }
     }
 
-    /// Reads all namespaces that can be used as block devices.
+    /// Reads all namespaces that can be used as block devices. A namespace that is removed in the meantime is skipped.
     ///
     /// # Errors
-    /// When a command fails; a namespace that went away in between is left out.
+    /// Fails if a command fails.
     pub async fn namespaces(&self, core: &Core) -> Result<Vec<NamespaceInfo>, HostError> {
         let admin = self.admin(core);
         let ana = if self.data.has_ana() { Some(admin.ana(&self.data).await?) } else { None };
@@ -285,12 +286,12 @@ impl Controller {
             Err(error) => return Err(error),
         };
         if ids.csi.is_some_and(|set| set != csi::NVM) {
-            tracing::warn!(nsid, csi = ids.csi, "namespace of another command set is left out");
+            tracing::warn!(nsid, csi = ids.csi, "skipping a namespace with an unsupported command set");
             return Ok(None);
         }
         let info = NamespaceInfo::new(nsid, &data, &ids, &self.data, &self.nvm);
         if info.is_none() && data.nsze > 0 {
-            tracing::warn!(nsid, "namespace with metadata or an odd block size is left out");
+            tracing::warn!(nsid, "skipping a namespace with metadata or an unsupported block size");
         }
         Ok(info)
     }
@@ -299,29 +300,30 @@ impl Controller {
     #[must_use]
     pub fn queue(&self, qid: u16) -> QueueSpec {
         let most = self.capabilities.max_queue_entries.min(u32::from(MAX_SLOTS)) as u16;
-        // MAXCMD counts commands, not entries, and 0 says nothing.
+        // MAXCMD counts commands, not entries, and 0 means that it is not reported.
         let most = if self.data.maxcmd == 0 { most } else { most.min(self.data.maxcmd) };
         QueueSpec {
             params: self.params.clone(),
             cntlid: self.cntlid,
             qid,
             entries: self.params.queue_entries.min(most).max(2),
-            // An offset of in-capsule data is not done here: such data then goes by data PDUs.
+            // In-capsule data offsets are not supported, so such controllers get their data in data PDUs.
             in_capsule: if self.data.icdoff == 0 { self.data.in_capsule_data() } else { 0 },
         }
     }
 
-    /// Tells the controller to shut down and closes the admin queue. I/O queues are to be closed before.
+    /// Shuts down the controller and closes the admin queue. The I/O queues must be closed first.
     pub async fn shutdown(&self, core: &Core) {
         drop(self.events.borrow_mut().take());
         let shutdown = Configuration { shutdown: 1, ..Configuration::enabled() };
         if let Err(error) = self.admin(core).set_property(offset::CC, shutdown.raw()).await {
-            tracing::debug!(%error, subnqn = self.params.subnqn, "shutdown notification");
+            tracing::debug!(%error, subnqn = self.params.subnqn, "shutdown notification failed");
         }
         self.close(core);
     }
 
-    /// Asks for a sign of life, unless that was done and is open; the admin queue is lost when there is none in time.
+    /// Sends a Keep Alive as a liveness probe, unless one is outstanding. The admin queue is lost if the probe times
+    /// out.
     pub fn ask(self: &Rc<Self>, core: &Core, limit_ns: Nanos) {
         if self.asked.replace(true) {
             return;
@@ -329,26 +331,26 @@ impl Controller {
         let (controller, core) = (Rc::clone(self), core.clone());
         core.clone().spawn(async move {
             let command = Command::plain(AdminCommand::KeepAlive.to_sqe(0, 0, Sgl::NONE));
-            if let Err(error) = controller.conn.call(&core, "sign of life", command, Some(limit_ns)).await {
+            if let Err(error) = controller.conn.call(&core, "liveness probe", command, Some(limit_ns)).await {
                 tracing::warn!(%error, subnqn = controller.params.subnqn, "I/O makes no progress");
             }
             controller.asked.set(false);
         });
     }
 
-    /// Asks for the end of a command, whose own completion says what has become of it.
+    /// Sends an Abort for a command. The command's own completion reports the outcome.
     pub async fn abort(&self, core: &Core, sqid: u16, cid: u16) {
         self.abort_ended.until(|| self.aborts.get() < ABORTS.min(self.data.acl.saturating_add(1))).await;
         self.aborts.update(|count| count + 1);
         let command = Command::plain(AdminCommand::Abort { sqid, cid }.to_sqe(0, 0, Sgl::NONE));
         if let Err(error) = self.admin(core).run("abort", command).await {
-            tracing::warn!(%error, subnqn = self.params.subnqn, "a command that is overdue");
+            tracing::warn!(%error, subnqn = self.params.subnqn, "cannot abort a command that timed out");
         }
         self.aborts.update(|count| count - 1);
         self.abort_ended.wake();
     }
 
-    /// Closes the admin queue without a word.
+    /// Closes the admin queue without a shutdown notification.
     pub fn close(&self, core: &Core) {
         drop(self.events.borrow_mut().take());
         self.conn.close(core);
@@ -379,10 +381,10 @@ async fn keep_alive(core: Core, controller: std::rc::Weak<Controller>, timeout_m
         core.sleep(timeout_ns / 2).await;
         let Some(conn) = controller.upgrade().filter(|c| c.conn.is_open()).map(|c| Rc::clone(&c.conn)) else { return };
         let command = Command::plain(AdminCommand::KeepAlive.to_sqe(0, 0, Sgl::NONE));
-        // Answered after the other half at the latest, or the controller is as good as gone.
+        // The response must arrive within the other half of the timeout, or the controller counts as lost.
         match conn.call(&core, "keep alive", command, Some(timeout_ns / 2)).await {
             Ok(cqe) if cqe.status().is_success() => {}
-            Ok(cqe) => tracing::warn!(status = %cqe.status(), "keep alive refused"),
+            Ok(cqe) => tracing::warn!(status = %cqe.status(), "keep-alive command failed"),
             Err(_) => return,
         }
     }
@@ -394,14 +396,14 @@ async fn event_requests(core: Core, controller: std::rc::Weak<Controller>) {
         let command = Command::plain(AdminCommand::AsyncEventRequest.to_sqe(0, 0, Sgl::NONE));
         let Ok(cqe) = conn.call(&core, "event request", command, None).await else { return };
         if !cqe.status().is_success() {
-            tracing::debug!(status = %cqe.status(), "event request refused");
+            tracing::debug!(status = %cqe.status(), "asynchronous event request failed");
             return;
         }
         let event = AsyncEvent::from_dw0(cqe.dw0.get());
         let Some(controller) = controller.upgrade() else { return };
         let read = controller.admin(&core).log_page(event.log_page(), IDENTIFY_SIZE).await;
         if let Err(error) = read {
-            tracing::warn!(%error, ?event, "log page of an event");
+            tracing::warn!(%error, ?event, "cannot read the log page of an event");
         }
         let events = controller.events.borrow().clone();
         if let Some(events) = events {
@@ -410,10 +412,10 @@ async fn event_requests(core: Core, controller: std::rc::Weak<Controller>) {
     }
 }
 
-/// Begins to connect a socket to the controller.
+/// Starts connecting a socket to the controller.
 ///
 /// # Errors
-/// [`HostError::Socket`].
+/// Returns [`HostError::Socket`] on failure.
 pub fn connect_socket(net: &dyn Net, params: &ControllerParams) -> Result<Box<dyn Stream>, HostError> {
     net.connect(params.address, params.from)
         .map_err(|error| HostError::Socket { address: params.address.to_string(), source_text: error.to_string() })
@@ -465,7 +467,7 @@ async fn open_admin_queue(
     Ok((conn, connected))
 }
 
-/// What came of a Connect and its proof.
+/// Result of a Connect command and the authentication that follows it.
 struct Connected {
     cntlid: u16,
     generated: Option<Psk>,
@@ -508,7 +510,8 @@ async fn fabrics_connect(
     if (response.auth_required && dhchap.is_none()) || (response.secure_channel_required && !generates) {
         return Err(HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 });
     }
-    // An impostor would simply not ask. Some controllers authenticate the admin queue alone. A generated key stands for both proofs.
+    // An impostor would simply not request authentication, so insist on it if the controller has a secret. Some
+    // controllers authenticate only the admin queue. A generated PSK already implies bidirectional authentication.
     let insists = |terms: &Terms| terms.controller_secret.is_some() && connect.qid == 0 && !params.keys.has_generated();
     let mut generated = None;
     if let Some(terms) = dhchap.filter(|terms| response.auth_required || generates || insists(terms)) {

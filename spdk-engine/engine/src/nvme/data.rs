@@ -10,16 +10,16 @@ use crate::reactor::disk::Bufs;
 pub enum Data {
     #[default]
     None,
-    /// To the controller. Nobody writes to the buffers until the command has ended.
+    /// Host-to-controller data. The buffers must not be modified until the command completes.
     Send(Bufs),
-    /// From the controller, straight into these buffers.
+    /// Controller-to-host data, received directly into these buffers.
     Receive(Bufs),
-    /// Likewise, but the controller may send less than they hold.
+    /// Like `Receive`, but the controller may send less than the buffers hold.
     ReceiveUpTo(Bufs),
 }
 
 impl Data {
-    /// The buffers; none where there is no data.
+    /// Returns the buffers, or an empty slice if there is no data.
     #[must_use]
     pub fn bufs(&self) -> &[BufSlice] {
         match self {
@@ -28,13 +28,13 @@ impl Data {
         }
     }
 
-    /// Bytes.
+    /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.bufs().iter().map(|b| b.len()).sum()
     }
 
-    /// Whether there is none.
+    /// Whether there is no data.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -68,7 +68,7 @@ impl Data {
         digest
     }
 
-    /// Puts `bytes` at `offset`; what does not fit is dropped.
+    /// Copies `bytes` to `offset`, discarding any excess.
     pub fn fill(&self, offset: usize, bytes: &[u8]) {
         let mut rest = bytes;
         self.each_part(offset, bytes.len(), |part| {

@@ -1,4 +1,4 @@
-//! What a controller says of itself and of its namespaces, as far as an initiator needs it.
+//! The controller and namespace properties that an initiator needs, from Identify data.
 
 use nvme_wire::ana::AnaState;
 use nvme_wire::hash;
@@ -6,12 +6,12 @@ use nvme_wire::identify::{ControllerData, NvmControllerData, PAGE_SIZE, oncs};
 use nvme_wire::namespace::{NamespaceData, NamespaceIds};
 use uuid::Uuid;
 
-/// Blocks of one command: its count has 16 bits.
+/// Maximum number of blocks per command, whose count field has 16 bits.
 const COMMAND_BLOCKS_MAX: u64 = 65536;
-/// Bytes of one command when the controller sets no limit.
+/// Maximum number of bytes per command if the controller sets no limit.
 const UNLIMITED_BYTES: u64 = 1 << 20;
 
-/// How large one command may be, in blocks; larger I/O is split.
+/// Maximum command sizes in blocks. Larger I/O is split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NsLimits {
     pub block_size: u32,
@@ -19,7 +19,7 @@ pub struct NsLimits {
     pub transfer: u64,
     pub write_zeroes: u64,
     pub unmap: u64,
-    /// Hash Blocks; 0 when the target does not take it. A target that takes it may also report holes.
+    /// Limit for Hash Blocks, or 0 if the target does not support it. A target that does may also report holes.
     pub hash: u64,
 }
 
@@ -31,9 +31,9 @@ pub struct NamespaceInfo {
     /// The globally unique identifier if there is one, else the UUID.
     pub uuid: Option<Uuid>,
     pub limits: NsLimits,
-    /// Bytes that the medium writes at once.
+    /// Physical block size in bytes.
     pub physical_block_size: u32,
-    /// Blocks that one I/O should not cross; 0 for none.
+    /// Boundary that an I/O should not cross, in blocks, or 0 for none.
     pub optimal_io_boundary: u32,
     /// Attachable to several controllers.
     pub shared: bool,
@@ -46,7 +46,7 @@ pub struct NamespaceInfo {
 }
 
 impl NsLimits {
-    /// The limits that controller data set for blocks of `block_size` bytes.
+    /// Derives the limits for `block_size`-byte blocks from the controller data.
     #[must_use]
     pub fn new(block_size: u32, controller: &ControllerData, nvm: &NvmControllerData) -> Self {
         let blocks = |bytes: u64| (bytes / u64::from(block_size)).clamp(1, COMMAND_BLOCKS_MAX);
@@ -54,7 +54,7 @@ impl NsLimits {
             0 => COMMAND_BLOCKS_MAX,
             shift => blocks(u64::from(PAGE_SIZE).checked_shl(u32::from(shift)).unwrap_or(u64::MAX)),
         };
-        // A range beyond the limit is cut without a word by some targets, so it must not be asked for.
+        // Some targets silently truncate a range that exceeds the limit, so never send one.
         let unmap = if nvm.dmrsl == 0 { u64::from(u32::MAX) } else { u64::from(nvm.dmrsl) };
         Self {
             block_size,
@@ -66,7 +66,7 @@ impl NsLimits {
     }
 }
 
-/// Blocks of one Hash Blocks command: whole hashes, and whole blocks.
+/// Returns the maximum number of blocks per Hash Blocks command, rounded down to whole hash units and whole blocks.
 fn hash_limit(block_size: u32, data: &NamespaceData) -> u64 {
     let unit = u64::from(hash::HASH_UNIT.max(block_size));
     let bytes = u64::from(hash::limit(data)) / unit * unit;
@@ -74,8 +74,8 @@ fn hash_limit(block_size: u32, data: &NamespaceData) -> u64 {
 }
 
 impl NamespaceInfo {
-    /// Puts together what the answers say; `None` for a namespace that is inactive or formatted in a way that is not a
-    /// plain block device (metadata, odd sizes).
+    /// Combines the Identify data. Returns `None` if the namespace is inactive or is not a plain block device (it has
+    /// metadata or an unsupported block size).
     #[must_use]
     pub fn new(
         nsid: u32,
@@ -106,7 +106,7 @@ impl NamespaceInfo {
         })
     }
 
-    /// Whether `other`, of another controller, is known to be this very namespace, and takes the same commands.
+    /// Whether `other`, from another controller, is known to be the same namespace and supports the same commands.
     #[must_use]
     pub fn is_shared_with(&self, other: &Self) -> bool {
         let facts =
@@ -117,7 +117,7 @@ impl NamespaceInfo {
     /// Whether `other` is the same medium with the same format, whatever its size.
     #[must_use]
     pub fn is_same_medium(&self, other: &Self) -> bool {
-        // Another program may serve it by now.
+        // Ignore hash support, because a different target implementation may serve the namespace now.
         let limits = NsLimits { hash: self.limits.hash, ..other.limits };
         self.nsid == other.nsid && self.uuid == other.uuid && self.limits == limits
     }

@@ -1,21 +1,21 @@
-//! The NVMe/TCP initiator proper, apart from devices and RPC.
+//! The NVMe/TCP host, independent of bdevs and RPC.
 //!
-//! It needs only a [`Core`](crate::reactor::Core), a [`Net`](crate::reactor::net::Net) and parameters, so that a load
-//! generator uses the very code that a volume uses.
+//! It needs only a [`Core`](crate::reactor::Core), a [`Net`](crate::reactor::net::Net) and parameters, so a load
+//! generator can use the same code as a volume.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`qpair`] | one connection as a state machine without I/O: commands in, bytes out; bytes in, completions out |
-//! | [`slots`], [`data`] | command identifiers; the data of a command as a range over buffers |
-//! | [`connection`] | socket and queue pair on a core: sends, receives, deadlines, awaitable commands |
-//! | [`controller`] | an association: admin queue, bring-up, keep-alive, events, I/O queues |
-//! | `admin`, `auth` | admin commands one by one; TLS and DH-HMAC-CHAP |
-//! | [`identify`] | what a controller says of itself and of its namespaces |
+//! | [`qpair`] | Sans-I/O state machine of one connection: commands in, bytes out; bytes in, completions out |
+//! | [`slots`], [`data`] | Command IDs; a command's data as a range over buffers |
+//! | [`connection`] | Socket and queue pair on a core: sending, receiving, deadlines, awaitable commands |
+//! | [`controller`] | An association: admin queue, bring-up, keep-alive, events, I/O queues |
+//! | `admin`, `auth` | Individual admin commands; TLS and DH-HMAC-CHAP |
+//! | [`identify`] | Controller and namespace properties |
 //!
-//! *Invariants.* Every command has a deadline, but for event requests. A session never outlives its connection: what is
-//! to be done again is done on a new one, after the old socket was closed.
+//! *Invariants.* Every command except Asynchronous Event Requests has a deadline. A session never outlives its
+//! connection: I/O is retried on a new one, after the old socket has been closed.
 //!
-//! *When things fail.* [`HostError`] says what was tried and what came of it.
+//! *Failures.* [`HostError`] names the operation that failed and the cause.
 
 mod admin;
 mod auth;
@@ -40,7 +40,7 @@ pub use qpair::{Command, Fault, Params, Qpair};
 /// Why a connection has ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Loss {
-    /// The protocol was broken, by the peer or, if it says so, by us.
+    /// A protocol violation, either by the peer or, according to the peer, by this host.
     #[error(transparent)]
     Protocol(#[from] Fault),
     #[error("the peer has closed the connection")]
@@ -53,7 +53,7 @@ pub enum Loss {
     Closed,
 }
 
-/// Why something asked of a controller did not come about.
+/// Error of a request to a controller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostError {
     #[error("connect to {address}: {source_text}")]
@@ -70,7 +70,7 @@ pub enum HostError {
     Authentication(#[from] nvme_auth::Failure),
     #[error("{what}: {status}")]
     Command { what: &'static str, status: Status },
-    #[error("{what}: more commands than the queue takes")]
+    #[error("{what}: the queue is full")]
     QueueFull { what: &'static str },
     #[error("{field} {value}: {allowed}")]
     Invalid { field: &'static str, value: String, allowed: &'static str },
@@ -84,7 +84,7 @@ fn refused_field(status: Status, dw0: u32) -> String {
 }
 
 impl HostError {
-    /// Whether the other side does not want this host (it was fenced, or never allowed).
+    /// Whether the target rejects this host, because it was fenced or was never allowed.
     #[must_use]
     pub fn is_refused_host(&self) -> bool {
         matches!(self, Self::Handshake { is_denied: true, .. })

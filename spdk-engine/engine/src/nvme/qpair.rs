@@ -1,18 +1,18 @@
-//! One NVMe/TCP connection of the initiator as a state machine without I/O.
+//! Sans-I/O state machine of one NVMe/TCP initiator connection.
 //!
-//! *What it is.* The owner of a [`Qpair`] submits commands ([`Qpair::submit`]), sends what [`Qpair::output`] holds,
-//! receives into [`Qpair::target`], reports with [`Qpair::received`], and takes completions from [`Qpair::next`] until
-//! there is none.
+//! The owner of a [`Qpair`] submits commands ([`Qpair::submit`]), sends the contents of [`Qpair::output`], receives
+//! into [`Qpair::target`], reports the byte count with [`Qpair::received`], and calls [`Qpair::next`] until no
+//! completion is left.
 //!
-//! *Flow of a command.* slot → capsule (with the data inside, where it fits) → (R2T → H2CData | C2HData) → response, or
-//! the last C2HData with the success flag.
+//! *Command flow.* slot → capsule (with in-capsule data if it fits) → (R2T → H2CData | C2HData) → response, or the last
+//! C2HData with the success flag.
 //!
-//! *Invariants.* At most as many commands are outstanding as there are slots. Data from the controller goes straight
-//! into the command's buffers and never beyond them. Data of one transfer moves in ascending order without gaps. A
-//! command counts as a success only if all of its data has moved.
+//! *Invariants.* The number of slots bounds the number of outstanding commands. Data from the controller goes directly
+//! into the command's buffers and never beyond them. The data of a transfer is contiguous and in ascending order. A
+//! command succeeds only if all its data was transferred.
 //!
-//! *When things fail.* A peer that breaks the protocol gets a termination request, and no more commands end:
-//! [`Qpair::fault`]. A wrong data digest ends its command with Transient Transport Error.
+//! *Failures.* A peer that violates the protocol gets a termination request, and no further commands complete (see
+//! [`Qpair::fault`]). A data digest mismatch fails its command with Transient Transport Error.
 
 use nvme_wire::command::opcode;
 use nvme_wire::pdu::{C2hData, DIGEST_SIZE, Fes, H2cData, IcReq, R2t};
@@ -23,17 +23,18 @@ use super::slots::{Busy, Slots};
 use crate::nvmf::session::{Input, Output};
 use crate::reactor::driver::Nanos;
 
-/// Rest of a payload from which on it is received straight into the command's buffers.
+/// Minimum remaining payload size for receiving directly into the command's buffers.
 const DIRECT_BYTES_MIN: u32 = 4096;
-/// In-capsule data that every queue takes before it says more, and the most of an admin queue (TCP Transport, 3.3.2.2).
+/// In-capsule data size that every queue accepts until it advertises more, and the maximum for an admin queue (TCP
+/// Transport, 3.3.2.2).
 pub const ADMIN_IN_CAPSULE_BYTES: u32 = 8192;
 
-/// How a queue pair is to be.
+/// Parameters of a queue pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Params {
-    /// Most commands in flight.
+    /// Maximum number of commands in flight.
     pub depth: u16,
-    /// Most in-capsule data of a command, in bytes; Fabrics commands always have theirs in the capsule.
+    /// Maximum in-capsule data per command, in bytes. Fabrics commands always use in-capsule data.
     pub in_capsule: u32,
     pub header_digest: bool,
     pub data_digest: bool,
@@ -54,30 +55,30 @@ impl Command {
     }
 }
 
-/// Why no more commands end.
+/// Fatal error after which no further commands complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    #[error("the controller broke the protocol: {0}")]
+    #[error("the controller violated the protocol: {0}")]
     Terminated(TermError),
     #[error("the controller sent a termination request: {0}")]
     PeerTerminated(TermError),
-    #[error("the controller does not do the digests that were asked for")]
+    #[error("the controller does not support the requested digests")]
     NoDigest,
 }
 
-/// A command that has ended.
+/// A completed command.
 #[derive(Debug)]
 pub struct Completion {
     pub tag: u64,
     pub cqe: Cqe,
 }
 
-/// Where to receive to.
+/// Destination for the next receive.
 #[derive(Debug)]
 pub enum Target<'a> {
-    /// Plain memory.
+    /// The connection's input buffer.
     Scratch(&'a mut [u8]),
-    /// Straight into a command's buffer, and what comes after it into plain memory.
+    /// A command's buffer, followed by the input buffer for any further bytes.
     Payload(addax_hugepages::BufSlice, &'a mut [u8]),
 }
 
@@ -95,7 +96,7 @@ struct Payload {
     success: bool,
 }
 
-/// One connection; see the module.
+/// State machine of one connection. See the module documentation.
 #[derive(Debug)]
 pub struct Qpair {
     link: Link,
@@ -104,7 +105,7 @@ pub struct Qpair {
     input: Input,
     output: Output,
     payload: Option<Payload>,
-    /// Bytes of the present target that lie in a command's buffer.
+    /// Number of bytes of the current receive target that are in a command's buffer.
     direct: usize,
     slots: Slots,
     fault: Option<Fault>,
@@ -144,7 +145,7 @@ impl Qpair {
         self.link.is_ready() && self.fault.is_none()
     }
 
-    /// Why no more commands end, if so.
+    /// Returns the fatal error, if there was one.
     #[must_use]
     pub fn fault(&self) -> Option<Fault> {
         self.fault
@@ -156,17 +157,18 @@ impl Qpair {
         &self.slots
     }
 
-    /// The same, to move deadlines.
+    /// Returns the command slots mutably, for extending deadlines.
     pub fn slots_mut(&mut self) -> &mut Slots {
         &mut self.slots
     }
 
-    /// What is to be sent.
+    /// Returns the pending output.
     pub fn output(&mut self) -> &mut Output {
         &mut self.output
     }
 
-    /// Takes a command that is to end by `deadline`; back when every slot is taken or the queue is not ready.
+    /// Submits a command that must complete by `deadline`. Returns the command if no slot is free or the queue is not
+    /// ready.
     pub fn submit(&mut self, command: Command, tag: u64, deadline: Nanos) -> Result<(), Command> {
         if !self.is_ready() || self.slots.free() == 0 {
             return Err(command);
@@ -193,7 +195,7 @@ impl Qpair {
         Ok(())
     }
 
-    /// Puts data of a command, and its digest, behind a header.
+    /// Appends a command's data and its digest to the output, after a PDU header.
     fn push_data(&mut self, cid: u16, offset: u32, len: u32) {
         let Some(busy) = self.slots.get(cid) else { return };
         let (offset, len) = (offset as usize, len as usize);
@@ -203,7 +205,7 @@ impl Qpair {
         }
     }
 
-    /// Where to receive to.
+    /// Returns the destination for the next receive.
     pub fn target(&mut self) -> Target<'_> {
         if self.fault.is_some() {
             // Only the end of the stream is of interest now.
@@ -222,7 +224,7 @@ impl Qpair {
         Target::Scratch(self.input.space())
     }
 
-    /// So many bytes were received into [`Self::target`].
+    /// Records that `count` bytes were received into [`Self::target`].
     pub fn received(&mut self, count: usize) {
         let direct = std::mem::take(&mut self.direct).min(count);
         if let Some(payload) = &mut self.payload {
@@ -231,7 +233,7 @@ impl Qpair {
         self.input.filled(count - direct);
     }
 
-    /// The next command that has ended; `None` when more bytes are needed or [`Self::fault`] says why there is none.
+    /// Returns the next completion, or `None` if more input is needed or there is a [`Self::fault`].
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Option<Completion> {
         while self.fault.is_none() {
@@ -288,7 +290,7 @@ impl Qpair {
         Ok(step)
     }
 
-    /// Ends a command, after what its data says about the status.
+    /// Completes a command, turning success into an error if its data was corrupt or incomplete.
     fn end(&mut self, cid: u16, mut cqe: Cqe) -> Option<Completion> {
         let busy = self.slots.end(cid)?;
         if cqe.status().is_success() {
@@ -325,7 +327,7 @@ impl Qpair {
         Ok(Step::Again)
     }
 
-    /// Takes data of a PDU out of the input.
+    /// Consumes a PDU's payload from the input.
     fn advance_payload(&mut self, mut payload: Payload) -> Step {
         let skip = (payload.skip as usize).min(self.input.unread().len());
         self.input.consume(skip);
@@ -392,7 +394,7 @@ impl Qpair {
     }
 }
 
-/// Offsets in a PDU of what an answer may have wrong.
+/// PDU offsets of the fields that can be reported as invalid.
 const FLAGS: u32 = 1;
 const CCCID: u32 = 8;
 const CQE_CID: u32 = 20;

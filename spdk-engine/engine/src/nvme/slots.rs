@@ -1,28 +1,28 @@
-//! Command slots of one queue pair, and the command identifiers that name them.
+//! Command slots of one queue pair, and their command IDs.
 //!
-//! *Invariants.* An identifier is a slot's number and, in the bits above, the slot's generation, which changes with
-//! every use. So a late or repeated answer names a command that does not exist, and is seen for the protocol error that
-//! it is instead of ending another command.
+//! *Invariants.* A command ID consists of the slot index and, in the upper bits, the slot's generation, which changes
+//! with every use. A late or duplicate response therefore refers to a nonexistent command, and is detected as a
+//! protocol error instead of completing another command.
 
 use super::data::Data;
 use crate::reactor::driver::Nanos;
 
-/// Most commands of one queue pair: enough generations must be left in 16 bits.
+/// Maximum number of slots per queue pair. It leaves enough of the 16 bits for the generation.
 pub const MAX_SLOTS: u16 = 4096;
 
-/// A command that was sent and has not ended.
+/// An outstanding command.
 #[derive(Debug)]
 pub struct Busy {
-    /// Whom it belongs to.
+    /// The submitter's tag.
     pub tag: u64,
-    /// When it must have ended; `Nanos::MAX` for never.
+    /// Deadline, or `Nanos::MAX` for none.
     pub deadline: Nanos,
     pub data: Data,
     /// Bytes of data.
     pub len: u32,
-    /// Bytes that were received, or given to the output.
+    /// Number of bytes received or queued for sending.
     pub moved: u32,
-    /// Some of its data came with a wrong digest.
+    /// Whether any of its data had a digest mismatch.
     pub corrupt: bool,
 }
 
@@ -32,7 +32,7 @@ struct Slot {
     busy: Option<Busy>,
 }
 
-/// The slots; see the module.
+/// The command slots. See the module documentation.
 #[derive(Debug)]
 pub struct Slots {
     slots: Vec<Slot>,
@@ -67,7 +67,7 @@ impl Slots {
         self.slots.len() - self.free.len()
     }
 
-    /// Takes a slot for a command and gives its identifier; the command back when there is none.
+    /// Allocates a slot and returns its command ID. Returns the command if no slot is free.
     pub fn take(&mut self, busy: Busy) -> Result<u16, Busy> {
         let Some(index) = self.free.pop() else { return Err(busy) };
         self.timed += usize::from(busy.deadline != Nanos::MAX);
@@ -82,19 +82,19 @@ impl Slots {
         (slot.busy.is_some() && slot.generation << self.index_bits | index == cid).then_some(usize::from(index))
     }
 
-    /// The command of that identifier, if it is outstanding.
+    /// Looks up an outstanding command by ID.
     #[must_use]
     pub fn get(&self, cid: u16) -> Option<&Busy> {
         self.slots[self.index(cid)?].busy.as_ref()
     }
 
-    /// As [`Self::get`], to change it.
+    /// Mutable version of [`Self::get`].
     pub fn get_mut(&mut self, cid: u16) -> Option<&mut Busy> {
         let index = self.index(cid)?;
         self.slots[index].busy.as_mut()
     }
 
-    /// Ends a command.
+    /// Frees a command's slot and returns the command.
     pub fn end(&mut self, cid: u16) -> Option<Busy> {
         let index = self.index(cid)?;
         let slot = &mut self.slots[index];
@@ -111,7 +111,7 @@ impl Slots {
         self.timed > 0
     }
 
-    /// The commands that should have ended by `now`.
+    /// Returns the commands whose deadline has passed at `now`.
     pub fn overdue(&mut self, now: Nanos) -> impl Iterator<Item = (u16, &mut Busy)> {
         let bits = self.index_bits;
         (0..).zip(&mut self.slots).filter_map(move |(index, slot)| {
@@ -119,7 +119,7 @@ impl Slots {
         })
     }
 
-    /// Whether a command should have ended by `now`.
+    /// Whether any command's deadline has passed at `now`.
     #[must_use]
     pub fn expired(&self, now: Nanos) -> bool {
         self.timed > 0 && self.slots.iter().filter_map(|s| s.busy.as_ref()).any(|b| b.deadline <= now)

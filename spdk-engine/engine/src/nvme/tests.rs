@@ -1,4 +1,5 @@
-//! Tests of the queue pair against a small controller that moves data in odd pieces, and against one that lies.
+//! Tests of the queue pair against a minimal controller that transfers data in odd-sized chunks, and against one that
+//! violates the protocol.
 
 #![allow(clippy::unwrap_used)]
 
@@ -23,7 +24,7 @@ fn pattern(seed: usize, len: usize) -> Vec<u8> {
     (0..len).map(|i| (i.wrapping_mul(31) + seed * 17 + i / 251) as u8).collect()
 }
 
-/// Two buffers, so that parts cross the seam.
+/// Splits the data into two buffers, so that transfers cross a buffer boundary.
 fn bufs(bytes: &[u8]) -> Bufs {
     let (a, b) = bytes.split_at(bytes.len() / 3);
     [a, b].into_iter().filter(|p| !p.is_empty()).map(|p| Buf::copy_of(p).into_slice()).collect()
@@ -83,14 +84,14 @@ fn give(qpair: &mut Qpair, mut bytes: &[u8], chunk: usize) -> Vec<Completion> {
     ended
 }
 
-/// A controller that keeps what is written in one array and moves data in pieces of `piece` bytes.
+/// A controller that stores data in one array and transfers it in chunks of `piece` bytes.
 struct Peer {
     link: Link,
     max_h2c: u32,
     success: bool,
     piece: u32,
     disk: Vec<u8>,
-    /// Write in progress per transfer tag: command, place, length, bytes received.
+    /// Writes in progress, by transfer tag: command ID, offset, length and bytes received.
     writes: Vec<(u16, usize, u32, u32)>,
     input: Vec<u8>,
     output: Vec<u8>,
@@ -169,7 +170,7 @@ impl Peer {
         self.send(Pdu::CapsuleResp(Cqe::new(cid, 0, status)), &[]);
     }
 
-    /// Asks for the next piece of a write.
+    /// Requests the next chunk of a write.
     fn ask(&mut self, tag: usize) {
         let (cid, _, len, got) = self.writes[tag];
         let r2tl = (len - got).min(self.piece * 3);
@@ -216,7 +217,7 @@ fn range(slba: u64, bytes: usize) -> BlockRange {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
-    /// What is written comes back, whatever the digests, sizes of pieces and cuts of the stream are.
+    /// Written data reads back correctly for all digest settings, chunk sizes and stream segmentations.
     #[test]
     fn data_survives_every_framing(
         digest in any::<bool>(),
@@ -266,7 +267,7 @@ proptest! {
         prop_assert!(qpair.slots().used() == 0 && !qpair.slots().has_deadlines() && qpair.fault().is_none());
     }
 
-    /// Identifiers of outstanding commands are unique, and those of ended ones name nothing.
+    /// The IDs of outstanding commands are unique, and those of completed commands are invalid.
     #[test]
     fn identifiers_are_never_stale(depth in 1u16..70, steps in prop::collection::vec((any::<bool>(), any::<u16>()), 1..400)) {
         let mut slots = Slots::new(depth);
@@ -293,7 +294,7 @@ proptest! {
         }
     }
 
-    /// Bytes of any kind end in a fault or in waiting for more, never in a panic.
+    /// Arbitrary input causes a fault or a wait for more bytes, never a panic.
     #[test]
     fn garbage_does_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..400), ready in any::<bool>(), kind in 0u8..10) {
         let (mut qpair, _) = if ready { opened(false) } else { (Qpair::new(params(false)), Vec::new()) };
@@ -368,7 +369,7 @@ fn a_stale_or_repeated_answer_is_a_protocol_error() {
     let answer = pdu(&link[0], Pdu::CapsuleResp(Cqe::new(cid, 0, Status::INTERNAL_ERROR)), &[]);
     let ended = give(&mut qpair, &answer, 3);
     assert_eq!((ended.len(), ended[0].tag, ended[0].cqe.status()), (1, 5, Status::INTERNAL_ERROR));
-    // The slot is used again; the old identifier must not end the new command.
+    // The slot is reused. The old ID must not complete the new command.
     read(&mut qpair, 512, 6);
     assert_ne!(sent_cid(&mut qpair, &link[0]), cid);
     expect_fault(&mut qpair, &answer, Fes::InvalidHeaderField);
@@ -384,7 +385,7 @@ fn data_out_of_place_is_a_protocol_error() {
         let bytes = pdu(&link[0], data(cid, datao, datal), &vec![1; datal as usize]);
         expect_fault(&mut qpair, &bytes, Fes::DataOutOfRange);
     }
-    // Data for a command that sends.
+    // C2HData for a write command.
     let (mut qpair, link) = opened(false);
     write(&mut qpair, 4096);
     let cid = sent_cid(&mut qpair, &link[0]);
@@ -403,7 +404,7 @@ fn a_request_for_data_that_is_not_there_is_a_protocol_error() {
     let (mut qpair, link) = opened(false);
     write(&mut qpair, 512);
     let cid = sent_cid(&mut qpair, &link[0]);
-    // It was in the capsule.
+    // The data was already sent in the capsule.
     let bytes = pdu(&link[0], Pdu::R2t(R2t { cid, ttag: 1, r2to: 0, r2tl: 512 }), &[]);
     expect_fault(&mut qpair, &bytes, Fes::DataOutOfRange);
 }

@@ -1,11 +1,11 @@
-//! Transport addresses as RPC gives them (`trtype`, `adrfam`, `traddr`, `trsvcid`).
+//! Transport addresses in RPC parameters (`trtype`, `adrfam`, `traddr`, `trsvcid`).
 
 use std::net::{IpAddr, SocketAddr};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// An address as a caller wrote it.
+/// An unvalidated transport address from an RPC request.
 #[derive(Debug, Clone, Deserialize)]
 pub struct TransportId {
     pub trtype: String,
@@ -20,7 +20,7 @@ pub struct TransportId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Address(pub SocketAddr);
 
-/// Why an address is refused.
+/// Error for an invalid transport address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     #[error("trtype {0}: TCP is allowed")]
@@ -34,16 +34,16 @@ pub enum AddressError {
 }
 
 impl TransportId {
-    /// Whether the port is left out.
+    /// Whether the port is omitted.
     #[must_use]
     pub fn lacks_port(&self) -> bool {
         self.trsvcid.as_deref().unwrap_or_default().is_empty()
     }
 
-    /// The address.
+    /// Parses the address.
     ///
     /// # Errors
-    /// Which member is wrong, and what is allowed.
+    /// Returns the invalid field and its allowed values.
     pub fn parse(&self) -> Result<Address, AddressError> {
         if !self.trtype.eq_ignore_ascii_case("tcp") {
             return Err(AddressError::Transport(self.trtype.clone()));
@@ -62,14 +62,14 @@ impl TransportId {
 }
 
 impl Address {
-    /// SPDK's JSON of it.
+    /// Formats the address in SPDK's JSON format.
     #[must_use]
     pub fn to_json(self) -> Value {
         socket_json(self.0)
     }
 }
 
-/// SPDK's JSON of a socket address.
+/// Formats a socket address in SPDK's JSON format.
 #[must_use]
 pub fn socket_json(address: SocketAddr) -> Value {
     json!({ "trtype": "TCP", "adrfam": if address.is_ipv4() { "IPv4" } else { "IPv6" },

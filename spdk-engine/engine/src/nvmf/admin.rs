@@ -1,7 +1,7 @@
-//! Commands of admin queues.
+//! Admin command handling.
 //!
-//! *Invariants.* Buffers that go to the host are zeroed before anything is put into them. Every command is answered
-//! once; only Abort of an I/O command and asynchronous event requests are answered later than at once.
+//! *Invariants.* Buffers sent to the host are zeroed before they are filled. Every command completes exactly once. Only
+//! Asynchronous Event Requests and the Abort of an I/O command complete asynchronously.
 
 use std::rc::Rc;
 
@@ -16,18 +16,18 @@ use super::{features, identify, logs, poll_group};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
-/// What a command comes to.
+/// The outcome of an admin command.
 #[derive(Debug)]
 pub enum Answer {
     Done(Completion),
     /// Success with data for the host.
     Data(Vec<u8>, Completion),
-    /// The command is answered later.
+    /// The command completes later.
     Later,
 }
 
 impl Answer {
-    /// Data and no result.
+    /// A successful outcome with data and a zero result dword.
     pub fn data(bytes: impl Into<Vec<u8>>) -> Self {
         Self::Data(bytes.into(), Completion::dw0(0))
     }

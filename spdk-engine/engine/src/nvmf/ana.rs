@@ -1,7 +1,8 @@
-//! ANA states of one listener of a subsystem, shared with the cores that serve its I/O queues, and what changes them.
+//! ANA states of one listener of a subsystem, and the operations that change them. The states are shared with the cores
+//! that serve the listener's I/O queues.
 //!
-//! *Invariants.* Every group from 1 to the subsystem's `max_namespaces` has a state. A core may serve an I/O that
-//! arrived while the state was changing by the old or by the new one.
+//! *Invariants.* Every group from 1 to the subsystem's `max_namespaces` has a state. An I/O that arrives during a state
+//! change may see either the old or the new state.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -14,25 +15,25 @@ use super::poll_group;
 use super::subsystem::{Subsystem, SubsystemError};
 use crate::reactor::Core;
 
-/// The states by group.
+/// The ANA state of each group.
 #[derive(Debug)]
 pub struct AnaStates(Box<[AtomicU8]>);
 
 impl AnaStates {
-    /// All groups in one state.
+    /// Creates `groups` groups, all in `state`.
     #[must_use]
     pub fn new(groups: u32, state: AnaState) -> Self {
         Self((0..groups).map(|_| AtomicU8::new(state.raw())).collect())
     }
 
-    /// The state of a group; optimized for one that does not exist.
+    /// Returns the state of a group, or `Optimized` if the group does not exist.
     #[must_use]
     pub fn get(&self, group: u32) -> AnaState {
         let found = group.checked_sub(1).and_then(|index| self.0.get(index as usize));
         found.map_or(AnaState::Optimized, |state| AnaState::from_raw(state.load(Ordering::Relaxed)))
     }
 
-    /// Sets one group, or all for 0; false when there is no such group.
+    /// Sets the state of one group, or of all groups if `group` is 0. Returns false if the group does not exist.
     pub fn set(&self, group: u32, state: AnaState) -> bool {
         let range = match group {
             0 => 0..self.0.len(),
@@ -64,7 +65,7 @@ pub fn state_name(state: AnaState) -> &'static str {
 }
 
 impl Subsystem {
-    /// Sets the ANA state of a group (0: of all groups) on a listener, and tells the controllers there.
+    /// Sets the ANA state of a group (0 for all groups) on a listener, and notifies that listener's controllers.
     pub fn set_ana_state(
         &self,
         core: &Core,
@@ -85,7 +86,7 @@ impl Subsystem {
         Ok(())
     }
 
-    /// Puts a namespace into an ANA group; ready when every core serves it by that.
+    /// Moves a namespace to an ANA group. Resolves when every core has applied the change.
     pub async fn set_ana_group(&self, core: &Core, nsid: u32, group: u32) -> Result<(), SubsystemError> {
         let max = self.config.max_namespaces;
         if !self.config.ana_reporting {

@@ -25,9 +25,9 @@ use crate::reactor::fair::{self, Class};
 use crate::reactor::net::Source;
 use crate::reactor::{Core, worker};
 
-/// How long after its Connect a queue may be without a proof.
+/// Time limit for a queue to authenticate after its Connect.
 pub const PROOF_NS: Nanos = 60 * NANOS_PER_S;
-/// How long a queue stays after a failure.
+/// Delay between a failed authentication and closing the connection.
 const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,24 +41,24 @@ enum State {
     Failed,
 }
 
-/// What a connection's channel means for its proof.
+/// How a connection's transport security affects its authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Passage {
-    /// A host that has a key proves itself, and nothing follows from that.
+    /// A host that has a key must authenticate, and no TLS key is generated.
     Usual,
-    /// A plain admin queue, whose proof can generate a key of TLS.
+    /// An unencrypted admin queue whose authentication can generate a TLS pre-shared key.
     MayGenerate { must: bool },
-    /// It is encrypted by such a key.
+    /// The connection is encrypted with a generated pre-shared key.
     Generated { is_admin: bool },
 }
 
 impl Passage {
-    /// Whether nothing is executed before a proof on this very queue.
+    /// Whether this queue must authenticate before it executes any command.
     pub fn needs_proof(self, keys: &HostKeys) -> bool {
         !matches!(self, Self::Generated { .. }) && keys.terms().is_some()
     }
 
-    /// Whether a proof counts only if it generates a key.
+    /// Whether the authentication must generate a TLS key to succeed.
     pub fn must_generate(self) -> bool {
         self == Self::MayGenerate { must: true }
     }
@@ -72,14 +72,14 @@ impl Passage {
     }
 }
 
-/// What stands between one connection and its queue; see the module.
+/// Authentication gate between a connection and its queue; see the module documentation.
 pub struct Gate {
     conn: Rc<Conn>,
     keys: HostKeys,
     passage: Passage,
     state: Cell<State>,
     transaction: RefCell<Option<Box<Transaction>>>,
-    /// A message is being worked on.
+    /// An authentication message is being processed.
     busy: Cell<bool>,
     /// The class of its key exchanges before the first authentication.
     class: Cell<Option<Class>>,
@@ -104,7 +104,7 @@ impl Gate {
         self.state.get() == State::Open
     }
 
-    /// Whether a command is for [`Self::answer`], not for the queue.
+    /// Whether a command must go to [`Self::answer`] instead of the queue.
     #[inline]
     pub fn stops(&self, sqe: &Sqe) -> bool {
         !self.is_open()
@@ -176,7 +176,7 @@ impl Gate {
             self.class.set(Some(class));
             return fair::run(core, class, is_continuation, job).await;
         }
-        // The job is skipped if the connection ends before its turn.
+        // The job is skipped if the connection ends before the job starts.
         let mut result = std::pin::pin!(worker::KEYS.run(job));
         for _ in (0..PROOF_NS / NANOS_PER_S).take_while(|_| self.conn.is_open()) {
             if let Some(result) = core.timeout(NANOS_PER_S, &mut result).await {
@@ -186,7 +186,7 @@ impl Gate {
         None
     }
 
-    /// The transaction that a command belongs to, whether it sends, and its data.
+    /// Validates an authentication command. Returns its transaction, whether it is a Send, and its data.
     fn admit(&self, slot: u16) -> Result<(Box<Transaction>, bool, BufSlice), Status> {
         let session = self.conn.session();
         let (transfer, is_send) = match FabricsCommand::parse(session.sqe(slot)) {

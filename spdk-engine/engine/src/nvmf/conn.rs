@@ -1,15 +1,17 @@
-//! A connection: one socket and its [`Session`], pumped on the core that has it.
+//! A connection: one socket and its [`Session`], polled by the reactor that owns it.
 //!
-//! *Flow.* one receive → each command in it to the [`Owner`] → completions → one vectored send for all that gathered in
-//! the turn of the loop. The turn is the batch: the host works on one batch of answers while this end receives the next.
+//! *Flow.* One receive → each received command goes to the [`Owner`] → completions → one vectored send for all
+//! completions of the poll iteration. Each iteration is a batch: the host processes one batch of responses while the
+//! target receives the next.
 //!
-//! *Invariants.* One turn does bounded work for a connection ([`PUMP_COMMANDS`], [`PUMP_BYTES`], one receive) and then lets the others
-//! have theirs. While a host does not take its answers nothing is received from it. [`Owner::lost`] is called at most once, from the loop. After [`Conn::close`] or
-//! [`Conn::detach`] the owner hears no more.
+//! *Invariants.* A poll iteration does bounded work per connection ([`PUMP_COMMANDS`], [`PUMP_BYTES`], one receive), so
+//! other connections are not starved. Nothing is received from a host while it is not reading its responses.
+//! [`Owner::lost`] is called at most once, from the reactor loop. The owner is not called after [`Conn::close`] or
+//! [`Conn::detach`].
 //!
-//! *When things fail.* Any socket error loses the connection. A terminated session (see [`Fault`]) waits
-//! [`TERMINATED_NS`] for the peer to close. A host that does not send the data it was asked for, or does not take its answers, loses the
-//! connection after [`STALL_S`]; after [`STALL_PRESSED_S`] if others may need its buffers.
+//! *Failures.* Any socket error ends the connection. A terminated session (see [`Fault`]) waits [`TERMINATED_NS`] for
+//! the peer to close. A host that does not send requested data, or does not read its responses, is disconnected after
+//! [`STALL_S`], or after [`STALL_PRESSED_S`] if other connections may need its buffers.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::io::ErrorKind;
@@ -22,21 +24,22 @@ use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{Core, OnReady, Polled, WatchId};
 
-/// Commands taken per turn.
+/// Maximum number of commands per poll iteration.
 const PUMP_COMMANDS: u32 = 128;
-/// Bytes of data moved by the commands of a turn: what a device has put into memory is sent while caches still have it.
+/// Maximum bytes transferred by the commands of one poll iteration, so that data read from a device is sent while it is
+/// still in the CPU caches.
 const PUMP_BYTES: u32 = 1 << 20;
 /// How long the peer may take to close after a termination request.
 pub const TERMINATED_NS: Nanos = 30_000 * NANOS_PER_MS;
-/// Seconds for which a host may keep buffers waiting.
+/// Seconds for which a stalled host may hold buffers.
 pub const STALL_S: u8 = 60;
 pub const STALL_PRESSED_S: u8 = 5;
-/// How long commands wait before they ask the pool for buffers again.
+/// Delay before commands retry a failed buffer allocation.
 const BUFFER_RETRY_NS: Nanos = NANOS_PER_MS / 10;
 
-/// Who executes the commands of a connection.
+/// The executor of a connection's commands.
 pub trait Owner {
-    /// Executes a command of the session; it is answered by [`Conn::complete`] or later.
+    /// Executes a command of the session. The owner completes it with [`Conn::complete`], immediately or later.
     fn execute(self: Rc<Self>, core: &Core, conn: &Rc<Conn>, slot: u16);
     /// The connection has ended; the owner closes it.
     fn lost(self: Rc<Self>, core: &Core, conn: &Rc<Conn>);
@@ -55,7 +58,7 @@ pub struct Conn {
     stall_armed: Cell<bool>,
     /// Seconds for which the socket has been full.
     full_s: Cell<u8>,
-    /// This end and the other.
+    /// Local and peer socket addresses.
     pub local: Option<SocketAddr>,
     pub peer: Option<SocketAddr>,
 }
@@ -77,7 +80,7 @@ enum Step {
 }
 
 impl Conn {
-    /// Takes over a socket and its session; [`Self::start`] begins to use them.
+    /// Takes ownership of a socket and its session. Processing begins with [`Self::start`].
     pub fn new(stream: Box<dyn Stream>, session: Session) -> Rc<Self> {
         let (local, peer) = (stream.local_addr().ok(), stream.peer_addr().ok());
         Rc::new(Self {
@@ -96,7 +99,7 @@ impl Conn {
         })
     }
 
-    /// Watches the socket for `owner` and handles what is there already.
+    /// Starts watching the socket for `owner`, and processes any data that has already arrived.
     pub fn start(self: &Rc<Self>, core: &Core, owner: Rc<dyn Owner>) {
         self.set_owner(owner);
         let raw = self.stream.borrow().as_ref().map(|s| s.raw());
@@ -113,7 +116,7 @@ impl Conn {
         session.received(1);
     }
 
-    /// Receives nothing for a while.
+    /// Stops receiving for `delay`.
     pub fn pause(self: &Rc<Self>, core: &Core, delay: Nanos) {
         if self.watch.get().is_none() {
             return;
@@ -134,7 +137,7 @@ impl Conn {
         *self.owner.borrow_mut() = Some(owner);
     }
 
-    /// The session. Not to be held across calls into the connection.
+    /// Borrows the session. Do not hold the borrow across calls into the connection.
     pub fn session(&self) -> RefMut<'_, Session> {
         self.session.borrow_mut()
     }
@@ -144,7 +147,7 @@ impl Conn {
         self.stream.borrow().is_some()
     }
 
-    /// Closes the socket. Commands that execute are still completed into the void.
+    /// Closes the socket. In-flight commands still finish, but their completions are dropped.
     pub fn close(&self, core: &Core) {
         self.unwatch(core);
         drop(self.stream.borrow_mut().take());
@@ -152,20 +155,21 @@ impl Conn {
         drop(self.owner.borrow_mut().take());
     }
 
-    /// Reads no more. Commands that execute are still answered, as far as the socket takes the answers at once.
+    /// Stops reading. Responses to in-flight commands are still sent, as long as the socket does not block.
     pub fn drain(&self, core: &Core) {
         self.unwatch(core);
         self.session.borrow_mut().drain();
         drop(self.owner.borrow_mut().take());
     }
 
-    /// Sends what the socket takes at once, then closes it.
+    /// Sends as much as the socket accepts without blocking, then closes it.
     pub fn flush_and_close(&self, core: &Core) {
         let _ = self.send();
         self.close(core);
     }
 
-    /// Takes socket and session out, to move them to another core; `None` when the connection is closed already.
+    /// Removes the socket and the session so that they can move to another core. Returns `None` if the connection is
+    /// already closed.
     pub fn detach(&self, core: &Core) -> Option<(Box<dyn Stream>, Session)> {
         self.unwatch(core);
         drop(self.owner.borrow_mut().take());
@@ -180,20 +184,21 @@ impl Conn {
         }
     }
 
-    /// Answers a command; the answer is sent later in the turn, with others.
+    /// Completes a command. The response is batched with others and sent later in the poll iteration.
     pub fn complete(self: &Rc<Self>, core: &Core, slot: u16, completion: impl Into<Completion>) {
         self.session.borrow_mut().complete(slot, completion.into());
         self.queue_flush(core);
     }
 
-    /// Sends at the end of this turn what is waiting.
+    /// Schedules pending output to be sent at the end of this poll iteration.
     pub fn queue_flush(self: &Rc<Self>, core: &Core) {
         if !self.writing.get() && !self.flush_queued.replace(true) {
             core.queue_flush(Rc::clone(self) as Rc<dyn OnReady>);
         }
     }
 
-    /// Handles at once all that has arrived, whatever it takes. One that was lost or closed, now or before, has nothing.
+    /// Processes all received data immediately, ignoring the per-iteration limits. Stops if the connection is lost or
+    /// closed.
     pub fn pump_all(self: &Rc<Self>, core: &Core) {
         while self.owner.borrow().is_some() && self.pump(core) == Polled::Worked {}
     }
@@ -202,7 +207,7 @@ impl Conn {
         self.owner.borrow().clone()
     }
 
-    /// Ends the connection as if the peer had; from the loop.
+    /// Ends the connection as if the peer had closed it. Call only from the reactor loop.
     pub fn lost(self: &Rc<Self>, core: &Core) {
         let owner = self.owner.borrow_mut().take();
         if let Some(owner) = owner {
@@ -210,7 +215,7 @@ impl Conn {
         }
     }
 
-    /// Takes what was received, or receives once and takes that.
+    /// Processes buffered input. If there is none, receives once and processes that.
     fn pump(self: &Rc<Self>, core: &Core) -> Polled {
         let (mut commands, mut bytes) = (0, 0);
         let mut received = false;
@@ -229,7 +234,8 @@ impl Conn {
                 Step::Dry => match self.receive() {
                     Ok(Polled::Worked) => received = true,
                     Ok(other) => {
-                        // What was parsed may wait for a buffer, or have been answered, without a command to execute.
+                        // Parsing can leave a command waiting for a buffer, or queue a response, without yielding a
+                        // command to execute.
                         self.after_pump(core);
                         return other;
                     }
@@ -292,7 +298,7 @@ impl Conn {
         }
     }
 
-    /// Looks once a second, for as long as the host keeps something waiting.
+    /// Arms a timer that checks for a stall once per second while the connection waits for the host.
     #[inline(never)]
     fn look_for_stall(self: &Rc<Self>, core: &Core) {
         if !self.stall_armed.replace(true) {
@@ -319,7 +325,8 @@ impl Conn {
     fn retry_buffers(self: &Rc<Self>, core: &Core) {
         self.retry_armed.set(false);
         self.session.borrow_mut().retry_buffers();
-        // A turn takes only so much, and the socket may have nothing to say any more: the rest is for the next turns.
+        // Work per iteration is bounded and the socket may not become readable again, so the remainder needs an
+        // explicit poll.
         if self.pump(core) == Polled::Worked
             && let Some(watch) = self.watch.get()
         {
@@ -359,7 +366,7 @@ impl Conn {
         }
     }
 
-    /// Sends until all is sent or the socket is full; false when the connection is lost.
+    /// Sends until the output is empty or the socket is full. Returns false if the connection is lost.
     fn send(&self) -> bool {
         let mut stream = self.stream.borrow_mut();
         let Some(stream) = stream.as_mut() else { return true };

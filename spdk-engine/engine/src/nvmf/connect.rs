@@ -39,16 +39,16 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::{Source, Stream};
 use crate::reactor::socket::Socket;
 
-/// How long a Connect waits for what older connections of the host still execute.
+/// Time limit for a Connect to wait for in-flight commands on the host's older connections.
 const SETTLE_NS: Nanos = 8_000 * NANOS_PER_MS;
-/// How host names of engines begin.
+/// The prefix of the host NQNs of engines.
 const ENGINE_HOST_PREFIX: &str = "nqn.2026-11.io.addax:engine:";
 /// The prefix of the subsystem NQNs of volumes.
 const VOLUME_PREFIX: &str = "nqn.2026-11.io.addax:volume:";
-/// After what time a queue number that is in use is looked at again.
+/// Delay before checking again whether a queue ID is still in use.
 const DUPLICATE_RETRY_NS: Nanos = NANOS_PER_MS;
 
-/// Owner of a connection without a controller.
+/// Owner of a connection that does not belong to a controller yet.
 pub struct Greeter {
     target: Weak<Target>,
     listen: Address,
@@ -340,13 +340,13 @@ impl Greeter {
         Ok(())
     }
 
-    /// The subsystem that the host asks for, if it may have it.
+    /// Checks that the host may connect to the requested subsystem.
     fn admit(&self, target: &Target, request: &Request) -> Result<Admitted, Completion> {
         let (subnqn, is_admin) = (request.subnqn.as_str(), request.command.qid == 0);
         let missing =
             if hides_existence(subnqn) { Status::CONNECT_INVALID_HOST.into() } else { invalid(ConnectError::SUBNQN) };
         let subsystem = target.subsystem(subnqn).filter(|s| !s.is_deleting()).ok_or(missing)?;
-        // The discovery subsystem answers on every listener of the target.
+        // The discovery subsystem is reachable on every listener of the target.
         let listens = subsystem.is_discovery() || subsystem.listener(self.listen).is_some();
         let passage = self.channel.borrow().passage(&request.host, &subsystem, self.listen, is_admin);
         let passage =
@@ -399,7 +399,7 @@ impl Owner for Greeter {
     }
 }
 
-/// A Connect.
+/// A parsed Connect command.
 #[derive(Debug, Clone)]
 struct Request {
     command: Connect,
@@ -430,7 +430,7 @@ impl Request {
     }
 }
 
-/// The name a host gives itself: any text, even none, as SPDK takes it. Only an allow-list asks for more.
+/// Parses the host NQN field. Like SPDK, accepts any text, even an empty one. Only an allow list restricts it further.
 fn host_name(field: &[u8]) -> Option<Rc<str>> {
     let end = field.iter().position(|b| *b == 0).filter(|end| *end <= nvme_wire::nqn::MAX_LEN)?;
     std::str::from_utf8(&field[..end]).ok().map(Into::into)
@@ -443,7 +443,7 @@ pub(super) fn hides_existence(subnqn: &str) -> bool {
     subnqn.starts_with(VOLUME_PREFIX)
 }
 
-/// A Connect that may go on.
+/// A Connect that has passed the access checks.
 struct Admitted {
     subsystem: Rc<Subsystem>,
     keys: HostKeys,
@@ -490,11 +490,11 @@ fn check_sqsize(request: &Request, depth: u16) -> Result<(), Completion> {
     if sqsize == 0 || sqsize >= depth { Err(invalid(ConnectError::SQSIZE)) } else { Ok(()) }
 }
 
-/// Waits until everything has completed that older connections of the same host to the subsystem had brought in.
+/// Waits for the completion of all commands received on the same host's older connections to the subsystem.
 async fn settle_older(core: &Core, subsystem: &Subsystem, host: &str, hostid: [u8; 16]) -> Result<(), Completion> {
     if host.starts_with(ENGINE_HOST_PREFIX) {
-        // An engine has one session per replica (rule 13): what its older ones still have on the way, in the network too,
-        // must not arrive after a write of the new one.
+        // An engine has one session per replica (rule 13). Writes from its older sessions, including those still in the
+        // network, must not arrive after a write from the new session.
         let ended = subsystem.end_controllers(core, SETTLE_NS, |c| c.host() == host).await;
         return ended.map_err(|_| Status::CONNECT_CONTROLLER_BUSY.into());
     }

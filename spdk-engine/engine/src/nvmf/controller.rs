@@ -1,12 +1,13 @@
-//! Controllers, each created by a host's Connect to the admin queue and, if the host has a key, its authentication. Control core only.
+//! NVMe controllers. A controller is created by a host's Connect to the admin queue, after authentication if the host
+//! has a key. Control core only.
 //!
-//! *States.* connected → enabled (CC.EN) ⇄ disabled → ended. A controller ends when its admin connection does, when its
-//! keep alive timer expires, or when the target wants it to.
+//! *States.* connected → enabled (CC.EN) ⇄ disabled → ended. A controller ends when its admin connection closes, when
+//! its keep alive timer expires, or when the target ends it.
 //!
 //! *Invariants.* A controller is gone (see [`Controller::is_gone`]) only after all its I/O queues are closed and their
-//! I/O has completed; until then it keeps its number. An ending controller takes no new queues.
+//! I/O has completed. Until then it keeps its controller ID. An ending controller accepts no new queues.
 //!
-//! *When things fail.* I/O queues that do not drain within [`RESET_NS`] after a reset or shutdown set CSTS.CFS.
+//! *Failures.* If the I/O queues do not drain within [`RESET_NS`] after a reset or shutdown, CSTS.CFS is set.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -40,13 +41,13 @@ use crate::reactor::wait::Waiters;
 
 /// How long I/O may take to drain after a reset or shutdown before the controller reports itself failed.
 pub const RESET_NS: Nanos = 12_500 * NANOS_PER_MS;
-/// Keep alive timeout of a discovery controller whose host asks for none.
+/// Keep alive timeout of a discovery controller whose host requests none.
 const DISCOVERY_KEEP_ALIVE_MS: u32 = 120_000;
 
-/// What a Connect to an admin queue says.
+/// Parameters of the Connect to an admin queue.
 #[derive(Debug, Clone)]
 pub struct Association {
-    /// The host's name for itself.
+    /// The host NQN, as reported by the host.
     pub host: Rc<str>,
     pub hostid: [u8; 16],
     pub cntlid: u16,
@@ -165,7 +166,7 @@ impl Controller {
         self.association.is_authenticated
     }
 
-    /// The listener that the admin queue came by.
+    /// The listener that accepted the admin queue.
     pub fn listen(&self) -> Address {
         self.association.listen
     }
@@ -189,17 +190,17 @@ impl Controller {
         self.cc.get().enable
     }
 
-    /// Whether it has ended or is about to.
+    /// Whether the controller has ended or is ending.
     pub fn is_ending(&self) -> bool {
         self.ending.get()
     }
 
-    /// Whether it has ended with all its I/O.
+    /// Whether the controller has ended and all its I/O has completed.
     pub fn is_gone(&self) -> bool {
         self.gone.get()
     }
 
-    /// Its connections that count against the limits.
+    /// Number of the controller's connections that count against the connection limits.
     pub fn seats(&self) -> usize {
         usize::from(self.seat.borrow().is_some()) + self.queues.borrow().len()
     }
@@ -216,22 +217,22 @@ impl Controller {
         self.queues.borrow().contains_key(&qid)
     }
 
-    /// Whether any of these queues is still here.
+    /// Whether any of these queues still belongs to the controller.
     pub fn has_any(&self, keys: &[QueueKey]) -> bool {
         self.queues.borrow().values().any(|q| keys.contains(&q.key))
     }
 
-    /// All I/O queues by number.
+    /// All I/O queues, by queue ID.
     pub fn queues(&self) -> Vec<(u16, QueueRef)> {
         self.queues.borrow().iter().map(|(qid, q)| (*qid, *q)).collect()
     }
 
-    /// An I/O queue was sent to its data core.
+    /// Records that an I/O queue was sent to its data core.
     pub fn queue_sent(&self, qid: u16, queue: QueueRef) {
         self.queues.borrow_mut().insert(qid, queue);
     }
 
-    /// An I/O queue has ended and drained.
+    /// Records that an I/O queue has ended and drained.
     pub fn queue_gone(&self, qid: u16, key: QueueKey) {
         let mut queues = self.queues.borrow_mut();
         if queues.get(&qid).is_some_and(|q| q.key == key) {
@@ -246,7 +247,7 @@ impl Controller {
         }
     }
 
-    /// Asks for the end of the I/O queues that `which` picks, and says which those are.
+    /// Starts closing the I/O queues that match `which`, and returns their keys.
     pub fn close_queues(&self, core: &Core, which: impl Fn(&QueueRef) -> bool) -> Vec<QueueKey> {
         let picked: Vec<QueueRef> = self.queues.borrow().values().filter(|q| which(q)).copied().collect();
         for queue in &picked {
@@ -256,7 +257,7 @@ impl Controller {
         picked.into_iter().map(|q| q.key).collect()
     }
 
-    // The end.
+    // Teardown.
 
     /// Ends the controller: closes its connections and waits, in the background, for its I/O.
     pub fn end(self: &Rc<Self>, core: &Core, why: &str) {
@@ -298,7 +299,7 @@ impl Controller {
         self.arm_keep_alive(core);
     }
 
-    /// The host has sent a Keep Alive.
+    /// Records a Keep Alive from the host.
     pub fn kept_alive(&self, core: &Core) {
         self.last_keep_alive.set(core.now());
     }
@@ -326,14 +327,14 @@ impl Controller {
 
     // Events.
 
-    /// Reports an event to the host, at once or with its next request.
+    /// Reports an event to the host, immediately or with its next Asynchronous Event Request.
     pub fn raise(&self, core: &Core, event: AsyncEvent) {
         if let Some((slot, completion)) = self.events.raise(event) {
             self.conn.complete(core, slot, completion);
         }
     }
 
-    /// A namespace was added, removed or changed.
+    /// Reports that a namespace was added, removed or changed.
     pub fn namespace_changed(&self, core: &Core, nsid: u32) {
         self.events.note_changed(nsid);
         self.raise(core, AsyncEvent::NamespaceAttribute);

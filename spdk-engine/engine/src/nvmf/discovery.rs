@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::address::Address;
 use super::controller::Controller;
 
-/// What a listener must have in common with the one that a host asks by, to be shown.
+/// The attribute that a listener must share with the host's discovery listener to appear in the log page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Filter {
@@ -30,12 +30,13 @@ impl Filter {
     }
 }
 
-/// Nothing is said where no TLS is needed. SPDK says "not required", which makes libnvme 1.3 ask for TLS, and fail without a key.
+/// Leaves TREQ unspecified if TLS is not needed. SPDK reports "not required", which makes libnvme 1.3 request TLS and
+/// fail without a key.
 fn with_security(entry: DiscoveryEntry, needs_tls: bool) -> DiscoveryEntry {
     if needs_tls { entry.secured() } else { DiscoveryEntry { treq: 0, ..entry } }
 }
 
-/// The page for the host of `controller`; `extended` with admin labels.
+/// Builds the log page for the host of `controller`. If `extended` is set, it includes admin labels.
 pub fn log_page(controller: &Controller, extended: bool) -> Vec<u8> {
     let target = &controller.target;
     let mut entries = Vec::new();

@@ -13,10 +13,10 @@ use nvme_wire::{Sqe, Status};
 
 /// Entries of the page (ELPE is one less).
 const ENTRIES: usize = 128;
-/// In place of where in the command the fault is.
+/// Parameter Error Location value for an error that is not specific to a field of the command.
 const NO_PARAMETER: u16 = 0xFFFF;
 
-/// The page; newest first.
+/// The error log, newest entry first.
 #[derive(Debug, Clone, Default)]
 pub struct ErrorLog {
     entries: Arc<Mutex<VecDeque<ErrorEntry>>>,
@@ -29,7 +29,7 @@ impl ErrorLog {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A command of the queue `sqid` has failed; what its host is told.
+    /// Records a failed command of queue `sqid`, and returns the status to report to the host.
     pub fn note(&self, sqid: u16, sqe: &Sqe, status: Status) -> Status {
         let status = if self.delays_retries.load(Relaxed) && !status.dnr() { status.with_crd(1) } else { status };
         let has_lba = [io::READ, io::WRITE, io::COMPARE, io::VERIFY, io::WRITE_ZEROES, io::COPY].contains(&sqe.opcode);
@@ -50,12 +50,12 @@ impl ErrorLog {
         status
     }
 
-    /// Failures so far.
+    /// Total number of failed commands.
     pub fn count(&self) -> u64 {
         self.entries().front().map_or(0, |newest| newest.error_count)
     }
 
-    /// The whole page.
+    /// Encodes the whole log page.
     pub fn page(&self) -> Vec<u8> {
         let mut page: Vec<u8> = self.entries().iter().flat_map(ErrorEntry::encode).collect();
         page.resize(ENTRIES * ErrorEntry::SIZE, 0);

@@ -1,7 +1,8 @@
-//! Asynchronous events of one controller: requests that wait, events that wait, and which kinds are reported.
+//! Asynchronous events of one controller: outstanding requests, pending events, and the enabled event types.
 //!
-//! *Invariants.* At most [`REQUESTS_MAX`] requests wait. A kind of event that was reported is not reported again until
-//! its log page was read (without Retain). Events that find no request wait for the next one, one per kind.
+//! *Invariants.* At most [`REQUESTS_MAX`] requests are outstanding. A reported event type is masked until its log page
+//! is read without Retain. An event that finds no request waits for the next one. At most one event of each type is
+//! pending.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -11,7 +12,7 @@ use nvme_wire::{Sqe, Status};
 
 use super::session::Completion;
 
-/// Requests that may wait (AERL is one less).
+/// Maximum number of outstanding requests (AERL is one less).
 pub const REQUESTS_MAX: usize = 4;
 
 /// The events; see the module.
@@ -54,7 +55,7 @@ impl Events {
         self.config.set(config);
     }
 
-    /// Takes an event; gives the request to complete with it, if one waits.
+    /// Raises an event. Returns the slot and completion of an outstanding request, if there is one.
     pub fn raise(&self, event: AsyncEvent) -> Option<(u16, Completion)> {
         let enabled = event.config().is_none_or(|bit| self.config.get().contains(bit));
         if !enabled || self.masked.borrow().contains(&event) || self.waiting.borrow().contains(&event) {
@@ -69,7 +70,7 @@ impl Events {
         Some((slot, Completion::dw0(event.dw0())))
     }
 
-    /// Takes a request; gives its completion when an event waits or too many requests do.
+    /// Accepts a request. Returns its completion if an event is pending or too many requests are outstanding.
     pub fn request(&self, slot: u16, sqe: &Sqe) -> Option<Completion> {
         if self.requests.borrow().len() >= REQUESTS_MAX {
             return Some(Status::AER_LIMIT_EXCEEDED.into());
@@ -83,14 +84,14 @@ impl Events {
         None
     }
 
-    /// Aborts a request; gives its slot.
+    /// Aborts a request and returns its slot.
     pub fn abort(&self, cid: u16) -> Option<u16> {
         let mut requests = self.requests.borrow_mut();
         let index = requests.iter().position(|(_, c)| *c == cid)?;
         Some(requests.remove(index).0)
     }
 
-    /// The log page of these events was read: they may be reported again.
+    /// Unmasks the events that belong to `log_page`, after the host has read that page.
     pub fn page_read(&self, log_page: u8) {
         self.masked.borrow_mut().retain(|e| e.log_page() != log_page);
     }
@@ -100,7 +101,7 @@ impl Events {
         self.changed_namespaces.borrow_mut().insert(nsid);
     }
 
-    /// The changed namespaces, which are forgotten by this.
+    /// Returns and clears the list of changed namespaces.
     pub fn take_changed(&self) -> Vec<u32> {
         std::mem::take(&mut *self.changed_namespaces.borrow_mut()).into_iter().collect()
     }

@@ -1,6 +1,6 @@
-//! Get and Set Features of one controller.
+//! Get Features and Set Features of one controller.
 //!
-//! *Invariants.* A refused Set changes nothing, but for the keep alive and persistence rules of SPDK.
+//! *Invariants.* A rejected Set changes nothing, except where SPDK's keep alive and persistence rules require it.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -27,7 +27,7 @@ pub struct Features {
     lbafee: Cell<bool>,
 }
 
-/// DULBE of error recovery: errors for deallocated blocks, which are not reported.
+/// DULBE bit of the Error Recovery feature. Errors for deallocated blocks are not supported.
 const DULBE: u32 = 1 << 16;
 /// Interrupt vector configuration with coalescing disabled.
 const VECTOR_NO_COALESCING: u32 = 1 << 16;
@@ -117,7 +117,7 @@ pub fn set(
     }
     match set.fid {
         fid::RESERVATION_MASK => return set_mask(controller, sqe.nsid.get(), set.cdw11),
-        // Reservation Register changes it.
+        // Only Reservation Register can change this feature.
         fid::RESERVATION_PERSISTENCE => return Err(Status::FEATURE_NOT_CHANGEABLE),
         _ => check_nsid(controller, sqe.nsid.get())?,
     }

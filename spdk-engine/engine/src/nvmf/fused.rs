@@ -1,11 +1,12 @@
-//! Compare and Write, fused (NVM 1.0, 2.1.3), on every device.
+//! Fused Compare and Write (NVM 1.0, 2.1.3), supported on every device.
 //!
-//! *Flow.* The range is taken on every data core ([`range_lock`]), compared, written if it is equal, and given back.
+//! *Flow.* Lock the LBA range on every data core ([`holds`]), compare, write if the data matches, and unlock.
 //!
-//! *Invariants.* No other command of the namespace changes the range between the two. Cores are asked in one order, so that no two pairs
-//! wait for each other. Both commands count as executing until the range is given back.
+//! *Invariants.* No other command on the namespace changes the range between the compare and the write. Cores are
+//! locked in a fixed order, so two pairs cannot deadlock. Both commands count as executing until the range is unlocked.
 //!
-//! *When things fail.* Whatever keeps the write from beginning is the Compare's answer, and the Write's is Failed Fused.
+//! *Failures.* If an error prevents the write from starting, the Compare completes with that error and the Write with
+//! Failed Fused.
 
 use std::rc::Rc;
 
@@ -46,7 +47,7 @@ struct Pair {
     compare: Steps,
     write: Steps,
     nsid: u32,
-    /// As the Write has it, with its FUA.
+    /// The Write's range, including its FUA flag.
     range: BlockRange,
     old: BufSlice,
     new: BufSlice,
@@ -72,7 +73,7 @@ impl Pair {
         Ok(Self { compare, write, nsid: first.nsid.get(), range, old, new })
     }
 
-    /// The status of the Write, if it came to that.
+    /// Returns the status of the Write, or the Compare's error if the Write never started.
     async fn run(self) -> Result<Status, Status> {
         let Steps { core, queue, slot, .. } = &self.compare;
         let blocks = self.range.slba..self.range.slba + u64::from(self.range.blocks);
@@ -87,7 +88,7 @@ impl Pair {
             self.compare_and_write().await
         };
         let outcome = holding.await;
-        // Each core gets this before it can hear of the slot's next command.
+        // Messages are ordered, so each core releases the lock before the slot's next command can request one.
         cores.into_iter().for_each(|to| core.post(to, move |core| range_lock::release(core, holder)));
         outcome
     }

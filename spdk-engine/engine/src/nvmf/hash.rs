@@ -1,12 +1,12 @@
-//! Hash Blocks, the vendor-specific command by which a mirror's engine compares replicas (see `nvme_wire::hash`).
+//! Hash Blocks, the vendor-specific command that a mirror's engine uses to compare replicas (see `nvme_wire::hash`).
 //!
-//! *Who may ask.* Any host of a namespace, but not of one that is a mirror itself: what its guest may ask for costs all
-//! replicas. Reading costs the same, so nothing is lost by a host that asks without need.
+//! *Access.* Any host of a namespace may send it, unless the namespace is itself a mirror, where a guest's request
+//! would load all replicas. Hashing costs the same as reading, so it gives a host no new way to cause load.
 //!
-//! *Invariants.* The range is at most [`HASH_BYTES_MAX`], so that no command keeps its queue's slot for long; a core hashes
-//! in small pieces between its other work (`crate::bdev::hash`).
+//! *Invariants.* The range is at most [`HASH_BYTES_MAX`], so no command occupies its queue slot for long. A core hashes
+//! in small chunks, interleaved with its other work (`crate::bdev::hash`).
 //!
-//! *When things fail.* A range or field that does not fit is refused with the status that NVMe has for it.
+//! *Failures.* An invalid range or field is rejected with the corresponding NVMe status.
 
 use std::rc::Rc;
 
@@ -18,10 +18,10 @@ use super::poll_group::{IoQueue, OpenNamespace};
 use crate::bdev::{Bdev, Io, IoOp, IoSink};
 use crate::reactor::Core;
 
-/// Most bytes of the range of one command.
+/// Maximum size of one command's range, in bytes.
 pub const HASH_BYTES_MAX: u32 = 1 << 20;
 
-/// Whether a namespace of this device takes the command.
+/// Whether a namespace backed by this device supports the command.
 pub fn takes_hashes(bdev: &dyn Bdev) -> bool {
     !bdev.has_other_paths()
 }

@@ -1,4 +1,4 @@
-//! Identify.
+//! The Identify command.
 
 use nvme_wire::Status;
 use nvme_wire::admin::{Identify, NSID_ALL, cns, csi};
@@ -17,12 +17,12 @@ use super::sequences::{COPY_BLOCKS_MAX, COPY_RANGES_MAX};
 use super::subsystem::Namespace;
 use crate::bdev::IoTypes;
 
-/// Firmware revision, that of the SPDK release whose interface this is.
+/// Firmware revision: the version of the SPDK release whose interface the target implements.
 pub const FIRMWARE: &str = "26.09";
-/// Namespaces from here on are not valid as the start of a list.
+/// The lowest NSID that is invalid as the start of a namespace list.
 const NSID_LIST_END: u32 = 0xFFFF_FFFE;
 
-/// Answers an Identify; `room` is the host's buffer in bytes.
+/// Executes an Identify command. `room` is the size of the host's buffer in bytes.
 pub fn answer(controller: &Controller, nsid: u32, identify: &Identify, room: usize) -> Result<Answer, Status> {
     if room < IDENTIFY_SIZE {
         return Err(Status::INVALID_FIELD);
@@ -60,7 +60,7 @@ fn discovery_controller(controller: &Controller) -> Result<Answer, Status> {
     Ok(Answer::data(data.encode()))
 }
 
-/// Optional commands that every namespace takes.
+/// The optional commands that every namespace supports.
 pub fn optional_commands(controller: &Controller) -> u16 {
     let everything = IoTypes { unmap: true, ..IoTypes::READ_WRITE };
     let common = controller
@@ -90,7 +90,8 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
         max_namespaces: config.max_namespaces,
         ana: config.ana_reporting,
         oncs: optional_commands(controller),
-        // Whatever the namespaces of now have: a host asks once, and would never flush one that is added later.
+        // Always reported, regardless of the current namespaces: a host reads this once, and would never flush a
+        // namespace that is added later.
         write_cache: true,
         crdt: controller.target.retry_delays(),
         ..IoController::default()

@@ -1,7 +1,7 @@
-//! NVM commands of I/O queues, turned into device I/O.
+//! Translates the NVM commands of I/O queues into device I/O.
 //!
-//! *Invariants.* A command is answered exactly once. Ranges and lengths are checked before the device sees them; a read
-//! shorter than its transfer is filled up with zeroes, so that no other command's data can leak.
+//! *Invariants.* Every command completes exactly once. Ranges and lengths are checked before they reach the device. A
+//! read that is shorter than its transfer is padded with zeroes, so no other command's data can leak.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -243,7 +243,7 @@ impl IoSink for HoleReport {
     }
 }
 
-/// One Dataset Management command: its ranges run at once, the first error is its answer.
+/// One Dataset Management command. Its ranges run concurrently, and it completes with the first error.
 struct UnmapRun {
     queue: Rc<IoQueue>,
     slot: u16,

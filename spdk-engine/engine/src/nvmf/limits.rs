@@ -21,18 +21,19 @@ pub const AUTHENTICATING_MAX: usize = 1024;
 pub const DISCOVERY_MAX: usize = 256;
 /// Burst of discovery commands, in seconds of their rate.
 const BURST_S: Nanos = 2;
-/// Longest pause of a discovery controller. Without it, a flood would leave a debt that blocks its address long afterwards.
+/// Maximum pause of a discovery controller. Without it, a flood would keep its source address blocked long after it
+/// ends.
 const PAUSE_NS_MAX: Nanos = NANOS_PER_S;
 /// Unauthorized connections within a second above which a listener accepts in batches.
 const STORM: u32 = 50;
 
-/// The limits; 0 is none.
+/// Connection limits. 0 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConnectionLimits {
-    /// Admin and I/O queues of one host in one subsystem.
+    /// Maximum number of admin and I/O queues of one host in one subsystem.
     pub connections_per_host: u32,
-    /// Those of all hosts and subsystems at one address.
+    /// Maximum number of queues on one listen address, across all hosts and subsystems.
     pub connections_per_listener: u32,
     /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched accepts.
     pub strangers_per_sec: u32,
@@ -65,24 +66,24 @@ impl Default for Pools {
     }
 }
 
-/// The connections of a listener that were let in.
+/// Counts the connection permits of a listener.
 #[derive(Debug, Default)]
 pub struct Seats(Rc<()>);
 
-/// One of them, for as long as this is kept.
+/// A connection permit, released on drop.
 #[derive(Debug)]
 pub struct Seat {
     _of: Rc<()>,
 }
 
 impl Seats {
-    /// One more, unless there are `most`.
+    /// Issues a permit, unless `most` are already in use.
     pub fn take(&self, most: u32) -> Option<Seat> {
         has_room(Rc::strong_count(&self.0) - 1, most).then(|| Seat { _of: Rc::clone(&self.0) })
     }
 }
 
-/// Whether there may be one more than `count`.
+/// Whether `count` is below the limit. A limit of 0 means unlimited.
 pub fn has_room(count: usize, most: u32) -> bool {
     most == 0 || count < most as usize
 }

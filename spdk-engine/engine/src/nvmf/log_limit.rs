@@ -1,6 +1,7 @@
-//! A bound on log lines that a host can cause.
+//! Rate limit for log lines that a host can trigger.
 //!
-//! *Invariants.* At most [`LINES`] lines per [`WINDOW_NS`]; the first line after that says how many were left out.
+//! *Invariants.* At most [`LINES`] lines are written per [`WINDOW_NS`]. The next line that is written reports how many
+//! were suppressed.
 
 use std::cell::Cell;
 
@@ -11,7 +12,7 @@ pub const LINES: u32 = 20;
 /// Length of a window.
 pub const WINDOW_NS: Nanos = 10_000 * NANOS_PER_MS;
 
-/// The bound; see the module.
+/// The log rate limiter; see the module documentation.
 #[derive(Debug, Default)]
 pub struct LogLimit {
     window_end: Cell<Nanos>,
@@ -20,7 +21,7 @@ pub struct LogLimit {
 }
 
 impl LogLimit {
-    /// Whether a line may be written now, and if so how many were left out before it.
+    /// If a line may be written now, returns the number of lines suppressed before it.
     pub fn allow(&self, now: Nanos) -> Option<u64> {
         if now >= self.window_end.get() {
             self.window_end.set(now + WINDOW_NS);

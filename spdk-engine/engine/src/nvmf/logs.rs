@@ -1,7 +1,6 @@
-//! Get Log Page.
+//! The Get Log Page command.
 //!
-//! *Invariants.* Reading a page without Retain lets its events be reported again. The changed-namespaces page is
-//! emptied by every read.
+//! *Invariants.* Reading a page without Retain unmasks its events. Every read clears the changed-namespaces page.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +14,7 @@ use super::admin::Answer;
 use super::controller::Controller;
 use super::{discovery, features, identify};
 
-/// Answers a Get Log Page; `room` is the host's buffer in bytes.
+/// Executes a Get Log Page command. `room` is the size of the host's buffer in bytes.
 pub fn answer(controller: &Controller, nsid: u32, page: &GetLogPage, room: usize) -> Result<Answer, Status> {
     if page.bytes > room as u64 || page.index_offset || !page.offset.is_multiple_of(4) {
         return Err(Status::INVALID_FIELD);
@@ -73,7 +72,7 @@ fn supported(controller: &Controller) -> Vec<u8> {
     supported_log_pages(ids.into_iter().chain(ana)).to_vec()
 }
 
-/// What the devices of all namespaces have counted.
+/// Builds the health log from the I/O statistics of all namespaces.
 fn health(controller: &Controller) -> HealthLog {
     const DATA_UNIT_BYTES: u64 = 512 * 1000;
     let mut log =

@@ -1,27 +1,30 @@
-//! NVMe over Fabrics target, TCP transport, as SPDK's: what its initiator and the Linux kernel's use.
+//! NVMe over Fabrics target with the TCP transport. It is compatible with SPDK's target, and implements the features
+//! that the SPDK and Linux kernel initiators use.
 //!
-//! | Module | Job | Core |
+//! | Module | Purpose | Core |
 //! |---|---|---|
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
-//! | [`connect`], `secure`, [`limits`] | connections up to their Connect and authentication; TLS; how many | control |
+//! | [`connect`], `secure`, [`limits`] | connections until their Connect and authentication; TLS; connection limits | control |
 //! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
 //! | [`poll_group`], [`io`], `sequences`, `fused`, `holds` | I/O queues | data |
-//! | [`session`] | the PDU state machine, without I/O | both |
+//! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
-//! | [`reservation`] | who holds a namespace | both |
+//! | [`reservation`] | namespace reservations | both |
 //! | [`conn`] | a socket and its session | both |
-//! | [`queues`], [`ana`], [`errors`], [`log_limit`] | what both sides share | both |
+//! | [`queues`], [`ana`], [`errors`], [`log_limit`] | state shared by control and data cores | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
 //!
-//! *Flow.* A connection is accepted on the control core and stays there up to its Connect and authentication. An admin
-//! queue stays; an I/O queue moves, socket and session together, to the data core where the subsystem's devices are at home, or to the next
-//! one in turn. From then on the two sides talk by messages only.
+//! *Flow.* A connection is accepted on the control core and stays there until its Connect and authentication are
+//! complete. An admin queue remains there. An I/O queue moves, with its socket and session, to the home core of the
+//! subsystem's devices, or else to the next data core in round-robin order. From then on, the cores communicate only by
+//! messages.
 //!
-//! *Invariants.* Hosts that are not on a subsystem's list are refused (deny by default). Taking a host, a listener, a
-//! namespace or a subsystem away is answered only after all I/O under it has completed on every core: what a caller was
-//! told is gone can write no more. Every wait has a deadline, every queue a bound.
+//! *Invariants.* Hosts that are not on a subsystem's allow list are denied by default. The removal of a host, listener,
+//! namespace or subsystem returns only after all its I/O has completed on every core, so no write can land afterwards.
+//! Every wait has a timeout, and every queue is bounded.
 //!
-//! *When things fail.* Wrong PDUs end their connection, wrong commands are answered; neither reaches a device.
+//! *Failures.* An invalid PDU ends its connection, and an invalid command completes with an error. Neither reaches a
+//! device.
 
 pub mod address;
 pub mod admin;

@@ -6,12 +6,13 @@ use serde_json::{Value, json};
 use super::session::Limits;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 
-/// Most I/O queues of a controller.
+/// Maximum number of I/O queues per controller.
 pub const IO_QUEUES_MAX: u16 = 127;
 /// In-capsule data of admin and Fabrics commands, in bytes.
 const IN_CAPSULE_CONTROL_BYTES: u32 = 8192;
 
-/// The options. Those that concern another transport or SPDK's memory are kept and shown, and have no effect here.
+/// Transport options. Options that apply to other transports or to SPDK's memory pools are stored and reported, but
+/// have no effect.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
 pub struct TransportOptions {
@@ -34,7 +35,7 @@ pub struct TransportOptions {
     pub acceptor_poll_rate: u32,
     /// Keep alive granularity in units of 100 ms.
     pub kas: u16,
-    /// Shortest keep alive timeout in ms.
+    /// Minimum keep alive timeout in ms.
     pub min_kato: u32,
 }
 
@@ -65,7 +66,7 @@ impl Default for TransportOptions {
 }
 
 impl TransportOptions {
-    /// Whether the target can work with them; `max_buffer_bytes` is the longest I/O buffer.
+    /// Whether the options are valid. `max_buffer_bytes` is the size of the largest I/O buffer.
     #[must_use]
     pub fn is_valid(&self, max_buffer_bytes: usize) -> bool {
         let size = self.max_io_size;
@@ -78,10 +79,10 @@ impl TransportOptions {
             && self.sock_priority <= 16
     }
 
-    /// What a session may do.
+    /// The limits of a session.
     #[must_use]
     pub fn limits(&self) -> Limits {
-        // A session waits for the whole capsule before it takes the data, and has room for no larger one.
+        // A session buffers the whole capsule before it takes the data, and a larger capsule would not fit.
         let in_capsule = self.in_capsule_data_size.min(self.max_io_size).min(IN_CAPSULE_CONTROL_BYTES);
         Limits {
             depth: self.max_queue_depth.max(self.max_aq_depth),
@@ -98,7 +99,7 @@ impl TransportOptions {
         self.max_io_qpairs_per_ctrlr.min(IO_QUEUES_MAX)
     }
 
-    /// The keep alive timeout that a host's wish becomes, in ms; 0 stays 0.
+    /// The effective keep alive timeout for the value that a host requests, in ms. 0 stays 0.
     #[must_use]
     pub fn keep_alive_ms(&self, wish_ms: u32) -> u32 {
         if wish_ms == 0 {
@@ -129,7 +130,7 @@ impl TransportOptions {
             "min_kato": self.min_kato })
     }
 
-    /// The parameters that make this transport again.
+    /// The RPC parameters that recreate this transport.
     #[must_use]
     pub fn config(&self) -> Value {
         let mut params = self.to_json();

@@ -1,15 +1,14 @@
 //! The I/O queues of one data core, and the namespaces they use.
 //!
-//! *What it is.* [`PollGroup`] is core-local. A queue comes from the control core by [`adopt`] and lives here until its
-//! connection is lost or [`close`] asks for its end. Namespaces are opened once per subsystem and core, for as long as
-//! the core has a queue of that subsystem.
+//! [`PollGroup`] is core-local. A queue arrives from the control core through [`adopt`], and stays until its connection
+//! is lost or [`close`] is called. Namespaces are opened once per subsystem and core, and stay open while the core has
+//! a queue of that subsystem.
 //!
-//! *Invariants.* No state of the control core is touched: both sides talk by messages. A queue is reported gone
-//! ([`super::queues::gone`]) only after its socket is closed *and* every I/O it had started has completed; a namespace
-//! is reported removed only after every I/O on it has completed on this core.
+//! *Invariants.* Control core state is never accessed directly; the cores communicate by messages. A queue is reported
+//! gone ([`super::queues::gone`]) only after its socket is closed *and* all its I/O has completed. A namespace is
+//! reported removed only after all its I/O on this core has completed.
 //!
-//! *When things fail.* A namespace that cannot be opened here is absent here and its commands fail; the error is
-//! logged.
+//! *Failures.* If a namespace cannot be opened on this core, the error is logged and its commands fail on this core.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -38,12 +37,13 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::wait::Waiters;
 
-/// How long a queue that the target closes may take to answer what executes before its socket is closed anyway.
+/// Grace period for in-flight commands to complete when the target closes a queue. The socket is closed afterwards in
+/// any case.
 const DRAIN_GRACE_NS: Nanos = 100 * NANOS_PER_MS;
-/// How often an Abort looks whether the data of its command has come.
+/// Interval at which an Abort checks whether its command's data has arrived.
 const ABORT_POLL_NS: Nanos = NANOS_PER_MS;
 
-/// A namespace as the control core tells it to the data cores.
+/// The description of a namespace that the control core sends to the data cores.
 #[derive(Debug, Clone)]
 pub struct NamespaceUse {
     pub nsid: u32,
@@ -52,7 +52,7 @@ pub struct NamespaceUse {
     pub reservations: Option<Arc<Reservations>>,
 }
 
-/// An I/O queue on its way to its data core: an authorized connection whose session holds the response that tells the host so.
+/// An I/O queue in transit to its data core: an authorized connection whose session holds the unsent success response.
 #[derive(Debug)]
 pub struct Adoption {
     pub key: QueueKey,
@@ -68,7 +68,7 @@ pub struct Adoption {
     pub errors: ErrorLog,
 }
 
-/// What `nvmf_get_stats` tells of one group.
+/// Statistics of one poll group, as reported by `nvmf_get_stats`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GroupStats {
     pub io_qpairs: u64,
@@ -98,7 +98,7 @@ pub struct OpenNamespace {
     pub ana_group: Cell<u32>,
     pub(super) sequences: Turns,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
-    /// Some range of it is held ([`range_lock`]).
+    /// Whether any range of the namespace is locked ([`holds`]).
     pub is_held: Cell<bool>,
     running: Cell<u32>,
     idle: Waiters,
@@ -129,7 +129,7 @@ impl OpenNamespace {
 }
 
 impl NamespaceTable {
-    /// The namespace of that number.
+    /// Looks up a namespace by NSID.
     pub fn get(&self, nsid: u32) -> Option<Rc<OpenNamespace>> {
         self.namespaces.borrow().get(&nsid).cloned()
     }
@@ -175,7 +175,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
     conn.start(core, queue);
 }
 
-/// Ends a queue; the control core hears when it is gone.
+/// Closes a queue. The control core is notified when the queue has drained.
 pub fn close(core: &Core, key: QueueKey) {
     let queue = group(core).queues.borrow().get(&key).cloned();
     if let Some(queue) = queue {
@@ -199,26 +199,26 @@ pub fn set_ana_group(core: &Core, subsystem: u64, nsid: u32, group: u32) {
     }
 }
 
-/// Says what commands for a namespace are checked against on this core from now on.
+/// Sets the reservation state that this core checks a namespace's commands against.
 pub fn set_reservations(core: &Core, subsystem: u64, nsid: u32, state: Option<Arc<Reservations>>) {
     if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
         namespace.reservations.replace(state);
     }
 }
 
-/// Says whether writes to a namespace have to look for holds.
+/// Sets whether writes to a namespace must check for range locks.
 pub fn set_held(core: &Core, subsystem: u64, nsid: u32, is_held: bool) {
     if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
         namespace.is_held.set(is_held);
     }
 }
 
-/// The queues of a subsystem on this core, closed ones with I/O too.
+/// The queues of a subsystem on this core, including closed queues that still have I/O in flight.
 pub fn queues_of(core: &Core, subsystem: u64) -> Vec<Rc<IoQueue>> {
     group(core).queues.borrow().values().filter(|queue| queue.table.subsystem == subsystem).cloned().collect()
 }
 
-/// Takes a namespace away; ready when all its I/O on this core has completed.
+/// Removes a namespace. Resolves when all its I/O on this core has completed.
 pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<Output = ()> + use<> {
     let table = group(core).tables.borrow().get(&subsystem).cloned();
     let namespace = table.and_then(|t| t.namespaces.borrow_mut().remove(&nsid));
@@ -232,7 +232,8 @@ pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<O
     }
 }
 
-/// Aborts a command. True when it was stopped and has been answered within `limit`: it has no effect from then on.
+/// Aborts a command. Returns true if the command was stopped and completed within `limit`; it then has no further
+/// effect.
 pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
     let Some(queue) = group(&core).queues.borrow().get(&key).cloned() else { return false };
     let found = queue.conn.session().abort(cid);
@@ -249,13 +250,13 @@ pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
         while queue.conn.session().is_condemned(cid) {
             core.sleep(ABORT_POLL_NS).await;
         }
-        // Its answer leaves at the end of this turn, before that of the Abort.
+        // Yield, so that the command's response is sent at the end of this poll iteration, before the Abort's response.
         core.sleep(0).await;
     };
     stopped && core.timeout(limit, answered).await.is_some()
 }
 
-/// Executes all that has arrived on a queue; ready when all of it has completed.
+/// Executes all commands received on a queue. Resolves when they have completed.
 pub fn settle(core: &Core, key: QueueKey) -> impl Future<Output = ()> + use<> {
     let queue = group(core).queues.borrow().get(&key).cloned();
     let wait = queue.and_then(|queue| queue.settle(core));
@@ -298,7 +299,8 @@ impl PollGroup {
     }
 }
 
-/// Commands that were executing when [`settle`] was called, by slot, and whom to tell when they have ended.
+/// The slots of the commands that were executing when [`settle`] was called, and the waiter to notify when they have
+/// completed.
 struct Settling {
     slots: Vec<u16>,
     done: oneshot::Sender<()>,
@@ -324,7 +326,7 @@ pub struct IoQueue {
 }
 
 impl IoQueue {
-    /// Books a command as executing on `namespace`; [`Self::finish`] must follow.
+    /// Records that a command is executing on `namespace`. The caller must call [`Self::finish`] later.
     pub fn begin(&self, slot: u16, namespace: &Rc<OpenNamespace>) {
         let mut started = self.started.borrow_mut();
         let index = usize::from(slot);
@@ -349,7 +351,7 @@ impl IoQueue {
         core.spawn(async move { queue.finish(&there, slot, work.await.err().unwrap_or(Status::SUCCESS)) });
     }
 
-    /// A command booked by [`Self::begin`] has ended.
+    /// Completes a command that was recorded by [`Self::begin`].
     pub fn finish(self: &Rc<Self>, core: &Core, slot: u16, completion: impl Into<Completion>) {
         let completion @ Completion { status, .. } = completion.into();
         let namespace = self.started.borrow_mut().get_mut(usize::from(slot)).and_then(Option::take);
@@ -373,8 +375,8 @@ impl IoQueue {
     #[cold]
     fn failed(&self, core: &Core, slot: u16, status: IoStatus) -> IoStatus {
         if status.is(Status::INTERNAL_PATH_ERROR) {
-            // This engine is no longer the volume's. A host would use up its retries on answers; a connection that
-            // ends makes it keep the command and look for the volume again.
+            // This engine no longer owns the volume. Error responses would exhaust the host's retries. Closing the
+            // connection makes the host keep the command and reconnect to the volume.
             self.closing.set(true);
             self.conn.close(core);
             self.hurry(core);
@@ -382,7 +384,7 @@ impl IoQueue {
         self.errors.note(self.qid, self.conn.session().sqe(slot), status)
     }
 
-    /// Answers a command that never began.
+    /// Completes a command that never started.
     #[cold]
     pub fn refuse(&self, core: &Core, slot: u16, mut status: IoStatus) {
         if !status.is_success() {
@@ -392,12 +394,12 @@ impl IoQueue {
         self.count_completion();
         self.conn.complete(core, slot, status);
         if let Some(second) = second {
-            // Another path may serve both.
+            // Another path may be able to execute both commands.
             self.refuse(core, second, if status.is_path_error() { status } else { Status::ABORTED_FAILED_FUSED });
         }
     }
 
-    /// Answers the second half, if any, of a command that does not reach the queue.
+    /// Fails the second half, if any, of a fused command that does not reach the queue.
     #[cold]
     pub fn fail_second(&self, core: &Core, slot: u16) {
         let second = self.conn.session().take_second(slot);
@@ -416,7 +418,8 @@ impl IoQueue {
         self.when_ended(|_| true)
     }
 
-    /// Resolves when the commands have ended that execute now and that `which` picks; none if there are none.
+    /// Returns a receiver that resolves when the currently executing commands that match `which` have completed, or
+    /// `None` if there are none.
     pub fn when_ended(&self, which: impl Fn(&Sqe) -> bool) -> Option<oneshot::Receiver<()>> {
         let (started, session) = (self.started.borrow(), self.conn.session());
         let executing = started.iter().enumerate().filter(|(_, n)| n.is_some()).map(|(index, _)| index as u16);
@@ -431,13 +434,14 @@ impl IoQueue {
         Some(wait)
     }
 
-    /// Somebody waits for the queue's commands, with a deadline that knows nothing of rate limits and holds. What these keep back is
-    /// not executed: hosts send a command again after a path error, and it waits its turn then.
+    /// Fails the commands that a rate limit or a range lock is delaying, because the caller's timeout does not allow
+    /// for such delays. They fail with a path error, so the host resends them and they queue up again.
     fn hurry(&self, core: &Core) {
         self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
     }
 
-    /// Ends one command where that is possible, or all that have not begun; whether there were any.
+    /// Withdraws the command in `slot` if possible, or all commands that have not started. Returns whether any were
+    /// withdrawn.
     fn withdraw(&self, core: &Core, slot: Option<u16>, status: Status) -> bool {
         let parked = range_lock::unpark(core, self.key, slot);
         parked.iter().for_each(|slot| self.refuse(core, *slot, status));
@@ -459,8 +463,8 @@ impl IoQueue {
         }
     }
 
-    /// Lets what executes end and be answered, for a moment, then closes the socket. Without this, a host would see
-    /// every drop as a PDU cut in the middle; hosts take that worse than an orderly end.
+    /// Gives in-flight commands a short grace period to complete, then closes the socket. Otherwise every disconnect
+    /// could cut a PDU in the middle, which hosts handle worse than a clean close.
     fn drain(self: &Rc<Self>, core: &Core) {
         self.hurry(core);
         if self.closing.replace(true) {

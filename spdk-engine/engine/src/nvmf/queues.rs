@@ -1,4 +1,4 @@
-//! Names of I/O queues across cores, and the way their end is told to the control core.
+//! Identifiers of I/O queues across cores, and the notification to the control core when a queue ends.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -8,11 +8,11 @@ use super::controller::Controller;
 use super::limits::Seat;
 use crate::reactor::{CONTROL, Core, CoreId};
 
-/// Names an I/O queue; never used twice.
+/// Identifies an I/O queue. Keys are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueueKey(pub u64);
 
-/// An I/O queue as its controller knows it.
+/// A controller's reference to an I/O queue.
 #[derive(Debug, Clone, Copy)]
 pub struct QueueRef {
     pub key: QueueKey,
@@ -25,17 +25,17 @@ pub struct QueueRef {
 #[derive(Default)]
 struct Owners(RefCell<HashMap<QueueKey, (Weak<Controller>, u16, Seat)>>);
 
-/// Control core: a queue of `controller` was sent to a data core.
+/// Control core: records that a queue of `controller` was sent to a data core.
 pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16, seat: Seat) {
     core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid, seat));
 }
 
-/// Control core: whose a queue is.
+/// Control core: returns the controller that owns a queue.
 pub fn controller(core: &Core, key: QueueKey) -> Option<Rc<Controller>> {
     core.local(Owners::default).0.borrow().get(&key)?.0.upgrade()
 }
 
-/// Data core: a queue has ended and drained.
+/// Data core: reports that a queue has ended and drained.
 pub fn gone(core: &Core, key: QueueKey) {
     core.post(CONTROL, move |core| {
         let owner = core.local(Owners::default).0.borrow_mut().remove(&key);

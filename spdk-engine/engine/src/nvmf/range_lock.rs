@@ -1,10 +1,12 @@
-//! Ranges of namespaces that nobody but their holder writes, on one data core. A fused command takes its range on every core.
+//! LBA range locks on one data core. Only the holder may write to a locked range. A fused command locks its range on
+//! every core.
 //!
-//! *Invariants.* Held ranges do not overlap. [`take`] is ready when every write of this core that may touch the range has completed;
-//! later ones are parked, have not begun, and are looked at anew at [`release`]. Whoever is parked comes before the next holder. A hold
-//! does not depend on queues: one that arrives later finds it. Without holds, a command pays for one look at its namespace.
+//! *Invariants.* Locked ranges do not overlap. [`take`] resolves when every write on this core that may touch the range
+//! has completed. Later writes are parked before they start, and are checked again by [`release`]. Parked commands run
+//! before the next holder. Locks are independent of queues, so they also apply to queues that connect later. Without
+//! locks, a command only checks one flag of its namespace.
 //!
-//! *When things fail.* Taking has a deadline. Parked commands are bounded by the depths of their queues.
+//! *Failures.* Locking has a timeout. The number of parked commands is bounded by the queue depths.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -20,10 +22,10 @@ use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::wait::Waiters;
 
-/// How long a range is waited for on one core.
+/// Timeout for locking a range on one core.
 const TAKE_NS: Nanos = 10 * NANOS_PER_S;
 
-/// Blocks of a namespace.
+/// A block range of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Span {
     pub subsystem: u64,
@@ -32,7 +34,8 @@ pub struct Span {
 }
 
 impl Span {
-    /// What a command may write without a hold of its own; for a list of ranges, everything.
+    /// The blocks that a command may write without taking a lock itself. A command with a range list covers the whole
+    /// namespace.
     fn written_by(subsystem: u64, sqe: &Sqe) -> Option<Self> {
         let blocks = match IoCommand::parse(sqe).ok().filter(|_| sqe.fuse() == Fuse::Normal)? {
             IoCommand::Write(range) | IoCommand::WriteZeroes { range, .. } => range.slba..range.end()?,
@@ -49,7 +52,7 @@ impl Span {
     }
 }
 
-/// Names a hold: the queue and slot of its command.
+/// Identifies a lock by the queue and slot of its command.
 pub type Holder = (QueueKey, u16);
 
 struct Parked {
@@ -71,12 +74,12 @@ impl Holds {
     }
 }
 
-/// Whether any range of a namespace is held on this core.
+/// Whether any range of a namespace is locked on this core.
 pub fn has_any(core: &Core, subsystem: u64, nsid: u32) -> bool {
     core.local(Holds::default).covers(&Span { subsystem, nsid, blocks: 0..u64::MAX })
 }
 
-/// Takes a range on this core; false when that took too long. [`release`] must follow either way.
+/// Locks a range on this core. Returns false on timeout. The caller must call [`release`] in either case.
 pub async fn take(core: Core, holder: Holder, span: Span) -> bool {
     let holds = core.local(Holds::default);
     let is_free = || !holds.covers(&span) && !holds.parked.borrow().iter().any(|parked| parked.span.overlaps(&span));
@@ -92,7 +95,7 @@ pub async fn take(core: Core, holder: Holder, span: Span) -> bool {
     core.timeout(TAKE_NS, taking).await.is_some()
 }
 
-/// Gives a range back, if it was taken.
+/// Unlocks the holder's range, if it is locked.
 pub fn release(core: &Core, holder: Holder) {
     let holds = core.local(Holds::default);
     let Some((_, span)) = holds.held.borrow_mut().extract_if(.., |(by, _)| *by == holder).next() else { return };
@@ -104,7 +107,7 @@ pub fn release(core: &Core, holder: Holder) {
     holds.changed.wake();
 }
 
-/// Parks the command in `slot` if it may write what is held.
+/// Parks the command in `slot` if it may write to a locked range.
 #[cold]
 pub fn parks(core: &Core, queue: &Rc<IoQueue>, slot: u16) -> bool {
     let holds = core.local(Holds::default);
@@ -114,7 +117,7 @@ pub fn parks(core: &Core, queue: &Rc<IoQueue>, slot: u16) -> bool {
     true
 }
 
-/// Takes out the parked commands of a queue, or the one in `slot`; the caller answers them.
+/// Removes the parked commands of a queue, or only the one in `slot`. The caller must complete them.
 pub fn unpark(core: &Core, queue: QueueKey, slot: Option<u16>) -> Vec<u16> {
     let holds = core.local(Holds::default);
     let meant = |parked: &mut Parked| parked.queue.key == queue && slot.is_none_or(|slot| slot == parked.slot);

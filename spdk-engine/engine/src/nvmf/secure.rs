@@ -1,14 +1,17 @@
-//! TLS at the target. Every port serves both kinds of connections, and tells them by their first byte; what a connection may do is
-//! decided at its Connect.
+//! TLS at the target. Every port accepts both plain and TLS connections, and distinguishes them by their first byte.
+//! Access is checked at the Connect.
 //!
-//! *Invariants.* A handshake proves one host to one subsystem, by the key that its entry has at the time of the Connect, and is good for
-//! nothing else. A plain connection is for hosts without such a key, at listeners without `secure_channel`. Queues that are connected
-//! stay when keys change. Handshakes are within the bounds of connections without a controller.
+//! *Invariants.* A handshake authenticates one host to one subsystem only, and its key must still be the host's key at
+//! the time of the Connect. Plain connections are allowed only for hosts without such a key, on listeners without
+//! `secure_channel`. Connected queues stay connected when keys change. Handshakes count against the limits for
+//! connections without a controller.
 //!
-//! A host that has only a key of DH-HMAC-CHAP can generate keys of TLS by its proof on a plain admin queue, which it then leaves. For that
-//! alone it gets one at a listener with `secure_channel`. A handshake by a generated key stands for the proof.
+//! A host that has only a DH-HMAC-CHAP key can generate TLS keys by authenticating on a plain admin queue, which it
+//! then disconnects. A listener with `secure_channel` allows a plain admin queue for this purpose only. A handshake
+//! with a generated key replaces DH-HMAC-CHAP authentication.
 //!
-//! *When things fail.* A host that is not on a subsystem's list is denied access, so that it learns what a refused Connect would tell it.
+//! *Failures.* The handshake of a host that is not on a subsystem's allow list fails with access denied, which is the
+//! same information that a rejected Connect would give it.
 
 use std::io;
 use std::rc::Weak;
@@ -26,7 +29,7 @@ use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
 use crate::reactor::tls;
 
-/// What a connection has proven.
+/// The identity that a connection has authenticated with TLS, if any.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Channel {
     #[default]
@@ -42,11 +45,12 @@ pub enum Channel {
 pub struct Opened {
     pub stream: Box<dyn Stream>,
     pub channel: Channel,
-    /// Of that PDU, if it has been received.
+    /// The first byte of that PDU, if it has already been received.
     pub first_byte: Option<u8>,
 }
 
-/// Waits for the first byte, and shakes hands if that is what it begins. `None` when the peer leaves without a word.
+/// Waits for the first byte, and performs the TLS handshake if that byte starts one. Returns `None` if the peer closes
+/// without sending anything.
 pub async fn open(socket: Socket, target: &Weak<Target>) -> io::Result<Option<Opened>> {
     let (mut first, mut channel) = ([0], Channel::Plain);
     if socket.receive(&mut first).await.is_err() {
@@ -64,7 +68,8 @@ pub async fn open(socket: Socket, target: &Weak<Target>) -> io::Result<Option<Op
     Ok(Some(Opened { stream, channel, first_byte: None }))
 }
 
-/// The keys of the first identity that has any, and what they would prove; `None` to deny access.
+/// Returns the keys of the first identity that has any, and the channel that they would authenticate. Returns `None` to
+/// deny access.
 fn choose(target: &Target, identities: &[Vec<u8>]) -> Option<(Vec<Key>, Channel)> {
     let mut is_denied = false;
     for identity in identities {
@@ -85,7 +90,8 @@ fn choose(target: &Target, identities: &[Vec<u8>]) -> Option<(Vec<Key>, Channel)
 }
 
 impl Channel {
-    /// How `host` may connect a queue to `subsystem` over this channel, which came by `listen`; `None` if not at all.
+    /// Determines how `host` may connect a queue to `subsystem` over this channel, accepted on `listen`. Returns `None`
+    /// if it may not.
     #[must_use]
     pub fn passage(&self, host: &str, subsystem: &Subsystem, listen: Address, is_admin: bool) -> Option<Passage> {
         let keys = subsystem.keys_of(host).unwrap_or_default();

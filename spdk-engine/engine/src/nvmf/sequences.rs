@@ -1,9 +1,10 @@
-//! Commands that are made of reads and writes, and so work on every device: Compare, Verify, Copy (NVM 1.0, 3.2).
+//! Commands that are emulated with reads and writes, and therefore work on every device: Compare, Verify and Copy (NVM
+//! 1.0, 3.2).
 //!
-//! *Invariants.* All ranges are checked before the first I/O. A command holds one buffer of at most a transfer, and counts as executing
-//! until its last I/O has ended; it begins no other once its connection is closed.
+//! *Invariants.* All ranges are checked before the first I/O. A command holds one buffer of at most one transfer, and
+//! counts as executing until its last I/O has completed. It starts no further I/O once its connection is closed.
 //!
-//! *When things fail.* The first error is the answer; a Copy may have written a part by then.
+//! *Failures.* The command completes with the first error. A Copy may have written part of its data by then.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,21 +22,22 @@ use crate::bdev::{Bufs, CommandId, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 use crate::reactor::wait::Waiters;
 
-/// Source ranges of one Copy, and blocks of all of them together.
+/// Maximum number of source ranges of one Copy, and of their total blocks.
 pub const COPY_RANGES_MAX: u8 = 128;
 pub const COPY_BLOCKS_MAX: u16 = u16::MAX;
 
-/// Of one namespace on one core: their buffers are not the pool's.
+/// Maximum number of concurrent sequences per namespace and core. Their buffers are allocated outside the pool, so they
+/// need their own limit.
 const RUNNING_MAX: u32 = 32;
 
-/// The sequences that run, and those that wait for them.
+/// Limits the number of concurrent sequences.
 #[derive(Default)]
 pub struct Turns {
     running: Cell<u32>,
     ended: Waiters,
 }
 
-/// A command that executes by I/Os which it awaits.
+/// The context of a command that executes as a series of awaited I/Os.
 pub struct Steps {
     pub core: Core,
     pub queue: Rc<IoQueue>,
@@ -43,7 +45,7 @@ pub struct Steps {
     pub slot: u16,
 }
 
-/// Hears of the end of one of them.
+/// Receives the completion of one such I/O.
 struct Step {
     command: CommandId,
     done: Cell<Option<oneshot::Sender<IoStatus>>>,
@@ -62,7 +64,7 @@ impl IoSink for Step {
 }
 
 impl Steps {
-    /// One I/O, unless the connection is closed.
+    /// Performs one I/O, unless the connection is closed.
     pub async fn io(&self, op: IoOp, (lba, blocks): (u64, u64), bufs: Bufs) -> Result<(), Status> {
         if !self.queue.conn.is_open() {
             return Err(Status::ABORTED_SQ_DELETION);
@@ -81,7 +83,7 @@ pub struct Sequence {
     pub then: Then,
 }
 
-/// What becomes of what was read.
+/// The action to apply to the data that was read.
 pub enum Then {
     Nothing,
     Compare(BufSlice),
@@ -101,7 +103,8 @@ impl Sequence {
             return Err(Status::COMMAND_SIZE_LIMIT_EXCEEDED);
         }
         ranges.iter().chain([&to]).try_for_each(|range| check_range(range, num_blocks))?;
-        // A host sends a command again after a lost connection: it would copy what the first attempt has overwritten.
+        // Overlapping ranges are rejected: a host resends a command after a lost connection, and the retry would copy
+        // data that the first attempt overwrote.
         if ranges.iter().any(|from| Some(from.slba) < to.end() && Some(to.slba) < from.end()) {
             return Err(Status::INVALID_FIELD);
         }

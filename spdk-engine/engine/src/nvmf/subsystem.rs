@@ -1,13 +1,16 @@
-//! Subsystems: namespaces, hosts, listeners, and the controllers that hosts have made. Control core only.
+//! Subsystems, with their namespaces, hosts, listeners and controllers. Control core only.
 //!
-//! *Invariants.* A host that is not on the list has no controller, unless any host is allowed. A namespace or a host is
-//! reported removed only after all I/O under it has completed on every core. What is being removed takes no new users.
+//! *Invariants.* A host that is not on the allow list has no controller, unless any host is allowed. A namespace or
+//! host is reported removed only after all its I/O has completed on every core. An object that is being removed accepts
+//! no new users.
 //!
-//! *Other paths.* A host that sees the namespace of a volume go takes the volume for deleted and fails what waits for it.
-//! So when a device goes away that others may serve too ([`crate::bdev::Bdev::has_other_paths`]), nobody sees a subsystem
-//! without it: controllers end first, and Connects are refused until there is a namespace again.
+//! *Other paths.* A host that sees a volume's namespace disappear treats the volume as deleted and fails its pending
+//! I/O. So when a device that other targets may also serve ([`crate::bdev::Bdev::has_other_paths`]) is removed, no host
+//! may see the subsystem without it: the controllers end first, and Connects are rejected until a namespace is added
+//! again.
 //!
-//! *When things fail.* Waits for draining have a deadline; past it the caller is told, and the removal goes on by itself.
+//! *Failures.* Draining has a timeout. When it expires, the caller gets an error and the removal continues in the
+//! background.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,14 +35,14 @@ use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::wait::Waiters;
 
-/// Who claims the devices of namespaces.
+/// The claim name for the devices of namespaces.
 pub const CLAIM: &str = "NVMe-oF Target";
-/// How long a removal waits for I/O to drain before it answers with an error.
+/// Time that a removal waits for I/O to drain before it returns an error.
 pub const DRAIN_NS: Nanos = 30_000 * NANOS_PER_MS;
-/// Listeners of one subsystem.
+/// Maximum number of listeners per subsystem.
 pub const LISTENERS_MAX: usize = 16;
 
-/// What a subsystem is made with.
+/// The parameters that a subsystem is created with.
 #[derive(Debug, Clone)]
 pub struct SubsystemConfig {
     pub nqn: Nqn,
@@ -61,14 +64,14 @@ pub struct Host {
     pub keys: HostKeys,
 }
 
-/// A way to reach the subsystem.
+/// An address on which the subsystem is reachable.
 #[derive(Debug, Clone)]
 pub struct SubsystemListener {
     pub address: Address,
     /// Port number in the discovery log page.
     pub port: u16,
     pub ana: Arc<AnaStates>,
-    /// Only for connections with TLS.
+    /// Whether connections must use TLS.
     pub is_secure: bool,
 }
 
@@ -85,7 +88,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// The device's description now.
+    /// The device's current properties.
     #[must_use]
     pub fn info(&self) -> BdevInfo {
         self.desc.entry().bdev.info()
@@ -107,10 +110,10 @@ impl Namespace {
     }
 }
 
-/// What `nvmf_subsystem_add_ns` asks for.
+/// The parameters of `nvmf_subsystem_add_ns`.
 #[derive(Debug, Clone, Default)]
 pub struct NamespaceParams {
-    /// 0 for the first free number.
+    /// The NSID, or 0 for the first free one.
     pub nsid: u32,
     pub bdev_name: String,
     pub nguid: Option<[u8; 16]>,
@@ -120,7 +123,7 @@ pub struct NamespaceParams {
     pub reservations: Keeping,
 }
 
-/// Why a change of a subsystem was refused.
+/// The reason that a change to a subsystem failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubsystemError {
     #[error("subsystem {0} is being deleted")]
@@ -149,7 +152,7 @@ pub enum SubsystemError {
     ListenersFull,
     #[error("the discovery subsystem has no {0}")]
     Discovery(&'static str),
-    #[error("I/O was not drained within {0} ms; it goes on by itself")]
+    #[error("I/O was not drained within {0} ms; draining continues in the background")]
     DrainTimeout(u64),
     #[error(transparent)]
     Bdev(#[from] BdevError),
@@ -159,7 +162,7 @@ pub enum SubsystemError {
 
 /// A subsystem; see the module.
 pub struct Subsystem {
-    /// Names it in messages to data cores; never used twice.
+    /// Identifies the subsystem in messages to data cores. IDs are never reused.
     pub id: u64,
     pub config: SubsystemConfig,
     pub allow_any_host: Cell<bool>,
@@ -169,9 +172,9 @@ pub struct Subsystem {
     controllers: RefCell<BTreeMap<u16, Rc<Controller>>>,
     next_cntlid: Cell<u16>,
     deleting: Cell<bool>,
-    /// Its device went away, and may be served elsewhere.
+    /// Its device was removed, and may be served by another target.
     moved_away: Cell<bool>,
-    /// A controller or one of its queues has ended.
+    /// Woken when a controller or one of its queues ends.
     pub changed: Waiters,
 }
 
@@ -201,7 +204,7 @@ impl Subsystem {
         })
     }
 
-    /// Its name.
+    /// The subsystem NQN.
     #[must_use]
     pub fn nqn(&self) -> &Nqn {
         &self.config.nqn
@@ -219,13 +222,13 @@ impl Subsystem {
         self.deleting.get()
     }
 
-    /// Whether its device went away and hosts are to look for another path.
+    /// Whether its device was removed and hosts should try another path.
     #[must_use]
     pub fn has_moved_away(&self) -> bool {
         self.moved_away.get()
     }
 
-    /// Refuses new users from now on; false when somebody else deletes it already.
+    /// Rejects new users from now on. Returns false if a deletion is already in progress.
     pub fn begin_delete(&self) -> bool {
         !self.deleting.replace(true)
     }
@@ -238,13 +241,13 @@ impl Subsystem {
         self.allow_any_host.get() || self.hosts.borrow().iter().any(|h| h.nqn.as_str() == host)
     }
 
-    /// The keys of a host of the list.
+    /// The keys of a host on the allow list.
     #[must_use]
     pub fn keys_of(&self, host: &str) -> Option<HostKeys> {
         self.hosts.borrow().iter().find(|h| h.nqn.as_str() == host).map(|h| h.keys.clone())
     }
 
-    /// The key of TLS of a host of the list, if it has one.
+    /// The TLS pre-shared key of a host on the allow list, if it has one.
     #[must_use]
     pub fn psk_of(&self, host: &str) -> Option<Psk> {
         self.keys_of(host)?.psk()
@@ -256,7 +259,7 @@ impl Subsystem {
         self.hosts.borrow().iter().rev().cloned().collect()
     }
 
-    /// Puts a host on the list.
+    /// Adds a host to the allow list.
     pub fn add_host(&self, nqn: Nqn) -> Result<(), SubsystemError> {
         let mut hosts = self.hosts.borrow_mut();
         if hosts.iter().any(|h| h.nqn == nqn) {
@@ -266,7 +269,7 @@ impl Subsystem {
         Ok(())
     }
 
-    /// Takes a host off the list and ends its controllers. Ready when all I/O of its queues has completed.
+    /// Removes a host from the allow list and ends its controllers. Resolves when all I/O of its queues has completed.
     pub async fn remove_host(&self, core: &Core, nqn: &Nqn, limit: Nanos) -> Result<(), SubsystemError> {
         let known = {
             let mut hosts = self.hosts.borrow_mut();
@@ -294,7 +297,7 @@ impl Subsystem {
         self.listeners.borrow().iter().find(|l| l.address == address).cloned()
     }
 
-    /// Adds a listener to the list; the socket is the target's.
+    /// Adds a listener to the list. The target owns the socket.
     pub fn add_listener(&self, address: Address, state: AnaState, is_secure: bool) -> Result<(), SubsystemError> {
         if self.is_deleting() {
             return Err(SubsystemError::Deleting(self.nqn().clone()));
@@ -313,7 +316,8 @@ impl Subsystem {
         Ok(())
     }
 
-    /// Takes a listener off the list; its connections are for [`Self::end_controllers`] and [`Self::close_queues`].
+    /// Removes a listener from the list. Close its connections with [`Self::end_controllers`] and
+    /// [`Self::close_queues`].
     pub fn remove_listener(&self, address: Address) -> Result<(), SubsystemError> {
         let mut listeners = self.listeners.borrow_mut();
         let before = listeners.len();
@@ -323,24 +327,24 @@ impl Subsystem {
 
     // Namespaces.
 
-    /// Looks at the namespaces, by ascending number.
+    /// Calls `look` with the namespaces, keyed by NSID.
     pub fn with_namespaces<T>(&self, look: impl FnOnce(&BTreeMap<u32, Namespace>) -> T) -> T {
         look(&self.namespaces.borrow())
     }
 
-    /// Who keeps the reservations of a namespace.
+    /// The reservation manager of a namespace.
     #[must_use]
     pub fn keeper(&self, nsid: u32) -> Option<Rc<Keeper>> {
         self.namespaces.borrow().get(&nsid)?.keeper.clone()
     }
 
-    /// What a data core has to know of the namespaces.
+    /// The namespace descriptions that a data core needs.
     #[must_use]
     pub fn namespace_uses(&self) -> Vec<NamespaceUse> {
         self.namespaces.borrow().values().map(Namespace::to_use).collect()
     }
 
-    /// Adds a namespace; ready when every core with queues serves it. Gives its number.
+    /// Adds a namespace and returns its NSID. Resolves when every core with queues serves it.
     pub async fn add_namespace(
         self: &Rc<Self>,
         core: &Core,
@@ -406,14 +410,14 @@ impl Subsystem {
         }
     }
 
-    /// Takes a namespace away. Ready when all its I/O has completed on every core and its device is closed.
+    /// Removes a namespace. Resolves when all its I/O has completed on every core and its device is closed.
     pub async fn remove_namespace(self: &Rc<Self>, core: &Core, nsid: u32) -> Result<(), SubsystemError> {
         let removed = self.namespaces.borrow_mut().remove(&nsid);
         let namespace = removed.ok_or(SubsystemError::NoNamespace(nsid))?;
         self.namespace_changed(core, nsid);
         let id = self.id;
         let drain = |to| core.call_async(to, move |core| poll_group::remove_namespace(core, id, nsid));
-        // Sent before anything else can be: later messages to these cores find the namespace gone.
+        // Sent before the first await, so that later messages to these cores find the namespace removed.
         let drains: Vec<_> = core.data_cores().into_iter().map(drain).collect();
         let (done, wait) = futures::channel::oneshot::channel();
         core.spawn(async move {
@@ -427,7 +431,7 @@ impl Subsystem {
         }
     }
 
-    /// The device of a namespace is about to be taken away.
+    /// Handles the imminent removal of a namespace's device.
     fn device_goes(&self, core: &Core, nsid: u32) {
         let shared = |namespace: &Namespace| namespace.desc.entry().bdev.has_other_paths();
         if self.namespaces.borrow().get(&nsid).is_some_and(shared) {
@@ -438,7 +442,7 @@ impl Subsystem {
         }
     }
 
-    /// Tells all controllers that a namespace was added, removed or changed.
+    /// Notifies all controllers that a namespace was added, removed or changed.
     pub fn namespace_changed(&self, core: &Core, nsid: u32) {
         for controller in self.controllers() {
             controller.namespace_changed(core, nsid);
@@ -447,19 +451,19 @@ impl Subsystem {
 
     // Controllers.
 
-    /// All controllers, by ascending number.
+    /// All controllers, by ascending controller ID.
     #[must_use]
     pub fn controllers(&self) -> Vec<Rc<Controller>> {
         self.controllers.borrow().values().cloned().collect()
     }
 
-    /// The controller of that number.
+    /// Looks up a controller by ID.
     #[must_use]
     pub fn controller(&self, cntlid: u16) -> Option<Rc<Controller>> {
         self.controllers.borrow().get(&cntlid).cloned()
     }
 
-    /// The next unused controller number; none when all are taken. The number is not reserved.
+    /// The next unused controller ID, or `None` if all are in use. The ID is not reserved.
     #[must_use]
     pub fn next_cntlid(&self) -> Option<u16> {
         let controllers = self.controllers.borrow();
@@ -475,13 +479,13 @@ impl Subsystem {
         self.controllers.borrow_mut().insert(controller.cntlid(), controller);
     }
 
-    /// A controller has ended with all its queues.
+    /// Removes a controller that has ended with all its queues.
     pub fn remove_controller(&self, controller: &Controller) {
         self.controllers.borrow_mut().remove(&controller.cntlid());
         self.changed.wake();
     }
 
-    /// Ends the controllers that `which` picks; ready when all their I/O has completed.
+    /// Ends the controllers that match `which`. Resolves when all their I/O has completed.
     pub async fn end_controllers(
         &self,
         core: &Core,
@@ -490,7 +494,7 @@ impl Subsystem {
     ) -> Result<(), SubsystemError> {
         let picked: Vec<_> = self.controllers().into_iter().filter(|c| which(c)).collect();
         for controller in &picked {
-            controller.end(core, "the target drops it");
+            controller.end(core, "disconnected by the target");
         }
         let ended = self.changed.until(|| picked.iter().all(|c| c.is_gone()));
         match core.timeout(limit, ended).await {
@@ -499,7 +503,7 @@ impl Subsystem {
         }
     }
 
-    /// Closes the I/O queues that came by `address`; ready when all their I/O has completed.
+    /// Closes the I/O queues that were accepted on `address`. Resolves when all their I/O has completed.
     pub async fn close_queues(&self, core: &Core, address: Address) -> Result<(), SubsystemError> {
         let by_address = |q: &super::queues::QueueRef| Address(q.listen) == address;
         let controllers = self.controllers();
@@ -521,7 +525,7 @@ fn device_event(subsystem: &Weak<Subsystem>, core: &Core, nsid: u32, event: Bdev
             let task_core = core.clone();
             core.spawn(async move {
                 if let Err(error) = subsystem.remove_namespace(&task_core, nsid).await {
-                    tracing::warn!(nqn = %subsystem.nqn(), nsid, %error, "removing a namespace whose device goes away");
+                    tracing::warn!(nqn = %subsystem.nqn(), nsid, %error, "failed to remove the namespace of a removed device");
                 }
             });
         }

@@ -1,10 +1,10 @@
-//! The target: transport, subsystems, listening sockets, referrals. Control core only.
+//! The target: transport, subsystems, listening sockets and referrals. Control core only.
 //!
-//! *Invariants.* One socket per address, shared by all subsystems that listen there, closed with the last of them.
-//! Connections that are not part of a controller yet are bounded ([`Pools`]). The discovery subsystem always
+//! *Invariants.* There is one socket per address. It is shared by all subsystems that listen there, and closed with the
+//! last of them. The number of connections without a controller is bounded ([`Pools`]). The discovery subsystem always
 //! exists.
 //!
-//! *When things fail.* When the process is out of descriptors, accepting is retried ([`accept_failed`]).
+//! *Failures.* When the process runs out of file descriptors, accepting is retried ([`accept_failed`]).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashMap};
@@ -33,9 +33,10 @@ use crate::reactor::{Core, CoreId, OnReady, WatchId};
 
 /// Connections accepted per readiness event.
 const ACCEPTS_MAX: usize = 16;
-/// The pause between two batches in a storm: a core that wakes for every connection would take more from others.
+/// Pause between accept batches during a connection storm. Waking for every connection would take more CPU time from
+/// other work.
 const ACCEPT_PAUSE_NS: Nanos = 10 * NANOS_PER_MS;
-/// Subsystems by default, the discovery subsystem not counted: one for each volume and for each replica of a node.
+/// Default maximum number of subsystems, excluding discovery. A node needs one per volume and one per replica.
 const SUBSYSTEMS_MAX: u32 = 1 << 16;
 
 /// Another discovery service that hosts are referred to.
@@ -76,9 +77,9 @@ pub struct Target {
     pub restricts_hosts: Cell<bool>,
     pub discovery_filters: RefCell<Vec<super::discovery::Filter>>,
     discovery_pace: Pace,
-    /// Bounds what refused hosts write to the log.
+    /// Rate limit for log lines about rejected hosts.
     pub refusals: LogLimit,
-    /// What hosts may authenticate with.
+    /// The allowed DH-HMAC-CHAP hashes and groups.
     pub dhchap: RefCell<nvme_auth::Algorithms>,
 }
 
@@ -94,7 +95,7 @@ pub fn target(app: &App) -> Rc<Target> {
     app.module(|| Target::make(app)).0.clone()
 }
 
-/// What [`App::module`] keeps.
+/// The value stored by [`App::module`].
 struct Handle(Rc<Target>);
 
 impl Target {
@@ -156,7 +157,7 @@ impl Target {
         *self.transport.borrow_mut() = Some(options);
     }
 
-    /// Sets how many subsystems there may be; false when that was set before.
+    /// Sets the maximum number of subsystems. Returns false if it was already set.
     pub fn set_max_subsystems(&self, max: u32) -> bool {
         self.max_subsystems.replace(Some(max)).is_none_or(|old| {
             self.max_subsystems.set(Some(old));
@@ -164,7 +165,7 @@ impl Target {
         })
     }
 
-    /// How many subsystems there may be, if that was set.
+    /// The maximum number of subsystems, if it was set.
     pub fn max_subsystems(&self) -> Option<u32> {
         self.max_subsystems.get()
     }
@@ -187,21 +188,21 @@ impl Target {
         *self.config.borrow_mut() = Some(config);
     }
 
-    /// A number that was not given out before: for queues and subsystems.
+    /// Allocates a unique ID for a queue or a subsystem.
     fn next_id(&self) -> u64 {
         let id = self.next_id.get();
         self.next_id.set(id + 1);
         id
     }
 
-    /// A name for a new queue.
+    /// Allocates the key of a new queue.
     pub fn next_queue_key(&self) -> QueueKey {
         QueueKey(self.next_id())
     }
 
     // Subsystems.
 
-    /// Makes a subsystem; none when the name is taken or there are too many.
+    /// Creates a subsystem. Returns `None` if the NQN is in use or the limit is reached.
     pub fn create_subsystem(&self, config: SubsystemConfig, allow_any_host: bool) -> Option<Rc<Subsystem>> {
         let max = self.max_subsystems.get().unwrap_or(SUBSYSTEMS_MAX) as usize;
         let mut subsystems = self.subsystems.borrow_mut();
@@ -224,7 +225,7 @@ impl Target {
         all
     }
 
-    /// The subsystem of that name.
+    /// Looks up a subsystem by NQN.
     pub fn subsystem(&self, nqn: &str) -> Option<Rc<Subsystem>> {
         if nqn == nvme_wire::DISCOVERY_NQN {
             return Some(Rc::clone(&self.discovery));
@@ -232,7 +233,7 @@ impl Target {
         self.subsystems.borrow().get(nqn).cloned()
     }
 
-    /// Ends a subsystem: its connections are closed and its I/O drained, then its devices are closed.
+    /// Deletes a subsystem: closes its connections, drains its I/O, then closes its devices.
     pub async fn delete_subsystem(&self, subsystem: &Rc<Subsystem>) -> Result<(), SubsystemError> {
         if !subsystem.begin_delete() {
             return Err(SubsystemError::Deleting(subsystem.nqn().clone()));
@@ -255,7 +256,7 @@ impl Target {
         result
     }
 
-    /// Where the next I/O queue of a subsystem is to live.
+    /// Chooses the data core for the next I/O queue of a subsystem.
     pub fn place_queue(&self, subsystem: &Subsystem) -> CoreId {
         let cores = self.core.data_cores();
         let home = subsystem.with_namespaces(|all| all.values().find_map(|n| n.desc.entry().bdev.home()));
@@ -269,14 +270,14 @@ impl Target {
 
     // Hosts.
 
-    /// Puts a host on a subsystem's list.
+    /// Adds a host to a subsystem's allow list.
     pub fn add_host(&self, subsystem: &Subsystem, nqn: Nqn) -> Result<(), SubsystemError> {
         subsystem.add_host(nqn.clone())?;
         self.hosts_changed(subsystem, &[nqn]);
         Ok(())
     }
 
-    /// Takes a host off; ready when its sessions are ended and drained.
+    /// Removes a host from the allow list. Resolves when its sessions are closed and drained.
     pub async fn remove_host(&self, subsystem: &Subsystem, nqn: &Nqn, limit: Nanos) -> Result<(), SubsystemError> {
         let result = subsystem.remove_host(&self.core, nqn, limit).await;
         if !matches!(result, Err(SubsystemError::NoHost(_))) {
@@ -285,7 +286,7 @@ impl Target {
         result
     }
 
-    /// Lets any host in or only those on the list. Connected hosts stay.
+    /// Allows any host, or only those on the allow list. Connected hosts stay connected.
     pub fn set_allow_any_host(&self, subsystem: &Subsystem, allow: bool) {
         if subsystem.allow_any_host.replace(allow) != allow && !subsystem.listeners().is_empty() {
             self.discovery_changed(|_| true);
@@ -317,7 +318,7 @@ impl Target {
         Ok(())
     }
 
-    /// Stops to listen on an address for a subsystem; its connections of that listener are closed and drained.
+    /// Removes a subsystem's listener, then closes and drains the subsystem's connections on that address.
     pub async fn remove_listener(&self, subsystem: &Subsystem, address: Address) -> Result<(), SubsystemError> {
         subsystem.remove_listener(address)?;
         self.release_socket(address);
@@ -366,7 +367,7 @@ impl Target {
         self.generation.get()
     }
 
-    /// The discovery log page of the hosts that `concerns` picks has changed.
+    /// Increments the discovery generation, and notifies the hosts that match `concerns`.
     pub fn discovery_changed(&self, concerns: impl Fn(&str) -> bool) {
         self.generation.set(self.generation.get() + 1);
         for controller in self.discovery.controllers() {
@@ -380,7 +381,7 @@ impl Target {
         self.referrals.borrow().clone()
     }
 
-    /// Adds a referral; harmless when it is there already.
+    /// Adds a referral, unless it already exists.
     pub fn add_referral(&self, referral: Referral) {
         if !self.referrals.borrow().contains(&referral) {
             self.referrals.borrow_mut().push(referral);
@@ -388,7 +389,7 @@ impl Target {
         }
     }
 
-    /// Removes a referral; false when there is none.
+    /// Removes a referral. Returns false if it does not exist.
     pub fn remove_referral(&self, address: Address, subnqn: &Nqn) -> bool {
         let mut referrals = self.referrals.borrow_mut();
         let before = referrals.len();
@@ -408,12 +409,12 @@ impl Target {
         AdminStats { admin_qpairs: self.admin_qpairs.get(), unassociated }
     }
 
-    /// An admin queue was connected.
+    /// Counts a newly connected admin queue.
     pub fn count_admin_queue(&self) {
         self.admin_qpairs.set(self.admin_qpairs.get() + 1);
     }
 
-    /// Lets one more connection of a host in, if the limits allow it.
+    /// Issues a connection permit to a host, if the limits allow it.
     pub fn seat(&self, subsystem: &Subsystem, host: &str, listen: Address) -> Option<Seat> {
         let most = self.limits.get();
         let of_host = subsystem.controllers().iter().filter(|c| c.host() == host).map(|c| c.seats()).sum();
@@ -422,7 +423,7 @@ impl Target {
         socket.seats.take(most.connections_per_listener).inspect(|_| socket.arrivals.authorized())
     }
 
-    /// A discovery controller has sent a command.
+    /// Counts a command of a discovery controller, and pauses the connection if it exceeds the rate limit.
     pub fn pace_discovery(&self, conn: &Rc<Conn>) {
         let wait = self.discovery_pace.spend(
             conn.peer.map(|peer| peer.ip()),
@@ -446,7 +447,7 @@ impl Target {
 struct ListenSocket {
     address: Address,
     listener: RefCell<Option<Box<dyn Listener>>>,
-    /// None while accepting goes on by itself: no connection wakes the core then.
+    /// `None` while a timer or deferred call drives accepting, so that new connections do not wake the reactor.
     watch: Cell<Option<WatchId>>,
     users: Cell<usize>,
     seats: Seats,
@@ -494,7 +495,7 @@ impl ListenSocket {
                 break;
             }
         }
-        // Meanwhile connections wait in the kernel, which turns away what it has no room for.
+        // Meanwhile, connections wait in the kernel's backlog, and are dropped if it overflows.
         self.set_watched(core, false);
         let socket = Rc::clone(self);
         let resume = move |core: &Core| socket.accept(core);

@@ -1,40 +1,40 @@
-//! When a busy core offers its processor to other threads.
+//! Decides when a busy reactor yields its CPU to other threads.
 //!
-//! *Why.* A core under load never sleeps. On a machine of few processors the control core, with an RPC, may have to
-//! share one with it, and would wait for the end of a time slice of the kernel's choice. So a busy core offers its
-//! processor each [`TURN_NS`]; when nobody wants it that costs a microsecond.
+//! *Why.* A reactor under load never sleeps. On a machine with few CPUs, the control core may share a CPU with it, and
+//! an RPC would wait for the end of a kernel time slice. So a busy reactor yields every [`TURN_NS`]. If no other thread
+//! is runnable, that costs a microsecond.
 //!
-//! *Invariant.* What takes the offer may be a job that computes for ever, which then keeps the processor for a slice
-//! that is longer than the core's turn. After it the core keeps the processor for as long as it was away, at most
-//! [`TURN_MAX_NS`], before it offers it again: the offers alone never cost it more than half.
+//! *Invariant.* The thread that gets the CPU may be CPU-bound, and keep it for longer than the yield interval. The
+//! reactor then runs for as long as it was descheduled, up to [`TURN_MAX_NS`], before it yields again. So yielding
+//! alone never costs it more than half of the CPU.
 
 use super::driver::Nanos;
 
-/// How long a core works between two offers that nobody takes.
+/// Interval between yields while no other thread takes the CPU.
 const TURN_NS: Nanos = 500_000;
-/// How long it works at most between two offers: an RPC of the control core waits no longer.
+/// Maximum interval between yields, which bounds the wait of an RPC on the control core.
 const TURN_MAX_NS: Nanos = 5_000_000;
 
-/// When the next offer is due.
+/// Tracks when the next yield is due.
 #[derive(Debug)]
 pub struct Courtesy {
     due: Nanos,
 }
 
 impl Courtesy {
-    /// A core that begins to work.
+    /// Creates the timer for a reactor that starts at `now`.
     #[must_use]
     pub fn new(now: Nanos) -> Self {
         Self { due: now + TURN_NS }
     }
 
-    /// Whether a core that has work offers its processor now.
+    /// Whether a busy reactor should yield now.
     #[must_use]
     pub fn is_due(&self, now: Nanos) -> bool {
         now >= self.due
     }
 
-    /// The offer was made at `before` and the core went on at `after`.
+    /// Records a yield that began at `before` and returned at `after`.
     pub fn offered(&mut self, before: Nanos, after: Nanos) {
         self.due = after + after.saturating_sub(before).clamp(TURN_NS, TURN_MAX_NS);
     }
@@ -44,7 +44,7 @@ impl Courtesy {
 mod tests {
     use super::*;
 
-    /// How much of 100 ms the core works, when each offer takes `away`.
+    /// The fraction of 100 ms that the reactor runs, if each yield takes `away`.
     fn share(away: Nanos) -> f64 {
         let mut courtesy = Courtesy::new(0);
         let (mut now, mut worked) = (0, 0);

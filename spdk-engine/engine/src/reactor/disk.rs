@@ -1,9 +1,9 @@
-//! Disk operations as data, and the files they go to.
+//! Disk operations and the files that they target.
 //!
-//! *What it is.* A [`DiskOp`] owns all that the kernel may touch while it runs (the buffers and their vector), so that
-//! an operation can never outlive its memory. The reactor keeps it in a slab until its event arrives.
+//! A [`DiskOp`] owns all memory that the kernel may access while it runs (the buffers and their I/O vector), so an
+//! operation cannot outlive its memory. The reactor keeps it in a slab until its event arrives.
 //!
-//! *Invariants.* `iov` describes the rest still to be transferred; short transfers are resubmitted by the reactor.
+//! *Invariants.* `iov` describes the part that remains to be transferred. The reactor resubmits short transfers.
 #![allow(unsafe_code)]
 
 use std::fs::OpenOptions;
@@ -23,9 +23,9 @@ pub type Bufs = SmallVec<[BufSlice; 2]>;
 #[derive(Debug)]
 pub struct DiskFile {
     handle: Handle,
-    /// Bytes at the time of opening.
+    /// Size in bytes at the time of opening.
     pub size_bytes: u64,
-    /// Smallest transfer the file takes, in bytes (1 without O_DIRECT).
+    /// Minimum transfer size in bytes (1 without O_DIRECT).
     pub alignment_bytes: u32,
     /// Whether it is a block device.
     pub is_block_device: bool,
@@ -40,7 +40,7 @@ enum Handle {
 }
 
 impl DiskFile {
-    /// Opens a file or block device with O_DIRECT where the file system has it.
+    /// Opens a file or block device, with O_DIRECT if the file system supports it.
     pub fn open(path: &Path, readonly: bool) -> io::Result<Arc<Self>> {
         let open = |flags| OpenOptions::new().read(true).write(!readonly).custom_flags(flags).open(path);
         let (file, direct) = match open(libc::O_DIRECT | libc::O_CLOEXEC) {
@@ -76,7 +76,7 @@ impl DiskFile {
         })
     }
 
-    /// The present size in bytes of the open file, whatever has happened to its path.
+    /// The current size of the open file in bytes, even if its path has changed.
     pub fn current_size(&self) -> io::Result<u64> {
         match &self.handle {
             Handle::Fd(fd) if self.is_block_device => block_device_size(fd.as_raw_fd()),
@@ -95,7 +95,7 @@ impl DiskFile {
     }
 }
 
-/// Asked beyond the end, where there is nothing to free: only whether it could be done comes back.
+/// Probes for hole punching beyond the end of the file, where the call frees nothing.
 fn punches_holes(file: &std::fs::File, size_bytes: u64) -> bool {
     use nix::fcntl::{FallocateFlags, fallocate};
     let (Ok(end), flags) = (i64::try_from(size_bytes), FallocateFlags::FALLOC_FL_PUNCH_HOLE) else { return false };
@@ -114,7 +114,7 @@ fn block_device_size(fd: RawFd) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// What to do with the disk.
+/// The type of a disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskVerb {
     /// Fill the buffers from `offset`.
@@ -135,7 +135,7 @@ pub struct DiskOp {
     pub file: Arc<DiskFile>,
     pub verb: DiskVerb,
     pub offset: u64,
-    /// Bytes for the verbs without buffers.
+    /// Length in bytes, for operations without buffers.
     pub len: u64,
     bufs: Bufs,
     pub(super) iov: SmallVec<[libc::iovec; 2]>,
@@ -170,7 +170,7 @@ impl DiskOp {
         &self.bufs
     }
 
-    /// Takes `n` transferred bytes off the front of the vector; true when nothing remains.
+    /// Advances the vector by `n` transferred bytes. Returns true if nothing remains.
     pub fn advance(&mut self, mut n: usize) -> bool {
         self.offset += n as u64;
         while n > 0 && !self.iov.is_empty() {

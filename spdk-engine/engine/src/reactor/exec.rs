@@ -1,6 +1,6 @@
-//! Local tasks: control sequences written as `async` code, run on the core that started them.
+//! Local tasks: control operations written as `async` code, which run on the core that started them.
 //!
-//! Tasks never move between threads; a wake from another thread comes as mail. I/O does not go through tasks.
+//! Tasks never move between threads. A wake-up from another thread arrives as a message. I/O does not go through tasks.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -35,7 +35,8 @@ impl LocalTasks {
             if std::thread::current().id() == thread {
                 READY.with(|q| q.borrow_mut().push_back(runnable));
             } else {
-                // If its core has stopped the task is leaked: to drop it on this thread would abort the process.
+                // If its core has stopped, the task is leaked, because dropping it on this thread would abort the
+                // process.
                 let runnable = ManuallyDrop::new(runnable);
                 mail.post(move |_| READY.with(|q| q.borrow_mut().push_back(ManuallyDrop::into_inner(runnable))));
             }

@@ -146,7 +146,8 @@ impl Drop for Queued {
     }
 }
 
-/// Runs `job` on a worker thread in its turn; `None` if the thread cannot be started. The deadline is the caller's.
+/// Queues `job` and runs it on a worker thread. Returns `None` if the thread cannot be started. The caller enforces the
+/// timeout.
 pub async fn run<T: Send + 'static>(
     core: &Core,
     class: Class,

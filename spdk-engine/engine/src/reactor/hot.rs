@@ -1,12 +1,13 @@
-//! The sockets that a core asks itself in each turn.
+//! The sockets that a reactor polls directly in each iteration.
 //!
-//! *Invariants.* A socket of [`super::Core::watch_hot`] is either in this list or armed once in the driver, never both
-//! for long: the driver's event puts it here, silence hands it back. Arming looks at the socket's present state, so
-//! nothing that arrives in between is missed. A paused socket ([`Polled::Paused`]) is in neither.
+//! *Invariants.* A socket of [`super::Core::watch_hot`] is either in this list or armed once in the driver, and only
+//! briefly in both. A driver event adds it to the list, and inactivity returns it to the driver. Arming checks the
+//! socket's current state, so no data that arrives in between is missed. A paused socket ([`Polled::Paused`]) is in
+//! neither.
 //!
-//! *Cost.* A socket costs one receive per turn while it is here. It leaves after [`SILENT_TURNS`] turns in which others
-//! had work and it had none: about what arming it and the event of its next request cost. While nobody has work
-//! nothing is lost by asking.
+//! *Cost.* A socket in the list costs one receive per iteration. It is removed after [`SILENT_TURNS`] busy iterations
+//! without traffic, which cost about as much as arming it and handling its next event. Polling costs nothing extra
+//! while the reactor has no other work.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -14,7 +15,7 @@ use std::rc::Rc;
 
 use super::{Core, OnReady, Polled};
 
-/// Turns of a busy core without traffic after which a socket is handed back.
+/// Number of iterations without traffic after which a busy reactor returns a socket to the driver.
 const SILENT_TURNS: u32 = 32;
 
 struct Hot {
@@ -25,7 +26,7 @@ struct Hot {
     handler: Option<Rc<dyn OnReady>>,
 }
 
-/// See the module.
+/// The list of hot sockets; see the module documentation.
 #[derive(Default)]
 pub(super) struct HotList(RefCell<Vec<Hot>>);
 
@@ -38,7 +39,7 @@ impl HotList {
         }
     }
 
-    /// Forgets a socket. May be called from within [`Self::poll`].
+    /// Removes a socket. May be called from within [`Self::poll`].
     pub(super) fn remove(&self, token: u64) {
         let handler = {
             let mut list = self.0.borrow_mut();
@@ -47,7 +48,7 @@ impl HotList {
         drop(handler);
     }
 
-    /// Asks each socket once; true when one had something.
+    /// Polls each socket once. Returns true if any had data.
     pub(super) fn poll(&self, core: &Core) -> bool {
         let mut worked = false;
         let count = self.0.borrow().len();
@@ -67,7 +68,7 @@ impl HotList {
         worked
     }
 
-    /// Hands the silent ones back by `arm`; at the end of a turn that had work.
+    /// Returns inactive sockets to the driver with `arm`. Called at the end of a busy iteration.
     pub(super) fn cool_silent(&self, mut arm: impl FnMut(RawFd, u64)) {
         self.0.borrow_mut().retain(|hot| {
             let stays = hot.handler.is_some() && hot.silent < SILENT_TURNS;
@@ -78,7 +79,7 @@ impl HotList {
         });
     }
 
-    /// Hands all back by `arm`, before the core sleeps.
+    /// Returns all sockets to the driver with `arm`, before the reactor sleeps.
     pub(super) fn cool_all(&self, mut arm: impl FnMut(RawFd, u64)) {
         for hot in self.0.borrow_mut().drain(..) {
             if hot.handler.is_some() {

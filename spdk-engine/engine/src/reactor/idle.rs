@@ -1,40 +1,41 @@
-//! When a core without work goes on looking for some, and when it sleeps.
+//! Decides how long an idle reactor spins before it sleeps.
 //!
-//! *Policy.* To sleep and be woken costs some microseconds of latency and of processor time; to look costs processor
-//! time only. A core looks for a few times the gap that has lately passed between two pieces of work, as long as that is
-//! short ([`Policy::spin_max_ns`]): under load the next work then comes before the core has slept. Where gaps are long
-//! it would come after the sleep anyway, and the core looks for [`Policy::spin_min_ns`] only. An idle core costs
-//! nothing; one with a request now and then costs about its requests.
+//! *Policy.* Sleeping and waking costs a few microseconds of latency and CPU time, whereas spinning costs only CPU
+//! time. A reactor spins for a few times the recent average gap between work items, as long as that gap is short
+//! ([`Policy::spin_max_ns`]). Under load, the next item then arrives before the reactor sleeps. If gaps are long,
+//! spinning would not help, so the reactor spins for only [`Policy::spin_min_ns`]. An idle reactor uses no CPU, and a
+//! lightly loaded one uses little more than its requests need.
 //!
-//! The figures behind the default are in `docs/design/performance.md`.
+//! The measurements behind the default are in `docs/performance.md`.
 
 use super::driver::Nanos;
 
 /// When to spin and when to sleep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
-    /// How long to look for work when none is expected soon, in nanoseconds.
+    /// Spin time when no work is expected soon, in nanoseconds.
     pub spin_min_ns: Nanos,
-    /// How long to look for work at most, in nanoseconds; and the gap from which on none is expected.
+    /// Maximum spin time in nanoseconds. If the average gap is longer, no work is expected soon.
     pub spin_max_ns: Nanos,
 }
 
 impl Policy {
-    /// A data core.
+    /// The policy of a data core.
     pub const POLL: Self = Self { spin_min_ns: 10_000, spin_max_ns: 200_000 };
-    /// Sleeps at once: the control core, which shares a processor with others, and all cores in interrupt mode.
+    /// Sleeps immediately. Used by the control core, which shares a CPU with other threads, and by all cores in
+    /// interrupt mode.
     pub const SLEEP: Self = Self { spin_min_ns: 0, spin_max_ns: 0 };
 }
 
-/// Gaps are averaged over about this many.
+/// Approximate number of gaps in the moving average.
 const AVERAGE_OVER: u64 = 8;
-/// Spin for so many average gaps.
+/// Spin time as a multiple of the average gap.
 const GAPS: u64 = 4;
 /// Longer gaps count as this many times [`Policy::spin_max_ns`], so that a busy core is recognised again soon after a
 /// pause.
 const GAP_MAX: u64 = 8;
 
-/// What a core knows of its gaps.
+/// Idle gap statistics of one reactor.
 #[derive(Debug)]
 pub struct Idle {
     policy: Policy,
@@ -45,13 +46,13 @@ pub struct Idle {
 }
 
 impl Idle {
-    /// A core that has just begun to work.
+    /// Creates the state for a reactor that starts at `now`.
     #[must_use]
     pub fn new(policy: Policy, now: Nanos) -> Self {
         Self { policy, gap_ns: 0, last_work: now, idle: false }
     }
 
-    /// There was work in the turn that ended `now`.
+    /// Records that the iteration that ended at `now` did work.
     pub fn worked(&mut self, now: Nanos) {
         if std::mem::take(&mut self.idle) {
             self.learn(now);
@@ -59,7 +60,7 @@ impl Idle {
         self.last_work = now;
     }
 
-    /// The core has slept and is about to look again.
+    /// Records that the reactor has woken from sleep.
     pub fn woke(&mut self, now: Nanos) {
         self.learn(now);
         self.idle = false;
@@ -71,7 +72,7 @@ impl Idle {
         self.gap_ns = (self.gap_ns * (AVERAGE_OVER - 1) + gap) / AVERAGE_OVER;
     }
 
-    /// There was no work in the turn that ended `now`: whether to sleep.
+    /// Records that the iteration that ended at `now` found no work. Returns whether to sleep.
     pub fn is_over(&mut self, now: Nanos) -> bool {
         self.idle = true;
         now.saturating_sub(self.last_work) >= self.limit()
@@ -91,7 +92,7 @@ mod tests {
 
     const US: Nanos = 1_000;
 
-    /// Work every `gap`; how long the core spins before it would sleep, after many of them.
+    /// The spin limit after many work items that are `gap` apart.
     fn settled(gap: Nanos, times: u32) -> Nanos {
         let mut idle = Idle::new(Policy::POLL, 0);
         let mut now = 0;

@@ -1,11 +1,11 @@
-//! Messages between cores: the only way one core asks something of another.
+//! Messages between cores, which are the only way for one core to request work from another.
 //!
-//! *Bounds.* A mailbox has no limit of its own: a reactor must never block in a send. What is in it is bounded by what
+//! *Bounds.* A message queue is unbounded, because a reactor must never block in a send. Its length is limited by what
 //! senders may have outstanding: the queue slots of their connections (one message each way per I/O), the requests that
-//! the RPC server lets run, and one wake per task.
+//! the RPC server runs concurrently, and one wake-up per task.
 //!
-//! *Invariants.* Messages from one sender arrive in order. A message is never lost; a core that has stopped drops its
-//! mail, and a waiting [`super::Core::call`] then resolves to `None`.
+//! *Invariants.* Messages from one sender arrive in order. A running core never loses a message. A stopped core drops
+//! its messages, and a waiting [`super::Core::call`] then resolves to `None`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +13,10 @@ use std::sync::mpsc;
 
 use super::{Core, driver::Waker};
 
-/// Work carried to another core.
+/// A closure to run on another core.
 pub type Message = Box<dyn FnOnce(&Core) + Send>;
 
-/// The sending end of a core's mailbox.
+/// The sending end of a core's message queue.
 #[derive(Clone)]
 pub struct Mailbox {
     sender: mpsc::Sender<Message>,
@@ -56,7 +56,7 @@ impl MailSlot {
         self.receiver.try_recv().ok()
     }
 
-    /// Announces sleep; the caller must look for mail once more afterwards, before it sleeps.
+    /// Announces that the core is about to sleep. The caller must check for messages once more before it sleeps.
     pub(super) fn announce_park(&self, parked: bool) {
         self.parked.store(parked, Ordering::SeqCst);
     }

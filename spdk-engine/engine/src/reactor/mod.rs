@@ -1,22 +1,23 @@
 //! Reactors: one thread per core, each the only owner of its connections, channels and requests.
 //!
-//! *What it is.* A [`Reactor`] is a loop over one [`Driver`]: events of disks and sockets, mail from other cores,
-//! timers, local tasks, and completions of I/O. Code that runs on a core gets a [`Core`], the handle to all of it.
-//! Core 0 is the *control core*: it owns the registry of devices, the targets' configuration, admin queues and the RPC
-//! socket, and never carries I/O queues; so RPC does not wait behind I/O. The others are data cores.
+//! A [`Reactor`] is a loop over one [`Driver`]. It handles disk and socket events, messages from other cores, timers,
+//! local tasks and I/O completions. Code that runs on a core accesses all of these through a [`Core`] handle. Core 0 is
+//! the *control core*. It owns the device registry, the target configuration, admin queues and the RPC socket. It never
+//! serves I/O queues, so RPCs do not wait behind I/O. The other cores are data cores.
 //!
-//! *Flow.* [`Reactor::turn`] = poll driver → deliver events → hot sockets → mail → timers → tasks → completions →
-//! flushes, until nothing is left; then spin for as long as [`idle`] finds worth it, then park in the driver. Every
-//! wake-up of a parked core, whether from a socket, a disk, a timer or a message, comes through the driver.
+//! *Flow.* [`Reactor::turn`] = poll driver → deliver events → hot sockets → messages → timers → tasks → completions →
+//! flushes. It repeats until there is no work. The reactor then spins for as long as [`idle`] decides, and parks in the
+//! driver. Every wake-up of a parked core, whether from a socket, a disk, a timer or a message, comes through the
+//! driver.
 //!
-//! *Hot sockets.* A socket that carries traffic is asked directly in each turn ([`OnReady::poll`]): a receive that finds
-//! nothing costs less than the readiness event that it makes superfluous. A socket that stays silent while others keep
-//! the core busy, and every socket before the core parks, is handed back to the driver.
+//! *Hot sockets.* A socket with traffic is polled directly in each iteration ([`OnReady::poll`]), because an empty
+//! receive costs less than the readiness event that it replaces. A socket returns to the driver if it stays silent
+//! while the reactor is busy, and before the reactor parks.
 //!
-//! *Invariants.* No locks on the I/O path; nothing here blocks but [`Driver::park`]. Completions are delivered from the
-//! loop, never from inside a submit, so a device may complete at once without re-entering its submitter.
+//! *Invariants.* The I/O path takes no locks, and only [`Driver::park`] blocks. Completions are delivered from the
+//! loop, never from inside a submit, so a device may complete immediately without re-entering its submitter.
 //!
-//! *When things fail.* A panic on a core ends the process: half a data plane is worse than a restarted one.
+//! *Failures.* A panic on any core ends the process, because a partly working data plane is worse than a restart.
 
 mod cpu_yield;
 pub mod disk;
@@ -63,60 +64,60 @@ pub struct CoreId(pub u32);
 /// The control core.
 pub const CONTROL: CoreId = CoreId(0);
 
-/// What [`OnReady::poll`] found.
+/// The result of [`OnReady::poll`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Polled {
     Worked,
     Nothing,
-    /// Nothing is wanted from the socket until [`Core::poll_again`].
+    /// Do not poll the socket until [`Core::poll_again`] is called.
     Paused,
 }
 
-/// Told when a watched socket can be read or written.
+/// Handler for the readiness events of a watched socket.
 pub trait OnReady {
     /// There is something to read, or the peer has ended the stream.
     fn readable(self: Rc<Self>, core: &Core);
-    /// An earlier [`Core::want_write`] has come true.
+    /// The socket has become writable after a [`Core::want_write`].
     fn writable(self: Rc<Self>, core: &Core);
     /// Receives once, if the socket was watched by [`Core::watch_hot`].
     fn poll(self: Rc<Self>, core: &Core) -> Polled {
         self.readable(core);
         Polled::Worked
     }
-    /// The turn ends: [`Core::queue_flush`] asked for this call.
+    /// Called at the end of the poll iteration, as requested with [`Core::queue_flush`].
     fn turn_ends(self: Rc<Self>, _core: &Core) {}
 }
 
-/// Told when a disk operation has ended.
+/// Handler for the completion of a disk operation.
 pub trait OnDisk {
-    /// `result` is 0 or a negative errno; transfers are always whole.
+    /// `result` is 0 or a negative errno. Transfers are never partial.
     fn disk_done(self: Rc<Self>, core: &Core, tag: u64, result: i32);
 }
 
-/// Names a watched socket.
+/// Identifies a watched socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct WatchId(u64);
 
 /// How a core has spent its time, in nanoseconds since its start; readable from any thread.
 #[derive(Debug, Default)]
 pub struct CoreStats {
-    /// Turns that did work.
+    /// Time in iterations that did work.
     pub busy_ns: AtomicU64,
-    /// Turns that found nothing.
+    /// Time in iterations that found no work.
     pub spin_ns: AtomicU64,
-    /// Sleep.
+    /// Time asleep.
     pub parked_ns: AtomicU64,
     /// Thread id of the core's thread.
     pub tid: AtomicU64,
 }
 
-/// What other threads know of a core.
+/// A handle to a core for use by other threads.
 #[derive(Debug, Clone)]
 pub struct Peer {
     pub id: CoreId,
     pub mail: Mailbox,
     pub stats: Arc<CoreStats>,
-    /// The processor the thread is pinned to, if it is.
+    /// The CPU that the thread is pinned to, if any.
     pub cpu: Option<u32>,
 }
 
@@ -124,7 +125,7 @@ struct Watch {
     fd: RawFd,
     generation: u32,
     handler: Rc<dyn OnReady>,
-    /// Asked in each turn while there is traffic, see [`OnReady::poll`].
+    /// Whether the socket is polled in each iteration while it has traffic; see [`OnReady::poll`].
     polled: bool,
 }
 
@@ -134,7 +135,7 @@ struct PendingDisk {
     tag: u64,
 }
 
-/// Whether completions are being delivered, and the time at which somebody first asked for it.
+/// Whether completions are being delivered, and the clock reading cached for this batch.
 #[derive(Debug, Clone, Copy)]
 enum Delivery {
     None,
@@ -163,7 +164,7 @@ struct CoreInner {
     stop: Cell<bool>,
 }
 
-/// An I/O that has ended and whose submitter is to be told.
+/// A completed I/O whose submitter has not been notified yet.
 struct Done {
     sink: Rc<dyn IoSink>,
     tag: u64,
@@ -187,20 +188,20 @@ impl Core {
         self.0.id
     }
 
-    /// The time at the start of this turn of the loop.
+    /// The time at the start of this poll iteration.
     #[must_use]
     pub fn now(&self) -> Nanos {
         self.0.now.get()
     }
 
-    /// The time now, read from the machine: for what must not take a moment before a pause for the present.
+    /// Reads the current time from the driver. Use it where a cached time from before a process pause would be unsafe.
     #[must_use]
     pub fn clock(&self) -> Nanos {
         self.0.driver.borrow().now()
     }
 
-    /// The time at which the core began to deliver the present completions, read from the machine at the first question:
-    /// as good as [`Self::clock`] for what is answered when all of them are delivered, at a fraction of its cost.
+    /// The time of the current batch of completions, read from the driver on the first call in that batch. For
+    /// responses that are sent after the whole batch is delivered, this is as good as [`Self::clock`] and much cheaper.
     #[must_use]
     pub fn completion_clock(&self) -> Nanos {
         match self.0.delivery.get() {
@@ -242,7 +243,7 @@ impl Core {
         }
     }
 
-    /// Runs `work` on another core and gives its answer back here; `None` when that core has stopped.
+    /// Runs `work` on another core and returns its result, or `None` if that core has stopped.
     pub fn call<T: Send + 'static>(
         &self,
         to: CoreId,
@@ -255,7 +256,7 @@ impl Core {
         async move { receiver.await.ok() }
     }
 
-    /// Runs a future made by `work` on another core and gives its output back here.
+    /// Runs the future created by `work` on another core and returns its output.
     pub fn call_async<T, F>(
         &self,
         to: CoreId,
@@ -280,12 +281,12 @@ impl Core {
         self.0.tasks.spawn(future);
     }
 
-    /// Runs `work` from the loop, later in this turn.
+    /// Runs `work` from the loop, later in this poll iteration.
     pub fn defer(&self, work: impl FnOnce(&Core) + 'static) {
         self.0.deferred.borrow_mut().push_back(Box::new(work));
     }
 
-    /// Resolves after `delay_ns`; dropped before that, it leaves no timer behind.
+    /// Resolves after `delay_ns`. Dropping the future cancels its timer.
     pub fn sleep(&self, delay_ns: Nanos) -> Sleep {
         let (sender, done) = futures::channel::oneshot::channel::<()>();
         let sender = RefCell::new(Some(sender));
@@ -308,12 +309,12 @@ impl Core {
         self.0.timers.borrow_mut().add(self.0.now.get() + delay_ns, call)
     }
 
-    /// Forgets a timer; harmless when it has already run.
+    /// Cancels a timer. Does nothing if it has already fired.
     pub fn cancel(&self, timer: TimerId) {
         self.0.timers.borrow_mut().cancel(timer);
     }
 
-    /// Starts a disk operation; `sink` is told of its end once, from the loop.
+    /// Starts a disk operation. `sink` is notified of its completion once, from the loop.
     pub fn submit_disk(&self, op: DiskOp, sink: Rc<dyn OnDisk>, tag: u64) {
         let mut disks = self.0.disks.borrow_mut();
         let entry = disks.vacant_entry();
@@ -329,15 +330,15 @@ impl Core {
         WatchId(token)
     }
 
-    /// Watches a socket that carries I/O: while it does, [`OnReady::poll`] is called in each turn instead of
-    /// [`OnReady::readable`] for each event.
+    /// Watches a socket that carries I/O. While it has traffic, [`OnReady::poll`] is called in each iteration instead
+    /// of [`OnReady::readable`] for each event.
     pub fn watch_hot(&self, fd: RawFd, handler: Rc<dyn OnReady>) -> WatchId {
         let token = self.add_watch(fd, Rc::clone(&handler), true);
         self.0.hot.add(token, fd, handler);
         WatchId(token)
     }
 
-    /// Ends the pause of a socket that has answered [`Polled::Paused`].
+    /// Resumes polling a socket that returned [`Polled::Paused`].
     pub fn poll_again(&self, watch: WatchId) {
         let found = self.with_watch(watch.0, |w| (w.fd, Rc::clone(&w.handler)));
         if let Some((fd, handler)) = found {
@@ -352,7 +353,7 @@ impl Core {
         u64::from(generation) << 32 | key as u64
     }
 
-    /// Asks for one `writable` call.
+    /// Requests one `writable` call.
     pub fn want_write(&self, watch: WatchId) {
         if let Some(fd) = self.with_watch(watch.0, |w| w.fd) {
             self.0.driver.borrow_mut().want_write(fd, watch.0);
@@ -375,23 +376,23 @@ impl Core {
         (u64::from(watch.generation) == token >> 32).then(|| f(watch))
     }
 
-    /// Ends an I/O: its submitter is told from the loop.
+    /// Completes an I/O. Its submitter is notified from the loop.
     pub fn complete(&self, io: Io, status: IoStatus) {
         let (sink, tag) = io.finish(self.now(), status);
         self.0.done.borrow_mut().push_back(Done { sink, tag, status });
     }
 
-    /// Tells a sink of a success without any I/O, with the completions: unlike [`Self::defer`] it allocates nothing.
+    /// Queues a successful completion for a sink without any I/O. Unlike [`Self::defer`], it allocates nothing.
     pub fn notify(&self, sink: Rc<dyn IoSink>, tag: u64) {
         self.0.done.borrow_mut().push_back(Done { sink, tag, status: IoStatus::SUCCESS });
     }
 
-    /// Calls [`OnReady::turn_ends`] at the end of this turn; the caller sees to it that it asks once.
+    /// Calls [`OnReady::turn_ends`] at the end of this poll iteration. The caller must avoid duplicate requests.
     pub fn queue_flush(&self, socket: Rc<dyn OnReady>) {
         self.0.flushes.borrow_mut().push(socket);
     }
 
-    /// This core's instance of `T`, made by `make` at the first call.
+    /// This core's instance of `T`, created by `make` on the first call.
     pub fn local<T: 'static>(&self, make: impl FnOnce() -> T) -> Rc<T> {
         let key = TypeId::of::<T>();
         if let Some(found) = self.0.locals.borrow().get(&key).cloned().and_then(|any| any.downcast::<T>().ok()) {
@@ -402,7 +403,7 @@ impl Core {
         made
     }
 
-    /// Ends this core's loop after the present turn.
+    /// Ends this core's loop after the current iteration.
     pub fn stop(&self) {
         self.0.stop.set(true);
     }
@@ -437,9 +438,9 @@ pub struct Reactor {
     idle: Idle,
     stats: Arc<CoreStats>,
     events: Vec<Event>,
-    /// Emptied and put back by each turn, so that its room is kept.
+    /// Reused across iterations to keep its allocation.
     flushing: Vec<Rc<dyn OnReady>>,
-    /// Turns without work since the clock was read.
+    /// Number of idle iterations since the clock was read.
     stale_turns: u32,
 }
 
@@ -449,13 +450,14 @@ impl std::fmt::Debug for Reactor {
     }
 }
 
-/// Most events, messages or completions of one kind handled before the loop looks at the others.
+/// Maximum number of events, messages or completions of one kind that are handled before the loop moves on.
 const BATCH: usize = 256;
-/// Turns without work that share one reading of the clock: reading it costs as much as the rest of such a turn.
+/// Number of idle iterations that share one clock reading. Reading the clock costs as much as the rest of an idle
+/// iteration.
 const STALE_TURNS: u32 = 8;
 
 impl Reactor {
-    /// Makes a core on the current thread.
+    /// Creates a reactor on the current thread.
     #[must_use]
     pub fn new(id: CoreId, driver: Box<dyn Driver>, pool: BufPool, policy: Policy) -> (Self, Peer) {
         let (mail, slot) = message::mailbox(driver.waker());
@@ -493,7 +495,7 @@ impl Reactor {
         (reactor, peer)
     }
 
-    /// Tells the core of all the cores; before the first turn.
+    /// Sets the list of all cores. Call it before the first iteration.
     pub fn set_peers(&self, peers: Arc<Vec<Peer>>) {
         *self.core.0.peers.borrow_mut() = peers;
     }
@@ -532,7 +534,7 @@ impl Reactor {
         }
     }
 
-    /// Lets another thread have the processor, if one waits for it.
+    /// Yields the CPU to another runnable thread, if there is one.
     fn offer(&mut self, courtesy: &mut Courtesy) {
         self.refresh_clock();
         let before = self.core.now();
@@ -571,7 +573,7 @@ impl Reactor {
         self.core.0.now.set(now);
     }
 
-    /// One pass over everything that may have happened; true when there was something.
+    /// Runs one poll iteration. Returns true if it did any work.
     pub fn turn(&mut self) -> bool {
         if self.stale_turns == 0 || self.stale_turns >= STALE_TURNS {
             self.refresh_clock();
@@ -596,16 +598,16 @@ impl Reactor {
         worked
     }
 
-    /// For a machine whose clock stands still while there is work: turns until there is none. Whether there was any, and when the
-    /// next timer is due; `None` when there is still work after `most` turns.
+    /// Polls until there is no work, for simulators whose clock stands still meanwhile. Returns whether there was any
+    /// work and when the next timer is due, or `None` if work remains after `most` iterations.
     pub fn settle(&mut self, most: u32) -> Option<(bool, Option<Nanos>)> {
         self.refresh_clock();
         let turns = (0..most).position(|_| !self.turn())?;
         Some((turns > 0, self.core.0.timers.borrow_mut().next_due()))
     }
 
-    /// Ends the core as the end of its process would: nothing runs any more, and what waits is dropped. Without it, work that
-    /// waits for itself would stay in memory.
+    /// Destroys the reactor as a process exit would: nothing more runs, and pending work is dropped. Otherwise,
+    /// reference cycles through pending work would leak.
     pub fn dismantle(self) {
         let inner = Rc::clone(&self.core.0);
         drop(inner.timers.take());
@@ -645,7 +647,7 @@ impl Reactor {
         }
     }
 
-    /// Hands sockets that have been silent for long in a busy core back to the driver.
+    /// Returns sockets that have been inactive on a busy reactor to the driver.
     fn cool_silent(&self) {
         let mut driver = self.core.0.driver.borrow_mut();
         self.core.0.hot.cool_silent(|fd, token| driver.watch_once(fd, token));
@@ -663,7 +665,7 @@ impl Reactor {
         let short = result == 0 && pending.op.remaining() > 0;
         let pending = disks.remove(key);
         drop(disks);
-        // A file that ends before the transfer does has been cut under us: no data, no success.
+        // The file ended before the transfer did, so it was truncated while open. Report an error.
         let result = if short { -libc::EIO } else { result.min(0) };
         pending.sink.disk_done(&self.core, pending.tag, result);
     }
@@ -688,7 +690,7 @@ impl Reactor {
     }
 
     fn run_deferred(&self) -> bool {
-        // What queues itself again has its next turn after everything else had one.
+        // Work that requeues itself runs in the next iteration, so it cannot starve other work.
         let count = self.core.0.deferred.borrow().len().min(BATCH);
         for _ in 0..count {
             let next = self.core.0.deferred.borrow_mut().pop_front();

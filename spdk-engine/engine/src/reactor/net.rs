@@ -1,10 +1,10 @@
-//! Sockets: non-blocking byte streams behind a seam, so that a simulator can delay, cut and partition them.
+//! Non-blocking byte streams behind traits, so that a simulator can delay, cut and partition them.
 //!
-//! *What it is.* [`Net`] makes [`Listener`]s and [`Stream`]s. A stream moves between cores (it is `Send`); readiness is
-//! watched on the core that has it, by [`super::Core::watch`] with [`Stream::raw`].
+//! [`Net`] creates [`Listener`]s and [`Stream`]s. A stream is `Send` and can move between cores. The core that owns it
+//! watches its readiness with [`super::Core::watch`] and [`Stream::raw`].
 //!
-//! *When things fail.* `WouldBlock` means "ask again when ready"; 0 bytes received means that the peer has ended the
-//! stream; every other error ends the connection.
+//! *Failures.* `WouldBlock` means "retry when ready". Receiving 0 bytes means that the peer has closed the stream. Any
+//! other error ends the connection.
 #![allow(unsafe_code)]
 
 use std::fmt::Debug;
@@ -16,7 +16,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use addax_hugepages::{BufSlice, Memory};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// One piece of a vectored send.
+/// One segment of a vectored send.
 #[derive(Debug, Clone, Copy)]
 pub enum Piece<'a> {
     /// Bytes of a header.
@@ -42,7 +42,7 @@ impl Piece<'_> {
     }
 }
 
-/// Most pieces that one [`Stream::send`] takes.
+/// Maximum number of segments per [`Stream::send`].
 pub const MAX_PIECES: usize = 64;
 
 /// The origin of a connection, by which resources are shared among unauthenticated peers.
@@ -60,8 +60,8 @@ pub enum Source {
 pub trait Stream: Send + Debug {
     /// Receives into plain memory.
     fn recv(&mut self, into: &mut [u8]) -> io::Result<usize>;
-    /// Receives straight into an I/O buffer (write phase: the caller is its only user), and what comes after it into
-    /// plain memory.
+    /// Receives directly into an I/O buffer, and any following bytes into plain memory. The buffer must be in its write
+    /// phase, with the caller as its only user.
     fn recv_split(&mut self, into: &Memory, then: &mut [u8]) -> io::Result<usize>;
     /// Sends at most [`MAX_PIECES`] pieces in order; the count may end within a piece.
     fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize>;
@@ -69,15 +69,15 @@ pub trait Stream: Send + Debug {
     fn connect_result(&mut self) -> io::Result<()>;
     /// The descriptor to watch.
     fn raw(&self) -> RawFd;
-    /// This end; unspecified for Unix sockets.
+    /// The local address; unspecified for Unix sockets.
     fn local_addr(&self) -> io::Result<SocketAddr>;
-    /// The other end; unspecified for Unix sockets.
+    /// The peer address; unspecified for Unix sockets.
     fn peer_addr(&self) -> io::Result<SocketAddr>;
     /// The origin of an accepted connection.
     fn source(&self) -> Source {
         self.peer_addr().map_or(Source::Unknown, |peer| Source::Address(peer.ip()))
     }
-    /// Whether the other end is known to have closed, whatever it has sent before.
+    /// Whether the peer is known to have closed, even if unread data remains.
     fn has_hung_up(&self) -> bool {
         false
     }
@@ -93,11 +93,11 @@ pub trait Listener: Debug {
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
-/// Makes sockets.
+/// Creates sockets.
 pub trait Net: Debug {
     /// Listens on a TCP address.
     fn listen(&self, addr: SocketAddr) -> io::Result<Box<dyn Listener>>;
-    /// Begins to connect; the stream becomes writable when that has ended, see [`Stream::connect_result`].
+    /// Starts connecting. The stream becomes writable when the attempt has finished; see [`Stream::connect_result`].
     fn connect(&self, to: SocketAddr, from: Option<SocketAddr>) -> io::Result<Box<dyn Stream>>;
 }
 
@@ -107,7 +107,7 @@ pub struct KernelNet;
 
 /// Socket buffer in each direction, in bytes: holds several full transfers, as SPDK's 2 MiB does.
 const SOCKET_BUFFER_BYTES: libc::c_int = 2 << 20;
-/// Silence after which the kernel asks whether a peer is still there.
+/// Idle time after which the kernel sends TCP keep-alive probes.
 const KEEP_ALIVE_SECONDS: u32 = 60;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 4096;
@@ -135,7 +135,7 @@ impl Net for KernelNet {
         }
         let stream = TcpStream::from(fd);
         tune(&stream);
-        // A session that is closed must be over: no write of it may still leave the kernel's buffer afterwards.
+        // Reset the connection on close, so that no write of a closed session can still leave the kernel's buffer.
         let _ = s::setsockopt(&stream, s::sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 });
         Ok(Box::new(stream))
     }
@@ -243,7 +243,7 @@ impl Listener for TcpListener {
         let (stream, _) = TcpListener::accept(self)?;
         stream.set_nonblocking(true)?;
         tune(&stream);
-        // A peer that lost its power while it was idle says nothing.
+        // Without keep-alive, an idle peer that lost power would never be detected.
         use nix::sys::socket::{setsockopt, sockopt};
         let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEP_ALIVE_SECONDS);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);

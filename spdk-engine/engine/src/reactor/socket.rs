@@ -1,4 +1,4 @@
-//! Sockets for tasks. One task may wait to read while it waits to write; deadlines are the caller's.
+//! Async sockets for tasks. A read and a write may wait concurrently. The caller enforces timeouts.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -28,7 +28,7 @@ impl OnReady for Wakers {
     }
 }
 
-/// A descriptor that is watched until this is dropped, which has to be before it is closed.
+/// A descriptor that is watched until this value is dropped. Drop it before closing the descriptor.
 pub struct Watched {
     core: Core,
     watch: WatchId,
@@ -42,7 +42,7 @@ impl Watched {
         Self { core: core.clone(), watch: core.watch(fd, wakers.clone()), wakers }
     }
 
-    /// Tries to read or accept until it would not block.
+    /// Retries a read or accept until it does not block.
     pub async fn read<T>(&self, attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         retry(&self.wakers.reader, attempt, || ()).await
     }
@@ -52,7 +52,7 @@ impl Watched {
     }
 }
 
-/// `arm` asks for a wake-up, unless one is due already.
+/// Retries `attempt` until it does not block. `arm` requests a wake-up unless one is already pending.
 async fn retry<T>(waker: &AtomicWaker, mut attempt: impl FnMut() -> io::Result<T>, arm: impl Fn()) -> io::Result<T> {
     std::future::poll_fn(|context| match attempt() {
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -73,7 +73,7 @@ impl Drop for Watched {
     }
 }
 
-/// A connection. It reads nothing ahead, so that it can move to another core between two messages.
+/// A connection. It never reads ahead, so it can move to another core between two messages.
 pub struct Socket {
     watched: Watched,
     stream: RefCell<Box<dyn Stream>>,
@@ -108,7 +108,7 @@ impl Socket {
         self.stream.borrow_mut().connect_result()
     }
 
-    /// Receives at least one byte; how many.
+    /// Receives at least one byte and returns the count.
     pub async fn receive_some(&self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.watched.read(|| self.stream.borrow_mut().recv(into)).await?;
         if count == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(count) }
@@ -139,7 +139,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Sends all of both.
+    /// Sends all of `head`, followed by all of `data`.
     pub async fn send(&self, mut head: &[u8], mut data: Option<BufSlice>) -> io::Result<()> {
         while !head.is_empty() || data.is_some() {
             let pieces = [Piece::Bytes(head), data.as_ref().map_or(Piece::Bytes(&[]), Piece::Memory)];

@@ -6,10 +6,10 @@ use std::rc::Rc;
 
 use super::{Core, driver::Nanos};
 
-/// Called once when its time has come.
+/// A timer callback, called once on expiry.
 pub type TimerFn = Rc<dyn Fn(&Core)>;
 
-/// Names a pending timer.
+/// Identifies a pending timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TimerId(u64);
 

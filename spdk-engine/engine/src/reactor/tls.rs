@@ -1,11 +1,12 @@
-//! TLS on the seam for sockets: a handshake makes of one [`Stream`] another, which its users cannot tell from a plain one.
+//! TLS for the socket interface. A handshake wraps one [`Stream`] in another that behaves like a plain stream.
 //!
-//! *Invariants.* Handshakes compute beside the reactors; their deadline is the caller's. A receive says `WouldBlock` only when the
-//! socket has said so and nothing is left in between, so readiness of the socket is readiness of the stream. A send leaves at least
-//! one byte to its caller for as long as a record waits for the socket, so the caller comes back when there is room; it has to offer
-//! what was not taken unchanged. What waits is one batch, and is dropped with the stream.
+//! *Invariants.* Handshakes compute on worker threads, and the caller enforces their timeout. A receive returns
+//! `WouldBlock` only if the socket did and no data is buffered, so socket readiness equals stream readiness. While a
+//! record waits for the socket, a send reports at least one byte as unsent, so that the caller retries when the socket
+//! is writable. The caller must pass the unsent bytes again unchanged. At most one batch is buffered, and it is dropped
+//! with the stream.
 //!
-//! *When things fail.* As a plain stream does; a server that denies access is `PermissionDenied`.
+//! *Failures.* The same as for a plain stream. If the server denies access, the error is `PermissionDenied`.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -19,24 +20,24 @@ use super::net::{Piece, Stream};
 use super::socket::Socket;
 use super::worker::HANDSHAKES;
 
-/// Bytes of data that one send takes.
+/// Maximum plaintext bytes per send.
 const BATCH_BYTES: usize = 8 * RECORD_BYTES;
 
-/// Shakes hands as a client, on a socket that may still be connecting.
+/// Performs a client handshake on a socket that may still be connecting.
 ///
 /// # Errors
-/// Those of the socket and of the handshake.
+/// Socket and handshake errors.
 pub async fn connect(socket: Socket, key: Key) -> io::Result<Box<dyn Stream>> {
     socket.connected().await?;
     let compute = async |_, step: Computation| HANDSHAKES.run(step).await;
     shake(socket, Box::new(move || Handshake::client(key)), None, |_| None, compute).await
 }
 
-/// Shakes hands as a server, of whose client the `first` bytes have been received. `keys` says which keys the client may mean by its
-/// identities, or none if it is not to come in at all.
+/// Performs a server handshake. `first` holds the bytes already received from the client. `keys` returns the candidate
+/// keys for the client's identities, or `None` to deny access.
 ///
 /// # Errors
-/// Those of the socket and of the handshake.
+/// Socket and handshake errors.
 pub async fn accept(
     socket: Socket,
     first: Vec<u8>,
@@ -83,7 +84,7 @@ async fn shake(
             },
             Step::Done(mut session) => break send(session.pipes()).await.map(|()| session)?,
             Step::Failed(error, alert) => {
-                // A courtesy: the socket is closed anyway.
+                // Best effort: the socket is closed anyway.
                 let _ = socket.send(&alert, None).await;
                 return Err(error.into());
             }
@@ -95,7 +96,7 @@ async fn shake(
 struct Secured {
     inner: Box<dyn Stream>,
     session: Session,
-    /// The data of one record, on its way from or to I/O buffers.
+    /// The plaintext of one record, staged for copying from or to I/O buffers.
     record: Vec<u8>,
     /// The last byte that was sealed has not been reported as sent.
     owes: bool,
@@ -123,7 +124,7 @@ impl Secured {
         }
     }
 
-    /// Makes full records of one batch; how many bytes that is.
+    /// Encrypts one batch into full-size records. Returns the number of plaintext bytes consumed.
     fn seal(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
         let (mut sealed, mut filled) = (0, 0);
         for piece in pieces {
@@ -212,7 +213,7 @@ impl Drop for Secured {
     fn drop(&mut self) {
         if !self.owes {
             self.session.close();
-            // A courtesy, as far as the socket takes it at once.
+            // Best effort: send the close alert if the socket does not block.
             let _ = self.flush();
         }
     }

@@ -1,15 +1,15 @@
 //! The real driver: one io_uring per core for disks, socket readiness, wake-ups and sleep.
 //!
-//! *What it is.* Everything that can end a core's sleep is a completion of this one ring: disk operations, socket
-//! polls (for reading multishot, or one-shot where the reactor asks the socket itself while it carries traffic; for
-//! writing one-shot), and an eventfd that other threads write. A parked core costs
-//! nothing; a busy one looks at the completion queue without a system call.
+//! Everything that can wake a core is a completion on this ring: disk operations, socket polls, and an eventfd that
+//! other threads write. Read polls are multishot, or one-shot for sockets that the reactor polls directly while they
+//! have traffic. Write polls are one-shot. A parked core uses no CPU, and a busy one checks the completion queue
+//! without a system call.
 //!
-//! *Invariants.* User data carries the caller's token with the kind in the top byte. A multishot poll that the kernel
-//! ended is armed again. The submission queue is flushed when full and before each sleep.
+//! *Invariants.* User data holds the caller's token, with the kind in the top byte. A multishot poll that the kernel
+//! ended is rearmed. The submission queue is flushed when it is full and before each sleep.
 //!
-//! *When things fail.* A ring that cannot be made is an error at start. A failed enter other than EINTR/EAGAIN/EBUSY/ENOMEM (asked again)
-//! is a broken invariant and ends the process.
+//! *Failures.* Failure to create the ring is a startup error. `io_uring_enter` is retried after EINTR, EAGAIN, EBUSY or
+//! ENOMEM. Any other error violates an invariant and ends the process.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -25,7 +25,7 @@ use nix::sys::eventfd::{EfdFlags, EventFd};
 use super::disk::{DiskOp, DiskVerb};
 use super::driver::{Driver, Event, Nanos, Waker};
 
-/// The kernel takes at most this much as one registered buffer.
+/// The kernel's size limit for one registered buffer.
 const REGISTERED_BYTES_MAX: usize = 1 << 30;
 /// Entries of the submission queue; more operations than that are pushed in several submits.
 const RING_ENTRIES: u32 = 1024;
@@ -45,7 +45,7 @@ pub struct UringDriver {
     watched: HashMap<u64, RawFd>,
     /// The pool's region is registered as buffer 0, so that transfers of its buffers skip the mapping of pages.
     fixed: bool,
-    /// Events taken off the completion queue to make room for a submission, for the next poll.
+    /// Events that were reaped to unblock a submission, and are delivered by the next poll.
     early: Vec<Event>,
 }
 
@@ -59,13 +59,13 @@ struct EventWaker(EventFd);
 
 impl Waker for EventWaker {
     fn wake(&self) {
-        // A full counter means that a wake is already pending, which is all that is wanted.
+        // A full counter means that a wake-up is already pending, so the error can be ignored.
         let _ = self.0.write(1);
     }
 }
 
 impl UringDriver {
-    /// Makes the ring; must be called on the thread that will drive it.
+    /// Creates the ring. Must be called on the thread that will drive it.
     pub fn new() -> io::Result<Self> {
         let ring = IoUring::builder()
             .setup_single_issuer()
@@ -81,8 +81,8 @@ impl UringDriver {
         Ok(driver)
     }
 
-    /// Registers the pool's memory with the ring. Without it (a limit on locked memory, an old kernel) transfers work as
-    /// well, a little slower; that is said once.
+    /// Registers the pool's memory with the ring. If that fails (because of a locked memory limit or an old kernel), it
+    /// is logged once and transfers are slightly slower.
     pub fn register(&mut self, pool: &BufPool) {
         let region = pool.region_iovec();
         if region.iov_len > REGISTERED_BYTES_MAX {
@@ -103,7 +103,7 @@ impl UringDriver {
         }
     }
 
-    /// Address and length of a transfer that lies in the registered region whole.
+    /// Address and length of a transfer that lies entirely in the registered region.
     fn fixed_part(&self, op: &DiskOp) -> Option<(*mut u8, u32)> {
         let [part] = op.iov.as_slice() else { return None };
         let registered = self.fixed && op.bufs().iter().all(|b| b.registered_offset().is_some());
@@ -130,7 +130,7 @@ impl UringDriver {
                 return;
             }
             self.enter(0, None);
-            // A kernel whose completion queue has run over takes no submissions until that was emptied.
+            // After a completion queue overflow, the kernel accepts no submissions until the queue is drained.
             let mut early = std::mem::take(&mut self.early);
             self.drain(&mut early);
             early.append(&mut self.early);
@@ -234,7 +234,7 @@ impl Driver for UringDriver {
     fn unwatch(&mut self, _fd: RawFd, token: u64) {
         self.watched.remove(&token);
         for kind in [KIND_READ, KIND_WRITE] {
-            // PollRemove fails on a poll that is just firing, which then keeps the socket open for good.
+            // PollRemove fails on a poll that is just firing, which would then keep the socket open permanently.
             let entry = opcode::AsyncCancel::new(kind << KIND_SHIFT | token).build();
             self.push(entry.user_data(KIND_CANCEL << KIND_SHIFT));
         }

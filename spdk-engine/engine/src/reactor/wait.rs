@@ -1,4 +1,4 @@
-//! Waiting on one core for a condition that others make true.
+//! A single-core condition variable for tasks.
 
 use std::cell::RefCell;
 
@@ -9,14 +9,14 @@ use futures::channel::oneshot;
 pub struct Waiters(RefCell<Vec<oneshot::Sender<()>>>);
 
 impl Waiters {
-    /// Wakes all who wait.
+    /// Wakes all waiters.
     pub fn wake(&self) {
         for waiter in self.0.borrow_mut().drain(..) {
             let _ = waiter.send(());
         }
     }
 
-    /// Waits until `condition` holds; it is looked at now and after each [`Self::wake`].
+    /// Waits until `condition` is true. It is checked now and after each [`Self::wake`].
     pub async fn until(&self, condition: impl Fn() -> bool) {
         while !condition() {
             let (sender, receiver) = oneshot::channel();

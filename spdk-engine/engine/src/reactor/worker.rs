@@ -1,19 +1,19 @@
-//! Threads beside the reactors, for what computes or blocks for milliseconds. Each is started when it is first needed, and does its
-//! jobs in order. A job whose caller has gone is left out; one that finds [`JOBS_MAX`] waiting is refused.
+//! Worker threads for jobs that compute or block for milliseconds. Each thread starts on first use and runs its jobs in
+//! order. A job whose caller was dropped is skipped. A job is rejected if [`JOBS_MAX`] are already queued.
 
 use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use futures::channel::oneshot;
 
-/// Jobs that may wait for one worker.
+/// Maximum number of queued jobs per worker.
 pub const JOBS_MAX: usize = 1024;
 /// The nice value of a low-priority worker: about a tenth of a CPU that a reactor also uses.
 const LOW_PRIORITY: libc::c_int = 10;
 
 /// For key exchanges of the initiator and of authenticated hosts.
 pub static KEYS: Worker = Worker::new("keys", 0);
-/// For steps of the initiator's TLS handshakes, which are not to wait behind the far longer key exchanges.
+/// For steps of the initiator's TLS handshakes, which should not wait behind the much longer key exchanges.
 pub static HANDSHAKES: Worker = Worker::new("handshakes", 0);
 /// For handshakes of unauthenticated peers, in the order that [`super::fair`] chooses.
 pub(super) static PENDING: Worker = Worker::new("pending", 0);
@@ -38,7 +38,7 @@ impl Worker {
         Self { name, nice, jobs: OnceLock::new() }
     }
 
-    /// What `job` gives; `None` when it was refused.
+    /// Runs `job` and returns its result, or `None` if the job was rejected.
     pub async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (answer, answered) = oneshot::channel();
         let job = move || {

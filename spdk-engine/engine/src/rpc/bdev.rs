@@ -14,9 +14,9 @@ use crate::bdev::stats::{Counts, OpCounts, Reset};
 use crate::reactor::CoreId;
 use crate::reactor::driver::NANOS_PER_MS;
 
-/// Most names in one `bdev_get_iostat`.
+/// Maximum number of names in one `bdev_get_iostat`.
 const NAMES_MAX: usize = 1024;
-/// How often a waiting `bdev_get_bdevs` looks again.
+/// Poll interval of a waiting `bdev_get_bdevs`.
 const POLL_NS: u64 = 100 * NANOS_PER_MS;
 
 /// Adds this module's methods.
@@ -46,7 +46,7 @@ pub fn register_examine_entry(m: &mut Methods) {
     m.add_config("bdev", |_| vec![("bdev_wait_for_examine".into(), Value::Null)]);
 }
 
-/// Accepted and saved for SPDK's sake; this engine sizes its memory by `-s`.
+/// Accepted and saved for SPDK compatibility. This engine sizes its memory with `-s`.
 #[derive(Debug, Clone, Deserialize, serde::Serialize)]
 #[serde(deny_unknown_fields, default)]
 struct BdevOptions {
@@ -99,7 +99,7 @@ async fn get_bdevs(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-/// One device as `bdev_get_bdevs` shows it, members in SPDK's order.
+/// One device as `bdev_get_bdevs` reports it, with fields in SPDK's order.
 #[must_use]
 pub fn bdev_object(app: &App, entry: &Entry) -> Value {
     let info = entry.bdev.info();
@@ -227,7 +227,7 @@ fn channel_iostat(core: CoreId, counts: &Counts) -> Value {
     object
 }
 
-/// The members in SPDK's order.
+/// Adds the counters, in SPDK's field order.
 fn put_counts(object: &mut Value, counts: &Counts) {
     let kinds = [
         ("read", "bytes_read", counts.read),

@@ -1,8 +1,10 @@
-//! Saved configuration: what `save_config` reads, and the replay of a file given by `-c`.
+//! Saved configuration: the data that `save_config` reads, and the replay of a file passed with `-c`.
 //!
-//! *Flow of a replay.* The file is walked twice: once for the methods of the start-up phase (and those of both), then,
-//! after the framework has started, for the run-time ones. A method of both phases runs only in the first walk. An entry
-//! that is an array is a batch. *When things fail.* The first refused entry ends the replay with an error that names it.
+//! *Flow of a replay.* The file is processed twice: first for the startup methods, then, after the framework has
+//! started, for the runtime methods. A method that is allowed in both phases runs only in the first pass. An entry that
+//! is an array is a batch.
+//!
+//! *Failures.* The first rejected entry ends the replay with an error that names it.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 use super::{Methods, RpcError, RpcResult, When, params, server};
 use crate::app::{App, Phase};
 
-/// Subsystems in SPDK's order, with what each needs.
+/// Subsystems in SPDK's order, with their dependencies.
 const SUBSYSTEMS: &[(&str, &[&str])] = &[
     ("scheduler", &[]),
     ("sock", &[]),
@@ -84,7 +86,7 @@ struct Entry {
     params: Option<Value>,
 }
 
-/// A configuration file, read and checked for its form.
+/// A parsed and structurally valid configuration file.
 #[derive(Debug, Clone)]
 pub struct Config {
     entries: Vec<(String, String, Option<Value>)>,
@@ -94,7 +96,7 @@ impl Config {
     /// Reads a file.
     ///
     /// # Errors
-    /// A sentence that names the file and what is wrong with it.
+    /// A message that names the file and the problem.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = std::fs::read_to_string(path).map_err(|e| format!("config file {}: {e}", path.display()))?;
         Self::parse(&text).map_err(|e| format!("config file {}: {e}", path.display()))
@@ -103,7 +105,7 @@ impl Config {
     /// Parses the text of a file.
     ///
     /// # Errors
-    /// A sentence that says what is wrong.
+    /// A message that describes the problem.
     pub fn parse(text: &str) -> Result<Self, String> {
         let file: ConfigFile = serde_json::from_str(text).map_err(|e| e.to_string())?;
         let mut entries = Vec::new();
@@ -120,10 +122,10 @@ impl Config {
         Ok(Self { entries })
     }
 
-    /// Plays the entries of the present phase.
+    /// Replays the entries of the current phase.
     ///
     /// # Errors
-    /// A sentence that names the entry and the refusal.
+    /// A message that names the entry and its error.
     pub async fn replay(&self, app: &App, methods: &Rc<Methods>) -> Result<(), String> {
         let phase = app.phase();
         for (subsystem, name, params) in &self.entries {

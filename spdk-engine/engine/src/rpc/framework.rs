@@ -13,10 +13,10 @@ use super::{Methods, RpcError, RpcResult, When, params};
 use crate::app::App;
 use crate::reactor::{CONTROL, Peer};
 
-/// Ticks per second in every answer that has a `tick_rate`: ticks are nanoseconds here.
+/// Ticks per second in every response that has a `tick_rate`. A tick is one nanosecond.
 pub const TICK_RATE: u64 = 1_000_000_000;
 
-/// The SPDK release whose interfaces this engine has.
+/// The SPDK release whose interfaces this engine implements.
 const SPDK_COMPATIBLE: (u64, u64, u64) = (26, 9, 0);
 
 /// Tasks that wait for the run-time phase, and the one that starts it.
@@ -35,7 +35,7 @@ impl InitGate {
         receiver
     }
 
-    /// Everything is started: answers all who wait.
+    /// Marks startup as complete and wakes all waiters.
     pub fn finished(&self) {
         self.started.set(true);
         for waiter in self.waiting.borrow_mut().drain(..) {
@@ -84,7 +84,7 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     });
     m.add("framework_set_scheduler", When::Always, |_, params| async move {
         let request: SetScheduler = params::decode(params, params::invalid_parameters)?;
-        // Work stays on the core it began on: that is SPDK's static scheduler, and the only one here.
+        // Work stays on the core where it started. This matches SPDK's static scheduler, the only one supported.
         if request.name == "static" { Ok(json!(true)) } else { Err(RpcError::errno(libc::EINVAL)) }
     });
     m.add("framework_get_scheduler", When::Always, |_, params| async move {
@@ -149,7 +149,7 @@ fn get_methods(app: &App, methods: Option<&Methods>, params: Option<Value>) -> R
     Ok(json!(names))
 }
 
-/// Clients read the fields to know which interfaces they can use; the text says whose they are.
+/// Clients read the fields to determine which interfaces they can use. The version text identifies Addax.
 fn version() -> Value {
     let (major, minor, patch) = SPDK_COMPATIBLE;
     json!({ "version": format!("Addax v{} (SPDK v{major}.{minor:02} interfaces)", env!("CARGO_PKG_VERSION")),
@@ -209,12 +209,12 @@ fn kill(params: Option<Value>) -> RpcResult {
         "SIGUSR1" => Signal::SIGUSR1,
         _ => return Err(params::invalid_parameters()),
     };
-    // To the process: this thread leaves signals to the one that waits for them.
+    // Send the signal to the process, so that the dedicated signal thread handles it.
     kill(nix::unistd::Pid::this(), signal).map_err(|errno| RpcError::errno(errno as i32))?;
     Ok(json!(true))
 }
 
-/// The log levels of SPDK's names.
+/// SPDK's log level names.
 pub const LOG_LEVELS: [&str; 5] = ["ERROR", "WARNING", "NOTICE", "INFO", "DEBUG"];
 
 #[derive(Deserialize)]
@@ -226,7 +226,7 @@ struct LogLevel {
 /// Changes the log level of the process; set by `main`, which owns the subscriber.
 pub type SetLevel = Rc<dyn Fn(&str)>;
 
-/// The present levels.
+/// The current log levels.
 pub struct Logging {
     pub level: RefCell<String>,
     pub print_level: RefCell<String>,

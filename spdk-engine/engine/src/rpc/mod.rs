@@ -1,11 +1,12 @@
-//! JSON-RPC 2.0 as SPDK speaks it: method table, errors, parameters.
+//! SPDK-compatible JSON-RPC 2.0: method table, errors and parameters.
 //!
-//! *What it is.* [`Methods`] is the table that every module adds its methods to, with the phases in which each may be
-//! called. Handlers are `async` and run on the control core. [`server`] has the socket and the framing.
+//! Every module adds its methods to [`Methods`], with the phases in which each may be called. Handlers are `async` and
+//! run on the control core. [`server`] implements the socket and the framing.
 //!
-//! *Invariants.* Parameters are decoded strictly (unknown, duplicate, missing or mistyped members refuse the call) but
-//! for the methods that SPDK decodes leniently. A refused call has changed nothing.
-//! Source: SPDK v26.09: its schema, and its socket as it behaves.
+//! *Invariants.* Parameters are decoded strictly (unknown, duplicate, missing or mistyped fields fail the call), except
+//! for methods that SPDK decodes leniently. A rejected call changes nothing.
+//!
+//! Source: the schema and observed socket behavior of SPDK v26.09.
 
 pub mod bdev;
 pub mod config;
@@ -25,7 +26,7 @@ use crate::bdev::BdevError;
 use crate::bdev::examine::Examiner;
 use crate::bdev::registry::Entry;
 
-/// An error answer.
+/// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RpcError {
     pub code: i64,
@@ -55,7 +56,7 @@ impl RpcError {
         Self::new(Self::INTERNAL, message)
     }
 
-    /// A negated errno with its text, as SPDK answers failed device calls.
+    /// A negated errno with its description, as SPDK returns for failed device calls.
     #[must_use]
     pub fn errno(errno: i32) -> Self {
         let text = nix::errno::Errno::from_raw(errno).desc();
@@ -65,15 +66,15 @@ impl RpcError {
 
 impl From<BdevError> for RpcError {
     fn from(error: BdevError) -> Self {
-        tracing::warn!(%error, "device call refused");
+        tracing::warn!(%error, "device call failed");
         Self::errno(error.errno())
     }
 }
 
-/// What a handler gives back.
+/// The result of a handler.
 pub type RpcResult = Result<Value, RpcError>;
 
-/// A method's code: application and parameters (`None` when absent or null).
+/// A method handler. It takes the application and the parameters (`None` if absent or null).
 pub type Handler = Rc<dyn Fn(App, Option<Value>) -> LocalBoxFuture<'static, RpcResult>>;
 
 /// When a method may be called.
@@ -96,7 +97,7 @@ impl When {
     }
 }
 
-/// One line of the table.
+/// One entry of the method table.
 #[derive(Clone)]
 pub struct Method {
     pub when: When,
@@ -105,7 +106,7 @@ pub struct Method {
     pub alias_of: Option<&'static str>,
 }
 
-/// Gives a subsystem's saved configuration: `(method, params)` entries in replay order.
+/// Returns a subsystem's saved configuration: `(method, params)` entries in replay order.
 pub type SaveFn = Rc<dyn Fn(&App) -> Vec<(String, Value)>>;
 
 /// All methods, and the saved configuration by subsystem.
@@ -137,12 +138,12 @@ impl Methods {
         self.order.push(name);
     }
 
-    /// Adds configuration entries to what `save_config` gives for `subsystem`.
+    /// Adds configuration entries to the `save_config` output for `subsystem`.
     pub fn add_config(&mut self, subsystem: &'static str, save: impl Fn(&App) -> Vec<(String, Value)> + 'static) {
         self.save.push((subsystem, Rc::new(save)));
     }
 
-    /// Adds a module's look at new devices (see [`crate::bdev::examine`]).
+    /// Adds a module's examine callback for new devices (see [`crate::bdev::examine`]).
     pub fn add_examiner<F>(&mut self, module: &'static str, examine: impl Fn(App, Arc<Entry>) -> F + 'static)
     where
         F: Future<Output = ()> + 'static,

@@ -1,8 +1,8 @@
-//! Decoding of parameters: strict as SPDK's decoder, with each module's own error text.
+//! Parameter decoding, as strict as SPDK's, with each module's own error text.
 //!
-//! `serde`'s `deny_unknown_fields` on the parameter struct makes a call strict; [`decode_relaxed`] is for the few
-//! methods that SPDK decodes leniently (their structs do not deny). Duplicate members are refused by the JSON reader
-//! of [`super::server`].
+//! `serde`'s `deny_unknown_fields` on the parameter struct makes a call strict. [`decode_relaxed`] is for the few
+//! methods that SPDK decodes leniently, whose structs omit that attribute. The JSON reader of [`super::server`] makes
+//! duplicate fields fail.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -21,25 +21,25 @@ pub fn invalid_parameters() -> RpcError {
     RpcError::invalid_params("Invalid parameters")
 }
 
-/// Decodes parameters; absent parameters are an empty object. What was wrong goes to the log and, as the field's
-/// standard clients print only the message, behind the fixed text as well.
+/// Decodes parameters. Absent parameters count as an empty object. On failure, logs the reason and returns the fixed
+/// error from `error`.
 pub fn decode<T: DeserializeOwned>(params: Option<Value>, error: fn() -> RpcError) -> Result<T, RpcError> {
     let value = params.unwrap_or_else(|| Value::Object(serde_json::Map::new()));
     if !value.is_object() {
         return Err(error());
     }
     serde_json::from_value(value).map_err(|reason| {
-        tracing::warn!(%reason, "parameters refused");
+        tracing::warn!(%reason, "invalid RPC parameters");
         error()
     })
 }
 
-/// As [`decode`], for structs that do not deny unknown members; the name says so at the call.
+/// Like [`decode`], for structs that allow unknown fields. The separate name documents this at the call site.
 pub fn decode_relaxed<T: DeserializeOwned>(params: Option<Value>, error: fn() -> RpcError) -> Result<T, RpcError> {
     decode(params, error)
 }
 
-/// Refuses any parameters.
+/// Rejects any parameters.
 pub fn none(params: Option<&Value>, method: &str) -> Result<(), RpcError> {
     match params {
         None => Ok(()),
@@ -47,7 +47,7 @@ pub fn none(params: Option<&Value>, method: &str) -> Result<(), RpcError> {
     }
 }
 
-/// An integer as SPDK takes it: any JSON number that is a whole number in range, `1.0e3` included.
+/// Decodes an integer as SPDK does: any JSON number that is whole and in range, including `1.0e3`.
 pub fn whole<'de, D: serde::Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<T, D::Error> {
     use serde::Deserialize;
     use serde::de::Error;

@@ -1,16 +1,19 @@
-//! The JSON-RPC socket: framing, dispatch, answers.
+//! The JSON-RPC socket: framing, dispatch and responses.
 //!
-//! *What it is.* A Unix stream socket guarded by `<path>.lock`. A request is taken as soon as one complete JSON value
-//! is there; no delimiter is needed. Handlers run as tasks on the control core, so slow ones do not hold others up;
-//! answers are sent when they are ready, matched by `id`.
+//! This is a Unix stream socket guarded by `<path>.lock`. A request is accepted as soon as one complete JSON value has
+//! arrived; no delimiter is needed. Handlers run as tasks on the control core, so slow ones do not delay others.
+//! Responses are sent when they are ready, and matched by `id`.
 //!
-//! *Invariants.* A request is at most [`REQUEST_BYTES_MAX`] long and nested at most [`DEPTH_MAX`] deep; at most
-//! [`CONNECTIONS_MAX`] connections are open and [`IN_FLIGHT_MAX`] requests run per connection: beyond that the socket
-//! is not read. A connection counts from its first complete request; until then it is in a pool of [`PENDING_MAX`] with a
-//! deadline ([`crate::listener`]). Answers have the members `jsonrpc`, `id`, then `result` or `error`, and end in a newline.
+//! *Invariants.* A request is at most [`REQUEST_BYTES_MAX`] long and nested at most [`DEPTH_MAX`] deep. At most
+//! [`CONNECTIONS_MAX`] connections are open. At most [`IN_FLIGHT_MAX`] requests run per connection; beyond that, the
+//! socket is not read. A connection counts from its first complete request. Until then it is in a pool of
+//! [`PENDING_MAX`] with a deadline ([`crate::listener`]). Responses have the fields `jsonrpc`, `id`, then `result` or
+//! `error`, and end in a newline.
 //!
-//! *When things fail.* Malformed JSON is answered with a parse error, then the connection is closed. A client that
-//! closed its writing side still gets its answers. Source: SPDK v26.09, as its socket behaves.
+//! *Failures.* Malformed JSON gets a parse error, and the connection is then closed. A client that has closed its
+//! writing side still gets its responses.
+//!
+//! Source: the observed socket behavior of SPDK v26.09.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -30,13 +33,13 @@ use crate::nvmf::log_limit::LogLimit;
 use crate::reactor::net::{Listener, Piece, Stream};
 use crate::reactor::{Core, OnReady, WatchId};
 
-/// Longest request in bytes.
+/// Maximum request size in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// Deepest nesting of a request.
+/// Maximum nesting depth of a request.
 pub const DEPTH_MAX: usize = 64;
-/// Connections that have sent a request.
+/// Maximum number of connections that have sent a request.
 pub const CONNECTIONS_MAX: usize = 64;
-/// Connections that have not sent a complete request yet.
+/// Maximum number of connections that have not sent a complete request yet.
 pub const PENDING_MAX: usize = 256;
 /// Connections accepted before other work of the core runs.
 const ACCEPTS_MAX: usize = 16;
@@ -44,7 +47,7 @@ const ACCEPTS_MAX: usize = 16;
 const KIND: &str = "JSON-RPC";
 /// Requests of one connection that may run at the same time.
 pub const IN_FLIGHT_MAX: usize = 64;
-/// Answers that may wait for a slow reader, in bytes, before its connection is closed.
+/// Maximum bytes of responses queued for a slow reader before its connection is closed.
 pub const OUTPUT_BYTES_MAX: usize = 32 << 20;
 
 /// A running RPC server; dropping it closes the socket and removes the file.
@@ -75,12 +78,12 @@ impl Server {
     /// Listens at `path`.
     ///
     /// # Errors
-    /// When another process holds the lock, or the socket cannot be made.
+    /// If another process holds the lock, or the socket cannot be created.
     pub fn start(app: App, methods: Rc<Methods>, path: &Path) -> io::Result<Self> {
         let lock = lock_beside(path)?;
         match std::fs::symlink_metadata(path) {
             Ok(meta) if meta.file_type().is_socket() => std::fs::remove_file(path)?,
-            Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is no socket")),
+            Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket")),
             Err(_) => {}
         }
         let listener: Box<dyn Listener> = Box::new(bind_private(path)?);
@@ -109,7 +112,7 @@ impl Drop for Server {
 fn lock_beside(path: &Path) -> io::Result<Flock<File>> {
     let mut name = path.as_os_str().to_owned();
     name.push(".lock");
-    // The default path is in a directory in which every user can plant a symbolic link.
+    // The default path is in a directory in which any user can create a symbolic link.
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
@@ -163,7 +166,7 @@ struct Connection {
     input: RefCell<Vec<u8>>,
     output: RefCell<VecDeque<u8>>,
     in_flight: Cell<usize>,
-    /// The peer has ended its side, or sent something malformed: answer what runs, then close.
+    /// The peer has closed its side or sent malformed input. Respond to the running requests, then close.
     finishing: Cell<bool>,
     /// Held until the first complete request; from then on the connection is counted in `open`.
     ticket: RefCell<Option<Ticket>>,
@@ -302,7 +305,7 @@ impl Connection {
         }
     }
 
-    /// Goes on after any change: takes further requests, or closes when everything asked was answered.
+    /// Makes progress after any change: accepts further requests, or closes the connection once all responses are sent.
     fn advance(self: &Rc<Self>) {
         if self.watch.get().is_none() {
             return;
@@ -336,7 +339,8 @@ fn next_value(bytes: &[u8]) -> Result<Option<(Value, usize)>, ()> {
     if rest.is_empty() {
         return Ok(None);
     }
-    // Requests are objects or arrays; anything else cannot be told from its own beginning.
+    // Requests are objects or arrays. Other values are rejected, because a complete one cannot always be distinguished
+    // from a prefix.
     if !matches!(rest[0], b'{' | b'[') {
         return Err(());
     }
@@ -357,7 +361,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-/// A JSON value whose objects name no member twice.
+/// A JSON value in which duplicate object keys are preserved under another name, so that strict decoding fails.
 struct Strict(Value);
 
 impl<'de> serde::Deserialize<'de> for Strict {
@@ -403,7 +407,7 @@ impl<'de> serde::de::Visitor<'de> for StrictVisitor {
         let mut members = serde_json::Map::new();
         while let Some((name, Strict(value))) = map.next_entry::<String, Strict>()? {
             if let Some(earlier) = members.insert(name.clone(), value) {
-                // Kept aside so that decoding the parameters fails, not the connection.
+                // Keep the duplicate, so that parameter decoding fails rather than the connection.
                 members.insert(format!("{name} (again)"), earlier);
             }
         }
@@ -415,7 +419,7 @@ fn error_answer(id: &Value, error: &RpcError) -> Value {
     json!({ "jsonrpc": "2.0", "id": id, "error": { "code": error.code, "message": error.message } })
 }
 
-/// Answers one request or batch; none when nothing is to be sent.
+/// Handles one request or batch. Returns `None` if there is no response to send.
 async fn handle(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Value> {
     let Value::Array(batch) = request else { return handle_one(app, methods, request).await };
     if batch.is_empty() {

@@ -1,4 +1,4 @@
-//! A disk in memory whose answers can be made late, wrong or none.
+//! An in-memory disk with injectable delays and failures.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoOp, IoStatus, IoTypes};
 use crate::reactor::Core;
 
-/// What a disk holds and how it behaves; outlives the engine that uses it.
+/// The contents and behavior of a disk. It outlives the engine that uses it.
 #[derive(Debug)]
 pub struct Medium {
     pub uuid: Uuid,
@@ -22,16 +22,16 @@ pub struct Medium {
     num_blocks: AtomicU64,
     bytes: Mutex<Vec<u8>>,
     faults: Mutex<Vec<Fault>>,
-    /// Answers come at random times up to this many nanoseconds.
+    /// Maximum random completion delay in nanoseconds.
     pub late_ns: AtomicU64,
     random: AtomicU64,
-    /// Nothing is carried out any more: the power is off.
+    /// Simulates a power loss: no further I/O is performed.
     pub dead: AtomicBool,
-    /// I/O taken so far.
+    /// Number of I/Os submitted so far.
     pub count: AtomicU64,
 }
 
-/// I/O that fails.
+/// An injected I/O fault.
 #[derive(Debug, Clone)]
 pub struct Fault {
     pub reads: bool,
@@ -75,7 +75,7 @@ impl Medium {
         self.bytes.lock().unwrap()[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// Makes the medium larger.
+    /// Expands the medium.
     pub fn grow(&self, num_blocks: u64) {
         self.bytes.lock().unwrap().resize(num_blocks as usize * self.block_size as usize, 0);
         self.num_blocks.store(num_blocks, Ordering::Relaxed);
@@ -86,7 +86,7 @@ impl Medium {
         self.faults.lock().unwrap().push(fault);
     }
 
-    /// Ends all failing.
+    /// Clears all injected faults.
     pub fn heal(&self) {
         self.faults.lock().unwrap().clear();
     }
@@ -149,7 +149,7 @@ impl Medium {
     }
 }
 
-/// The description of a disk that does everything.
+/// The properties of a disk that supports all I/O types.
 pub fn info(name: &str, uuid: Uuid, block_size: u32, num_blocks: u64) -> BdevInfo {
     BdevInfo {
         name: name.to_owned(),
@@ -215,7 +215,7 @@ impl Channel for TestChannel {
             let status = self.0.run(&io);
             return core.complete(io, status);
         }
-        // Carried out when it is submitted, when it is answered, or in between: a disk may do any of them.
+        // The I/O takes effect either at submission or at completion, because a real disk may do either.
         let (medium, delay) = (Arc::clone(&self.0), self.0.next_random() % late);
         let early = medium.next_random().is_multiple_of(2).then(|| medium.run(&io));
         let io = RefCell::new(Some(io));

@@ -1,4 +1,4 @@
-//! I/O of tests that await it.
+//! Awaitable I/O for tests.
 
 use addax_hugepages::Buf;
 use futures::channel::oneshot;
@@ -7,7 +7,7 @@ use crate::bdev::awaited::Once;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoStatus};
 use crate::reactor::Core;
 
-/// Submits an I/O; its status comes when awaited.
+/// Submits an I/O and returns a receiver for its status.
 pub fn start(core: &Core, chan: &Chan, op: IoOp, lba: u64, blocks: u64, bufs: Bufs) -> oneshot::Receiver<IoStatus> {
     let (sink, receiver) = Once::new();
     chan.submit(core, Io::new(op, lba, blocks, bufs, sink, 0));

@@ -1,8 +1,8 @@
-//! An engine of several cores on the test's one thread, with a clock of its own and disks in memory that fail on request.
+//! A multi-core engine on the test's single thread, with a virtual clock and in-memory disks with fault injection.
 //!
-//! *What it is.* [`World`] turns its reactors one after another; time passes only when none of them has anything to do.
-//! So a run depends on its seed alone. [`disk::TestDisk`] is a device over a [`disk::Medium`], which outlives worlds: a
-//! new world over the same media is the machine after a crash.
+//! [`World`] polls its reactors one after another, and advances time only when all are idle. So a run depends only on
+//! its seed. [`disk::TestDisk`] is a device backed by a [`disk::Medium`], which outlives the world. A new world on the
+//! same media simulates the machine after a crash.
 
 pub mod disk;
 pub mod io;
@@ -27,7 +27,7 @@ use crate::reactor::{Core, CoreId, Reactor};
 use crate::rpc::{Methods, RpcError};
 use disk::{Medium, TestDisk};
 
-/// Rounds without an end after which a test has failed.
+/// Maximum number of rounds before a test fails as hung.
 const ROUNDS_MAX: u64 = 5_000_000;
 
 struct TestDriver(Rc<Cell<Nanos>>);
@@ -98,7 +98,7 @@ impl World {
         self.reactors[id as usize].core().clone()
     }
 
-    /// One turn of every core; time passes when nobody had anything to do.
+    /// Runs one poll iteration of every core, and advances time if all were idle.
     pub fn round(&mut self) {
         self.rounds += 1;
         assert!(self.rounds < ROUNDS_MAX, "the engine does not come to an end");
@@ -111,14 +111,14 @@ impl World {
         }
     }
 
-    /// Turns until `done` holds.
+    /// Runs rounds until `done` returns true.
     pub fn until(&mut self, mut done: impl FnMut() -> bool) {
         while !done() {
             self.round();
         }
     }
 
-    /// Turns `rounds` times.
+    /// Runs `rounds` rounds.
     pub fn rounds(&mut self, rounds: u64) {
         (0..rounds).for_each(|_| self.round());
     }
@@ -148,7 +148,7 @@ impl World {
         self.start(handler(self.app.clone(), Some(params).filter(|p| !p.is_null())))
     }
 
-    /// A call to its end.
+    /// Runs an RPC call to completion.
     pub fn call(&mut self, method: &str, params: Value) -> Result<Value, RpcError> {
         let answer = self.begin(method, params);
         loop {
@@ -164,7 +164,7 @@ impl World {
         self.call(method, params).unwrap_or_else(|error| panic!("{method}: {error:?}"))
     }
 
-    /// What `save_config` has of a subsystem.
+    /// The `save_config` entries of a subsystem.
     pub fn saved(&self, subsystem: &str) -> Vec<(String, Value)> {
         self.methods.save.iter().filter(|(name, _)| *name == subsystem).flat_map(|(_, save)| save(&self.app)).collect()
     }
@@ -178,7 +178,7 @@ impl World {
         entry
     }
 
-    /// Takes a disk away, as if it were pulled.
+    /// Removes a disk, as if it were unplugged.
     pub fn pull_disk(&mut self, name: &str) {
         let (app, name) = (self.app.clone(), name.to_owned());
         self.run(async move { app.registry().unregister(app.core(), &name).await }).unwrap();
@@ -192,7 +192,7 @@ impl World {
     }
 }
 
-/// A UUID that is told by a number.
+/// A UUID derived from a number.
 pub fn uuid(number: u128) -> Uuid {
     Uuid::from_u128(0x1000_0000_0000_4000_8000_0000_0000_0000 + number)
 }
@@ -205,14 +205,14 @@ pub struct Handle {
     block_size: usize,
 }
 
-/// An I/O on its way.
+/// An in-flight I/O.
 pub struct Pending {
     status: Cell<Option<IoStatus>>,
     bufs: Bufs,
 }
 
 impl Pending {
-    /// How it ended, once it has.
+    /// The status, once the I/O has completed.
     pub fn status(&self) -> Option<IoStatus> {
         self.status.get()
     }
@@ -239,7 +239,7 @@ impl Handle {
 
     /// Starts a write of blocks that are filled with one byte.
     pub fn write(&self, lba: u64, blocks: u64, byte: u8) -> Rc<Pending> {
-        // In two buffers, so that whoever cuts them has something to do.
+        // Use two buffers, to exercise the code that splits them.
         let bytes = blocks as usize * self.block_size;
         let first = bytes / self.block_size / 2 * self.block_size;
         let part = |len: usize| Buf::copy_of(&vec![byte; len]).into_slice();
@@ -253,7 +253,7 @@ impl Handle {
         self.begin(IoOp::Read, lba, blocks, smallvec::smallvec![buf])
     }
 
-    /// Ends the use.
+    /// Closes the channel.
     pub fn close(&self) {
         self.chan.close(&self.core);
     }

@@ -1,4 +1,4 @@
-//! Giving clusters back that nothing names any more.
+//! Clearing and freeing unreferenced clusters.
 
 use super::Inner;
 use crate::{error::Error, store::IN_FLIGHT, sync::all};
@@ -22,8 +22,8 @@ pub(crate) fn runs(clusters: &mut [u32]) -> Vec<(u32, u32)> {
 }
 
 impl Inner {
-    /// Clears clusters as their blob asks for, and gives them back. What un-named them must be durable, and no I/O may use
-    /// them any more. An error only means that their content is unknown, which an allocation copes with.
+    /// Clears clusters with the blob's clear method and frees them. The removal of their references must be durable,
+    /// and no I/O may still use them. An error only leaves their content unknown, which allocation handles.
     pub(crate) async fn retire_clusters(&self, mut clusters: Vec<u32>, method: ClearMethod) {
         let (durable, failed) = (!self.device.write_cache(), RefCell::new(Vec::new()));
         let runs = runs(&mut clusters);
@@ -51,7 +51,7 @@ impl Inner {
         }
     }
 
-    /// Clears a run; answers whether it reads as zeroes now.
+    /// Clears a run. Returns whether it now reads as zeroes.
     async fn clear_run(&self, first: u32, count: u32, method: ClearMethod) -> Result<bool, Error> {
         let (offset, len) = (self.geometry().cluster_offset(first), u64::from(count) * self.cluster_size());
         match method {

@@ -1,15 +1,15 @@
-//! How a blob's chain of pages is replaced: the one write that counts is that of the root page.
+//! Replaces a blob's page chain. The write of the root page is the commit point.
 //!
-//! Sequence: super block in use (once per load) → pages of the chain but the root, at places that nothing names → flush,
-//! if there were any, or if the caller wrote pages or data that the new root names → root page in place → flush → old
-//! pages of the chain zeroed and given back.
+//! Sequence: mark the super block in use (once per load) → write the non-root pages to unused locations → flush, if
+//! there were any or if the caller wrote pages or data that the new root references → write the root page in place →
+//! flush → zero and free the old chain pages.
 //!
-//! Before the root is durable, the disk holds the old chain whole; after it, the new one. Places are reused only after
-//! the second flush, so nothing the old root names is overwritten before.
+//! The disk has the complete old chain until the root is durable, and the new chain afterwards. Pages are reused only
+//! after the second flush, so nothing that the old root references is overwritten early.
 //!
-//! When the root's write or the flush after it fails, either may be on disk. The old root is then written once more: if
-//! that succeeds, nothing has happened. If not, everything that either names stays reserved, and the store is not marked
-//! clean any more: the next load recovers and finds out.
+//! If the root write or the following flush fails, either version may be on disk, so the old root is rewritten. If that
+//! succeeds, the commit has no effect. Otherwise everything that either version references stays reserved and the store
+//! is not marked clean, so the next load runs recovery.
 
 use super::{Blob, Inner};
 use crate::{
@@ -23,7 +23,7 @@ use blobstore_format::{
     metadata::{self, Extents},
 };
 
-/// The state that a blob is to have.
+/// The target state of a commit.
 pub(crate) struct Next<'a> {
     /// Flags and attributes.
     pub(crate) md: Metadata,
@@ -35,18 +35,18 @@ pub(crate) struct Next<'a> {
     pub(crate) flush_first: bool,
 }
 
-/// Clusters and pages that were taken for a change and are given back if it does not happen.
+/// Clusters and pages allocated for a change. They are freed if the change fails.
 #[derive(Default)]
 pub(crate) struct Fresh {
     pub(crate) clusters: Vec<u32>,
     pub(crate) pages: Vec<u32>,
 }
 
-/// A change that did not happen, as far as is known.
+/// A failed change.
 #[derive(Clone, Debug)]
 pub(crate) struct Failed {
     pub(crate) error: Error,
-    /// Nothing of it can be on disk.
+    /// The change is known not to be on disk.
     pub(crate) certain: bool,
 }
 
@@ -62,7 +62,7 @@ impl From<crate::DeviceError> for Failed {
     }
 }
 
-/// What goes into the chain about clusters.
+/// Builds the extent descriptors for the chain.
 fn extents(table_mode: bool, table: &Table, extent_pages: &[u32]) -> Extents {
     if table_mode {
         return Extents::Table(ExtentTable::from_pages(table.clusters(), extent_pages.iter().copied()));
@@ -101,7 +101,7 @@ impl Blob {
 }
 
 impl Inner {
-    /// Gives back what was taken for a change that failed; keeps it reserved when the change may be on disk.
+    /// Frees the allocations of a failed change, or keeps them reserved if the change may be on disk.
     pub(crate) fn undo(&self, fresh: Fresh, failed: Failed) -> Error {
         if failed.certain {
             let mut state = self.state.borrow_mut();
@@ -122,7 +122,7 @@ impl Inner {
         old: Option<&Blob>,
     ) -> Result<Vec<u32>, Failed> {
         let Some(root) = md.id.page() else {
-            return Err(Error::Damaged(format!("{} is no id of a blob", md.id)).into());
+            return Err(Error::Damaged(format!("{} is not a valid blob ID", md.id)).into());
         };
         let mut pages = md.emit().map_err(|e| Error::Invalid(e.to_string()))?;
         let mut places = vec![root];
@@ -163,7 +163,8 @@ impl Inner {
         }
     }
 
-    /// Writes a root page, whose replacement or removal failed, as it was: of a blob as it is in memory, or of none.
+    /// Restores a root page after a failed replacement or removal: from the in-memory state of `old`, or zeroed if
+    /// there is none.
     pub(crate) async fn restore_root(&self, root: u32, old: Option<&Blob>) -> Result<(), Error> {
         let page = match old {
             Some(blob) => blob.emit_root()?,
@@ -176,8 +177,8 @@ impl Inner {
         self.flush().await
     }
 
-    /// Brings a blob into its next state on disk, and in memory all but the map. The caller holds the blob's `md` mutex,
-    /// and exchanges the map (and what depends on it) at once when this has returned.
+    /// Commits the blob's next state to disk and updates the in-memory state, except for the map. The caller holds the
+    /// blob's `md` mutex and must replace the map (and dependent state) immediately after this returns.
     pub(crate) async fn commit(&self, blob: &Blob, next: Next<'_>) -> Result<(), Failed> {
         let Next { mut md, table, extent_pages, flush_first } = next;
         let table_mode = blob.state.borrow().table_mode;

@@ -1,17 +1,18 @@
-//! Allocating and releasing clusters of a blob beside its running I/O.
+//! Allocates and releases a blob's clusters concurrently with its I/O.
 //!
-//! Allocation: take a cluster in memory → fill it (copied from what shows there, or zeroes where they may be missing) →
-//! flush, if anything was filled → write the extent page that names it, in place; where the chunk has no page yet, write a
-//! new one, flush, and commit the chain with it → only now the map shows it, and the write that asked for it goes on.
-//! Copies run without any lock. Entries of a blob that wait at once are written together: one write per extent page.
+//! Allocation: reserve a cluster in memory → fill it (copy the backing data, or zero it if necessary) → flush, if
+//! anything was written → update the extent page in place (or, if the chunk has none, write a new one, flush, and
+//! commit the chain) → publish the entry in the map, which lets the write proceed. Copies run without a lock.
+//! Concurrent entries of a blob are batched into one write per extent page.
 //!
-//! An entry on disk so never names a cluster whose content is not durable. The entry itself needs no flush: without it the
-//! hole is as it was, and the user's flush covers both. Whoever relies on an entry having *gone* flushes.
+//! An on-disk entry therefore never references a cluster whose content is not durable. The entry itself needs no flush:
+//! if it is lost, the hole reads as before, and the user's flush covers both. Code that relies on the *removal* of an
+//! entry must flush.
 //!
-//! Release: hole in the map → grace: no I/O uses the cluster → entry 0 written like above → flush → cluster cleared and
-//! given back. A crash before the entry is durable finds the old data, one after it zeroes.
+//! Release: punch the hole in the map → wait for the grace period → write entry 0 as above → flush → clear and free the
+//! cluster. After a crash, the cluster reads as zeroes if the entry was durable, and as the old data otherwise.
 //!
-//! While a cluster of the blob changes so, it is in `busy`; others that want it wait for that.
+//! A cluster is in `busy` while it is being allocated or released, and other requests for it wait.
 
 use super::{Blob, Failed, Fill, Fresh, Inner, Next};
 use crate::{
@@ -29,21 +30,21 @@ use std::{
     rc::Rc,
 };
 
-/// Clusters that one caller allocates at once.
+/// Maximum number of clusters allocated in one batch.
 const BATCH: usize = 64;
 
 /// An entry of a map: cluster of the blob, cluster of the disk or 0.
 pub(crate) type Entry = (u64, u32);
 
-/// Entries that wait to be written, with those who wait for them.
+/// Entries waiting to be written, with their waiters.
 #[derive(Default)]
 pub(super) struct Queue(RefCell<Vec<(Entry, Rc<Ticket>)>>);
 
-/// The outcome for one who waits.
+/// The result slot of one waiter.
 #[derive(Default)]
 struct Ticket(RefCell<Option<Result<(), Failed>>>);
 
-/// Clusters of a blob that change; until it is dropped.
+/// Marks clusters of a blob as busy until dropped.
 struct Busy<'a> {
     busy: &'a RefCell<BTreeSet<u64>>,
     ended: &'a WaitList,
@@ -68,7 +69,7 @@ pub(crate) fn extent_page(blob: BlobId, table: &Table, chunk: usize) -> MdPage {
 }
 
 impl Blob {
-    /// Waits until a cluster does not change.
+    /// Waits until a cluster is not busy.
     async fn not_busy(&self, cluster: u64) {
         self.busy_ended.until(|| (!self.busy.borrow().contains(&cluster)).then_some(())).await;
     }
@@ -80,7 +81,7 @@ impl Blob {
 }
 
 impl Inner {
-    /// Gives the blob its own clusters where it has none. On an error those got so far stay.
+    /// Allocates the clusters in `wanted` that are holes. On error, clusters allocated so far are kept.
     pub(crate) async fn allocate(
         &self,
         blob: &Blob,
@@ -143,7 +144,7 @@ impl Inner {
         if taken.len() < busy.clusters.len() { Err(Error::NoSpace("no cluster is free")) } else { Ok(()) }
     }
 
-    /// Gives whole clusters of a thin blob without parent back; does nothing for another blob. Holes are left alone.
+    /// Frees whole clusters of a thin blob without a parent. Does nothing for other blobs and for holes.
     pub(crate) async fn release(&self, blob: &Blob, mut waiting: Vec<u64>) -> Result<(), Error> {
         while !waiting.is_empty() {
             let (now, later): (Vec<u64>, Vec<u64>) = {
@@ -171,6 +172,7 @@ impl Inner {
         }
         let busy = blob.make_busy(entries.iter().map(|(n, _)| *n).collect());
         blob.state.borrow_mut().allocated -= entries.len() as u64;
+        // I/O that looked the clusters up before the holes were punched may still be using them.
         self.grace().await;
         let holes: Vec<Entry> = entries.iter().map(|(n, _)| (*n, 0)).collect();
         let mut written = self.write_entries(blob, &holes).await;
@@ -248,7 +250,7 @@ impl Inner {
         self.mark_dirty().await?;
         let pages = emit_pages(blob, &chunks, |chunk| blob.state.borrow().extent_pages[chunk]);
         if let Err(error) = self.write_pages(&pages).await {
-            // Any of them may be on disk: written as they were, none is.
+            // Any of the pages may have reached the disk, so restore all of them.
             let old: BTreeMap<_, _> = chunks.keys().map(|chunk| (*chunk, Vec::new())).collect();
             let pages = emit_pages(blob, &old, |chunk| blob.state.borrow().extent_pages[chunk]);
             let restored = async { self.write_pages(&pages).await.and(self.flush().await) }.await;
@@ -258,7 +260,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes extent pages for chunks that had none, and the chain that names them.
+    /// Writes extent pages for chunks that had none, and commits a chain that references them.
     async fn add_pages(&self, blob: &Blob, chunks: BTreeMap<usize, Vec<Entry>>) -> Result<(), Failed> {
         let chunks: BTreeMap<_, _> =
             chunks.into_iter().filter(|(_, entries)| entries.iter().any(|e| e.1 != 0)).collect();

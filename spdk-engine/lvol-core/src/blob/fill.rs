@@ -1,7 +1,7 @@
-//! What a fresh cluster holds before anything names it: the data that shows at its place, or zeroes.
+//! Initializes newly allocated clusters, with backing data or zeroes, before they are referenced.
 //!
-//! Zeroes are written only where they may be missing. A cluster that was cleared durably since it was last used, as all
-//! are after a store was made on a device whose unmap reads as zeroes, costs nothing here.
+//! Zeroing is skipped for a cluster that was durably cleared after its last use. This is true of all clusters of a new
+//! store on a device whose unmap yields zeroes.
 
 use super::{Blob, Inner};
 use crate::{
@@ -15,18 +15,17 @@ use crate::{
 };
 use std::{cell::Cell, rc::Rc};
 
-/// What a fresh cluster is to hold.
+/// Initial content of a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fill {
-    /// What shows through the hole.
+    /// The data of the backing chain.
     Shown,
     /// Zeroes.
     Zeroes,
 }
 
 impl Inner {
-    /// Fills clusters taken for holes of a blob. Answers whether anything was written that has to be flushed before the
-    /// clusters are named.
+    /// Initializes clusters allocated for a blob's holes. Returns whether a flush is needed before they are referenced.
     pub(crate) async fn fill(&self, blob: &Blob, clusters: &[(u64, Taken)], fill: Fill) -> Result<bool, Error> {
         let wrote = Cell::new(false);
         let mut view = blob.map.view();

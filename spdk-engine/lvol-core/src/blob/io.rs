@@ -1,7 +1,7 @@
-//! The data path of this crate: byte ranges of a blob, cluster by cluster.
+//! The crate's data path: splits byte ranges of a blob into per-cluster I/O.
 //!
-//! Every access to the disk by a map lookup is counted in an epoch of the store ([`Inner::grace`]), and every request in
-//! the blob's gate, so that neither a release nor a change of the map pulls a cluster away under it.
+//! Each disk access based on a map lookup is counted in a store epoch ([`Inner::grace`]), and each request in the
+//! blob's gate. This prevents a release or a map change from freeing a cluster that is in use.
 
 use super::{Blob, Fill, Inner};
 use crate::{
@@ -122,7 +122,7 @@ impl Inner {
             let access = self.accesses.enter();
             match blob.map.table().get(piece.cluster) {
                 0 => {
-                    // An unmap beside this write released the cluster again.
+                    // A concurrent unmap released the cluster again.
                     drop(access);
                     self.allocate(blob, piece.cluster..piece.cluster + 1, Fill::Shown).await?;
                 }
@@ -131,8 +131,8 @@ impl Inner {
         }
     }
 
-    /// Makes a range read as zeroes; `unmap` says that its space is not wanted either. The work is done one extent page at a
-    /// time, and only for pages with data.
+    /// Zeroes a range, and also deallocates it if `unmap` is set. Processes one extent page at a time and skips pages
+    /// without data.
     pub(crate) async fn zero(&self, blob: &Blob, offset: u64, len: u64, unmap: bool) -> Result<(), Error> {
         self.check_range(blob, offset, len)?;
         let (size, mut left, mut view) = (self.cluster_size(), self.clusters_of(offset, len), blob.map.view());
@@ -173,7 +173,7 @@ impl Inner {
                 }
                 Place::Ancestor(_) => {}
             }
-            // The parent shows data here: only a cluster of its own hides it.
+            // The parent has data here, which only an allocated cluster can hide.
             drop(access);
             self.allocate(blob, piece.cluster..piece.cluster + 1, fill).await?;
         }

@@ -1,4 +1,4 @@
-//! One blob in memory: its map, its metadata, and how a change of either reaches the disk.
+//! In-memory state of one blob, and the code that persists changes to its map and metadata.
 
 mod clear;
 mod commit;
@@ -48,7 +48,7 @@ pub(crate) struct Blob {
     pub(crate) locked: Cell<bool>,
     /// It was deleted.
     pub(crate) removed: Cell<bool>,
-    /// Clusters must not be given back by unmap: an inflate counts on them.
+    /// Prevents unmap from freeing clusters while an inflate depends on them.
     pub(crate) keep_clusters: Cell<bool>,
     /// Clusters of this blob that are being allocated or released.
     pub(crate) busy: RefCell<BTreeSet<u64>>,
@@ -57,7 +57,7 @@ pub(crate) struct Blob {
     queue: Queue,
 }
 
-/// What is known of a blob beside its map.
+/// A blob's state other than its map.
 pub(crate) struct BlobState {
     /// Flags and attributes; its `extents` are not kept up to date.
     pub(crate) md: Metadata,
@@ -67,12 +67,12 @@ pub(crate) struct BlobState {
     pub(crate) extent_pages: Vec<u32>,
     /// The pages of its chain, root first.
     pub(crate) chain: Vec<u32>,
-    /// Clusters of its own.
+    /// Number of clusters that the blob owns.
     pub(crate) allocated: u64,
     pub(crate) parent: Parent,
     /// Volumes that have it as their parent.
     pub(crate) clones: Vec<BlobId>,
-    /// It has, or had since the load, clones.
+    /// The blob has had a clone at some point since the load.
     pub(crate) is_snapshot: bool,
     pub(crate) name: String,
     pub(crate) uuid: Option<Uuid>,
@@ -143,7 +143,7 @@ impl Blob {
         self.flags().clear_method()
     }
 
-    /// Whether nothing shows through its holes but zeroes.
+    /// Whether the blob has no parent, so that its holes read as zeroes.
     pub(crate) fn backed_by_zeroes(&self) -> bool {
         matches!(self.map.table().backing(), Backing::Zeroes)
     }
@@ -158,14 +158,14 @@ impl Blob {
     }
 }
 
-/// An operation in progress: the blobs that it changes are marked until it is dropped.
+/// An operation in progress. Its blobs stay locked until it is dropped.
 pub(crate) struct Operation<'a> {
     blobs: Vec<Rc<Blob>>,
     _running: Inside<'a>,
 }
 
 impl Operation<'_> {
-    /// Marks another blob.
+    /// Locks another blob.
     pub(crate) fn add(&mut self, blob: &Rc<Blob>) -> Result<(), Error> {
         blob.check()?;
         if blob.locked.replace(true) {
@@ -182,7 +182,7 @@ impl Drop for Operation<'_> {
     }
 }
 
-/// A blob whose I/O is held back.
+/// Keeps a blob's I/O paused until dropped.
 pub(crate) struct Quiet<'a> {
     inner: &'a Inner,
     blob: &'a Blob,
@@ -205,11 +205,11 @@ impl Inner {
         Ok(operation)
     }
 
-    /// Holds the blob's I/O back and waits until none is in flight. The engine's comes first: it may be waiting for a
-    /// request that is served here.
+    /// Pauses the blob's I/O and waits for in-flight I/O. The engine is quiesced first, because its I/O may be waiting
+    /// for a request that this crate serves.
     pub(crate) async fn quiet<'a>(&'a self, blob: &'a Blob) -> Quiet<'a> {
         self.hooks.quiesce(blob.id).await;
-        // From here on the hook is undone also if this future is dropped.
+        // From here on, I/O is resumed even if this future is dropped.
         let mut quiet = Quiet { inner: self, blob, closed: None };
         quiet.closed = Some(blob.io.close().await);
         quiet

@@ -1,4 +1,4 @@
-//! From what was read to a store in memory, and the repairs on disk.
+//! Builds the in-memory store from the loaded metadata and applies repairs on disk.
 
 use super::{Loader, Loading, repair::Repair};
 use crate::{
@@ -26,7 +26,7 @@ impl Loader<'_> {
         let (progress, rebuilt) = (self.progress, !self.clean);
         let inner = self.build(hooks)?;
         if rebuilt {
-            // Whatever made this necessary, the masks on disk do not say what is used.
+            // The on-disk masks are stale, whatever triggered the recovery.
             inner.mark_dirty().await?;
         }
         let total = repairs.len() as u64;

@@ -1,4 +1,5 @@
-//! What has to hold between blobs: parents exist, no ring, nothing is owned twice, every lvol has a name.
+//! Consistency checks across blobs: parents exist, there are no cycles, nothing has two owners, and every lvol has a
+//! name.
 
 use super::{Loader, Loading};
 use crate::{error::Error, types::*};
@@ -10,7 +11,7 @@ use blobstore_format::{
 use std::collections::{HashMap, HashSet};
 
 impl Loader<'_> {
-    /// Leaves out blobs whose clusters cannot be right, and those without a usable parent.
+    /// Excludes blobs with invalid clusters or without a usable parent.
     pub(super) fn check_parents(&mut self) {
         let ids: Vec<BlobId> = self.blobs.keys().copied().collect();
         for id in &ids {
@@ -38,7 +39,7 @@ impl Loader<'_> {
         (holes && !blob.md.flags.thin()).then(|| "it is thick, but does not have all its clusters".into())
     }
 
-    /// Walks up from a blob; leaves out all on the way when the chain does not end well.
+    /// Follows a blob's parents, and excludes every blob on the path if the chain is broken.
     fn check_chain(&mut self, id: BlobId, good: &mut HashSet<BlobId>) {
         let (mut path, mut at) = (Vec::new(), id);
         let problem = loop {
@@ -64,7 +65,7 @@ impl Loader<'_> {
         }
     }
 
-    /// Works out what is used, and leaves out blobs that share a cluster or page.
+    /// Computes the allocation masks and excludes blobs that share a cluster or page.
     pub(super) fn check_claims(&mut self) {
         let (mut pages, mut clusters) = (Bits::new(self.geometry.md_len), Bits::new(self.geometry.total_clusters));
         let (mut twice_pages, mut twice_clusters) = (HashSet::new(), HashSet::new());
@@ -111,7 +112,7 @@ impl Loader<'_> {
         self.leave_out_families(sharers);
     }
 
-    /// Leaves blobs out, and their descendants with them.
+    /// Excludes blobs and their descendants.
     fn leave_out_families(&mut self, blobs: HashMap<BlobId, String>) {
         if blobs.is_empty() {
             return;
@@ -122,8 +123,8 @@ impl Loader<'_> {
         ids.into_iter().for_each(|id| self.check_chain(id, &mut good));
     }
 
-    /// Whether the super blob and every lvol have what makes them one. Of lvols with one name or UUID only the first can
-    /// be told from the others: those are left out.
+    /// Checks the required attributes of the super blob and of every lvol. If lvols share a name or UUID, all but the
+    /// first are excluded.
     pub(super) fn check_names(&mut self) -> Result<(), Error> {
         let super_blob = self.super_block.super_blob;
         let Some(blob) = self.blobs.get(&super_blob).filter(|_| !self.damaged.contains_key(&super_blob)) else {

@@ -6,7 +6,7 @@ use blobstore_format::{MdPage, extent::ExtentPage};
 use std::{cell::Cell, collections::BTreeMap};
 
 impl Loader<'_> {
-    /// Reads every extent page that a blob names, each once, in the order of their places.
+    /// Reads each referenced extent page once, in disk order.
     pub(super) async fn read_extents(&mut self) -> Result<(), Error> {
         let mut users: BTreeMap<u32, Vec<(BlobId, usize)>> = BTreeMap::new();
         let mut problems = Vec::new();
@@ -15,7 +15,7 @@ impl Loader<'_> {
                 if *page < self.geometry.md_len {
                     users.entry(*page).or_default().push((blob.id, chunk));
                 } else {
-                    problems.push((blob.id, format!("it names page {page} of {}", self.geometry.md_len)));
+                    problems.push((blob.id, format!("it references page {page}, but there are only {} metadata pages", self.geometry.md_len)));
                 }
             }
         }
@@ -54,7 +54,7 @@ impl Loader<'_> {
         let Some(blob) = self.blobs.get_mut(&id) else { return Ok(()) };
         let expected = blob.table.chunk_len(chunk);
         if page.clusters.len() != expected {
-            // As after a crash of SPDK amid a resize: it rewrites the page before the size changes.
+            // Possible if SPDK crashed during a resize, because it rewrites the page before changing the size.
             blob.odd_chunks.push(chunk);
         }
         for (i, at) in page.clusters.iter().enumerate().take(expected).filter(|(_, at)| **at != 0) {

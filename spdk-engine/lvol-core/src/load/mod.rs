@@ -1,21 +1,21 @@
-//! Opening a store: reading its metadata, checking it, ending what a crash cut short, and working out what is used.
+//! Loads a store: reads and checks its metadata, resolves interrupted operations, and computes the allocation masks.
 //!
-//! Steps: super block → masks (after an orderly end) or a scan for root pages (after a crash) → chains → extent pages →
-//! repair of snapshots in the making or in deletion → parents → claims: who uses which page and cluster.
+//! Steps: super block → masks (after a clean shutdown) or a scan for root pages (after a crash) → chains → extent pages
+//! → repair of interrupted snapshot creations and deletions → parents → page and cluster ownership.
 //!
-//! Nothing is written before the whole store has been read and found usable; then only the repairs are. The masks on disk
-//! are not: they count only after an orderly end, which writes them. A load that is cut short is simply done again.
+//! Nothing is written until the whole store has been read and validated, and then only the repairs are written. The
+//! masks are written at the next clean shutdown. An interrupted load can simply be repeated.
 //!
-//! Time and memory follow the metadata in use. After a crash the metadata region is read once, in large pieces, skipping
-//! what the device knows to be holes; what is unused in it is looked at, not kept.
+//! Time and memory are proportional to the metadata in use. After a crash, the metadata region is read once in large
+//! requests, skipping holes that the device reports. Unused pages are not retained.
 //!
-//! # Damage
-//! * After an orderly end, a blob whose metadata is damaged is left out, with all its descendants, and reported. What it
-//!   names stays reserved, so that nothing of it is overwritten.
-//! * After a crash, a damaged root page is as if it were not there; a damaged extent page, an unknown descriptor or a ring
-//!   of chain pages makes the store as a whole unusable, because nobody can tell which clusters are free.
-//! * Blobs that claim the same cluster or page are left out, all of them.
-//! * An lvol without name, or a store without super blob, makes the store unusable.
+//! # Corruption
+//! * After a clean shutdown, a blob with corrupt metadata is excluded with all its descendants, and reported. Its pages
+//!   and clusters stay reserved, so they are not overwritten.
+//! * After a crash, a corrupt root page is ignored. A corrupt extent page, an unknown descriptor or a cycle of chain
+//!   pages makes the whole store unusable, because the free clusters cannot be determined.
+//! * All blobs that claim the same cluster or page are excluded.
+//! * An lvol without a name, or a missing super blob, makes the store unusable.
 
 mod build;
 mod check;
@@ -43,18 +43,18 @@ pub(crate) struct Loading {
     pub(crate) extent_pages: Vec<u32>,
     pub(crate) chain: Vec<u32>,
     pub(crate) parent: Parent,
-    /// Chunks whose page has another number of entries than the blob's size asks for.
+    /// Chunks whose extent page has an entry count that does not match the blob's size.
     pub(crate) odd_chunks: Vec<usize>,
 }
 
-/// What is known so far.
+/// State of a load in progress.
 pub(crate) struct Loader<'a> {
     pub(crate) device: Rc<dyn Device>,
     pub(crate) super_block: SuperBlock,
     pub(crate) geometry: Geometry,
     /// The masks on disk can be trusted.
     pub(crate) clean: bool,
-    /// They were not to be trusted, by request.
+    /// The caller requested recovery.
     pub(crate) forced: bool,
     pub(crate) masks: Masks,
     pub(crate) blobs: BTreeMap<BlobId, Loading>,
@@ -63,7 +63,7 @@ pub(crate) struct Loader<'a> {
     pub(crate) progress: &'a dyn Fn(LoadProgress),
 }
 
-/// What is used.
+/// Allocation masks.
 pub(crate) struct Masks {
     pub(crate) pages: Bits,
     pub(crate) clusters: Bits,
@@ -131,7 +131,7 @@ impl Loader<'_> {
         (self.progress)(LoadProgress { stage, done, total });
     }
 
-    /// Leaves a blob out. What it names stays reserved.
+    /// Excludes a blob as corrupt. Its pages and clusters stay reserved.
     pub(crate) fn leave_out(&mut self, id: BlobId, reason: impl Into<String>) {
         let name = self.blobs.get(&id).and_then(|blob| name_of(&blob.md));
         let reason = reason.into();

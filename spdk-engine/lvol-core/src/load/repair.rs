@@ -1,10 +1,9 @@
-//! Ending snapshots that were being made, and deletions of snapshots that were under way, when the store was cut off.
+//! Resolves snapshot creations and deletions that a crash interrupted.
 //!
-//! A snapshot bears SNAPTMP from its first write on, and SNAPRM from the begin of its deletion; both name the volume that
-//! is, or is to be, its clone. If that volume names the snapshot as its parent, the snapshot is whole and stays. If not,
-//! the volume has all clusters of its own, or has inherited them, and the snapshot goes. All of it is planned on what was
-//! read, before anything is written, so that the claims of what remains are right at once: no leak, and no look at maps
-//! that nobody uses.
+//! A snapshot is marked SNAPTMP from its first write, and SNAPRM from the start of its deletion. Both marks contain the
+//! ID of its (future) clone. If that volume has the snapshot as its parent, the snapshot is complete and is kept.
+//! Otherwise the volume still owns the clusters or has inherited them, and the snapshot is removed. Repairs are planned
+//! before anything is written, so ownership is computed only for the blobs that remain and nothing leaks.
 
 use super::{Loader, Loading, check::pages_of, name_of};
 use crate::{
@@ -16,20 +15,20 @@ use blobstore_format::{
     metadata::{Parent, internal},
 };
 
-/// One repair, in the order in which they are carried out: what a removed snapshot used may be used again once it is
-/// gone, and a mark goes only when all that it stands for is done.
+/// One repair. Variants are in execution order: the space of a removed snapshot may be reused only after its removal,
+/// and a mark is cleared only after all related repairs are done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Repair {
-    /// The snapshot goes: its root page is zeroed.
+    /// Removes the snapshot by zeroing its root page.
     Remove(BlobId),
-    /// An extent page of the blob is written anew, in place.
+    /// Rewrites an extent page of the blob in place.
     Rewrite(BlobId, usize),
-    /// The snapshot stays: its metadata is written without marks.
+    /// Keeps the snapshot and rewrites its metadata without marks.
     Keep(BlobId),
 }
 
 impl Loader<'_> {
-    /// Decides what to repair, and brings what was read into the state after it.
+    /// Plans the repairs and applies them to the loaded state in memory.
     pub(super) fn plan_repairs(&mut self) -> Vec<Repair> {
         if planted::is(Bug::NoRepair) {
             return Vec::new();
@@ -62,7 +61,7 @@ impl Loader<'_> {
         if !self.usable(other) {
             self.leave_out(
                 id,
-                format!("it bears the mark {mark}, and the volume {other} that this names is not usable"),
+                format!("it is marked {mark}, and the volume {other} that the mark refers to is not usable"),
             );
             return;
         }
@@ -86,7 +85,7 @@ impl Loader<'_> {
         self.return_inheritance(id, other, repairs);
     }
 
-    /// Drops what a removed blob used from the masks. What others use as well they claim later.
+    /// Clears a removed blob's pages and clusters in the masks. Those shared with other blobs are set again later.
     fn unmark(&mut self, blob: &Loading) {
         pages_of(blob).for_each(|page| {
             self.masks.pages.clear(page);
@@ -99,8 +98,8 @@ impl Loader<'_> {
         }
     }
 
-    /// Takes back from a clone what it was given of a snapshot that stays after all: SPDK merges extent pages in place
-    /// before it commits the clone.
+    /// Reverts a partial merge into the clone of a snapshot that is kept. SPDK merges extent pages in place before it
+    /// commits the clone.
     fn return_inheritance(&mut self, snapshot: BlobId, clone: BlobId, repairs: &mut Vec<Repair>) {
         let (Some(parent), Some(child)) = (self.blobs.get(&snapshot), self.blobs.get(&clone)) else { return };
         let mut chunks: Vec<usize> = Vec::new();

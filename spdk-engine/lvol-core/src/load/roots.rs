@@ -15,7 +15,7 @@ use blobstore_format::{
 };
 use std::collections::{BTreeMap, HashSet};
 
-/// Bytes that the scan reads at once.
+/// Bytes per read during the scan.
 const SCAN_PIECE: u64 = 1 << 20;
 
 /// A chain that is not complete yet.
@@ -66,7 +66,7 @@ impl Loader<'_> {
         Ok(open)
     }
 
-    /// The root pages that the metadata region holds. A damaged one is as if it were not there, but is reported.
+    /// Scans the metadata region for root pages. Corrupt ones are reported and skipped.
     async fn scan(&mut self) -> Result<BTreeMap<BlobId, Chain>, Error> {
         let size = u64::from(self.geometry.md_page_size);
         let start = self.geometry.page_offset(0);
@@ -107,8 +107,8 @@ impl Loader<'_> {
         match MdPage::parse(bytes) {
             Ok(page) => drop(open.insert(id, root(index, page))),
             Err(error) => {
-                tracing::warn!(blob = %id, %error, "a damaged root page is passed over");
-                let reason = format!("root page: {error}; passed over, its space is free");
+                tracing::warn!(blob = %id, %error, "skipping a corrupt root page");
+                let reason = format!("root page: {error}; the page was skipped and the blob's space is free");
                 self.damaged.insert(id, DamagedBlob { id, name: None, reason });
             }
         }
@@ -162,7 +162,7 @@ impl Loader<'_> {
         Ok(chains)
     }
 
-    /// Leaves a blob out whose chain leads nowhere; the pages found so far stay reserved.
+    /// Excludes a blob with a broken chain. The pages found so far stay reserved.
     fn break_chain(&mut self, id: BlobId, chain: &Chain, reason: String) {
         chain.places.iter().for_each(|page| {
             self.masks.pages.set(*page);

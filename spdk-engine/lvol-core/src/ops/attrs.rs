@@ -58,7 +58,7 @@ impl Inner {
         if blob.data_read_only() {
             return Ok(());
         }
-        // Writes in flight end first: after this none changes the content.
+        // Drain in-flight writes first, so that the content cannot change afterwards.
         let _quiet = self.quiet(blob).await;
         self.commit_md(blob, |md| md.flags.data_ro |= Flags::READ_ONLY).await
     }
@@ -79,7 +79,7 @@ impl Inner {
     /// Sets (`Some`) or removes a user attribute.
     pub(crate) async fn change_xattr(&self, blob: &Rc<Blob>, name: &str, value: Option<&[u8]>) -> Result<(), Error> {
         if name.is_empty() || [lvs::NAME, lvs::UUID].contains(&name) {
-            return Err(Error::Invalid(format!("the attribute {name:?} is not to be changed")));
+            return Err(Error::Invalid(format!("the attribute {name:?} cannot be changed")));
         }
         self.check_writable(blob)?;
         let _operation = self.begin(&[blob])?;

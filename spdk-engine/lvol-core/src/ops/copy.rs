@@ -11,7 +11,7 @@ use crate::{
 use std::{cell::Cell, rc::Rc};
 
 impl Inner {
-    /// Copies every cluster of its own to the same place on `target`.
+    /// Copies every cluster that the blob owns to the same offset on `target`.
     pub(crate) async fn shallow_copy(
         &self,
         blob: &Rc<Blob>,
@@ -27,7 +27,7 @@ impl Inner {
             return Err(Error::Invalid(format!("the target has {} bytes; {size} are needed", target.size_bytes())));
         }
         if block == 0 || !self.device.block_size().is_multiple_of(block) {
-            return Err(Error::Invalid(format!("blocks of {block} bytes do not divide those of the store")));
+            return Err(Error::Invalid(format!("the target's block size of {block} bytes does not divide the store's block size")));
         }
         let _operation = self.begin(&[blob])?;
         let table = blob.map.table();

@@ -75,7 +75,7 @@ pub(super) fn external_value(id: &str) -> Result<Vec<u8>, Error> {
 }
 
 impl Inner {
-    /// Writes a new blob and takes it in. Thick ones get all their clusters.
+    /// Writes a new blob and registers it in the store. A thick blob is fully allocated.
     pub(super) async fn create_blob(
         &self,
         mut draft: Draft<'_>,

@@ -13,7 +13,7 @@ use crate::{
 use blobstore_format::metadata::{Parent, internal};
 use std::rc::Rc;
 
-/// What a deletion leaves to be given back once its root page is gone.
+/// Clusters and pages to free once a deleted blob's root page is zeroed.
 struct Left {
     clusters: Vec<u32>,
     pages: Vec<u32>,
@@ -54,8 +54,8 @@ impl Inner {
         self.forget(blob);
         drop(quiet);
         if gone.is_err() {
-            // The clone has the clusters and the mark of removal is durable: a recovery would end this. Until then what
-            // the root names stays reserved.
+            // The clone owns the clusters and the removal mark is durable, so recovery will finish the deletion. Until
+            // then, everything that the root references stays reserved.
             self.set_uncertain();
             return Ok(());
         }
@@ -67,7 +67,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Moves the clusters of a snapshot to its single clone. Both are marked by the operation.
+    /// Moves the clusters of a snapshot to its only clone. The operation has locked both.
     async fn bequeath(&self, snapshot: &Rc<Blob>, clone: &Rc<Blob>) -> Result<Left, Error> {
         let id = clone.id;
         self.commit_md(snapshot, |md| md.set_internal_id(internal::SNAPSHOT_PENDING_REMOVAL, id)).await?;
@@ -85,7 +85,7 @@ impl Inner {
         result
     }
 
-    /// Commits a quiet clone with the clusters and the parent of its snapshot.
+    /// Commits a quiesced clone with the clusters and the parent of its snapshot.
     async fn inherit(&self, snapshot: &Rc<Blob>, clone: &Rc<Blob>) -> Result<Left, Error> {
         let _md = clone.md.lock().await;
         let parent = snapshot.state.borrow().parent.clone();
@@ -116,7 +116,7 @@ impl Inner {
 
     /// Zeroes the root page of a blob: it is gone.
     async fn remove_root(&self, blob: &Blob) -> Result<(), Error> {
-        let root = blob.id.page().ok_or_else(|| Error::Damaged(format!("{} is no id of a blob", blob.id)))?;
+        let root = blob.id.page().ok_or_else(|| Error::Damaged(format!("{} is not a valid blob ID", blob.id)))?;
         self.zero_page(root).await?;
         self.flush().await
     }
@@ -143,7 +143,7 @@ impl Inner {
     }
 }
 
-/// All that a blob names.
+/// Returns all clusters and pages of a blob.
 fn everything(blob: &Blob) -> Left {
     let state = blob.state.borrow();
     let pages = state.chain.iter().chain(state.extent_pages.iter().filter(|page| **page != 0));

@@ -1,11 +1,11 @@
-//! What makes a snapshot differ from another one: told, or copied to another device, a part at a time.
+//! Lists the differences between two snapshots, or copies them to another device, in batches.
 //!
-//! *What it is.* What two volumes of a store show at the same place is the same when it is the same cluster of the disk. So the
-//! maps say what has to be copied onto a copy of one snapshot to make it one of the other, whatever the chains between them look
-//! like; of a snapshot alone, all that it holds.
+//! Two volumes of a store have the same content at an offset if both map it to the same disk cluster. Comparing the
+//! maps therefore yields the clusters that turn one snapshot into the other, however they are related. Without a base,
+//! the difference is all data of the snapshot.
 //!
-//! *Invariants.* Both are read-only, so any order and any number of repetitions of parts lead to the same. Neither is marked
-//! meanwhile: they can be cloned and deleted, and a deletion ends the copying. Each part is durable on the target when it is told.
+//! *Invariants.* Both volumes are read-only, so batches can be repeated and reordered. Neither is locked: they can be
+//! cloned and deleted, and a deletion aborts the copy. Each batch is durable on the target when the call returns.
 
 use crate::{
     blob::Blob,
@@ -17,9 +17,9 @@ use crate::{
 };
 use std::rc::Rc;
 
-/// Clusters that are looked at without a pause.
+/// Maximum number of clusters examined in one call.
 const LOOK_MAX: u64 = 1 << 16;
-/// Bytes that are read at once.
+/// Bytes per read.
 const PIECE: u64 = 1 << 20;
 
 impl Inner {
@@ -31,7 +31,7 @@ impl Inner {
                 return Err(Error::NotPermitted(format!("{:?} is not read-only", one.name())));
             }
             if one.map.external().is_some() {
-                return Err(Error::Invalid(format!("{:?} rests on an external device", one.name())));
+                return Err(Error::Invalid(format!("{:?} is backed by an external device", one.name())));
             }
         }
         let clusters = blob.num_clusters();
@@ -61,7 +61,7 @@ impl Inner {
             return Err(Error::Invalid(format!("the target has {has} bytes; {needs} are needed")));
         }
         if block == 0 || !self.device.block_size().is_multiple_of(block) {
-            return Err(Error::Invalid(format!("blocks of {block} bytes do not divide those of the store")));
+            return Err(Error::Invalid(format!("the target's block size of {block} bytes does not divide the store's block size")));
         }
         let _running = self.operations.enter_now();
         all(IN_FLIGHT, wanted.iter().map(|n| self.copy_shown(blob, *n, target))).await?;
@@ -71,7 +71,7 @@ impl Inner {
         Ok(CopiedPart { next, clusters, copied: wanted.len() as u64 })
     }
 
-    /// Copies what a blob shows at one cluster.
+    /// Copies the visible content of one cluster.
     async fn copy_shown(&self, blob: &Blob, n: u64, target: &Rc<dyn Device>) -> Result<(), Error> {
         let (size, start) = (self.cluster_size(), n * self.cluster_size());
         let mut done = 0;
@@ -87,13 +87,13 @@ impl Inner {
         Ok(())
     }
 
-    /// Reads a piece of a cluster from the disk; `None` where nothing is. The target is written afterwards: it may be slow, and
-    /// what a map names is not given to others while somebody reads it.
+    /// Reads part of a cluster, or returns `None` for a hole. The write to the target is separate because it may be
+    /// slow, and clusters cannot be freed while this read is in flight.
     async fn read_shown(&self, blob: &Blob, n: u64, from: u64, len: usize) -> Result<Option<Vec<u8>>, Error> {
         let _access = self.accesses.enter();
         let Some(at) = blob.map.view().place(n).cluster() else { return Ok(None) };
         let data = self.device.read(self.geometry().cluster_offset(at) + from, len).await?;
-        // A deletion may have given the cluster to a volume that is written.
+        // A deletion may have passed the cluster to a writable volume.
         blob.check()?;
         if blob.locked.get() {
             return Err(Error::Busy(format!("another operation on {:?} is in progress", blob.name())));

@@ -14,7 +14,7 @@ use std::rc::Rc;
 /// Clusters between two reports of progress.
 const STEP: usize = 256;
 
-/// Keeps a blob's clusters from being given back by unmap, until dropped.
+/// Prevents unmap from freeing a blob's clusters until dropped.
 pub(super) struct Keep<'a>(&'a Blob);
 
 impl<'a> Keep<'a> {
@@ -75,7 +75,8 @@ impl Inner {
         self.repoint(blob, parent, all).await
     }
 
-    /// Commits another parent for a marked blob that has every cluster which would read otherwise. The caller holds `relink`.
+    /// Commits a new parent for a locked blob that already owns every cluster whose content would change. The caller
+    /// holds `relink`.
     pub(super) async fn repoint(&self, blob: &Rc<Blob>, parent: Parent, thick: bool) -> Result<(), Error> {
         let backing = self.backing_of(&parent)?;
         let _md = blob.md.lock().await;

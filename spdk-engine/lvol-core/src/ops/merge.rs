@@ -1,8 +1,8 @@
-//! What the single clone of a snapshot looks like once it has inherited the snapshot's clusters. No I/O.
+//! Computes the state of a snapshot's only clone after it inherits the snapshot's clusters. No I/O.
 
 use crate::map::{Backing, CHUNK, Table};
 
-/// A clone with its inheritance.
+/// The clone's state after the merge.
 #[derive(Debug)]
 pub(super) struct Merge {
     /// All its clusters.
@@ -25,8 +25,9 @@ pub(super) struct Side<'a> {
     pub(super) pages: &'a [u32],
 }
 
-/// Merges. The clone keeps what it has, takes what only the snapshot has, and shows `backing` where neither has anything.
-/// An extent page of the snapshot passes to the clone whole where the clone has none and both are of one length.
+/// Merges a snapshot into its clone. The clone keeps its own clusters, inherits those that only the snapshot has, and
+/// reads the rest from `backing`. It takes over a whole extent page if it has none for that chunk and the lengths
+/// match.
 pub(super) fn merge(clone: Side<'_>, snapshot: Side<'_>, backing: Backing, table_mode: bool) -> Merge {
     let inherited: Vec<(u64, u32)> =
         snapshot.table.allocated().filter(|(n, _)| *n < clone.table.clusters() && clone.table.get(*n) == 0).collect();

@@ -1,5 +1,4 @@
-//! The operations on volumes, one module each. What each writes in which order, and why that survives a crash, is in
-//! [`crate::crash`].
+//! Volume operations, one per module. See [`crate::crash`] for their write ordering and crash consistency.
 
 mod attrs;
 mod clone;
@@ -34,7 +33,7 @@ use blobstore_format::{
 use std::rc::Rc;
 use uuid::Uuid;
 
-/// A volume in the making: its name, UUID and root page are reserved until it is finished or dropped.
+/// A volume being created. Its name, UUID and root page are reserved until it is finished or dropped.
 pub(crate) struct Draft<'a> {
     inner: &'a Inner,
     id: BlobId,
@@ -45,20 +44,20 @@ pub(crate) struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Metadata of a blob that begins with the volume's names.
+    /// Returns initial blob metadata with the volume's name and UUID.
     fn metadata(&self, thin: bool) -> Result<Metadata, Error> {
         let mut md = Metadata::new(self.id, thin);
         md.xattrs = self.names.xattrs().map_err(|e| Error::Invalid(e.to_string()))?;
         Ok(md)
     }
 
-    /// Its root page may have been written: it stays reserved.
+    /// Records a failure. The root page stays reserved if it may have been written.
     fn failed(&mut self, failed: Failed) -> Error {
         self.keep_root |= !failed.certain;
         failed.error
     }
 
-    /// The volume is on disk: it takes its place among the others.
+    /// Registers the volume in the store once it is on disk.
     fn finish(mut self, blob: Blob) -> Rc<Blob> {
         let blob = Rc::new(blob);
         let mut state = self.inner.state.borrow_mut();
@@ -86,7 +85,7 @@ impl Drop for Draft<'_> {
 }
 
 impl Inner {
-    /// Reserves what a new volume needs first.
+    /// Reserves the name, UUID and root page of a new volume.
     pub(crate) fn draft(&self, name: &str, uuid: Uuid) -> Result<Draft<'_>, Error> {
         lvs::check_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
         let mut state = self.state.borrow_mut();
@@ -117,7 +116,7 @@ impl Inner {
         Ok(clusters)
     }
 
-    /// What shows through the holes of a blob with this parent.
+    /// Returns the backing of a blob with this parent.
     pub(crate) fn backing_of(&self, parent: &Parent) -> Result<Backing, Error> {
         Ok(match parent {
             Parent::None => Backing::Zeroes,
@@ -129,7 +128,7 @@ impl Inner {
         })
     }
 
-    /// Notes in memory that a blob has another parent.
+    /// Updates a blob's parent in memory.
     pub(crate) fn link(&self, blob: &Blob, parent: Parent) {
         let old = std::mem::replace(&mut blob.state.borrow_mut().parent, parent.clone());
         if let Parent::Snapshot(id) = old
@@ -146,7 +145,7 @@ impl Inner {
         }
     }
 
-    /// Makes clusters of a new or growing thick blob, which read as zeroes, durably.
+    /// Allocates durably zeroed clusters for a new or expanding thick blob.
     pub(crate) async fn take_zeroed(&self, count: u64) -> Result<Vec<u32>, Error> {
         let taken: Vec<Taken> =
             self.state.borrow_mut().clusters.take_many(count).ok_or(Error::NoSpace("too few clusters are free"))?;
@@ -166,7 +165,7 @@ impl Inner {
         Ok(clusters)
     }
 
-    /// Writes new extent pages for some chunks of a table, puts their places into `pages` and notes them as fresh.
+    /// Writes new extent pages for some chunks of a table, and records their indices in `pages` and `fresh`.
     pub(crate) async fn write_extent_pages(
         &self,
         blob: BlobId,

@@ -1,7 +1,8 @@
-//! Putting a snapshot beneath a volume that goes on to read as it did.
+//! Changes a volume's parent without changing its content.
 //!
-//! *What it is.* The way in which a snapshot that was made late takes its place in a chain. What would show another content
-//! through the volume's holes is copied into clusters of its own first; where both show the same cluster of the disk, nothing is.
+//! This inserts a snapshot that was created late into an existing chain. Holes that would read differently under the
+//! new parent are first copied into the volume's own clusters. Holes that map to the same disk cluster under both
+//! parents are left alone.
 
 use super::inflate::Keep;
 use crate::{
@@ -13,8 +14,8 @@ use blobstore_format::metadata::Parent;
 use std::rc::Rc;
 
 impl Inner {
-    /// Makes a snapshot the parent of a thin blob, whose content stays, if at most `most` clusters have to be copied for that.
-    /// Else so many are, and the answer is how many are left.
+    /// Makes a snapshot the parent of a thin blob, preserving its content, if that requires copying at most `most`
+    /// clusters. Otherwise copies `most` clusters and returns the number remaining.
     pub(crate) async fn rebase(&self, blob: &Rc<Blob>, snapshot: &Rc<Blob>, mut most: u64) -> Result<u64, Error> {
         let _operation = self.begin(&[blob, snapshot])?;
         self.may_rebase(blob, snapshot)?;
@@ -22,7 +23,8 @@ impl Inner {
         loop {
             let mut needed = {
                 let _relink = self.relink.lock().await;
-                // Others may have got another parent meanwhile, and clusters may have been on their way back when this began.
+                // Check again: other blobs may have changed parents, and a cluster release may have been in flight at
+                // the start.
                 self.may_rebase(blob, snapshot)?;
                 let needed = differing(blob, snapshot);
                 if needed.is_empty() {
@@ -62,13 +64,13 @@ impl Inner {
             return invalid(format!("{name:?} is an ancestor of {:?}", snapshot.name()));
         }
         if blob.map.external().is_some() || snapshot.map.external().is_some() {
-            return invalid(format!("{name:?} or {:?} rests on an external device", snapshot.name()));
+            return invalid(format!("{name:?} or {:?} is backed by an external device", snapshot.name()));
         }
         Ok(())
     }
 }
 
-/// The holes of a blob that would show something else with the snapshot behind them.
+/// Returns the holes of a blob that would read differently with the snapshot as its parent.
 fn differing(blob: &Blob, snapshot: &Blob) -> Vec<u64> {
     let (table, mut now, mut then) = (blob.map.table(), blob.map.view(), snapshot.map.view());
     let holes = (0..table.clusters()).filter(|n| table.get(*n) == 0);

@@ -1,4 +1,4 @@
-//! Giving a thin volume another parent.
+//! Changes the parent of a thin volume.
 
 use super::{create::external_value, set_parent};
 use crate::{
@@ -30,7 +30,7 @@ impl Inner {
             return invalid(format!("{:?} is not a snapshot", snapshot.name()));
         }
         if blob.num_clusters() != snapshot.num_clusters() {
-            return invalid(format!("{:?} has another size than {name:?}", snapshot.name()));
+            return invalid(format!("{:?} and {name:?} differ in size", snapshot.name()));
         }
         if self.is_ancestor(blob, snapshot) {
             return invalid(format!("{name:?} is an ancestor of {:?}", snapshot.name()));
@@ -39,7 +39,7 @@ impl Inner {
         self.change_parent(blob, Parent::Snapshot(snapshot.id)).await
     }
 
-    /// Whether `old` is somewhere up the chain of `young`.
+    /// Whether `old` is an ancestor of `young`.
     pub(super) fn is_ancestor(&self, old: &Blob, young: &Blob) -> bool {
         let mut parent = young.state.borrow().parent.clone();
         while let Parent::Snapshot(id) = parent {
@@ -51,7 +51,7 @@ impl Inner {
         false
     }
 
-    /// Commits another parent for a marked blob.
+    /// Commits a new parent for a locked blob.
     async fn change_parent(&self, blob: &Rc<Blob>, parent: Parent) -> Result<(), Error> {
         let backing = self.backing_of(&parent)?;
         let _quiet = self.quiet(blob).await;

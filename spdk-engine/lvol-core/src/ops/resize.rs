@@ -1,7 +1,7 @@
-//! Changing the size of a volume.
+//! Resizes a volume.
 //!
-//! An extent page whose number of entries changes is written anew at another place, and the chain with the new size names
-//! it: so size and entries change in one write.
+//! An extent page whose entry count changes is written to a new location, which the chain with the new size references.
+//! Size and entries therefore change atomically.
 
 use crate::{
     blob::{Blob, Fresh, Next},
@@ -12,7 +12,7 @@ use crate::{
 use std::rc::Rc;
 
 impl Inner {
-    /// Makes a blob so many clusters long.
+    /// Resizes a blob to `clusters` clusters.
     pub(crate) async fn resize(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
         if blob.md_read_only() {
             return Err(Error::NotPermitted(format!("{:?} is read-only", blob.name())));
@@ -24,7 +24,7 @@ impl Inner {
         if clusters > blob.num_clusters() { self.extend(blob, clusters).await } else { self.cut(blob, clusters).await }
     }
 
-    /// Beside running I/O: what there is stays where it is.
+    /// Expands a blob. I/O continues, because existing clusters do not move.
     async fn extend(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
         let _md = blob.md.lock().await;
         let old = blob.map.table();
@@ -41,7 +41,7 @@ impl Inner {
         self.commit_size(blob, table, chunks, fresh).await.map(|_| ())
     }
 
-    /// With I/O held back until the size is durable.
+    /// Shrinks a blob. I/O is paused until the new size is durable.
     async fn cut(&self, blob: &Rc<Blob>, clusters: u64) -> Result<(), Error> {
         let quiet = self.quiet(blob).await;
         let md = blob.md.lock().await;
@@ -59,8 +59,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Commits a table of another size, with new extent pages for `chunks`. Returns the pages that were replaced, or cut
-    /// off; for a blob that grew they are given back here. The caller holds the `md` mutex.
+    /// Commits a resized table, with new extent pages for `chunks`. Returns the replaced or truncated pages; after an
+    /// expansion they are freed here. The caller holds the `md` mutex.
     async fn commit_size(
         &self,
         blob: &Blob,
@@ -86,7 +86,7 @@ impl Inner {
         if let Err(failed) = self.commit(blob, next).await {
             return Err(self.undo(fresh, failed));
         }
-        // From the map as it is now: an unmap beside this may have made a hole meanwhile, which must not be filled again.
+        // Use the current map: a concurrent unmap may have punched a hole, which must not be filled again.
         let old_size = blob.num_clusters();
         let now = blob.map.table().resized(table.clusters());
         table.allocated().filter(|(n, _)| *n >= old_size).for_each(|(n, at)| {

@@ -23,7 +23,7 @@ impl Inner {
         let draft = self.draft(name, uuid)?;
         if blob.data_read_only() || blob.md_read_only() {
             return Err(Error::Invalid(format!(
-                "{:?} is read-only; no snapshot is taken of such volumes",
+                "cannot take a snapshot of {:?} because it is read-only",
                 blob.name()
             )));
         }
@@ -33,14 +33,14 @@ impl Inner {
         let snapshot = self.split(draft, blob).await?;
         operation.add(&snapshot)?;
         drop(quiet);
-        // The snapshot stands. What is left only spares the next load a look at it, so that an error changes nothing.
+        // The snapshot is committed. Removing the mark only saves a repair at the next load, so an error is harmless.
         if let Err(error) = self.commit_md(&snapshot, |_| {}).await {
-            tracing::warn!(%error, snapshot = name, "the mark of a snapshot in the making stays until the next load");
+            tracing::warn!(%error, snapshot = name, "failed to clear the snapshot's in-progress mark; the next load will clear it");
         }
         Ok(snapshot)
     }
 
-    /// Moves the clusters of a quiet blob to a new one.
+    /// Moves the clusters of a quiesced blob to a new blob.
     async fn split(&self, mut draft: Draft<'_>, blob: &Rc<Blob>) -> Result<Rc<Blob>, Error> {
         let _md = blob.md.lock().await;
         let table = blob.map.table();
@@ -80,8 +80,8 @@ impl Inner {
         Ok(snapshot)
     }
 
-    /// Removes a snapshot from disk whose original did not turn into its clone. Where the original may have, nothing is
-    /// touched: a recovery decides.
+    /// Rolls back a snapshot whose source volume was not committed as its clone. If that commit may be on disk, the
+    /// decision is left to recovery.
     async fn take_back(&self, draft: &mut Draft<'_>, snapshot: &Blob, failed: Failed) -> Error {
         let pages: Vec<u32> = snapshot.state.borrow().chain[1..].to_vec();
         let removed = failed.certain
@@ -109,7 +109,7 @@ fn clone_of<'a>(snapshot: &Blob, mut md: Metadata, empty: &'a Table) -> Next<'a>
     Next { md, table: empty, extent_pages: vec![0; empty.chunk_count()], flush_first: false }
 }
 
-/// Ends the making of a snapshot in its metadata.
+/// Marks a snapshot's metadata as complete and read-only.
 fn seal(md: &mut Metadata) {
     md.remove_internal_xattr(internal::SNAPSHOT_IN_PROGRESS);
     md.flags.data_ro |= Flags::READ_ONLY;

@@ -1,4 +1,4 @@
-//! What a volume is and how much space it takes, for reports.
+//! Reports a volume's properties and space usage.
 
 use crate::{
     blob::Blob,

@@ -14,10 +14,10 @@ use std::rc::Rc;
 /// Reads in flight while metadata is loaded.
 pub(crate) const READS: usize = 4;
 
-/// Bytes that a read of neighbouring metadata pages takes at most.
+/// Maximum bytes per read of adjacent metadata pages.
 const READ_PIECE: u64 = 1 << 20;
 
-/// Pages that lie at most this many bytes apart are read at once.
+/// Pages at most this many bytes apart are read in one request.
 const READ_GAP: u64 = 64 << 10;
 
 /// Reads the first bytes of the device, where the super block is.
@@ -49,8 +49,7 @@ pub(crate) async fn read_mask(device: &dyn Device, geometry: &Geometry, kind: Ma
     Ok(bytes)
 }
 
-/// Pages of a list, read in few requests: `each` gets the index and the raw bytes of every page, in the order of the
-/// list, which must ascend.
+/// Reads an ascending list of pages in few requests, and calls `each` with the index and bytes of every page, in order.
 pub(crate) async fn read_pages(
     device: &dyn Device,
     geometry: &Geometry,
@@ -71,7 +70,7 @@ pub(crate) async fn read_pages(
                 let at = (page - group[0]) as usize * size as usize;
                 each(*page, &bytes[at..at + PAGE_SIZE]);
             }),
-            // Those in flight end first.
+            // Wait for the in-flight reads before returning the error.
             Err(error) => result = result.and(Err(error)),
         }
     }
@@ -115,8 +114,7 @@ impl Inner {
         Ok(self.device.write(geometry.page_offset(index), &bytes).await?)
     }
 
-    /// Zeroes pages that nothing on disk names any more, durably, and gives them back. Their content no longer matters,
-    /// so neither does an error.
+    /// Zeroes and frees pages that are durably unreferenced. Errors are ignored because the content no longer matters.
     pub(crate) async fn retire_pages(&self, pages: Vec<u32>) {
         let _ = all(super::IN_FLIGHT, pages.iter().map(|page| self.zero_page(*page))).await;
         if planted::is(Bug::LeakPages) {
@@ -126,7 +124,7 @@ impl Inner {
         pages.into_iter().for_each(|page| state.pages.give_back(page));
     }
 
-    /// Makes sure, before the first metadata write, that the super block on disk says that the store is in use.
+    /// Marks the on-disk super block as in use. Must be called before the first metadata write.
     pub(crate) async fn mark_dirty(&self) -> Result<(), Error> {
         if self.state.borrow().dirty {
             return Ok(());
@@ -188,7 +186,7 @@ impl Inner {
     }
 }
 
-/// What has to hold between a device and the store on it.
+/// Checks that the device's block size is compatible with the store.
 pub(crate) fn check_blocks(device: &Rc<dyn Device>, geometry: &Geometry) -> Result<(), Error> {
     let block = device.block_size();
     if block == 0 || !geometry.md_page_size.is_multiple_of(block) || !geometry.io_unit_size.is_multiple_of(block) {

@@ -1,8 +1,8 @@
-//! Making a store, and wiping one.
+//! Formats and wipes a store.
 //!
-//! Sequence: super block zeroed → flush (a store that was there is gone, whole) → metadata region zeroed → the rest
-//! cleared as asked → flush → super blob, with name and UUID → flush → super block → flush. Before the last write there is
-//! no store, after it there is.
+//! Sequence: zero the super block → flush (any previous store is now gone) → zero the metadata region → clear the rest
+//! as requested → flush → write the super blob with name and UUID → flush → write the super block → flush. The store
+//! exists only after the last write.
 
 use super::{Inner, Phase, State, Store, disk::check_blocks, write_super};
 use crate::{
@@ -27,13 +27,15 @@ use std::{
     rc::Rc,
 };
 
-/// Bytes that one request clears at most.
+/// Maximum bytes per clear request.
 const PIECE: u64 = 1 << 30;
 
 impl Store {
-    /// Makes a new store; what was on the device is lost. The super block comes last, so that a half-made store is none.
+    /// Creates a store, destroying the device's content. The super block is written last, so a partial format is not a
+    /// valid store.
     ///
-    /// Errors: [`Error::Invalid`] for sizes and names, [`Error::NoSpace`] when metadata alone would fill the device.
+    /// Errors: [`Error::Invalid`] for invalid sizes and names, [`Error::NoSpace`] if the metadata alone would fill the
+    /// device.
     pub async fn format(device: Rc<dyn Device>, hooks: Rc<dyn Hooks>, options: FormatOptions) -> Result<Self, Error> {
         let geometry = plan(&device, &options)?;
         let names = StoreNames { name: options.name.clone(), uuid: options.uuid };
@@ -94,7 +96,7 @@ impl Store {
     }
 }
 
-/// Where everything will lie.
+/// Computes the on-disk layout.
 fn plan(device: &Rc<dyn Device>, options: &FormatOptions) -> Result<Geometry, Error> {
     if options.cluster_size == 0 {
         return Err(Error::Invalid("the cluster size is 0; a multiple of 4096 is needed".into()));
@@ -119,7 +121,7 @@ fn plan(device: &Rc<dyn Device>, options: &FormatOptions) -> Result<Geometry, Er
     Ok(geometry)
 }
 
-/// Clears the device; answers whether all of it reads as zeroes now.
+/// Clears the device. Returns whether all of it now reads as zeroes.
 async fn clear(device: &dyn Device, geometry: &Geometry, method: ClearMethod) -> Result<bool, Error> {
     let metadata = geometry.page_offset(0) + u64::from(geometry.md_len) * u64::from(geometry.md_page_size);
     let block = u64::from(device.block_size());

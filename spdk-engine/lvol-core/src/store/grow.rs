@@ -1,17 +1,16 @@
-//! Taking a larger device into use while the store runs.
+//! Expands a loaded store after its device has grown.
 //!
-//! One write of the super block, with the new size and cluster-mask length and not clean, then a flush. Before it the new
-//! clusters do not exist; after it they are free, which needs no mask because the store is not clean.
+//! The super block is written once, with the new size and cluster mask length and without the clean flag, and then
+//! flushed. The new clusters are free from then on. The mask need not be written, because the store is not clean.
 
 use super::{Store, write_super};
 use crate::error::Error;
 use blobstore_format::geometry::GeometryError;
 
 impl Store {
-    /// Takes the present size of the device into use, without interruption.
+    /// Expands the store to the current device size without interrupting I/O. Does nothing if the size is unchanged.
     ///
-    /// Errors: [`Error::NoSpace`] when the room kept for the cluster mask is too small, or the device shrank. A device
-    /// that did not grow is no error.
+    /// Errors: [`Error::NoSpace`] if the space reserved for the cluster mask is too small, or if the device shrank.
     pub async fn grow(&self) -> Result<(), Error> {
         self.grow_to(self.inner.device.size_bytes()).await
     }
@@ -34,7 +33,7 @@ impl Store {
             return Ok(());
         }
         let geometry = old.grown(size).map_err(|error| match error {
-            GeometryError::MaskRoom { .. } => Error::NoSpace("the room kept for the cluster mask is too small"),
+            GeometryError::MaskRoom { .. } => Error::NoSpace("the space reserved for the cluster mask is too small"),
             GeometryError::Size { .. } => Error::NoSpace("the device has become smaller"),
             error => Error::Invalid(error.to_string()),
         })?;

@@ -1,10 +1,10 @@
-//! What all handles of a store share: the device, what is used, the blobs, and the locks.
+//! State shared by all handles of a store: the device, the allocators, the blobs and the locks.
 //!
 //! # Locks
-//! Nothing in [`State`] is borrowed across a wait. Operations mark the blobs they change ([`Inner::begin`]) and exclude
-//! each other by that. Metadata of one blob is written under its `md` mutex; the super block under `super_lock`. An
-//! operation that needs both a quiet blob and its `md` mutex quiets it first, because I/O in flight may want the mutex.
-//! Mutexes of two blobs are only held together by an operation that has marked both.
+//! [`State`] is never borrowed across an await. Operations exclude each other by locking the blobs that they change
+//! ([`Inner::begin`]). A blob's metadata is written under its `md` mutex, and the super block under `super_lock`. An
+//! operation must quiesce a blob before taking its `md` mutex, because in-flight I/O may need the mutex. Only an
+//! operation that has locked two blobs may hold both of their mutexes.
 
 use crate::{
     alloc::{Clusters, Pages},
@@ -28,13 +28,13 @@ use uuid::Uuid;
 /// Requests for clearing or copying that one operation keeps in flight.
 pub(crate) const IN_FLIGHT: usize = 8;
 
-/// An external device, or the place kept for it while it is absent.
+/// An external device, or its placeholder while it is absent.
 pub(crate) struct ExternalSlot {
     pub(crate) shared: Arc<External>,
     pub(crate) device: RefCell<Option<Rc<dyn Device>>>,
 }
 
-/// Where a store is in its life.
+/// Lifecycle phase of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Loaded,
@@ -42,21 +42,21 @@ pub(crate) enum Phase {
     Ended,
 }
 
-/// What changes.
+/// Mutable state of a store.
 pub(crate) struct State {
     pub(crate) geometry: Geometry,
     pub(crate) super_block: SuperBlock,
     /// The super block on disk says that the store is in use.
     pub(crate) dirty: bool,
-    /// A write whose outcome is unknown left something reserved that may be free. Only a recovery can tell, so the store
-    /// must not be marked clean.
+    /// A write with an unknown outcome left something reserved that may be free. Only recovery can resolve this, so the
+    /// store must not be marked clean.
     pub(crate) uncertain: bool,
     pub(crate) clusters: Clusters,
     pub(crate) pages: Pages,
     pub(crate) blobids: Bits,
     pub(crate) super_blob: Rc<Blob>,
     pub(crate) blobs: BTreeMap<BlobId, Rc<Blob>>,
-    /// Names in use, those of volumes in the making included.
+    /// Names in use, including those of volumes being created.
     pub(crate) names: HashMap<String, BlobId>,
     pub(crate) uuids: HashMap<Uuid, BlobId>,
     pub(crate) externals: HashMap<String, Rc<ExternalSlot>>,
@@ -64,7 +64,7 @@ pub(crate) struct State {
     pub(crate) uuid: Uuid,
 }
 
-/// Flushes, shared by all who wait for one.
+/// Coalesces concurrent flushes.
 #[derive(Default)]
 struct Flushes {
     started: Cell<u64>,
@@ -81,10 +81,10 @@ pub(crate) struct Inner {
     pub(crate) phase: Cell<Phase>,
     /// Operations in progress.
     pub(crate) operations: Gate,
-    /// Accesses to the disk by a lookup in a map, of the data path in this crate.
+    /// In-flight disk accesses of this crate's data path that are based on a map lookup.
     pub(crate) accesses: Epochs,
     pub(crate) super_lock: LocalMutex,
-    /// Held while a volume gets another parent, so that no two such changes close a ring.
+    /// Held while a volume's parent changes, so that concurrent changes cannot form a cycle.
     pub(crate) relink: LocalMutex,
     flushes: Flushes,
 }
@@ -164,7 +164,7 @@ impl Inner {
         self.hooks.grace().await;
     }
 
-    /// The slot of an external device; made when there is none.
+    /// Returns the slot of an external device, creating it if necessary.
     pub(crate) fn external(&self, id: &str) -> Rc<ExternalSlot> {
         let mut state = self.state.borrow_mut();
         let slot = state.externals.entry(id.to_owned()).or_insert_with(|| {
@@ -173,7 +173,7 @@ impl Inner {
         slot.clone()
     }
 
-    /// The outcome of a write is unknown: what it named stays reserved until the store is recovered.
+    /// Records a write with an unknown outcome. What it referenced stays reserved until the store is recovered.
     pub(crate) fn set_uncertain(&self) {
         self.state.borrow_mut().uncertain = true;
     }

@@ -1,8 +1,8 @@
-//! A store: one lvolstore on one device.
+//! One lvstore on one device.
 //!
-//! A [`Store`] is a handle; clones of it are the same store. It is loaded by [`Store::load`] or made by
-//! [`Store::format`], and ends by [`Store::unload`] or [`Store::destroy`]; dropping the last handle is like a crash: the
-//! next load recovers. After an end every method answers [`Error::Unloaded`].
+//! A [`Store`] is a handle; its clones refer to the same store. It is opened by [`Store::load`] or created by
+//! [`Store::format`], and closed by [`Store::unload`] or [`Store::destroy`], after which methods return
+//! [`Error::Unloaded`]. Dropping the last handle is equivalent to a crash: the next load runs recovery.
 
 mod disk;
 mod format;
@@ -29,7 +29,7 @@ use blobstore_format::{
 use std::{collections::HashSet, rc::Rc};
 use uuid::Uuid;
 
-/// A loaded lvolstore.
+/// A loaded lvstore.
 #[derive(Clone)]
 pub struct Store {
     pub(crate) inner: Rc<Inner>,
@@ -38,7 +38,7 @@ pub struct Store {
 /// What a probe of a device found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
-    /// Whether the store was unloaded in order.
+    /// Whether the store was unloaded cleanly.
     pub clean: bool,
     /// Bytes of a cluster.
     pub cluster_size: u32,
@@ -55,8 +55,8 @@ pub fn no_external<'a>() -> FindExternal<'a> {
 }
 
 impl Store {
-    /// Reads the super block: whether there is an lvolstore at all. `Ok(None)` when the device holds something else;
-    /// [`Error::Damaged`] when it is a blobstore whose super block is damaged.
+    /// Reads the super block to detect an lvstore. Returns `Ok(None)` if the device contains something else, and
+    /// [`Error::Damaged`] if it is a blobstore with a corrupt super block.
     pub async fn probe(device: &Rc<dyn Device>) -> Result<Option<Label>, Error> {
         match read_label(&**device).await {
             Ok(sb) => Ok(Some(Label { clean: sb.clean != 0, cluster_size: sb.cluster_size, size: sb.size })),
@@ -65,12 +65,12 @@ impl Store {
         }
     }
 
-    /// Opens the store on a device. After a dirty stop it is recovered first. `progress` is called now and then.
+    /// Opens the store on a device, recovering it after an unclean shutdown. `progress` is called periodically.
     ///
-    /// Every external device that a volume needs is asked for by `find`; volumes whose device is absent are degraded until
+    /// `find` is called for each external device that a volume needs. Volumes whose device is absent are degraded until
     /// [`Store::attach_external`].
     ///
-    /// Errors: [`Error::NotAStore`], [`Error::Damaged`] (nothing was written then).
+    /// Errors: [`Error::NotAStore`], [`Error::Damaged`] (nothing is written in either case).
     pub async fn load(
         device: Rc<dyn Device>,
         hooks: Rc<dyn Hooks>,
@@ -88,10 +88,10 @@ impl Store {
         Ok((store, report))
     }
 
-    /// Ends the store in order: waits for operations and I/O in flight, writes the masks and marks the store clean.
-    /// Where the outcome of an earlier write is unknown it is left to be recovered by the next load instead.
+    /// Unloads the store cleanly: waits for in-flight operations and I/O, writes the masks and marks the store clean.
+    /// If the outcome of an earlier write is unknown, the store is left dirty for the next load to recover.
     ///
-    /// After an error the store has ended all the same; it will be recovered.
+    /// The store is unloaded even if this fails, and the next load recovers it.
     pub async fn unload(&self) -> Result<(), Error> {
         self.stop().await?;
         let (dirty, uncertain) = {
@@ -107,12 +107,12 @@ impl Store {
         result
     }
 
-    /// Ends the store at once without a write, as when the device was removed.
+    /// Closes the store immediately without writing, for example after the device was removed.
     pub fn abandon(&self) {
         self.inner.phase.set(Phase::Ended);
     }
 
-    /// Deletes the store with all its volumes. The device holds none afterwards; the space of the volumes is cleared.
+    /// Deletes the store and all its volumes, and clears their space.
     pub async fn destroy(&self) -> Result<(), Error> {
         self.stop().await?;
         let result = self.wipe().await;
@@ -120,7 +120,7 @@ impl Store {
         result
     }
 
-    /// No operation and no I/O begins from now on; those in flight end.
+    /// Rejects new operations and I/O, and waits for those in flight.
     async fn stop(&self) -> Result<(), Error> {
         self.inner.check_loaded()?;
         self.inner.phase.set(Phase::Unloading);
@@ -137,7 +137,7 @@ impl Store {
         self.inner.device.clone()
     }
 
-    /// What the store is.
+    /// Returns the store's properties.
     pub fn info(&self) -> StoreInfo {
         let state = self.inner.state.borrow();
         let geometry = &state.geometry;
@@ -155,7 +155,7 @@ impl Store {
         }
     }
 
-    /// Gives the store another name. Whether it is unique among stores is the caller's to know.
+    /// Renames the store. The caller must ensure that the name is unique among stores.
     pub async fn rename(&self, name: &str) -> Result<(), Error> {
         let value = lvs::short_name(name).map_err(|e| Error::Invalid(e.to_string()))?;
         let blob = self.inner.state.borrow().super_blob.clone();
@@ -188,8 +188,8 @@ impl Store {
         self.lvol(id)
     }
 
-    /// An external device appeared: every volume that waits for it can be used again. Returns those volumes. A device
-    /// whose blocks do not divide the store's I/O unit is not taken.
+    /// Attaches an external device and returns the volumes that become usable. A device whose block size does not
+    /// divide the store's I/O unit is ignored.
     pub async fn attach_external(&self, external_id: &str, device: Rc<dyn Device>) -> Vec<Lvol> {
         let slot = self.inner.state.borrow().externals.get(external_id).cloned();
         let block = device.block_size();

@@ -1,13 +1,13 @@
-//! Cuts the power after each write or flush of a program and looks at what a load finds.
+//! Simulates a power loss after each write or flush of an operation sequence and verifies the recovery.
 //!
-//! One run of a program serves all its cuts: the disk tells what it would hold, the ledger what may be found, and the
-//! program goes on. For each cut that is looked into:
-//! 1. The store opens, and no lvol is damaged.
-//! 2. Its tree is the one before or the one after the call in flight; each block has a value that it may have.
-//! 3. Clusters are counted, owned once and not leaked; the image passes the caller's own check.
-//! 4. A further random program runs on it as on any store, ends in order, and is found again by a clean load.
+//! A single run covers all crash points: the disk provides the post-crash image, the ledger provides the allowed
+//! states, and the sequence continues. For each tested crash point:
+//! 1. The store opens, and no lvol is corrupt.
+//! 2. Its tree is the one before or after the in-flight call, and each block has an allowed value.
+//! 3. Clusters are counted correctly, have one owner and are not leaked. The image passes the caller's check.
+//! 4. Another random sequence runs on it, and the result survives a clean unload and load.
 //!
-//! Some cuts are followed by a second one, during the recovery or the further program.
+//! Some crashes are followed by a second one, during the recovery or the second sequence.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use super::rng::{Rng, mix};
 use super::world::{Layout, World, check_tree, fill_external, take_allocation};
 use crate::Store;
 
-/// A disk and a store to make on it.
+/// Configuration of a disk and of the store on it.
 #[derive(Debug, Clone)]
 pub struct Setup {
     /// The disk.
@@ -34,8 +34,8 @@ pub struct Setup {
     pub layout: Layout,
 }
 
-/// Draws a setup: block, cluster and page sizes, what the disk makes of an unmap, whether it was used before and whether
-/// it has a volatile cache, and now and then a store that is too small or so wide that lvols have several extent pages.
+/// Generates a random setup: block, cluster and page sizes, unmap behavior, initial content and write cache. Some
+/// stores are too small, and some are large enough for lvols with several extent pages.
 pub fn setup(seed: u64) -> Setup {
     let mut rng = Rng::new(mix(seed ^ 0x5E7));
     let wide = rng.percent(15);
@@ -72,29 +72,29 @@ pub fn setup(seed: u64) -> Setup {
     Setup { disk, layout }
 }
 
-/// What a run did.
+/// Statistics of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cuts {
     /// Writes and flushes after which power could have been cut.
     pub possible: u64,
-    /// Cuts that were looked into, second ones included.
+    /// Power cuts that were tested, including second ones.
     pub made: u64,
 }
 
-/// What looks at an image after an orderly end, as a checker does; an error when it finds anything.
+/// Checks an image after a clean shutdown.
 pub type ImageCheck<'a> = &'a dyn Fn(&Image) -> Result<(), String>;
 
 /// One series of cuts.
 pub struct Crash<'a> {
-    /// Names the run.
+    /// Seed of the run.
     pub seed: u64,
     /// Disk and store.
     pub setup: Setup,
-    /// Cuts are made after every so many operations.
+    /// Number of operations between power cuts.
     pub every: u64,
-    /// The first of them.
+    /// Index of the first power cut.
     pub first: u64,
-    /// Looks at each image after an orderly end.
+    /// Checks each image after a clean shutdown.
     pub check: ImageCheck<'a>,
 }
 
@@ -117,7 +117,7 @@ fn disks<'a>(disk: &'a PowerDisk, external: Option<&'a PowerDisk>) -> Vec<&'a Po
     std::iter::once(disk).chain(external).collect()
 }
 
-/// Whether power can be cut after this in a way that it could not before.
+/// Whether this operation creates a new crash point.
 fn counts(disk: usize, op: &DiskOp) -> bool {
     disk == 0 && !matches!(op, DiskOp::Read { .. })
 }
@@ -141,7 +141,7 @@ pub fn run_whole(seed: u64, setup: &Setup, program: &[Op], check: ImageCheck<'_>
     Exec::new(seed, &disks(&disk, external.as_ref())).run(main).map_err(|error| error.to_string())?
 }
 
-/// Ends the store in order, has the image checked, loads it again and compares all.
+/// Unloads the store cleanly, checks the image, reloads it and compares it with the model.
 async fn reopened(world: &Rc<World>, disk: &PowerDisk, check: ImageCheck<'_>) -> Result<(), String> {
     world.unload().await?;
     check(&disk.current()).map_err(|error| format!("after an orderly end: {error}"))?;
@@ -165,7 +165,7 @@ impl Crash<'_> {
         let world = World::new(self.setup.layout.clone(), disk.clone(), external.clone());
         let ready = Cell::new(false);
         let main = async {
-            // Before the store is made there is nothing to be found.
+            // There is nothing to verify before the store is formatted.
             world.format().await?;
             disk.set_tear_border(world.data_offset()?);
             ready.set(true);
@@ -219,7 +219,7 @@ struct Cut<'a> {
 }
 
 impl Cut<'_> {
-    /// Looks into what a cut left; gives the number of cuts made.
+    /// Verifies the image left by a power cut. Returns the number of cuts made.
     fn look(&self, image: Image, again: bool) -> Result<u64, String> {
         let setup = &self.crash.setup;
         let disk = PowerDisk::with_image(PowerOptions { seed: self.seed, ..self.options.clone() }, image);
@@ -283,7 +283,7 @@ impl Cut<'_> {
         Err(reasons.join("; nor: "))
     }
 
-    /// The model of what is found, after comparing it with what may be.
+    /// Checks the recovered content against the allowed values and returns a model of it.
     async fn adopt(&self, world: &World, candidate: &Model) -> Result<Model, String> {
         let mut found: BTreeMap<VolId, Vec<Tag>> = BTreeMap::new();
         for (vol, volume) in &candidate.volumes {
@@ -312,7 +312,7 @@ impl Cut<'_> {
     }
 }
 
-/// Makes the model hold what was found, for certain.
+/// Sets the model's durable content to the recovered content.
 fn take_found(model: &mut Model, found: &BTreeMap<VolId, Vec<Tag>>, store: &Store) -> Result<(), String> {
     let per_cluster = model.blocks_per_cluster;
     for volume in model.volumes.values_mut() {
@@ -342,7 +342,7 @@ fn take_found(model: &mut Model, found: &BTreeMap<VolId, Vec<Tag>>, store: &Stor
     take_allocation(store, model)
 }
 
-/// What a series of programs did.
+/// Accumulated statistics of several runs.
 #[derive(Debug, Default)]
 pub struct Total(RefCell<Cuts>);
 

@@ -1,8 +1,8 @@
-//! Runs asynchronous code on simulated disks, one step at a time, in an order drawn from a seed.
+//! A deterministic executor that runs async code on simulated disks, in a seeded order.
 //!
-//! There is no clock and no thread: at each step either a task that was woken is polled or a disk executes one of its
-//! waiting operations. When neither is possible although the main task has not ended, the run is [`Stuck`]: a
-//! deadlock, found at once. Tasks that remain when a run ends, or is abandoned, are dropped as at a power cut.
+//! There are no clocks or threads. Each step either polls a woken task or executes one pending disk operation. If
+//! neither is possible before the main task ends, the run is deadlocked and immediately fails with [`Stuck`]. Tasks
+//! that remain when a run ends or is aborted are dropped, as in a power loss.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,10 +16,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use super::power::{DiskOp, PowerDisk};
 use super::rng::Rng;
 
-/// No test needs more steps.
+/// Maximum number of steps in a run.
 pub const STEPS: u64 = 200_000_000;
 
-/// Nothing can go on and the main task has not ended.
+/// No task can make progress and the main task has not finished.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the run is stuck after {steps} steps with {tasks} tasks that wait for nothing or never end")]
 pub struct Stuck {
@@ -56,7 +56,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// Starts tasks beside the one that holds it.
+/// Spawns concurrent tasks.
 #[derive(Clone, Default)]
 pub struct Spawner(Rc<RefCell<Vec<Task>>>);
 
@@ -108,8 +108,8 @@ impl Exec {
         unstopped.ok_or(Stuck { steps: self.steps, tasks: 0 })
     }
 
-    /// As [`Exec::run`]; `executed` is called after each operation of a disk, with the disk's place in the list. When it
-    /// breaks, everything is dropped where it stands and there is no result.
+    /// Like [`Exec::run`], but calls `executed` with the disk's index after each disk operation. If it breaks, all
+    /// tasks are dropped and there is no result.
     ///
     /// # Errors
     /// [`Stuck`].
@@ -161,7 +161,7 @@ impl Exec {
     }
 }
 
-/// Lets other tasks and the disks go on a step.
+/// Yields to other tasks and the disks for one step.
 pub async fn pause() {
     let mut paused = false;
     std::future::poll_fn(|context| {

@@ -1,7 +1,7 @@
-//! The engine's part in a test: I/O passes a gate per lvol that the store can close, and the store can wait until all
-//! I/O that looked into a cluster map has ended.
+//! Test implementation of the engine's hooks: a per-lvol I/O gate that the store can close, and a wait for all I/O that
+//! is based on a map lookup.
 //!
-//! Also checks the store's side of the bargain: each pause is ended, and not more often than it began.
+//! Also checks that the store resumes an lvol exactly once per pause.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ struct State {
 }
 
 impl Gates {
-    /// `quiet` is called each time an lvol's I/O has come to rest.
+    /// `quiet` is called each time an lvol is quiesced.
     pub fn new(quiet: impl Fn(BlobId) + 'static) -> Rc<Self> {
         let gates = Self::default();
         gates.0.borrow_mut().quiet = Some(Rc::new(Box::new(quiet)));
@@ -55,7 +55,7 @@ impl Gates {
         Inside { gates: Rc::clone(self), lvol }
     }
 
-    /// I/O is about to look into a map and go to the disk by what it finds; until the guard is dropped.
+    /// Tracks an I/O that is based on a map lookup, until the guard is dropped.
     pub fn look_up(self: &Rc<Self>) -> LookUp {
         let mut state = self.0.borrow_mut();
         state.next += 1;
@@ -147,7 +147,7 @@ impl Drop for Inside {
     }
 }
 
-/// An I/O that goes by a map.
+/// Guard for an I/O that is based on a map lookup.
 #[derive(Debug)]
 pub struct LookUp {
     gates: Rc<Gates>,

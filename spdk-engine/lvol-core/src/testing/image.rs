@@ -1,8 +1,7 @@
-//! What a disk holds: a sparse array of bytes whose clones share their pages.
+//! Disk content: a sparse byte array with copy-on-write pages.
 //!
-//! A page that was never written reads as the disk's *fill*: zeroes, or junk that is a function of its place, as on a
-//! used disk. Cloning costs one reference per written page, so that a test can keep the disk's state after every
-//! single write.
+//! An unwritten page reads as the disk's *fill*: zeroes, or position-dependent junk that simulates a used disk. A clone
+//! costs one reference per written page, so a test can keep the disk's state after every write.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -43,7 +42,7 @@ impl Image {
         self.size
     }
 
-    /// Makes it larger or smaller.
+    /// Resizes the image.
     pub fn set_size(&mut self, size: u64) {
         self.size = size;
         self.pages.split_off(&size.div_ceil(PAGE_U64));
@@ -74,7 +73,7 @@ impl Image {
         }
     }
 
-    /// Where something other than zeroes may be, at or after `offset`; the end when there is nothing.
+    /// Returns the first offset at or after `offset` that may be non-zero, or the size if there is none.
     pub fn next_data(&self, offset: u64) -> u64 {
         if self.fill != Fill::Zeroes {
             return offset;

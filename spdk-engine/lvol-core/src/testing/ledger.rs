@@ -1,8 +1,8 @@
-//! What may be found in a store at this very moment, if its power were cut now.
+//! Tracks the states that a store may be in after a power loss at this moment.
 //!
-//! While a call runs there are two candidates: the model without it and the model with it. I/O that is acknowledged
-//! meanwhile enters both. A snapshot splits when its lvol's I/O is held back ([`Ledger::frozen`]): what is acknowledged
-//! later is not in it. Writes in flight may or may not be found, block by block.
+//! While a call runs there are two candidates: the model before it and the model after it. I/O acknowledged in the
+//! meantime is applied to both. A snapshot takes effect when its lvol's I/O is paused ([`Ledger::frozen`]) and excludes
+//! later writes. Each block of an in-flight write may or may not survive.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ struct Begun {
     position: usize,
 }
 
-/// A read on its way: what it may find.
+/// An in-flight read and the values that it may return.
 #[derive(Debug, Clone)]
 pub struct ReadTicket {
     vol: VolId,
@@ -40,7 +40,7 @@ pub struct ReadTicket {
 }
 
 impl Ledger {
-    /// Of a store that contains this.
+    /// Creates a ledger for a store with this content.
     pub fn new(model: Model) -> Self {
         Self { before: model, after: None, running: None, in_flight: BTreeMap::new(), begun: Vec::new(), next: 0 }
     }
@@ -50,7 +50,7 @@ impl Ledger {
         &self.before
     }
 
-    /// The state, to be corrected by what was found when nothing runs.
+    /// The model, for corrections from observed state while no call is running.
     pub fn model_mut(&mut self) -> &mut Model {
         &mut self.before
     }
@@ -62,7 +62,7 @@ impl Ledger {
         AtCut { candidates, in_flight, running: self.running.clone() }
     }
 
-    /// A call that is no I/O begins.
+    /// Records the start of a call other than I/O.
     pub fn begin(&mut self, call: &Call) {
         self.running = Some(call.clone());
         let refused = matches!(self.before.verdict(call), Verdict::Refused(_));
@@ -71,7 +71,7 @@ impl Ledger {
         }
     }
 
-    /// The I/O of an lvol is held back: a snapshot of it contains what was acknowledged so far.
+    /// Records that an lvol's I/O is paused. Its snapshot contains the writes acknowledged so far.
     pub fn frozen(&mut self, vol: VolId) {
         let snapshot = matches!(self.running, Some(Call::Snapshot { vol: of, .. }) if of == vol);
         if snapshot && self.after.is_none() {
@@ -149,7 +149,7 @@ impl Ledger {
     }
 }
 
-/// What may be found after a cut.
+/// The states allowed after a power cut.
 #[derive(Debug, Clone)]
 pub struct AtCut {
     /// The state without and with the call that ran.
@@ -161,7 +161,7 @@ pub struct AtCut {
 }
 
 impl AtCut {
-    /// A store that nothing happens to.
+    /// The state of an idle store.
     pub fn still(model: &Model) -> Self {
         Self { candidates: vec![model.clone()], in_flight: Vec::new(), running: None }
     }

@@ -1,16 +1,16 @@
-//! What tests and simulators need to run a store for real on disks that do not exist.
+//! Support for tests and simulators that run a real store on simulated disks.
 //!
-//! | Module | Holds |
+//! | Module | Contents |
 //! |---|---|
-//! | [`power`] | a disk with a volatile cache whose power can be cut after any operation |
-//! | [`image`] | what such a disk holds |
-//! | [`exec`] | runs asynchronous code on these disks, step by step, from a seed |
-//! | [`model`] | what a store must contain after a list of calls |
-//! | [`program`] | random programs of calls, and their shrinking |
-//! | [`pattern`] | what is written, so that misplaced blocks can be told |
-//! | [`rng`] | the seeded generator behind all of it |
+//! | [`power`] | a disk with a volatile cache that can lose power after any operation |
+//! | [`image`] | the content of such a disk |
+//! | [`exec`] | a seeded, single-stepping executor for these disks |
+//! | [`model`] | the expected content of a store after a list of calls |
+//! | [`program`] | random operation sequences and their shrinking |
+//! | [`pattern`] | data patterns that reveal misplaced blocks |
+//! | [`rng`] | the seeded random number generator |
 //!
-//! Everything is a function of its seed.
+//! All behavior is determined by the seed.
 
 pub mod crash;
 pub mod device;

@@ -1,17 +1,17 @@
-//! What an lvolstore must contain: the simple model that the real thing is compared with.
+//! Reference model of an lvstore.
 //!
-//! Per lvol a map of cluster -> (block -> tag of the last write), with the snapshot it is a clone of behind it. There
-//! are no pages, masks, caches or orderings here. Each block also remembers which values it may still have after a
-//! power cut: the one that was flushed and every later one.
+//! Each lvol has a parent and a map of cluster -> (block -> tag of the last write). The model has no pages, masks,
+//! caches or ordering. Each block also records the values that it may have after a power loss: the last flushed one and
+//! all later ones.
 //!
-//! [`Model::verdict`] says which calls must be refused, [`Model::apply`] makes the others happen. Names and ids are
-//! given by the caller, so that two models that see the same calls are equal.
+//! [`Model::verdict`] decides which calls must be rejected, and [`Model::apply`] executes the others. The caller
+//! supplies names and IDs, so two models that receive the same calls are equal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::pattern::Tag;
 
-/// Names an lvol for its whole life, whatever its name is.
+/// Stable identifier of an lvol, independent of its name.
 pub type VolId = u32;
 
 /// A block's values: what is durable, and what was written since, each with the number of its acknowledgement.
@@ -22,7 +22,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// A block that holds this for certain.
+    /// A block with this durable value.
     pub fn certain(tag: Tag) -> Self {
         Self { durable: tag, later: Vec::new() }
     }
@@ -70,12 +70,12 @@ pub struct Volume {
     pub thin: bool,
     /// Whether it refuses writes.
     pub read_only: bool,
-    /// What is behind it.
+    /// Its parent.
     pub parent: Parent,
     /// The clusters that it has of its own.
     pub own: BTreeMap<u64, Cluster>,
-    /// Clusters that were given back, which read as what is behind them: until the next flush a power cut may bring the
-    /// former content back.
+    /// Released clusters, which now read from the parent. Until the next flush, a power loss may restore their old
+    /// content.
     pub given_back: BTreeMap<u64, Cluster>,
     /// Attributes that were set, by name; each holds what [`attribute`] makes of the number.
     pub attributes: BTreeMap<String, u64>,
@@ -102,7 +102,7 @@ pub fn attribute(number: u64) -> Vec<u8> {
     number.to_le_bytes().into_iter().cycle().take(len).collect()
 }
 
-/// What becomes of an unmapped range of a clone.
+/// Behavior of unmap on a clone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloneUnmap {
     /// Unallocated clusters keep showing the parent's data; allocated ones read as zeroes and stay allocated.
@@ -140,7 +140,7 @@ pub enum Call {
         first: u64,
         /// Blocks.
         count: u64,
-        /// What.
+        /// Tag of the written data.
         tag: Tag,
     },
     /// Writes zeroes.
@@ -225,14 +225,14 @@ pub enum Call {
         /// Which lvol.
         vol: VolId,
     },
-    /// Puts another snapshot behind an lvol.
+    /// Changes an lvol's parent.
     SetParent {
         /// Which lvol.
         vol: VolId,
         /// Which snapshot.
         parent: VolId,
     },
-    /// Puts another snapshot behind an lvol, which reads on as it did.
+    /// Changes an lvol's parent while preserving its content.
     Rebase {
         /// Which lvol.
         vol: VolId,
@@ -245,7 +245,7 @@ pub enum Call {
         vol: VolId,
         /// Its name.
         name: String,
-        /// Draws its value.
+        /// Seed of its value.
         number: u64,
     },
 }
@@ -266,14 +266,14 @@ impl Call {
     }
 }
 
-/// Why a call is refused.
+/// Why a call is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
     /// The name is taken.
     Exists,
     /// The lvol is read-only.
     ReadOnly,
-    /// It is not read-only and so no snapshot.
+    /// The lvol is writable and therefore not a snapshot.
     NotSnapshot,
     /// Others depend on it.
     HasClones,
@@ -283,7 +283,7 @@ pub enum Refusal {
     Unfit,
 }
 
-/// What must become of a call, given enough space.
+/// Expected outcome of a call, given enough space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// It succeeds.
@@ -319,7 +319,7 @@ impl Model {
         }
     }
 
-    /// Another implementation goes on with the store.
+    /// Switches to the rules of another implementation.
     pub fn set_rules(&mut self, rules: Rules) {
         self.clone_unmap_zeroes = rules.clone_unmap == CloneUnmap::Zeroes;
     }
@@ -347,7 +347,7 @@ impl Model {
         }
     }
 
-    /// The lvol whose own cluster an lvol shows.
+    /// The lvol that owns the cluster that `vol` reads.
     fn holder(&self, vol: VolId, cluster: u64) -> Option<VolId> {
         let mut at = vol;
         loop {
@@ -400,7 +400,7 @@ impl Model {
         }
     }
 
-    /// What must become of a call, given enough space.
+    /// Returns the expected outcome of a call, given enough space.
     pub fn verdict(&self, call: &Call) -> Verdict {
         let judged = match call {
             Call::Create { name, .. } | Call::CloneExternal { name, .. } => self.name_is_free(name),
@@ -454,7 +454,7 @@ impl Model {
         if !fits || !p.read_only || self.is_above(vol, parent) {
             return Verdict::Refused(Refusal::Unfit);
         }
-        // A stock SPDK knows as snapshots only what has clones, and lets a read-only lvol change its parent.
+        // Upstream SPDK treats only lvols with clones as snapshots, and allows a read-only lvol to change its parent.
         if v.read_only || self.clones(parent).is_empty() { Verdict::Open } else { Verdict::Succeeds }
     }
 
@@ -489,7 +489,7 @@ impl Model {
         false
     }
 
-    /// Makes a call happen that [`Model::verdict`] allows.
+    /// Applies a call that [`Model::verdict`] allows.
     pub fn apply(&mut self, call: &Call) {
         self.acknowledged += 1;
         match call {
@@ -559,7 +559,7 @@ impl Model {
         }
     }
 
-    /// A write failed half-way and this is what the blocks from `first` on were found to hold.
+    /// Records the observed content of the blocks from `first` on, after a partially failed write.
     pub fn settle(&mut self, vol: VolId, first: u64, found: &[Tag]) {
         self.acknowledged += 1;
         for (block, tag) in (first..).zip(found) {
@@ -569,11 +569,10 @@ impl Model {
         }
     }
 
-    /// Takes over which clusters an lvol has of its own: when a hole is filled, and when a zeroed cluster is given back,
-    /// is up to the store.
+    /// Adopts an lvol's actual allocation. The store decides when to fill a hole and when to free a zeroed cluster.
     ///
     /// # Errors
-    /// When that would change what is read.
+    /// If that would change the visible content.
     pub fn take_allocation(&mut self, vol: VolId, own: &BTreeSet<u64>) -> Result<(), String> {
         for cluster in own {
             self.allocate(vol, *cluster);

@@ -1,5 +1,5 @@
-//! What tests write: every 512 bytes repeat (tag, number of the block within the lvol), so that a block found in the
-//! wrong place tells where it belongs.
+//! Test data pattern. Each block repeats its write's tag and its block number, so a misplaced block identifies its
+//! origin.
 
 /// Names one write. 0 stands for zeroes.
 pub type Tag = u32;

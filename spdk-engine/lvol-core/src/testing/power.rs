@@ -1,16 +1,15 @@
-//! An in-memory disk with a volatile cache whose power can be cut after any operation.
+//! An in-memory disk with a volatile cache that can lose power after any operation.
 //!
-//! *What it is.* Operations are submitted, wait, and are executed one by one in an order drawn from the seed; reads
-//! see what was executed. A flush makes durable what was executed **before the flush was submitted** and nothing
-//! else. [`PowerDisk::cut`] gives what may be found on the disk if power failed now: all that is durable, and of
-//! everything else, also of what is still in flight, any part that the seed draws. Writes are torn at the borders of
-//! [`Tear`]. Cutting does not disturb the disk, so one run can be cut after each of its operations.
+//! Submitted operations are queued and executed one at a time in a seeded order; reads see executed writes. A flush
+//! makes durable only what was executed **before the flush was submitted**. [`PowerDisk::cut`] returns a possible
+//! post-crash image: all durable data plus a seeded subset of the other writes, including in-flight ones. Writes are
+//! torn at the boundaries given by [`Tear`]. A cut does not affect the disk, so one run can be cut after each
+//! operation.
 //!
-//! *What is assumed of real disks.* A piece of [`Tear`]'s size is written whole or not at all; this is what the
-//! format itself assumes of a metadata page.
+//! *Assumptions.* A unit of [`Tear`]'s size is written atomically, as the format assumes of a metadata page.
 //!
-//! *When things fail.* An operation beyond the end is an error; errors drawn by [`PowerDisk::fail_next`] are
-//! answered without touching the disk. A disk whose power is off answers nothing any more.
+//! *Failures.* An operation beyond the end fails. Errors injected by [`PowerDisk::fail_next`] leave the disk unchanged.
+//! A powered-off disk completes no operations.
 
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
@@ -25,19 +24,19 @@ use super::rng::Rng;
 /// What an unmapped range reads as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unmapped {
-    /// Zeroes, and the disk says so.
+    /// Zeroes, which the disk advertises.
     Zeroes,
     /// What was there before.
     Old,
-    /// Something else altogether.
+    /// Garbage.
     Junk,
     /// The disk cannot unmap.
     Unsupported,
 }
 
-/// The smallest pieces that are written whole: `fine` bytes, but `coarse` below `coarse_until` (bytes).
+/// Atomic write units: `coarse` bytes below offset `coarse_until`, and `fine` bytes above it.
 ///
-/// The format needs whole pages for metadata; data may be torn between any two blocks.
+/// The format needs atomic metadata pages; data may be torn between any two blocks.
 #[derive(Debug, Clone, Copy)]
 pub struct Tear {
     /// Size of the pieces in the metadata, in bytes.
@@ -70,7 +69,7 @@ pub struct PowerOptions {
     pub fill: Fill,
     /// How writes are torn by a power cut.
     pub tear: Tear,
-    /// Draws the order of operations.
+    /// Seed for the order of operations.
     pub seed: u64,
 }
 
@@ -144,11 +143,11 @@ impl DiskOp {
 pub enum DiskFailure {
     /// The range is beyond the end or not in whole blocks.
     Range,
-    /// The disk answered with an error.
+    /// The disk returned an I/O error.
     Io,
-    /// A thinly provided disk has no space left.
+    /// A thin-provisioned disk has no space left.
     NoSpace,
-    /// The disk was pulled out.
+    /// The disk was removed.
     Gone,
 }
 
@@ -244,7 +243,7 @@ struct Survival {
     percent: u64,
     /// Pieces of one change survive apart from each other.
     torn: bool,
-    /// The newest change survives whatever is drawn.
+    /// The newest change always survives.
     newest: bool,
 }
 
@@ -303,17 +302,17 @@ impl PowerDisk {
         state.durable.set_size(size);
     }
 
-    /// Says where the metadata ends, for [`Tear`].
+    /// Sets the end of the metadata, for [`Tear`].
     pub fn set_tear_border(&self, offset: u64) {
         self.0.borrow_mut().options.tear.coarse_until = offset;
     }
 
-    /// The next changing operation fails so; called several times, so many fail.
+    /// Injects a failure into the next modifying operation. Each call injects one more.
     pub fn fail_next(&self, failure: DiskFailure) {
         self.0.borrow_mut().failures.push(failure);
     }
 
-    /// Pulls the disk out: all that waits and all that comes fails.
+    /// Removes the disk: all pending and future operations fail.
     pub fn pull(&self) {
         self.0.borrow_mut().gone = true;
     }
@@ -333,7 +332,7 @@ impl PowerDisk {
         Submitted { disk: self.clone(), op: Some(op), id: 0 }
     }
 
-    /// Executes one of the waiting operations, drawn from the seed; gives it back.
+    /// Executes a randomly chosen pending operation and returns it.
     pub fn step(&self) -> Option<DiskOp> {
         let mut state = self.0.borrow_mut();
         if state.waiting.is_empty() {
@@ -354,7 +353,7 @@ impl PowerDisk {
         Some(waiting.op)
     }
 
-    /// What the disk may hold if power failed now; `seed` draws what survives of all that is not durable.
+    /// Returns a possible image after a power loss at this moment. `seed` selects which volatile writes survive.
     pub fn cut(&self, seed: u64) -> Image {
         let state = self.0.borrow();
         let mut rng = Rng::new(seed);
@@ -473,7 +472,7 @@ impl State {
     }
 }
 
-/// An operation on its way. Dropped before it is ready, the disk may execute it all the same.
+/// An in-flight operation. The disk may execute it even if this future is dropped.
 #[derive(Debug)]
 pub struct Submitted {
     disk: PowerDisk,

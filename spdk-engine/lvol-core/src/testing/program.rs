@@ -1,8 +1,8 @@
-//! Random programs: what a user, or a mirror, does to a store.
+//! Random operation sequences that simulate a user or a mirror.
 //!
-//! A program is a list of operations that name lvols and places by drawn numbers, not by what exists, so that any part
-//! of a program is a program again: [`shrink`] leaves out operations as long as the run still fails.
-//! [`Op::resolve`] turns an operation into the [`Call`] that it means in a given state.
+//! Operations select lvols and offsets by random numbers rather than by identity, so any subsequence is also valid.
+//! [`shrink`] uses this to remove operations while the run still fails. [`Op::resolve`] converts an operation into a
+//! [`Call`] for a given state.
 
 use super::model::{Call, Model, Parent, Verdict, VolId};
 use super::pattern::Tag;
@@ -13,11 +13,11 @@ use super::rng::Rng;
 pub struct Op {
     /// What is done.
     pub kind: Kind,
-    /// Draws the lvol.
+    /// Selects the lvol.
     pub vol: u64,
-    /// Draws a place, size or second lvol.
+    /// Selects an offset, a size or a second lvol.
     pub place: u64,
-    /// Draws a length.
+    /// Selects a length.
     pub len: u64,
     /// I/O that runs at the same time.
     pub beside: Vec<Self>,
@@ -83,7 +83,7 @@ const WEIGHTS: [(Kind, u64); 24] = [
     (ReopenDirty, 3),
 ];
 
-/// What runs beside other operations.
+/// Weights of the I/O that runs concurrently with other operations.
 const BESIDE: [(Kind, u64); 7] =
     [(Write, 10), (WriteCluster, 3), (Zero, 1), (UnmapCluster, 2), (ZeroCluster, 1), (Flush, 2), (Read, 4)];
 
@@ -105,14 +105,14 @@ impl Op {
     }
 }
 
-/// How programs are drawn.
+/// Parameters for generating operation sequences.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     /// Number of operations.
     pub ops: usize,
-    /// Up to so many I/Os run beside an operation.
+    /// Maximum number of concurrent I/Os per operation.
     pub beside: usize,
-    /// Up to so many clusters of an lvol.
+    /// Maximum number of clusters per lvol.
     pub clusters: u64,
 }
 
@@ -137,7 +137,7 @@ pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
     program
 }
 
-/// What names new lvols and writes, so that no two are alike.
+/// Generates unique lvol IDs and write tags.
 #[derive(Debug, Clone, Default)]
 pub struct Numbers {
     vols: VolId,
@@ -155,7 +155,7 @@ impl Numbers {
         self.tags
     }
 
-    /// Goes on far from where another run goes on.
+    /// Skips ahead, to avoid collisions with another run.
     pub fn skip(&mut self) {
         self.vols += 100;
         self.tags += 10_000;
@@ -163,10 +163,10 @@ impl Numbers {
 }
 
 impl Op {
-    /// What the operation means in this state: `None` when it means nothing there, such as a delete without lvols, or
-    /// when it is no call, such as a reopening.
+    /// Resolves the operation to a call in this state. Returns `None` if it does not apply (a delete without lvols) or
+    /// is not a call (a reload).
     ///
-    /// Now and then the result is a call that must be refused.
+    /// Occasionally returns a call that must be rejected.
     pub fn resolve(&self, model: &Model, numbers: &mut Numbers, shape: Shape) -> Option<Call> {
         let clusters = 1 + self.place % shape.clusters;
         match self.kind {
@@ -248,7 +248,7 @@ impl Op {
             }
             Rebase => {
                 let calls = model.volumes.keys().map(|parent| Call::Rebase { vol, parent: *parent });
-                // Now and then one that must be refused.
+                // Occasionally choose a call that must be rejected.
                 let drawn = |call: &Call| self.len.is_multiple_of(8) || model.verdict(call) == Verdict::Succeeds;
                 let calls: Vec<Call> = calls.filter(drawn).collect();
                 let index = usize::try_from(self.place % calls.len().max(1) as u64).ok()?;
@@ -291,8 +291,8 @@ fn pick(ids: &[VolId], number: u64) -> Option<VolId> {
     ids.get(index).copied()
 }
 
-/// The smallest program found that still fails: operations, then I/O beside them, are left out as long as `fails` says
-/// so. `budget` bounds the number of runs.
+/// Shrinks a failing sequence by removing operations, then their concurrent I/O, while `fails` returns true. `budget`
+/// limits the number of runs.
 pub fn shrink(program: &[Op], mut budget: usize, mut fails: impl FnMut(&[Op]) -> bool) -> Vec<Op> {
     let mut smallest = program.to_vec();
     let mut chunk = smallest.len().div_ceil(2);

@@ -1,8 +1,7 @@
-//! A store on a [`PowerDisk`] with its [`Ledger`]: runs programs and compares.
+//! A store on a [`PowerDisk`] with its [`Ledger`]. Runs operation sequences and compares the store with the model.
 //!
-//! Half of the I/O goes through the store's own data path, half by the cluster maps, as an engine's cores do it.
-//! After every operation the tree, the allocation and the space are compared with the model; contents are compared by
-//! [`World::check_contents`].
+//! Half of the I/O uses the store's data path, and half uses the cluster maps directly, as the engine's reactors do.
+//! The tree, allocation and space are compared after every operation. [`World::check_contents`] compares the data.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -27,12 +26,12 @@ pub const EXTERNAL_ID: &str = "1f0bd2a4-7c43-4d7c-9c37-5a1b3b1c0e55";
 /// What the external device holds in every block.
 pub const EXTERNAL_TAG: Tag = 1;
 
-/// What the store and its programs look like.
+/// Parameters of the store and of its operation sequences.
 #[derive(Debug, Clone)]
 pub struct Layout {
     /// Bytes of a cluster.
     pub cluster_size: u32,
-    /// Least bytes of a metadata page; 0 for the default.
+    /// Minimum metadata page size in bytes; 0 for the default.
     pub md_page_size: u32,
     /// Metadata pages for each 100 clusters.
     pub md_pages_per_cluster_ratio: u32,
@@ -115,7 +114,7 @@ impl World {
         Rc::clone(&self.ledger)
     }
 
-    /// A copy of what names new lvols.
+    /// A copy of the ID generator.
     pub fn numbers(&self) -> Numbers {
         self.numbers.borrow().clone()
     }
@@ -147,10 +146,10 @@ impl World {
         usize::try_from(self.disk.options().block_size).unwrap_or(usize::MAX)
     }
 
-    /// Makes the store.
+    /// Formats the store.
     ///
     /// # Errors
-    /// What the store answers.
+    /// Any error of the store.
     pub async fn format(&self) -> Result<(), String> {
         let mut options = FormatOptions::new("store", Uuid::from_u128(0x5702E));
         options.cluster_size = self.layout.cluster_size;
@@ -164,7 +163,7 @@ impl World {
     /// Opens the store.
     ///
     /// # Errors
-    /// What the store answers.
+    /// Any error of the store.
     pub async fn load(&self) -> Result<LoadReport, Error> {
         let find = |id: &str| -> LocalFuture<'_, Option<Rc<dyn Device>>> {
             let found = (id == EXTERNAL_ID).then(|| self.external.clone()).flatten();
@@ -176,10 +175,10 @@ impl World {
         Ok(report)
     }
 
-    /// Ends the store in order.
+    /// Unloads the store cleanly.
     ///
     /// # Errors
-    /// What the store answers, and a gate that was left closed.
+    /// Any error of the store, or a gate that was left closed.
     pub async fn unload(&self) -> Result<(), String> {
         let store = self.store()?;
         store.unload().await.map_err(|error| format!("unload: {error}"))?;
@@ -188,7 +187,7 @@ impl World {
         if closed.is_empty() { Ok(()) } else { Err(format!("{closed:?} stay paused")) }
     }
 
-    /// Forgets the store, as the death of the process would.
+    /// Drops the store, as a process crash would.
     pub fn drop_store(&self) {
         *self.store.borrow_mut() = None;
     }
@@ -243,7 +242,7 @@ impl World {
         op.resolve(self.ledger.borrow().model(), &mut self.numbers.borrow_mut(), self.layout.shape)
     }
 
-    /// The I/O that runs beside a call: none that changes what the call must not meet, none that overlaps.
+    /// The I/O to run concurrently with a call, excluding I/O that conflicts with the call or overlaps other I/O.
     fn beside<'a>(self: &'a Rc<Self>, op: &Op, call: Option<&Call>) -> Vec<LocalFuture<'a, Result<(), String>>> {
         let mut taken: Vec<(VolId, u64, u64)> =
             call.and_then(Call::blocks).map(|(v, f, c, _)| (v, f, c)).into_iter().collect();
@@ -298,7 +297,7 @@ impl World {
         match (verdict, result) {
             (Verdict::Succeeds | Verdict::Open, Ok(())) | (Verdict::Refused(_), Err(_)) => Ok(()),
             (Verdict::Refused(why), Ok(())) => Err(format!("not refused, although {why:?}")),
-            // Beside it, other I/O takes clusters too.
+            // Concurrent I/O also allocates clusters.
             (_, Err(Error::NoSpace(_))) if needed + self.slack() >= free || pages < FEW_PAGES => Ok(()),
             (Verdict::Open, Err(Error::Invalid(_) | Error::NotPermitted(_))) => Ok(()),
             (_, Err(error)) => Err(format!("refused: {error} ({needed} clusters needed, {free} free)")),
@@ -382,7 +381,7 @@ impl World {
         Ok(())
     }
 
-    /// After a write that failed half-way: what is there now is what the model goes on with.
+    /// Updates the model with the actual content after a partially failed write.
     async fn settle(&self, lvol: &Lvol, vol: VolId, call: &Call) -> Result<(), String> {
         let Some((_, first, count, tag)) = call.blocks() else { return Ok(()) };
         let before: Vec<Tag> =
@@ -418,7 +417,7 @@ impl World {
         }
     }
 
-    /// Writes by the map, as an engine's core does.
+    /// Writes through the map, as a reactor does.
     async fn fast_write(&self, lvol: &Lvol, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let cluster_size = u64::from(self.layout.cluster_size);
         let (mut at, mut rest) = (offset, bytes);
@@ -465,7 +464,7 @@ impl World {
         Ok(())
     }
 
-    /// Reads by the map, as an engine's core does.
+    /// Reads through the map, as a reactor does.
     async fn fast_read(&self, lvol: &Lvol, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
         let cluster_size = u64::from(self.layout.cluster_size);
         let mut bytes = Vec::new();
@@ -532,10 +531,10 @@ impl World {
         Ok(())
     }
 
-    /// What every block of an lvol holds.
+    /// Reads every block of an lvol.
     ///
     /// # Errors
-    /// What the store answers.
+    /// Any error of the store.
     pub async fn contents(&self, vol: VolId, clusters: u64) -> Result<Vec<Found>, String> {
         let lvol = self.lvol(vol)?;
         let cluster_size = u64::from(self.layout.cluster_size);
@@ -558,13 +557,13 @@ impl World {
     }
 }
 
-/// With fewer free metadata pages any call may find none.
+/// Below this many free metadata pages, any call may run out of space.
 const FEW_PAGES: u32 = 8;
 
-/// Lvols with more clusters are not read where their maps say that there is nothing.
+/// For lvols with more clusters than this, holes are not read.
 const WIDE: u64 = 100;
 
-/// Whether I/O to an lvol beside this call would be a mistake of the caller.
+/// Whether I/O to an lvol during this call would be a caller error.
 fn must_not_meet(call: Option<&Call>, vol: VolId) -> bool {
     match call {
         Some(Call::Delete { vol: of } | Call::Resize { vol: of, .. } | Call::ReadOnly { vol: of }) => *of == vol,
@@ -647,7 +646,7 @@ pub fn take_allocation(store: &Store, model: &mut Model) -> Result<(), String> {
 /// Fills the external device.
 ///
 /// # Errors
-/// What the disk answers.
+/// Any error of the disk.
 pub async fn fill_external(disk: &PowerDisk) -> Result<(), String> {
     let options = disk.options();
     let size = usize::try_from(options.block_size).unwrap_or(usize::MAX);

@@ -2,7 +2,7 @@ use super::*;
 use futures::future::join_all;
 use std::{future::poll_fn, task::Poll};
 
-/// Lets others run once.
+/// Yields once.
 async fn pause() {
     let mut waited = false;
     poll_fn(|context| {
@@ -135,7 +135,7 @@ fn an_unmap_beside_a_growth_stays_an_unmap() {
         for round in 1..20 {
             a.write(0, &vec![1; 4 * CLUSTER as usize]).await.unwrap();
             let late = async {
-                // The unmap begins somewhere within the growth.
+                // The unmap starts at some point during the expansion.
                 for _ in 0..round {
                     pause().await;
                 }

@@ -1,4 +1,4 @@
-//! Snapshots that a store missed, made there from another store's; long chains.
+//! Tests of recreating missed snapshots from another store, and of long chains.
 use super::*;
 
 async fn content(lvol: &Lvol) -> Vec<u8> {
@@ -43,7 +43,7 @@ fn a_snapshot_that_was_missed_takes_its_place_in_the_chain() {
         let s1 = a.snapshot("s1", uuid(1)).await.unwrap();
         let t1 = b.snapshot("s1", uuid(1)).await.unwrap();
         both(1, 2).await;
-        // Written for the missed snapshot alone: afterwards it is again what it was.
+        // Only the missed snapshot contains this write; it is reverted afterwards.
         a.write(8 * CLUSTER, &[9; 512]).await.unwrap();
         a.write(0, &[8; 512]).await.unwrap();
         let s2 = a.snapshot("s2", uuid(2)).await.unwrap();
@@ -71,7 +71,7 @@ fn a_snapshot_that_was_missed_takes_its_place_in_the_chain() {
             assert!(content(ours).await == content(theirs).await, "{theirs:?}");
             assert_eq!(ours.info().parent_name, theirs.info().parent_name);
         }
-        // Any can go, as on the others.
+        // Any snapshot can be deleted, as in the other store.
         for snapshot in [&t1, &t3, &t2] {
             snapshot.delete().await.unwrap();
             assert!(content(&b).await == before.1);
@@ -96,7 +96,7 @@ fn all_that_a_snapshot_holds_is_copied_without_a_base_and_other_branches_are_tol
         let whole = create(&store, "w", 12, true).await;
         assert_eq!(copy(&s2, None, &whole).await, 4);
         assert!(content(&whole).await == content(&s2).await);
-        // From one branch to the other: also what is a hole there.
+        // Across branches, holes are copied too.
         let other = s2.clone_to("o", uuid(5)).await.unwrap();
         assert_eq!(copy(&s3, Some(&s2), &other).await, 4);
         assert!(content(&other).await == content(&s3).await);
@@ -119,7 +119,7 @@ fn chains_of_250_snapshots_are_read_cut_and_reverted_to() {
         let options = FormatOptions { md_pages_per_cluster_ratio: 40, ..format_options() };
         let store = Store::format(device.clone(), Rc::new(NoHooks), options).await.unwrap();
         let a = create(&store, "a", 600, true).await;
-        // What each snapshot holds: one block of each cluster tells who wrote it last.
+        // Expected content per snapshot: one block of each cluster identifies its last writer.
         let (mut now, mut held) = (vec![0_u8; 600], Vec::new());
         for n in 0..CHAIN {
             for cluster in [n * 7 % 600, n * 31 % 600, 599] {

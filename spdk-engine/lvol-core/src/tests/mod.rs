@@ -70,8 +70,7 @@ pub(super) fn run(test: impl Future<Output = ()>) {
     block_on(test);
 }
 
-/// A store with a store's free clusters after a crash now is a store without leaks: what is free in memory is what a
-/// recovery finds free.
+/// Asserts that nothing leaks: the free space in memory equals the free space that a recovery finds.
 pub(super) async fn assert_no_leak(device: &Rc<MemoryDevice>, store: &Store) {
     let copy = Rc::new(device.fork());
     let recovered = load(&copy).await;

@@ -191,7 +191,7 @@ impl Program {
                 assert!(!model.read_only);
                 model.content[at as usize..at as usize + len].fill(byte);
             }
-            // What was refused for lack of space has changed nothing that is visible.
+            // A request rejected for lack of space has no visible effect.
             Err(error) => assert!([1, 28].contains(&error.errno()), "{error}"),
         }
     }

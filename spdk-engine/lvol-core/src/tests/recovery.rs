@@ -65,7 +65,7 @@ impl Device for Stops {
     }
 }
 
-/// What one sees of all volumes: name, parent, content.
+/// The name, parent and content of every volume.
 async fn picture(store: &Store) -> Vec<(String, Option<String>, Vec<u8>)> {
     let mut all = Vec::new();
     for lvol in store.lvols() {
@@ -82,8 +82,8 @@ fn lvol(store: &Store, name: &str) -> Lvol {
     store.lvol_by_name(name).unwrap()
 }
 
-/// Runs `op` on a prepared store and cuts it off after each of its writes: the store then is as before or after, without
-/// leak, and can be used.
+/// Runs `op` on a prepared store and simulates a crash after each write. The store must be usable, leak nothing, and be
+/// in the state before or after `op`.
 fn cut_everywhere(op: Op) {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE));

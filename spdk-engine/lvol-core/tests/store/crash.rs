@@ -5,7 +5,7 @@ use lvol_core::testing::crash::{Crash, Setup, Total};
 
 use crate::support::{check_image, drawn, fail, full, seeds};
 
-/// Cuts after one in so many operations by default; another share for each seed.
+/// By default, one in this many crash points is tested, with a different subset for each seed.
 const SHARE: u64 = 37;
 
 pub fn cut(seed: u64, setup: &Setup, program: &[Op], every: u64) -> Result<lvol_core::testing::crash::Cuts, String> {

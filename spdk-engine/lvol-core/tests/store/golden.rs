@@ -1,4 +1,5 @@
-//! Disk images that SPDK wrote: the store finds in them what SPDK finds, and what SPDK should find where it crashes.
+//! Loads disk images written by SPDK and compares the result with SPDK's own, or with the expected result where SPDK
+//! crashes.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -110,8 +111,8 @@ async fn compare(store: &Store, case: &Case, exactly: bool) -> Result<(), String
     assert_eq!(info.max_growable_size, expected_store.max_growable_size, "{}", case.name);
     if exactly {
         let own: u64 = expected.iter().map(|lvol| lvol.num_allocated_clusters).sum();
-        // A clean store is taken as its masks say, with what SPDK leaked. Of an interrupted deletion it leaks, in the
-        // recovery, what only the snapshot had.
+        // The masks of a clean store are trusted, including what SPDK leaked. When SPDK recovers an interrupted
+        // deletion, it leaks the clusters that only the snapshot had.
         let leaks = case.name == "interrupted-delete-moved";
         let expected_free = if leaks { info.total_data_clusters - own } else { expected_store.free() };
         assert_eq!(info.free_clusters, expected_free, "{}: free clusters", case.name);
@@ -222,7 +223,7 @@ fn without_their_external_device_only_its_clones_are_degraded() {
     }
 }
 
-/// What may be served of a damaged image: lvols as SPDK reports them for it or for the image it was made from.
+/// Checks that a corrupt image exposes only lvols that match SPDK's report for it or for the original image.
 async fn only_sound_lvols(store: &Store, case: &Case) -> Result<(), String> {
     let base = blobstore_golden::cases().iter().find(|base| base.name == "crafted-base");
     let allowed = case.lvols.iter().flatten().chain(base.iter().filter_map(|base| base.lvols.as_ref()).flatten());
@@ -278,7 +279,7 @@ fn damaged_images_are_refused_unchanged_or_opened_without_what_is_damaged() {
     assert!(refused > 0 && opened_without > 0, "{refused} refused, {opened_without} opened");
 }
 
-/// Power is cut while SPDK's own leftovers are repaired: the next load ends the repair.
+/// Power is cut during the repair of an image that SPDK left. The next load finishes the repair.
 #[test]
 fn a_recovery_that_is_cut_short_is_finished_by_the_next_load() {
     let dirty =

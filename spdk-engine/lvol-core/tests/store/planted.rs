@@ -1,11 +1,11 @@
-//! The crash tests can fail: each planted bug is found by some cut of some program.
+//! Verifies the crash tests: each injected bug is detected at some crash point of some operation sequence.
 
 use lvol_core::planted::{Bug, plant};
 
 use crate::crash::cut;
 use crate::support::drawn;
 
-/// Programs that a bug is given to be found in.
+/// Maximum number of operation sequences tried per bug.
 const PROGRAMS: u64 = 120;
 
 struct Planted;

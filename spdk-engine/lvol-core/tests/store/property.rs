@@ -1,4 +1,4 @@
-//! Random programs: after every operation the store is what the simple model says.
+//! Random operation sequences: the store matches the model after every operation.
 
 use lvol_core::testing::crash::run_whole;
 

@@ -64,7 +64,7 @@ struct Load {
     seconds: f64,
     /// Bytes that the store holds.
     memory: u64,
-    /// Bytes held at the most while it was loaded.
+    /// Peak memory during the load, in bytes.
     peak: u64,
 }
 

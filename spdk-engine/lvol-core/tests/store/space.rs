@@ -1,4 +1,4 @@
-//! A store that runs full: the writer is told, others go on, and space that is freed can be used again.
+//! A full store: the allocating write fails, other I/O continues, and freed space is reusable.
 
 use std::rc::Rc;
 
@@ -69,7 +69,7 @@ fn the_writer_is_told_others_go_on_and_freed_space_is_used_again() {
         assert_eq!(read(&a, room).await, 0, "what was not written is zero");
         assert!(matches!(write(&b, 50, 2).await, Err(Error::NoSpace(_))));
 
-        // What has its clusters goes on, and what needs none.
+        // Writes to allocated clusters, and requests that need no cluster, still succeed.
         write(&a, 0, 3).await.unwrap();
         write(&b, 3, 4).await.unwrap();
         a.flush().await.unwrap();
@@ -157,7 +157,7 @@ fn metadata_pages_run_out_and_come_back() {
     });
 }
 
-/// The disk itself is thin and has run full, or fails: only the request that met it fails.
+/// If the disk is thin and full, or fails, only the affected request fails.
 #[test]
 fn failures_of_the_disk_reach_the_request_that_met_them_and_no_other() {
     for failure in [DiskFailure::NoSpace, DiskFailure::Io] {
@@ -176,7 +176,7 @@ fn failures_of_the_disk_reach_the_request_that_met_them_and_no_other() {
                 write(&lvol, cluster, 4).await.unwrap();
             }
             assert_eq!(lvol.info().allocated_clusters, 6);
-            // What a failed write of metadata may have named stays reserved, but only until the next load.
+            // Whatever a failed metadata write may have referenced stays reserved until the next load.
             drop(lvol);
             store.unload().await.unwrap();
             let store = load(&disk).await;

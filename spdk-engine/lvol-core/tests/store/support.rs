@@ -25,8 +25,8 @@ pub fn seeds(few: u64, all: u64) -> Range<u64> {
     }
 }
 
-/// What the checker says of an image after an orderly end: nothing may be wrong. Pages that nothing uses any more may
-/// still look like metadata, when a power cut kept them from being wiped.
+/// Runs the checker on an image after a clean shutdown. Unused pages that a power cut prevented from being wiped may
+/// still look like metadata; any other finding is an error.
 pub fn check_image(image: &Image) -> Result<(), String> {
     let report = blobstore_format::check::check(image).map_err(|error| error.to_string())?;
     let harmless = |finding: &&Finding| finding.severity == Severity::Note || finding.kind == Kind::PageOrphaned;

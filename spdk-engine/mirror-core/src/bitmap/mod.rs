@@ -1,9 +1,10 @@
-//! Write-intent bits in memory: which regions are *live*, which are *inherited* (rules 9 and 18).
+//! The in-memory write-intent bitmap, which tracks active and dirty regions (rules 9 and 18).
 //!
-//! *What it is.* Sets and counters without I/O. On disk there is one bit per region, and it says "members may differ
-//! here". In memory two reasons are kept apart:
-//! - *live*: writes are in flight, or were lately. An entry of a bounded table;
-//! - *inherited*: found set when the volume was opened, or written shortly before a replica reconnected (rule 24); the members have not been made equal there yet.
+//! This module performs no I/O. On disk, each region has one bit, which means that the replicas may differ there. In
+//! memory, two causes are distinguished:
+//! - *active*: the region has recent or in-flight writes, and an entry in a bounded table;
+//! - *dirty*: the bit was set at open, or the region was written shortly before a replica reconnected (rule 24). The
+//!   region needs a resync.
 //!
 //! ```text
 //!            first write                bits durable on all
@@ -11,16 +12,16 @@
 //!   ▲                                                        │  ▲    │
 //!   │  flushed on all, no write began since        idle: cooling └───┘ a write begins
 //!   └────────────────────────────────────────────────────────┘
-//! inherited ──(made equal on all)──▶ ready
+//! dirty ──(resynchronized on all)──▶ ready
 //! ```
-//! The content of a bitmap block has a version that rises with every change. A leg knows which version it has; a
-//! region is ready when every leg that must have its bit has the version in which the bit was set.
+//! Each bitmap block has a version that increases with every change, and each leg tracks its durable version. A region
+//! is ready when every expected leg has the version in which its bit was set.
 //!
-//! *Cost.* A write to a ready region looks up one number and stores three. Nothing is allocated once the table has
-//! grown to its bound.
+//! *Cost.* A write to a ready region performs one lookup and three stores. Nothing is allocated once the table has
+//! reached its limit.
 //!
-//! *When things fail.* A command that needs more than a quarter of the table gets all its regions: the table grows for it,
-//! but only while it has not grown already. So it never holds more than its bound and the regions of one command.
+//! *Failures.* A command that needs more than a quarter of the table may exceed the limit, unless it is already
+//! exceeded. The table therefore never holds more than its limit plus the regions of one command.
 
 pub(crate) mod persist;
 pub(crate) mod resync;
@@ -32,14 +33,14 @@ use crate::integrity::checksums::Sums;
 use crate::membership::record::Epoch;
 use crate::rebuild::generations::Stamps;
 
-/// Flags of a live region; a write resets them all. Its bit clears when the round in progress ends.
+/// The region's bit is cleared when the current round ends. A write resets this flag and those below.
 const COOLING: u8 = 1;
 /// The round in progress covers its writes (see [`crate::rollback::checkpoint`]).
 const COVERING: u8 = 2;
 /// A checkpoint covers its writes.
 const COVERED: u8 = 4;
 
-/// One live region.
+/// An active region.
 #[derive(Debug, Clone, Copy)]
 struct Live {
     region: u32,
@@ -47,11 +48,11 @@ struct Live {
     writes: u32,
     /// Version of the bitmap block in which the bit was set.
     needs: u64,
-    /// Version of its block of stamps with its stamp.
+    /// Version of the generation block that holds the region's generation.
     needs_stamps: u64,
-    /// Bit and stamp are durable wherever they must be.
+    /// The bit and the generation are durable on all expected legs.
     ready: bool,
-    /// One byte, so that a write resets them with one store.
+    /// `COOLING`, `COVERING` and `COVERED`, in one byte so that a write resets them with one store.
     flags: u8,
     last_write: Nanos,
 }
@@ -68,32 +69,32 @@ impl Live {
     }
 }
 
-/// The sets. See the module's documentation.
+/// The write-intent bitmap. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Wib {
     pub(crate) geometry: Geometry,
-    /// What the legs' disks are to hold: live and inherited regions.
+    /// Desired on-disk bitmap: all active and dirty regions.
     pub(crate) bits: RegionBits,
     /// Version of each bitmap block; the first is 1.
     versions: Vec<u64>,
     pub(crate) inherited: RegionBits,
     pub(crate) inherited_left: u32,
-    /// When regions were changed last.
+    /// The region generations.
     pub(crate) stamps: Stamps,
-    /// What blocks must hold; `None` when the volume keeps no checksums.
+    /// Expected block checksums, or `None` if the volume stores none.
     pub(crate) sums: Option<Sums>,
-    /// Place of a region in `live` plus one; 0 is cold.
+    /// For each region, its index in `live` plus one, or 0 if it is cold.
     index: Vec<u32>,
     live: Vec<Live>,
     free: Vec<u32>,
     live_max: u32,
-    /// Places of live regions that are not ready.
+    /// Indices of active regions that are not ready.
     pending: Vec<u32>,
-    /// Places of cooling regions.
+    /// Indices of cooling regions.
     cooling: Vec<u32>,
-    /// Rule 18 broken on purpose: a write does not end the cooling of its region.
+    /// Injected bug (rule 18): a write does not cancel the cooling of its region.
     pub(crate) keeps_cooling: bool,
-    /// Rule 18 broken on purpose: data does not wait for bits.
+    /// Injected bug (rule 18): data does not wait for the bitmap.
     pub(crate) ready_at_once: bool,
 }
 
@@ -118,23 +119,23 @@ impl Wib {
         }
     }
 
-    /// What is broken on purpose stays so.
+    /// Copies the injected-bug settings from another bitmap.
     pub(crate) fn take_bends(&mut self, from: &Self) {
         (self.keeps_cooling, self.ready_at_once) = (from.keeps_cooling, from.ready_at_once);
         (self.stamps.keeps_dirty, self.stamps.by_number) = (from.stamps.keeps_dirty, from.stamps.by_number);
     }
 
-    /// Stamps what is inherited.
+    /// Assigns the current generation to all dirty regions.
     pub(crate) fn stamp_inherited(&mut self) {
         self.inherited.iter().for_each(|region| self.stamps.stamp(region));
     }
 
-    /// Stamps everything: the volume was reverted.
+    /// Assigns the current generation to all regions after a revert.
     pub(crate) fn stamp_all(&mut self) {
         (0..self.geometry.regions()).for_each(|region| self.stamps.stamp(region));
     }
 
-    /// Who gets writes changes, or the record does (rule 9).
+    /// Starts a new generation because the record or the set of written legs has changed (rule 9).
     pub(crate) fn advance_stamps(&mut self, number: u64) {
         self.stamps.advance(number, &self.bits);
     }
@@ -159,9 +160,9 @@ impl Wib {
         self.live.get_mut(place)
     }
 
-    /// A region of the range is inherited.
+    /// Whether a range contains a dirty region.
     pub(crate) fn touches_inherited(&self, (first, last): (u32, u32)) -> bool {
-        // Looking for the next one may lead far beyond the range, when few are left.
+        // If few dirty regions remain, a search for the next one may scan far beyond a short range.
         let in_range = |(first, last): (u32, u32)| match last - first {
             0..=63 => (first..=last).any(|r| self.inherited.contains(r)),
             _ => self.inherited.next(first).is_some_and(|r| r <= last),
@@ -169,12 +170,12 @@ impl Wib {
         self.inherited_left > 0 && in_range((first, last))
     }
 
-    /// The inherited regions of a range.
+    /// Returns the dirty regions of a range.
     pub(crate) fn inherited_of(&self, (first, last): (u32, u32)) -> impl Iterator<Item = u32> + '_ {
         (first..=last).filter(|r| self.inherited.contains(*r))
     }
 
-    /// A write begins. True when all its regions are ready; then it is counted there. Else nothing has changed.
+    /// Counts a write and returns `true` if all its regions are ready. Otherwise, changes nothing.
     #[inline(always)]
     pub(crate) fn begin_write(&mut self, (first, last): (u32, u32), now: Nanos) -> bool {
         if first == last {
@@ -197,43 +198,44 @@ impl Wib {
         }
     }
 
-    /// How many regions of a range are cold.
+    /// Returns the number of cold regions in a range.
     fn cold(&self, (first, last): (u32, u32)) -> u32 {
         let cold = (first..=last).filter(|r| self.place(*r).is_none()).count();
         u32::try_from(cold).unwrap_or(u32::MAX)
     }
 
-    /// The number of regions that stay when a round makes room.
+    /// Returns the number of regions that stay active when a round frees table space.
     fn kept(&self) -> u32 {
         self.live_max / 4 * 3
     }
 
-    /// Whether the cold regions of a range may be added. A range that needs more places than one round frees makes the table
-    /// grow, unless it has grown already. Such a range would otherwise wait for many rounds, each with a flush and a checkpoint,
-    /// and for ever if other regions are written continuously.
+    /// Whether the cold regions of a range may be added. A range that needs more slots than one round frees may exceed
+    /// the limit, unless it is already exceeded. Such a range would otherwise wait for many rounds, each with a flush
+    /// and a checkpoint, or indefinitely if other regions are written continuously.
     pub(crate) fn has_room(&self, range: (u32, u32)) -> bool {
         let Some(free) = self.live_max.checked_sub(self.live_len()) else { return false };
         let cold = self.cold(range);
         cold <= free || cold > self.live_max - self.kept()
     }
 
-    /// With so many on their way into it the table is in use.
+    /// Whether the table is full once `coming` more regions are added.
     pub(crate) fn is_full(&self, coming: u32) -> bool {
         self.live_len().saturating_add(coming) >= self.live_max
     }
 
-    /// More than the usual part of the table is in use.
+    /// Whether at least 7/8 of the table is in use.
     pub(crate) fn is_crowded(&self) -> bool {
         self.live_len() >= self.live_max - self.live_max / 8
     }
 
-    /// Counts a write at all its regions and sets the bits of those that are cold. Only with room.
+    /// Counts a write in all its regions and sets the bits of the cold ones. Requires [`Self::has_room`].
     pub(crate) fn mark(&mut self, range: (u32, u32), now: Nanos) {
         for region in range.0..=range.1 {
             if self.place(region).is_none() {
                 let block = region / BITS_PER_BLOCK;
                 self.bits.insert(region);
                 self.versions[block as usize] += 1;
+                // Read before it changes, because the on-disk checksum page still has the old generation.
                 let before = self.stamps.get(region);
                 self.stamps.stamp(region);
                 if let Some(sums) = &mut self.sums {
@@ -248,6 +250,7 @@ impl Wib {
                 }
             }
         }
+        // Counted last, because only regions that are already in the table are counted.
         self.count_write(range, now);
     }
 
@@ -271,8 +274,8 @@ impl Wib {
         (first..=last).all(|r| self.place(r).is_some_and(|p| self.live[p].ready))
     }
 
-    /// Makes regions ready whose bits and stamps are durable; `durable` and `stamped` are the versions that every leg has of a
-    /// bitmap block and of a block of stamps. True when at least one became ready.
+    /// Marks regions as ready whose bit and generation are durable. `durable` and `stamped` return the version of a
+    /// bitmap block and of a generation block that all legs have. Returns `true` if any region became ready.
     pub(crate) fn settle(&mut self, durable: impl Fn(u32) -> u64, stamped: impl Fn(u32) -> u64) -> bool {
         let before = self.pending.len();
         let live = &mut self.live;
@@ -289,7 +292,7 @@ impl Wib {
         !self.pending.is_empty()
     }
 
-    /// A write is answered: all members have it, or it left nothing unequal.
+    /// Ends a write that has reached all in-sync replicas or left no differences.
     #[inline(always)]
     pub(crate) fn end_write(&mut self, (first, last): (u32, u32)) {
         for region in first..=last {
@@ -299,7 +302,7 @@ impl Wib {
         }
     }
 
-    /// A region is equal on all members now: it goes on as a live one, whose bit is on every disk already.
+    /// Turns a resynchronized region into an active one. Its bit is already on every disk.
     pub(crate) fn equalised(&mut self, region: u32, now: Nanos) {
         if self.inherited.contains(region) {
             self.inherited.remove(region);
@@ -307,7 +310,7 @@ impl Wib {
             if let Some(sums) = &mut self.sums {
                 sums.heat_unknown(region);
             }
-            // Its stamp is on its way since the volume was opened; nothing clears before it is there.
+            // Its generation was queued at open, and no bit is cleared before that is durable.
             let (needs, needs_stamps) = (0, 0);
             match self.live_mut(region) {
                 Some(live) => (live.flags, live.last_write) = (0, now),
@@ -342,7 +345,7 @@ impl Wib {
         self.live.iter_mut().filter(|live| live.is(COVERING)).for_each(|live| live.flags |= COVERED);
     }
 
-    /// Regions with uncovered writes need a resync; they stay live too. Returns whether there are any.
+    /// Marks regions with uncovered writes as dirty. They also stay active. Returns whether there are any.
     pub(crate) fn inherit_uncovered(&mut self) -> bool {
         let uncovered = self.entries().filter(|live| live.ready && !live.is(COVERED));
         let regions: Vec<u32> = uncovered.map(|live| live.region).collect();
@@ -356,7 +359,8 @@ impl Wib {
         !regions.is_empty()
     }
 
-    /// When the least recently written idle region will have been idle for `idle_ns`; `None` without live regions.
+    /// Returns when the least recently written region will have been idle for `idle_ns`, or `None` without active
+    /// regions.
     pub(crate) fn oldest_idle(&self, idle_ns: Nanos) -> Option<Nanos> {
         self.entries().map(|live| live.last_write.saturating_add(idle_ns)).min()
     }
@@ -366,8 +370,8 @@ impl Wib {
         self.live.iter().enumerate().filter(in_use).map(|(_, live)| live)
     }
 
-    /// Marks ready regions without writes for clearing: those last written at or before `until`, and, to make room,
-    /// the oldest ones until a quarter of the table would be free. Returns how many.
+    /// Selects ready regions without in-flight writes for clearing: those last written at or before `until` and, with
+    /// `make_room`, the oldest ones until a quarter of the table would be free. Returns their number.
     pub(crate) fn cool(&mut self, until: Nanos, make_room: bool) -> usize {
         let mut quiet: Vec<(Nanos, u32)> = self
             .entries()
@@ -395,23 +399,24 @@ impl Wib {
         self.place(region).is_some_and(|place| self.live[place].is(COOLING)) && !self.inherited.contains(region)
     }
 
-    /// Regions that are cooling stay live.
+    /// Cancels the cooling of all regions, which stay active.
     pub(crate) fn stop_cooling(&mut self) {
         for place in std::mem::take(&mut self.cooling) {
             self.live[place as usize].flags &= !COOLING;
         }
     }
 
-    /// The flush is done on all: clears the bits of the regions that are still cooling. Returns how many.
+    /// Clears the bits of the regions that are still cooling, and returns their number. All legs must have been
+    /// flushed.
     pub(crate) fn clear_cooled(&mut self) -> usize {
         let mut cleared = 0;
         for place in std::mem::take(&mut self.cooling) {
             let Live { region, flags, .. } = self.live[place as usize];
             if flags & COOLING == 0 {
-                continue; // A write began since.
+                continue; // A write has begun since the region was selected.
             }
             self.live[place as usize].flags = 0;
-            // A region that needs a resync only gives up its place in the table.
+            // A dirty region releases its table slot but keeps its bit.
             if !self.inherited.contains(region) {
                 self.bits.remove(region);
                 self.versions[(region / BITS_PER_BLOCK) as usize] += 1;
@@ -426,7 +431,7 @@ impl Wib {
         cleared
     }
 
-    /// Everything is flushed and no write is in flight: clears all live bits.
+    /// Clears the bits of all active regions. All legs must be flushed, and no write may be in flight.
     pub(crate) fn clear_all(&mut self) {
         self.cooling.clear();
         for place in 0..u32::try_from(self.live.len()).unwrap_or(u32::MAX) {
@@ -574,7 +579,8 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(64) })]
-        /// Whatever the order: a region with a write in flight has its bit, and only regions written or inherited do.
+        /// In any order of operations, a region with an in-flight write has its bit set, and only written or dirty
+        /// regions do.
         #[test]
         fn rule_18_bits_agree_with_a_naive_model(steps in proptest::collection::vec(step(), 1..120)) {
             let mut w = wib(&[], 6);

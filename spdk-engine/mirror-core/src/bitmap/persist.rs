@@ -1,26 +1,28 @@
-//! Carrying bits and superblocks to the legs (rules 6, 9 and 18).
+//! Writes the write-intent bitmap and superblocks to the legs (rules 6, 9 and 18).
 //!
-//! *What it is.* For each leg with a meta area: what it is known to hold durably, and what is on its way. The content
-//! that it is to hold has versions: one per bitmap block ([`crate::bitmap`]) and one for the superblock, which rises when
-//! the record changes. [`Mirror::pump_meta`] sends what is missing:
+//! For each leg with a metadata area, this module tracks what is durable and what is in flight. The desired content is
+//! versioned: each bitmap block has a version ([`crate::wib`]), and so does the superblock, whose version increases
+//! when the record changes. [`Core::pump_meta`] sends whatever a leg lacks:
 //! ```text
-//! Unread ─▶ Reading (superblock, bits) ─▶ Ready: bits and stamps first, then superblock, then whatever changes
-//!      ▲                                              └─ error: it leaves; the last member cannot (Broken)
-//!      └─────────────────── after a pause ────────────────────────────────────────────────┘
+//! Unread ─▶ Reading (superblock, bitmap) ─▶ Ready: bitmap and generations, then superblock, then later changes
+//!      ▲                                              └─ error: the leg is ejected, unless it is the last (Broken)
+//!      └─────────────────── after a pause ──────────────────────────────────────────────────────────────────┘
 //! ```
-//! At most one write is in flight per bitmap block and leg, and one of the superblock; changes that come meanwhile
-//! share the next one. A superblock with this engine's epoch is written only after the whole bitmap was: so the next
-//! engine trusts the bits of a replica exactly when the epoch of its superblock is that of the last engine.
+//! Each leg has at most one write in flight per bitmap block, and one for the superblock. Later changes are batched
+//! into the next write. A superblock with this engine's epoch is written only after the whole bitmap. The next engine
+//! can therefore trust a replica's bitmap exactly when its superblock has the epoch of the last engine.
 //!
-//! *Acknowledgements* wait until every member that stays carries the record (`carried`): the step between the
-//! arbiter's answer and the host's (rule 6). A joiner must have bits and superblock before the swap that adds it
-//! (rule 9); while it is copied to, new bits wait for it as for a member.
+//! *Acknowledgements* wait until every remaining in-sync replica has stored the record (`carried`). This step lies
+//! between the membership store's response and the host's completion (rule 6). A rebuild target must have the bitmap
+//! and a superblock before the update that adds it (rule 9). During its rebuild, new bits must be durable on it as on
+//! an in-sync replica.
 //!
-//! *When things fail.* A leg that cannot keep its meta area leaves as one that fails a write does. The last member
-//! cannot leave. Its bits say nothing then, which is right while there is nobody it could differ from, and whoever
-//! joins it gets the bits from memory. But a record that it does not carry could be taken back by an old copy of the
-//! record (rule 21): until it does, the volume is frozen. It is tried again after each grace window, and as soon as there
-//! is another member; if it fails then, it leaves. A member that merely has no space is [`crate::io::space`]'s to judge.
+//! *Failures.* A leg whose metadata area fails is ejected, as for a failed write. The last in-sync replica cannot be
+//! ejected. Its bitmap is then meaningless, which is safe because it has no peer to differ from, and a rebuild target
+//! receives the bitmap from memory. However, a record that it has not stored could be undone by a stale record (rule
+//! 21), so the volume is frozen until the write succeeds. The write is retried after each grace window and as soon as
+//! another replica is in sync. If it fails then, the replica is ejected. [`crate::space`] handles replicas that are
+//! merely out of space.
 
 use std::sync::Arc;
 
@@ -43,30 +45,31 @@ enum Stage {
     Unread,
     Reading,
     Ready,
-    /// Failed on a member that cannot leave; tried again at that time.
+    /// Failed on an in-sync replica that cannot be ejected. Contains the time of the next attempt.
     Broken(Nanos),
 }
 
-/// What a leg holds of one bitmap block, by version; 0 is nothing known.
+/// Versions of one metadata block on a leg. 0 means unknown.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct BlockCopy {
     pub(crate) durable: u64,
-    /// In flight; 0 is nothing.
+    /// Version in flight, or 0 if there is none.
     pub(crate) sent: u64,
 }
 
-/// The meta area of a leg, as far as it is known.
+/// Known state of a leg's metadata area.
 #[derive(Debug)]
 pub(crate) struct LegMeta {
     stage: Stage,
-    /// Sequence of the newest superblock that is durable there.
+    /// Sequence number of the newest durable superblock.
     sequence: u64,
     blocks: Vec<BlockCopy>,
     superblock: BlockCopy,
     pub(crate) stamps: LegStamps,
-    /// For pages of checksums. Once found it is there as long as the leg, so that none is left behind that is old.
+    /// Whether the area has space for checksum pages. The value is kept for the lifetime of the leg, so that no
+    /// outdated page is left behind.
     pub(crate) room: Room,
-    /// Set from a write that failed for lack of space until all writes have succeeded: when they are tried again.
+    /// Time of the next retry. Set when a write fails for lack of space, and cleared when all writes have succeeded.
     full: Option<Nanos>,
     pub(crate) found: Found,
     /// The checkpoint in the superblock that is in flight.
@@ -88,7 +91,7 @@ impl LegMeta {
         }
     }
 
-    /// It holds bits and superblock that were made in this engine's time.
+    /// Whether the area holds a bitmap and a superblock written by this engine.
     fn is_synced(&self) -> bool {
         self.stage == Stage::Ready && self.superblock.durable > 0 && self.has_bits()
     }
@@ -97,7 +100,7 @@ impl LegMeta {
         self.blocks.iter().all(|b| b.durable > 0)
     }
 
-    /// The series of its pages of checksums, once it is known whether its metadata is trusted.
+    /// Returns the series of the leg's checksum pages, once it is known whether its metadata is trusted.
     pub(crate) fn page_series(&self) -> Option<u32> {
         (self.stage == Stage::Ready && self.stamps.is_settled()).then_some(self.found.page_series)
     }
@@ -120,12 +123,12 @@ impl LegMeta {
         self.is_synced() && self.is_quiet()
     }
 
-    /// No write is in flight: a late answer would be taken for that of a later one.
+    /// Whether no write is in flight. A late completion would be mistaken for that of a later write.
     fn is_quiet(&self) -> bool {
         self.superblock.sent == 0 && self.blocks.iter().all(|b| b.sent == 0) && self.stamps.is_quiet()
     }
 
-    /// Nothing is known of what it holds.
+    /// Forgets what the area is known to hold.
     pub(crate) fn forget(&mut self) {
         self.stage = Stage::Unread;
         self.superblock = BlockCopy::default();
@@ -134,28 +137,28 @@ impl LegMeta {
     }
 }
 
-/// What all legs share.
+/// Metadata state shared by all legs.
 #[derive(Debug)]
 pub(crate) struct MetaState {
-    /// Version of what superblocks are to say.
+    /// Version of the desired superblock content.
     pub(crate) version: u64,
     /// The version with the latest record. Later ones differ only in their checkpoints.
     required: u64,
-    /// Every member that stays carries the required version: acknowledgements may go.
+    /// Every remaining in-sync replica has stored the required version, so acknowledgements may proceed.
     pub(crate) carried: bool,
-    /// Something may have to be sent, or may have become ready.
+    /// A metadata write may be needed or may have completed.
     pub(crate) pump: bool,
-    /// The engine closes and all members are equal.
+    /// The engine is closing, and all in-sync replicas are identical.
     pub(crate) closing: bool,
-    /// The volume was reverted, and when it was opened some member did not carry that yet.
+    /// At open, the superblock of an in-sync replica did not yet reflect the latest revert.
     pub(crate) reverted: bool,
-    /// The same of members that have left the record.
+    /// At open, the superblock of an in-sync replica still listed a removed replica.
     pub(crate) outdated: bool,
-    /// A member that may not leave has no space for its meta area.
+    /// An in-sync replica that cannot be ejected has no space for its metadata.
     pub(crate) blocked: bool,
-    /// Meta writes sent.
+    /// Number of metadata writes sent.
     pub(crate) writes: u64,
-    /// What the read under way returned.
+    /// Data of the read whose completion is being processed.
     read: Option<Arc<[u8]>>,
 }
 
@@ -175,12 +178,12 @@ impl MetaState {
         }
     }
 
-    /// What the read that is being taken returned.
+    /// Takes the data of the read whose completion is being processed.
     pub(crate) fn take_read(&mut self) -> Option<Arc<[u8]>> {
         self.read.take()
     }
 
-    /// Superblocks have to say something new, and acknowledgements wait for that.
+    /// Schedules new superblocks and blocks acknowledgements until they are durable.
     pub(crate) fn outdate(&mut self) {
         self.required = self.refresh();
         self.carried = false;
@@ -194,22 +197,24 @@ impl MetaState {
     }
 }
 
-/// A leg whose meta area is used.
+/// Returns the leg's metadata area unless it has failed.
 fn usable(leg: &Leg) -> Option<&LegMeta> {
     leg.meta.as_deref().filter(|m| m.broken_until().is_none())
 }
 
-/// A member that stays.
+/// Whether a leg is in sync and has not failed.
 fn is_staying(leg: &&Leg) -> bool {
     leg.role == Role::Member && !leg.is_failed()
 }
 
 impl Mirror {
-    /// Sends what legs lack, and finds out what became durable.
+    /// Sends outstanding metadata writes and processes what has become durable.
     pub(crate) fn pump_meta(&mut self, out: &mut Vec<Action>) {
+        // The expansion is checked first, so that the `pump` flag stays set while metadata writes are blocked.
         if self.expansion_stills_meta() || !std::mem::take(&mut self.meta.pump) {
             return;
         }
+        // Changed region generations are queued first, so that the loop below sends them in this call.
         self.pump_stamps(out);
         let wants = |l: &Leg| usable(l).is_some() && (l.role == Role::Member || l.is_mirrored_joiner());
         let mut encoded = None;
@@ -224,15 +229,15 @@ impl Mirror {
         }
     }
 
-    /// Also a member whose meta area failed has to carry it: what is acknowledged without could be undone by an old copy
-    /// of the record (rules 6 and 21).
+    /// Whether every remaining in-sync replica has stored the record. This includes a replica whose metadata area has
+    /// failed, because a stale record could otherwise undo acknowledged writes (rules 6 and 21).
     fn is_carried(&self) -> bool {
         let version = self.meta.required;
         let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
         areas.filter(|m| !self.skips_broken(m)).all(|m| m.superblock.durable >= version && self.carries_stamps(m))
     }
 
-    /// Rule 21 broken on purpose: a member that cannot carry the record need not.
+    /// Injected bug (rule 21): ignores a replica that cannot store the record.
     fn skips_broken(&self, meta: &LegMeta) -> bool {
         #[cfg(feature = "planted-bugs")]
         if self.options.bug == Some(crate::PlantedBug::Rule06BrokenNeedNotCarry) {
@@ -242,25 +247,25 @@ impl Mirror {
         false
     }
 
-    /// Acknowledgements wait for a meta area that failed.
+    /// Whether acknowledgements are waiting for a failed metadata area.
     pub(crate) fn is_stuck_on_meta(&self) -> bool {
         !self.meta.carried && self.broken().next().is_some()
     }
 
-    /// Ends of the pauses of meta areas that failed.
+    /// Returns the retry times of failed or full metadata areas.
     pub(crate) fn broken(&self) -> impl Iterator<Item = Nanos> {
         let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
         areas.filter_map(|m| m.broken_until().or(m.full))
     }
 
-    /// Tries full meta areas again at once: space that has returned since the last attempt allows a clean close.
+    /// Retries full metadata areas immediately, because space freed since the last attempt allows a clean close.
     pub(crate) fn retry_full_meta(&mut self) {
         for meta in self.legs.iter_mut().filter_map(|l| l.meta.as_deref_mut()) {
             self.meta.pump |= meta.full.take().is_some();
         }
     }
 
-    /// Tries meta areas again whose pause is over, or whose member may leave by now.
+    /// Retries failed metadata areas whose pause has elapsed, or whose replica can now be ejected.
     pub(crate) fn retry_meta(&mut self) {
         if self.broken().next().is_none() {
             return; // The usual case.
@@ -268,6 +273,7 @@ impl Mirror {
         let others = self.legs.iter().filter(is_staying).any(|l| usable(l).is_some());
         let now = self.now;
         for leg in self.legs.iter_mut() {
+            // Wait for in-flight writes before the reset, or their completions would be credited to the retry.
             let due = |m: &LegMeta| m.broken_until().is_some_and(|at| at <= now || others) && m.is_quiet();
             if let Some(meta) = leg.meta.as_deref_mut().filter(|m| due(m)) {
                 meta.forget();
@@ -277,7 +283,7 @@ impl Mirror {
         }
     }
 
-    /// Every leg that counts holds exactly what is in memory.
+    /// Whether the metadata of every expected leg matches the state in memory.
     pub(crate) fn meta_is_settled(&self) -> bool {
         let Some(wib) = &self.wib else { return true };
         let version = self.meta.version;
@@ -294,39 +300,41 @@ impl Mirror {
         legs.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(|m| m.superblock.durable >= version)
     }
 
-    /// Every leg that counts has had the bits once since it is here.
+    /// Whether every expected leg has received the whole bitmap at least once.
     pub(crate) fn bits_are_everywhere(&self) -> bool {
         let alone = self.expected.len() == 1;
         let areas = self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable);
         areas.filter(|m| !(alone && m.is_full())).all(LegMeta::has_bits)
     }
 
-    /// Rule 9: a joiner has bits, stamps and superblock; later ones wait for it, as its answer is expected.
+    /// Whether a rebuild target has the bitmap, region generations and superblock (rule 9). It is an expected leg, so
+    /// later updates wait for it.
     pub(crate) fn may_join(&self, leg: &Leg) -> bool {
         leg.meta.as_deref().is_none_or(|m| m.is_synced() && self.has_taken_over(m))
             && self.have_required_checkpoint(LegMask::of(leg.id))
     }
 
-    /// The regions in which members may differ now, live and inherited; `None` without meta areas. When the record
-    /// changes these are stamped anew (rule 9).
+    /// Returns the active and dirty regions, in which replicas may differ, or `None` without metadata areas. These
+    /// regions get a new generation when the record changes (rule 9).
     #[must_use]
     pub fn dirty_regions(&self) -> Option<&RegionBits> {
         self.wib.as_ref().map(|w| &w.bits)
     }
 
-    /// Regions whose bit is durable on all legs that count become ready.
+    /// Marks regions as ready whose bit is durable on all expected legs.
     fn settle_bits(&mut self) {
         let Some(wib) = self.wib.as_mut().filter(|w| w.has_pending()) else { return };
         let (legs, expected) = (&self.legs, self.expected);
-        // A page counts where the bit is clear. So with checksums the bit must be there also when a last member's area
-        // failed.
+        // A checksum page is valid wherever the bit is clear. With checksums, the bit must therefore be durable even on
+        // a last replica whose metadata area has failed.
         let all = wib.sums.is_some();
         let durable = |block: u32| {
             let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
             let held = held.filter(|m| all || m.broken_until().is_none());
             held.map(|m| m.blocks.get(block as usize).map_or(0, |b| b.durable)).min().unwrap_or(u64::MAX)
         };
-        // Also a last member whose meta area failed: without its stamps a replica that is away could be taken for equal.
+        // This includes a last replica whose metadata area has failed. Without its generations, an absent replica could
+        // be mistaken for up to date.
         let stamped = |block: u32| {
             let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
             held.map(|m| m.stamps.durable(block)).min().unwrap_or(u64::MAX)
@@ -351,6 +359,8 @@ impl Mirror {
                 while may_have_bits && let Some((first, count)) = self.next_bits(id) {
                     self.send_bits(id, first, count, encoded, out);
                 }
+                // The superblock comes last, because its epoch tells the next engine to trust the bitmap and the
+                // generations.
                 self.send_superblock(id, out);
                 if let Some(meta) = self.meta_of(id).filter(|m| m.is_quiet()) {
                     meta.full = None;
@@ -360,7 +370,7 @@ impl Mirror {
         }
     }
 
-    /// The next run of bitmap blocks that a leg lacks; notes it as sent.
+    /// Returns the next run of bitmap blocks that a leg lacks, and marks it as sent.
     fn next_bits(&mut self, id: LegId) -> Option<(u32, u32)> {
         let wib = self.wib.as_ref()?;
         let meta = self.legs.get_mut(id)?.meta.as_deref_mut()?;
@@ -414,7 +424,7 @@ impl Mirror {
         let Some(superblock) = self.superblock(id, sequence) else { return };
         let block = match superblock.encode() {
             Ok(block) => block,
-            // It cannot say what it has to: as bad as one that cannot be written.
+            // A superblock that cannot be encoded is treated like a failed write.
             Err(error) => return self.meta_failed(id, LegError::Other, Some(error), out),
         };
         if let Some(meta) = self.meta_of(id) {
@@ -423,11 +433,12 @@ impl Mirror {
         if injected!(self.options, Rule24ConfirmedWhenSent) {
             self.confirm_checkpoint(id, superblock.checkpoint);
         }
+        // The slots alternate, so that a torn write leaves the previous superblock intact.
         let op = MetaOp::Write { block: sequence % SUPERBLOCK_SLOTS, data: block.into() };
         self.send_meta(id, MetaPart::Superblock, op, out);
     }
 
-    /// What a leg's superblock is to say now.
+    /// Builds the current superblock of a leg.
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
         let (leg, config, wib) = (self.legs.get(id)?, &self.gate.config, self.wib.as_ref()?);
         let found = &leg.meta.as_deref()?.found;
@@ -440,7 +451,7 @@ impl Mirror {
         };
         let checkpoints = self.checkpoints.confirmed.clone();
         let mut record = Config { clean: state == ReplicaState::ClosedClean, checkpoints, ..config.clone() };
-        // More replicas may wait to be rebuilt than there is room for; they are the least of it.
+        // The superblock has limited space. Excess rebuild targets are omitted, because they matter least.
         while record.in_sync.len() + record.rebuilding.len() > LEGS_MAX && record.rebuilding.pop_last().is_some() {}
         Some(Superblock {
             volume: self.volume.clone(),
@@ -449,8 +460,9 @@ impl Mirror {
             block_size: self.block_size,
             region_blocks: wib.geometry.region_blocks(),
             state,
-            // It names the instance only when it is certain to hold everything acknowledged (rule 1). Else what it named
-            // before stays: a member that merely could not be asked when the volume was opened may yet prove unchanged.
+            // The boot ID is updated only if the replica is certain to hold every acknowledged write (rule 1).
+            // Otherwise the old one is kept: a replica that was merely unreachable at open may yet turn out to be
+            // unchanged.
             instance: if self.hosts_must_detach || leg.changed { &found.instance } else { &leg.instance }.clone(),
             checkpoint: if behind { found.checkpoint } else { self.checkpoints.current },
             page_series: found.page_series,
@@ -471,7 +483,7 @@ impl Mirror {
         out.push(Action::MetaIo { leg: id, io: ids.on(id), op });
     }
 
-    /// A read of a meta area is done.
+    /// Handles a successful read of a metadata area.
     pub(crate) fn apply_meta_read(&mut self, leg: LegId, io: IoId, data: Arc<[u8]>, out: &mut Vec<Action>) {
         let Some(entry) = self.io.take(io, leg) else { return };
         self.meta.read = Some(data);
@@ -514,7 +526,11 @@ impl Mirror {
                 if result.is_ok() {
                     let (first, checkpoint) = (meta.superblock.durable == 0, meta.checkpoint);
                     meta.superblock.durable = sent;
+                    // Advances only on success, so that a retry overwrites the same slot and not the last good
+                    // superblock.
                     meta.sequence += 1;
+                    // A checkpoint is confirmed only once its write has completed. Otherwise a crash could look like a
+                    // rollback (rule 24).
                     self.confirm_checkpoint(id, checkpoint);
                     if first {
                         self.request_report();
@@ -540,11 +556,13 @@ impl Mirror {
         }
     }
 
-    /// Takes what a leg's superblock and bits say. Returns false for a member that turns out to be rolled back.
+    /// Evaluates the superblock and bitmap read from a leg. Returns `false` for an in-sync replica that was rolled
+    /// back.
     fn judge_meta(&mut self, id: LegId, data: &[u8], out: &mut Vec<Action>) -> bool {
         let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return true };
         let own = self.own_superblock(id, data);
         let found = Found::of(own.as_ref());
+        // The rollback check comes first, because nothing else in the metadata of a rolled-back replica can be trusted.
         if !self.verify_member(id, &found, out) {
             return false;
         }
@@ -560,7 +578,7 @@ impl Mirror {
         true
     }
 
-    /// Rule 9 broken on purpose: a joiner's disk is taken to hold the bits already.
+    /// Injected bug (rule 9): assumes that a rebuild target already has the bitmap.
     fn pretended_bits(&self, joins: bool) -> Vec<u64> {
         #[cfg(feature = "planted-bugs")]
         if let Some(wib) = self.wib.as_ref()

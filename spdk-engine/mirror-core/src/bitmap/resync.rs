@@ -1,28 +1,29 @@
-//! Making inherited regions equal on all members: what a command waits for, and the rest in the background (rule 18).
+//! Resync of dirty regions: on demand when a command waits for one, and otherwise in the background (rule 18).
 //!
-//! *What it is.* A fixed number of slots, each with a copy buffer, each working on one region, window by window:
+//! A fixed number of slots, each with a copy buffer, each process one region window by window:
 //! ```text
-//! Free ─▶ Locking ─▶ Reading ─▶ Writing ─▶ next window … ─▶ region equal: it goes on as a live one
-//!          (range lock: Equalise)    └ a leg is lost or leaves: everything back to Free, later again
+//! Free ─▶ Locking ─▶ Reading ─▶ Writing ─▶ next window … ─▶ resynchronized: the region becomes active
+//!          (range lock: Resync)      └ a leg is lost or ejected: back to Free, retried later
 //! ```
-//! One member is read, all other legs that count are written. Every member has all acknowledged writes, so any of them
-//! will do as the source; what they differ in was never acknowledged. The bit stays until the region is flushed and
-//! cleared like any live one.
+//! One in-sync replica is read, and all other expected legs are written. Any in-sync replica is a valid source, because
+//! they differ only in unacknowledged writes. The bit stays set until the region is flushed and cleared like any active
+//! region.
 //!
-//! A member that may lack acknowledged writes (rule 1) is never the source, and nothing is read from it until all regions
-//! are equal. Every region is inherited then, and its superblock names no instance as long.
+//! A replica that may lack acknowledged writes (rule 1) is not read until all regions are resynchronized. In that case
+//! every region is dirty, and the boot ID in its superblock is not updated until the resync ends.
 //!
-//! When the volume was opened with one member there is nothing to copy: all others are copies of it. Its inherited
-//! regions only go through the flush, as it may not have flushed them yet.
+//! If the volume was opened with a single in-sync replica, nothing needs copying, because all others were rebuilt from
+//! it. Its dirty regions still go through the flush, since it may not have flushed them.
 //!
-//! *Invariants.* It begins only when the inherited bits are durable on every leg that counts, and all of those are
-//! connected. No host command starts in a region that is not equal, so the lock waits only for copies, and for commands that
-//! ran when a reconnection made the region dirty (see [`crate::rollback::reconnect`]). A slot never
-//! keeps its lock while it waits for a leg, so a copy that would heal the volume is not held up.
+//! *Invariants.* A resync starts only when all expected legs are connected and the dirty bits are durable on them. No
+//! host command starts in a dirty region, so the lock waits only for copies and for commands that were running when a
+//! reconnection made the region dirty (see [`crate::reconnect`]). A slot never holds its lock while it waits for a leg,
+//! so it cannot block a rebuild.
 //!
-//! *When things fail.* Source unreadable: another one; none: those that failed leave, and the last one alone is equal
-//! to itself. A member that has no room becomes the source: what it holds fits it. One that cannot be written leaves.
-//! When all that stay may lack acknowledged writes the core stops before the swap: none of them is a source.
+//! *Failures.* If the source cannot be read, another is tried. If none can, the failed replicas are ejected, and the
+//! last one needs no resync. A replica that is out of space becomes the source, because its own data needs no new
+//! space. A replica that cannot be written is ejected. If all remaining replicas may lack acknowledged writes, there is
+//! no source, and the mirror stops before the membership update.
 
 use std::collections::VecDeque;
 
@@ -48,11 +49,11 @@ struct Slot {
     blocks: u32,
     lock: Option<LockKey>,
     source: LegId,
-    /// A member without room: it is the source next.
+    /// A replica that is out of space and becomes the next source.
     next_source: Option<LegId>,
-    /// Members that were the source because they had no room.
+    /// Replicas that have been the source because they were out of space.
     full: LegMask,
-    /// Members that could not be read.
+    /// Replicas that could not be read.
     tried: LegMask,
     need: LegMask,
     sent: LegMask,
@@ -74,16 +75,16 @@ const FREE: Slot = Slot {
     done: LegMask::EMPTY,
 };
 
-/// The slots and what is wanted first.
+/// The resync slots and the queue of urgent regions.
 #[derive(Debug)]
 pub(crate) struct Regions {
     slots: Vec<Slot>,
     urgent: VecDeque<u32>,
-    /// What is in `urgent`.
+    /// The regions in `urgent`, as a set.
     queued: RegionBits,
-    /// Where the background goes on.
+    /// Next region of the background resync.
     cursor: u32,
-    /// The background waits for room in the table of live regions.
+    /// The background resync waits for a free slot in the table of active regions.
     stalled: bool,
     /// Legs that may lack recent writes, because they have reconnected (rule 24): sources of last resort.
     pub(crate) reconnected: LegMask,
@@ -109,7 +110,7 @@ impl Regions {
         u32::try_from(self.slots.len()).unwrap_or(u32::MAX)
     }
 
-    /// A command waits for these.
+    /// Prioritizes regions that a command waits for.
     pub(crate) fn want(&mut self, regions: impl Iterator<Item = u32>) {
         for region in regions {
             if !self.queued.contains(region) {
@@ -133,7 +134,7 @@ impl Regions {
         self.stalled
     }
 
-    /// Regions that are being made equal.
+    /// Returns the number of regions being resynchronized.
     fn active(&self) -> u32 {
         u32::try_from(self.slots.iter().filter(|s| s.stage != Stage::Free).count()).unwrap_or(u32::MAX)
     }
@@ -142,7 +143,7 @@ impl Regions {
         self.slots.iter().any(|s| s.stage != Stage::Free && s.region == region)
     }
 
-    /// Forgets what a leg that left did. What is in flight on it stays noted until it is answered.
+    /// Forgets the results of a dropped leg. Its in-flight I/O stays tracked until it completes.
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         self.reconnected.remove(leg);
         for slot in &mut self.slots {
@@ -156,14 +157,15 @@ impl Regions {
 }
 
 impl Mirror {
-    /// Gives free slots the next regions.
+    /// Assigns the next dirty regions to free slots.
     pub(crate) fn pump_regions(&mut self, out: &mut Vec<Action>) {
         if self.wib.as_ref().is_none_or(|w| w.inherited_left == 0) {
             self.regions.stalled = false;
             return;
         }
+        // Runs before the membership update is planned, so that the last good replica is not removed from the record.
         self.check_sources(out);
-        // Once members are flushed to be closed, nothing is written to them any more: the record would call it flushed.
+        // Nothing may be written after the final flush of a close, because the record would claim that it is flushed.
         let writes = matches!(self.life, Life::Running | Life::Draining);
         if !writes || !self.may_equalise() {
             return;
@@ -178,7 +180,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 1: members of which none is certain to hold every acknowledged write serve nothing.
+    /// Stops the mirror if no remaining replica is certain to hold every acknowledged write (rule 1).
     fn check_sources(&mut self, out: &mut Vec<Action>) {
         let staying = |l: &&Leg| l.role == Role::Member && l.eject.is_none();
         let changed = self.legs.iter().filter(staying).find(|l| l.changed).map(|l| l.id);
@@ -189,7 +191,7 @@ impl Mirror {
         }
     }
 
-    /// All legs that count are connected and hold the inherited bits.
+    /// Whether all expected legs are connected and have stored the dirty bits.
     fn may_equalise(&self) -> bool {
         let up = self.expected.iter().all(|id| self.legs.get(id).is_some_and(Leg::is_sendable));
         up && self.bits_are_everywhere()
@@ -206,13 +208,14 @@ impl Mirror {
                 return Some(region);
             }
         }
+        // Checked after the urgent regions: only the background resync must leave table space for host writes.
         regions.stalled = wib.is_crowded();
         // A close also waits for writes, which may wait for all regions.
         let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
         if regions.stalled || (self.life != Life::Running && !awaited) {
             return None;
         }
-        // At most one lap: those passed over are being worked on.
+        // Terminates quickly, because only regions that occupy a slot are skipped.
         (0..=regions.slots.len()).find_map(|_| {
             let region = wib.inherited.next(regions.cursor).or_else(|| wib.inherited.next(0))?;
             regions.cursor = region + 1;
@@ -234,7 +237,7 @@ impl Mirror {
         }
     }
 
-    /// The window's range is locked.
+    /// Starts a window whose range lock has been granted.
     pub(crate) fn start_region(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(window) = self.regions.slots.get(slot as usize) else { return };
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
@@ -270,7 +273,8 @@ impl Mirror {
         self.send(source, Owner::Region { slot }, Op::Read, (window.lba, window.blocks), payload, out);
     }
 
-    /// No member can deliver: those that failed leave. One that cannot leave keeps the region to itself.
+    /// Ejects the replicas that could not read a region. If one cannot be ejected, the rebuild targets are dropped,
+    /// because they have no source.
     fn no_region_source(&mut self, tried: LegMask) {
         let stuck = tried.iter().filter(|leg| !self.eject_or_drop(*leg, DropReason::NoSource)).count() > 0;
         if stuck {
@@ -281,6 +285,7 @@ impl Mirror {
     }
 
     fn write_region(&mut self, slot: u32, out: &mut Vec<Action>) {
+        // Checked again, because a leg may have been lost or added during the read.
         if !self.may_equalise() {
             return self.give_up_region(slot);
         }
@@ -333,7 +338,7 @@ impl Mirror {
                 self.eject_or_drop(leg, DropReason::WriteFailed(error));
             }
         }
-        // Not before everything that was sent is answered: it would be in flight beside what comes next.
+        // Wait for all in-flight writes, which would otherwise race with the next step.
         let window = &mut self.regions.slots[slot as usize];
         if !window.sent.is_empty() {
             return;
@@ -348,9 +353,10 @@ impl Mirror {
         }
     }
 
-    /// Lets the range go; the region stays inherited and has its turn again.
+    /// Releases the range lock and requeues the region, which stays dirty.
     fn give_up_region(&mut self, slot: u32) {
         let Slot { region, lock, .. } = std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
+        // The lock is released before the retry, because a rebuild that the resync waits for may need this range.
         if let Some(key) = lock {
             self.release_lock(key);
         }
@@ -376,10 +382,11 @@ impl Mirror {
             out.push(Action::Event(Event::Equalised));
             self.trust_changed();
         }
+        // Runs after the region and the replicas are marked as resynchronized, because parked commands recheck both.
         self.resume_parked();
         self.rescan = true;
     }
-    /// Members that lacked acknowledged writes have them all.
+    /// Trusts replicas that lacked acknowledged writes again, now that the resync is complete.
     fn trust_changed(&mut self) {
         (self.regions.reconnected, self.regions.delays_close) = (LegMask::EMPTY, false);
         (self.writes_wait, self.flushes_wait) = (false, false);

@@ -1,28 +1,30 @@
-//! What stands between a command's range lock and its I/O: inherited regions, and the bits of cold ones (rule 18).
+//! The steps between a command's range lock and its I/O: waiting for dirty regions, and setting write-intent bits (rule
+//! 18).
 //!
 //! *Flow.*
 //! ```text
-//! range lock ─▶ inherited? ──no──▶ read: go
-//!                  │ yes              └ change: ready? ──yes (hot)──▶ go
+//! range lock ─▶ dirty? ──no──▶ read: send
+//!                  │ yes          └ write: bit durable? ──yes──▶ send
 //!                  ▼                            │ no
-//!               Parked until equal           Marking: room in the table ─▶ bits durable on all ─▶ go
+//!               Parked until resynchronized  Marking: free slot in the table ─▶ bits durable on all ─▶ send
 //! ```
-//! A command that waits here keeps its place before those that came after it, as a retry must not overtake what its host
-//! had sent before (rule 17). But its range is on *hold*: copies and the making-equal pass it, so nothing can wait in a
-//! circle (see [`crate::io::range_lock`]). It counts as a write of its regions from its marking to its answer, so no bit clears
-//! under it; one that waits for its range does not count yet, so the table always empties.
+//! A command that waits here stays ahead of later commands, because a retry must not overtake what its host sent
+//! earlier (rule 17). Its range lock is on *hold*, however, so rebuilds and resyncs can pass it and no deadlock is
+//! possible (see [`crate::overlap`]). From marking until completion, the command counts as a write of its regions,
+//! which keeps their bits set. A command that waits for its range lock does not count yet, so the table can always
+//! drain.
 //!
-//! *Clearing.* When live regions have been idle for a while, or the table is crowded, a *round* begins: the quiet
-//! regions are noted, every leg that counts is flushed, a checkpoint is confirmed (see [`crate::rollback::checkpoint`]), and the bits of
-//! those in which no write began meanwhile are cleared, with one meta write per leg. A round also begins, perhaps without a
-//! region to clear, when a checkpoint is due.
+//! *Clearing.* A *round* begins when active regions have been idle for a while or the table is nearly full. It selects
+//! the idle regions, flushes every expected leg and confirms a checkpoint (see [`crate::checkpoint`]). It then clears
+//! the bits of the regions that were not written in the meantime, with one metadata write per leg. A round also begins
+//! when a checkpoint is due, even if there is no region to clear.
 //!
-//! *Invariants.* Data of a write goes out only when the bits of all its regions are durable on every leg that an
-//! acknowledgement needs. One round at a time.
+//! *Invariants.* The data of a write is sent only when the bits of all its regions are durable on every expected leg.
+//! Only one round runs at a time.
 //!
-//! *When things fail.* A leg that is lost is waited for, or leaves; a bit that cannot become durable on a member
-//! therefore holds up the write as a missing answer does. A leg that cannot flush leaves; the last one is taken as
-//! flushed, as there is nobody it could differ from.
+//! *Failures.* A lost leg is waited for until it reconnects or is ejected, so a bit that cannot become durable delays a
+//! write like a missing completion. A leg that cannot flush is ejected. The last in-sync replica is treated as flushed,
+//! because it has no peer to differ from.
 
 use std::collections::VecDeque;
 
@@ -35,11 +37,11 @@ use crate::rollback::checkpoint::Phase;
 /// Commands that wait for bits, and the clearing round.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
-    /// Wait for room in the table; first come, first served.
+    /// Commands that wait for a free slot in the table of active regions, in arrival order.
     room: VecDeque<u32>,
-    /// Wait until their bits are durable.
+    /// Commands that wait for their bits to become durable.
     marked: Vec<u32>,
-    /// Legs that the round's flush was sent to and those that are done; `None` without a round.
+    /// Legs with the round's flush in flight, and legs that have completed it. `None` between rounds.
     round: Option<(LegMask, LegMask)>,
     /// Counts the rounds: the flush of an abandoned one must not count for the next.
     number: u32,
@@ -47,7 +49,7 @@ pub(crate) struct Marks {
     clears: bool,
     /// The round's checkpoint, once it has begun.
     checkpoint: Option<Phase>,
-    /// When to look for idle regions.
+    /// Time of the next scan for idle regions.
     pub(crate) look_at: Option<Nanos>,
 }
 
@@ -56,13 +58,13 @@ impl Marks {
         self.round.is_none()
     }
 
-    /// The commands that wait for bits are about to be failed.
+    /// Forgets the commands that wait for bits, which are about to be failed.
     pub(crate) fn forget_waiting(&mut self) {
         self.room.clear();
         self.marked.clear();
     }
 
-    /// No round, and no command waits for bits.
+    /// Whether no round is in progress and no command waits for bits.
     pub(crate) fn is_quiet(&self) -> bool {
         self.round.is_none() && self.room.is_empty() && self.marked.is_empty()
     }
@@ -80,7 +82,8 @@ impl Marks {
 }
 
 impl Mirror {
-    /// A command has its range. True when it may be sent; else it is on hold until its regions allow it.
+    /// Checks the regions of a command that has its range lock. Returns `true` if it may be sent, and otherwise puts it
+    /// on hold.
     pub(crate) fn enter_regions(&mut self, slot: u32) -> bool {
         let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Waiting && !o.marked) else { return true };
         let (op, lba, blocks, lock) = (op.op, op.lba, op.blocks, op.lock);
@@ -104,6 +107,7 @@ impl Mirror {
             Stage::Marking
         };
         self.host.set_stage(slot, stage);
+        // The resync that this command may be waiting for needs the same range, so it must be allowed to pass.
         self.locks.hold(key, &mut self.granted);
         self.take_granted();
         false
@@ -120,7 +124,7 @@ impl Mirror {
         if op == Op::Read { dirty && !injected!(self.options, Rule18ReadInherited) } else { dirty || self.writes_wait }
     }
 
-    /// Its regions allow it: it goes on as soon as no copy is passing it.
+    /// Ends the hold of a command. It resumes once no copy is using its range.
     fn end_hold(&mut self, slot: u32) {
         self.host.set_stage(slot, Stage::Waiting);
         if let Some(key) = self.host.get(slot).and_then(|o| o.lock) {
@@ -131,7 +135,7 @@ impl Mirror {
         }
     }
 
-    /// A change is answered: it no longer counts at its regions.
+    /// Stops counting a completed write against its regions.
     #[inline(always)]
     pub(crate) fn unmark(&mut self, lba: u64, blocks: u32) {
         if let Some(wib) = self.wib.as_mut() {
@@ -139,7 +143,7 @@ impl Mirror {
         }
     }
 
-    /// Regions became equal: commands that waited for them go on.
+    /// Resumes commands whose regions have been resynchronized.
     pub(crate) fn resume_parked(&mut self) {
         for slot in 0..self.host.slots() {
             let Some(op) = self.host.get(slot).filter(|o| o.stage == Stage::Parked) else { continue };
@@ -149,11 +153,11 @@ impl Mirror {
         }
     }
 
-    /// Sets the bits of commands for which there is room now.
+    /// Sets the bits of waiting commands that now fit into the table.
     pub(crate) fn pump_marks(&mut self) {
         if !self.marks.room.is_empty() {
             self.mark_waiting();
-            self.resume_marked(); // Regions of theirs may have become ready since.
+            self.resume_marked(); // Their regions may have become ready in the meantime.
         }
     }
 
@@ -162,9 +166,11 @@ impl Mirror {
             let Some(wib) = self.wib.as_mut() else { return };
             if let Some(op) = self.host.get(slot) {
                 let range = wib.geometry.regions_of(op.lba, op.blocks);
-                // What the disks say of the rest of a region counts under the stamp that it has now.
+                // The on-disk checksums of the rest of the region are valid under its current generation, so that must
+                // be known before the write changes it.
                 let knows_stamps = wib.sums.is_none() || wib.stamps.is_known();
                 if !knows_stamps || !wib.has_room(range) {
+                    // Stop at the first command that does not fit, so that later ones cannot starve it.
                     return;
                 }
                 wib.mark(range, self.now);
@@ -178,7 +184,7 @@ impl Mirror {
         }
     }
 
-    /// Commands whose regions are all ready go on.
+    /// Resumes commands whose regions are all ready.
     pub(crate) fn resume_marked(&mut self) {
         let mut waiting = std::mem::take(&mut self.marks.marked);
         waiting.retain(|slot| {
@@ -193,15 +199,17 @@ impl Mirror {
         self.marks.marked = waiting;
     }
 
-    /// Starts a round when it is time, and moves the one under way.
+    /// Starts a round if one is due, and advances the round in progress.
     pub(crate) fn pump_clear(&mut self, out: &mut Vec<Action>) {
         if self.marks.round.is_none() {
             if self.expansion_stills_meta() {
-                return; // The new layout begins without a bit.
+                return; // The new layout starts with an empty bitmap.
             }
-            // A close does not wait for a meta area that fails.
+            // A close does not wait for a failed metadata area.
             let may = self.life == Life::Running || (self.life == Life::Draining && self.broken().next().is_none());
             let checkpoint = self.checkpoint_is_due(out) && may;
+            // Regions are selected before the flush is sent, because the flush covers only writes that completed
+            // earlier.
             self.marks.clears = self.cool_regions();
             if !(checkpoint || self.marks.clears) {
                 return;
@@ -219,7 +227,7 @@ impl Mirror {
         let Some(wib) = self.wib.as_mut() else { return false };
         let due = self.marks.look_at.is_some_and(|at| at <= self.now);
         let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && wib.is_crowded());
-        // Before a close pages have to be written.
+        // Checksum pages must be written before a close.
         let closes = self.life == Life::Draining && self.host.is_empty() && wib.sums.is_some() && !fails;
         if !(crowded || closes || (due && self.life == Life::Running)) {
             return false;
@@ -245,11 +253,12 @@ impl Mirror {
         self.marks.round = Some((sent, done));
         let flushed = skips || self.expected.without(done).is_empty();
         if flushed && self.life != Life::Running && self.broken().next().is_some() {
-            return self.give_up_round(); // A close does not wait for a meta area that fails.
+            return self.give_up_round(); // A close does not wait for a failed metadata area.
         }
-        // A region that clears must have its stamp everywhere: after a crash nothing else tells that it changed.
+        // A bit may be cleared only when the region's generation is durable everywhere. After a crash, nothing else
+        // shows that the region changed.
         if !flushed || !(skips || self.meta.carried) {
-            self.marks.checkpoint = None; // Pages and checkpoint are repeated for the new leg, or under the new stamps.
+            self.marks.checkpoint = None; // Pages and checkpoint are repeated for the new leg or the new generations.
             return;
         }
         // Pages come first, so that a replica which has the checkpoint has them too.
@@ -265,6 +274,8 @@ impl Mirror {
         self.marks.round = None;
         self.end_checkpoint(out);
         if let Some(wib) = self.wib.as_mut().filter(|_| self.marks.clears) {
+            // Bits are cleared only after the checkpoint is confirmed, so that a rollback always leaves evidence (rule
+            // 24).
             wib.clear_cooled();
             let idle = self.options.clear_idle_ns;
             let next = wib.oldest_idle(idle);
@@ -274,7 +285,7 @@ impl Mirror {
         self.rescan = true;
     }
 
-    /// No bit clears; regions stay live.
+    /// Abandons the round. No bit is cleared, and the regions stay active.
     pub(crate) fn give_up_round(&mut self) {
         (self.marks.round, self.marks.checkpoint) = (None, None);
         self.abandon_checkpoint();
@@ -299,7 +310,7 @@ impl Mirror {
         }
     }
 
-    /// A leg that left was flushed or not; its number may be used again.
+    /// Forgets the flush of a dropped leg, whose ID may be reused.
     pub(crate) fn forget_flushed(&mut self, leg: LegId) {
         if let Some((sent, done)) = &mut self.marks.round {
             sent.remove(leg);
@@ -307,7 +318,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 18 broken on purpose: bits clear without a flush.
+    /// Injected bug (rule 18): clears bits without a flush.
     fn bends_clear(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {

@@ -1,4 +1,4 @@
-//! A set of regions, and the area of write-intent bits.
+//! Sets of regions, and the on-disk format of the write-intent bitmap.
 
 use super::{
     Geometry, META_BLOCK_BYTES, SECTOR_BYTES, SECTOR_HEADER, SECTOR_PAYLOAD, SECTORS_PER_BLOCK, open_sector,
@@ -6,7 +6,7 @@ use super::{
 };
 
 const BITS_PER_SECTOR: u32 = SECTOR_PAYLOAD as u32 * 8;
-/// Bits in one meta block.
+/// Number of bits in one metadata block.
 pub const BITS_PER_BLOCK: u32 = BITS_PER_SECTOR * SECTORS_PER_BLOCK as u32;
 
 /// A set of regions.
@@ -17,13 +17,13 @@ pub struct RegionBits {
 }
 
 impl RegionBits {
-    /// None of `len` regions.
+    /// Creates an empty set over `len` regions.
     #[must_use]
     pub fn empty(len: u32) -> Self {
         Self { words: vec![0; len.div_ceil(u64::BITS) as usize], len }
     }
 
-    /// All of `len` regions.
+    /// Creates a set that contains all `len` regions.
     #[must_use]
     pub fn full(len: u32) -> Self {
         let mut all = Self { words: vec![u64::MAX; len.div_ceil(u64::BITS) as usize], len };
@@ -33,7 +33,7 @@ impl RegionBits {
         all
     }
 
-    /// How many regions there are.
+    /// Returns the total number of regions, whether in the set or not.
     #[must_use]
     pub fn len(&self) -> u32 {
         self.len
@@ -45,7 +45,7 @@ impl RegionBits {
         self.words.iter().all(|w| *w == 0)
     }
 
-    /// How many regions are in the set.
+    /// Returns the number of regions in the set.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.words.iter().map(|w| w.count_ones()).sum()
@@ -57,21 +57,21 @@ impl RegionBits {
         self.words.get((region / u64::BITS) as usize).is_some_and(|w| w >> (region % u64::BITS) & 1 != 0)
     }
 
-    /// Puts a region in. One beyond the end is ignored.
+    /// Adds a region. An out-of-range region is ignored.
     pub fn insert(&mut self, region: u32) {
         if region < self.len {
             self.words[(region / u64::BITS) as usize] |= 1 << (region % u64::BITS);
         }
     }
 
-    /// Takes a region out.
+    /// Removes a region.
     pub fn remove(&mut self, region: u32) {
         if region < self.len {
             self.words[(region / u64::BITS) as usize] &= !(1 << (region % u64::BITS));
         }
     }
 
-    /// Puts all regions of another set of the same volume in.
+    /// Adds all regions of another set of the same volume.
     pub fn union_with(&mut self, other: &Self) {
         for region in other.iter() {
             self.insert(region);
@@ -98,7 +98,8 @@ impl RegionBits {
         bytes
     }
 
-    /// What [`Self::to_bytes`] gave for `len` regions; `None` for bytes of another length, or with a bit behind the end.
+    /// Parses the output of [`Self::to_bytes`] for `len` regions. Returns `None` if the length is wrong or a bit beyond
+    /// the end is set.
     #[must_use]
     pub fn from_bytes(len: u32, bytes: &[u8]) -> Option<Self> {
         if bytes.len() != len.div_ceil(u8::BITS) as usize {
@@ -123,7 +124,7 @@ impl RegionBits {
     }
 }
 
-/// One meta block of the area of bits, appended to `out`; `block` counts from the start of that area.
+/// Appends one encoded bitmap block to `out`. `block` is relative to the start of the bitmap.
 pub fn encode_bits(bits: &RegionBits, block: u32, out: &mut Vec<u8>) {
     let base = out.len();
     out.resize(base + META_BLOCK_BYTES, 0);
@@ -142,7 +143,8 @@ pub fn encode_bits(bits: &RegionBits, block: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// The whole area of bits, and how many of its sectors were bad or missing: their regions are all in the set.
+/// Decodes the whole bitmap. Also returns the number of corrupt or missing sectors, whose regions are all treated as
+/// set.
 #[must_use]
 pub fn decode_bits(geometry: &Geometry, bytes: &[u8]) -> (RegionBits, u32) {
     let mut bits = RegionBits::empty(geometry.regions());

@@ -1,28 +1,28 @@
-//! The meta area of a replica: what lies beside the data, byte by byte.
+//! On-disk format of a replica's metadata area.
 //!
-//! *What it is.* Pure encode and decode of the small device that accompanies each replica's data, in blocks of 4 KiB:
+//! This module encodes and decodes the small device that accompanies each replica's data, in blocks of 4 KiB:
 //! ```text
-//! block 0   1   2 ...............  then ..........  then ...
-//!      [superblock slots][write-intent bits][region stamps][checksums]
+//! block 0   1   2 .....................  then ..............  then ...
+//!      [superblock slots][write-intent bitmap][region generations][checksums]
 //! ```
-//! Numbers are little-endian; every checksum is CRC-32C. Two superblock slots are written in turns, and the valid one
-//! with the higher sequence number counts ([`Superblock`]). Bits and stamps lie in sectors of 512 bytes with a header
-//! each, because a torn write mixes whole sectors:
+//! Numbers are little-endian, and all checksums are CRC-32C. The two superblock slots are written alternately, and the
+//! valid one with the higher sequence number is current ([`Superblock`]). The bitmap and the generations are stored in
+//! 512-byte sectors with individual headers, because a torn write mixes whole sectors:
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 0..4 | CRC of bytes 4..512 |
-//! | 4..8 | number of the sector in its area; the top bit is set in the area of stamps |
-//! | 8..512 | 4032 bits of regions (lowest bit of the lowest byte first), or 63 stamps of 8 bytes |
+//! | 4..8 | sector number within its area; the top bit is set for generations |
+//! | 8..512 | 4032 region bits (lowest bit of the lowest byte first), or 63 generations of 8 bytes |
 //!
-//! A set bit says: members may differ in this region. A stamp says when a region was changed last ([`Stamp`]). A bad
-//! sector counts as all bits set, never as none; a bad stamp as unknown.
+//! A set bit means that replicas may differ in the region. A generation records when the region was last changed
+//! ([`Stamp`]). A corrupt sector counts as all bits set, or as unknown generations.
 //!
-//! *Invariants.* The layout follows from the volume's size and region size alone ([`Geometry`]). A region is a power of
-//! two of blocks, and there are at most [`REGIONS_MAX`]. Decoding never panics, whatever the bytes.
+//! *Invariants.* The layout depends only on the volume size and the region size ([`Geometry`]). The region size is a
+//! power of two, and there are at most [`REGIONS_MAX`] regions. Decoding never panics.
 //!
-//! *When things fail.* [`MetaError`] names field, value and what is allowed; a damaged superblock is an error, damaged
-//! bits are counted and taken as set.
+//! *Failures.* [`MetaError`] names the field, its value and the constraint. A corrupt superblock is an error. Corrupt
+//! bitmap sectors are counted and treated as set.
 
 mod bits;
 mod stamps;
@@ -36,13 +36,13 @@ pub use sums::{
 };
 pub use superblock::{CHECKPOINTS_MAX, INSTANCE_BYTES_MAX, ReplicaState, Superblock, newest_superblock};
 
-/// Bytes of a meta block.
+/// Size of a metadata block in bytes.
 pub const META_BLOCK_BYTES: usize = 4096;
-/// Blocks of the superblock slots.
+/// Number of superblock slots, each one block.
 pub const SUPERBLOCK_SLOTS: u64 = 2;
-/// Most regions of a volume.
+/// Maximum number of regions per volume.
 pub const REGIONS_MAX: u64 = 1 << 20;
-/// Smallest region of a real volume.
+/// Minimum default region size in bytes.
 pub const REGION_BYTES_MIN: u64 = 1 << 20;
 
 const SECTOR_BYTES: usize = 512;
@@ -50,49 +50,49 @@ const SECTOR_HEADER: usize = 8;
 const SECTOR_PAYLOAD: usize = SECTOR_BYTES - SECTOR_HEADER;
 const SECTORS_PER_BLOCK: usize = META_BLOCK_BYTES / SECTOR_BYTES;
 
-/// What is wrong with a layout or a superblock.
+/// An invalid layout or superblock.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetaError {
-    /// Not a region size.
-    #[error("region_blocks is {0}: a power of two is allowed that gives 1 to {REGIONS_MAX} regions")]
+    /// The region size is invalid.
+    #[error("region_blocks is {0}: it must be a power of two that results in 1 to {REGIONS_MAX} regions")]
     RegionBlocks(u64),
-    /// Too few bytes.
-    #[error("a superblock has {0} bytes here: {META_BLOCK_BYTES} are required")]
+    /// The buffer is too short.
+    #[error("the superblock has only {0} bytes: {META_BLOCK_BYTES} are required")]
     Short(usize),
-    /// Not a superblock at all.
-    #[error("magic is {0:#018x}: this is no superblock")]
+    /// The block is not a superblock.
+    #[error("magic is {0:#018x}: the block is not a superblock")]
     Magic(u64),
-    /// Damaged.
-    #[error("crc is {found:#010x}, the bytes give {computed:#010x}: the superblock is damaged")]
+    /// The CRC does not match.
+    #[error("the superblock is corrupt: stored crc is {found:#010x}, computed crc is {computed:#010x}")]
     Crc {
-        /// In the block.
+        /// Stored CRC.
         found: u32,
-        /// Of the bytes.
+        /// Computed CRC.
         computed: u32,
     },
-    /// Written by something newer.
-    #[error("version is {0}: only version 1 is known")]
+    /// The format version is not supported.
+    #[error("version is {0}: only version 1 is supported")]
     Version(u32),
     /// A field out of range.
     #[error("{field} is {value}: {allowed}")]
     Field {
-        /// Which.
+        /// Name of the field.
         field: &'static str,
-        /// What it holds.
+        /// The rejected value.
         value: u64,
-        /// What it may hold.
+        /// Description of the valid values.
         allowed: &'static str,
     },
-    /// A name that is none.
-    #[error("{field} is not a name")]
+    /// A field contains an invalid name.
+    #[error("{field} is not a valid name")]
     Name {
-        /// Which.
+        /// Name of the field.
         field: &'static str,
     },
 }
 
-/// Where things lie in the meta area of a volume.
+/// Layout of a volume's metadata area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Geometry {
     size_blocks: u64,
@@ -130,13 +130,13 @@ impl Geometry {
         Self::new(size_blocks, region)
     }
 
-    /// Blocks of the volume.
+    /// Returns the volume size in blocks.
     #[must_use]
     pub fn size_blocks(&self) -> u64 {
         self.size_blocks
     }
 
-    /// Blocks of a region; the last one may have fewer.
+    /// Returns the region size in blocks. The last region may be shorter.
     #[must_use]
     pub fn region_blocks(&self) -> u64 {
         1 << self.region_shift
@@ -155,7 +155,7 @@ impl Geometry {
         u32::try_from(lba >> self.region_shift).unwrap_or(u32::MAX)
     }
 
-    /// First block and block behind the last one of a region.
+    /// Returns the half-open block range of a region.
     #[must_use]
     pub fn range_of(&self, region: u32) -> (u64, u64) {
         let start = u64::from(region) << self.region_shift;
@@ -169,45 +169,45 @@ impl Geometry {
         (self.region_of(lba), self.region_of(lba + u64::from(blocks.max(1)) - 1))
     }
 
-    /// First meta block of the bits.
+    /// Returns the first metadata block of the bitmap.
     #[must_use]
     pub fn bits_start(&self) -> u64 {
         SUPERBLOCK_SLOTS
     }
 
-    /// Meta blocks of the bits.
+    /// Returns the size of the bitmap in metadata blocks.
     #[must_use]
     pub fn bits_blocks(&self) -> u32 {
         self.regions.div_ceil(BITS_PER_BLOCK)
     }
 
-    /// First meta block of the stamps.
+    /// Returns the first metadata block of the region generations.
     #[must_use]
     pub fn stamps_start(&self) -> u64 {
         self.bits_start() + u64::from(self.bits_blocks())
     }
 
-    /// Meta blocks of the stamps.
+    /// Returns the size of the region generations in metadata blocks.
     #[must_use]
     pub fn stamps_blocks(&self) -> u32 {
         self.regions.div_ceil(STAMPS_PER_BLOCK)
     }
 
-    /// Meta blocks without those of checksums ([`SumsArea`]): what the meta device must have at least.
+    /// Returns the minimum size of the metadata device in blocks, which excludes checksums ([`SumsArea`]).
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.stamps_start() + u64::from(self.stamps_blocks())
     }
 }
 
-/// Seals a sector: number and checksum.
+/// Writes a sector's number and checksum.
 fn seal_sector(sector: &mut [u8], number: u32) {
     put(sector, 4, &number.to_le_bytes());
     let crc = crc_fast::crc32_iscsi(&sector[4..]);
     put(sector, 0, &crc.to_le_bytes());
 }
 
-/// The payload of a sector that is whole and is the one with that number.
+/// Returns the payload of a sector if it is intact and has the expected number.
 fn open_sector(sector: &[u8], number: u32) -> Option<&[u8]> {
     let whole = sector.len() == SECTOR_BYTES
         && u32_at(sector, 4) == number
@@ -215,7 +215,7 @@ fn open_sector(sector: &[u8], number: u32) -> Option<&[u8]> {
     whole.then(|| &sector[SECTOR_HEADER..])
 }
 
-/// A field at a fixed place; one outside the slice reads as zero.
+/// Reads a field at a fixed offset. A field outside the slice reads as zero.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     let mut out = [0; N];
     if let Some(field) = bytes.get(at..at.saturating_add(N)) {

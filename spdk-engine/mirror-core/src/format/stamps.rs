@@ -1,4 +1,4 @@
-//! The area of region stamps: per region, when it was changed last.
+//! On-disk format of the region generations, which record when each region was last changed.
 
 use super::{
     META_BLOCK_BYTES, SECTOR_BYTES, SECTOR_HEADER, SECTOR_PAYLOAD, SECTORS_PER_BLOCK, open_sector, put, seal_sector,
@@ -8,18 +8,18 @@ use crate::membership::record::Epoch;
 
 const STAMP_BYTES: usize = 8;
 const STAMPS_PER_SECTOR: usize = SECTOR_PAYLOAD / STAMP_BYTES;
-/// When a region was changed last: the engine's epoch, and the number of changes of who gets writes in its time.
+/// A region generation: the epoch of an engine, and how often the set of written replicas has changed under it.
 ///
-/// An epoch belongs to one engine, so no two engines of a lineage give the same stamp, and later ones are higher. The
-/// configuration number alone would not do: see [`crate::Mirror`]'s module on stamps.
+/// Each epoch belongs to one engine, so generations are unique within a lineage and increase over time. The `stamps`
+/// module of [`crate::Core`] explains why the configuration number is not sufficient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Stamp(u64);
 
 impl Stamp {
-    /// Equal to no member's: what the replica holds there is not known, or not whole.
+    /// Matches no generation of an in-sync replica. The region's content is unknown or incomplete.
     pub const UNKNOWN: Self = Self(u64::MAX);
 
-    /// A stamp of an engine's time.
+    /// Creates the generation for the `change`th change within `epoch`.
     #[must_use]
     pub fn new(epoch: Epoch, change: u32) -> Self {
         Self(epoch.0 << 32 | u64::from(change))
@@ -29,19 +29,19 @@ impl Stamp {
         Self(number)
     }
 
-    /// As it is on disks.
+    /// Returns the on-disk value.
     pub(super) fn number(self) -> u64 {
         self.0
     }
 }
 
-/// Stamps in one meta block.
+/// Number of generations in one metadata block.
 pub const STAMPS_PER_BLOCK: u32 = (STAMPS_PER_SECTOR * SECTORS_PER_BLOCK) as u32;
-/// Tells a sector of stamps from one of bits.
+/// Distinguishes generation sectors from bitmap sectors.
 const STAMPS_AREA: u32 = 1 << 31;
 
-/// One meta block of the area of stamps, appended to `out`; `block` counts from the start of that area, and `stamps`
-/// are those of the regions from `block * STAMPS_PER_BLOCK` on. Those that are missing become 0.
+/// Appends one encoded block of generations to `out`. `block` is relative to the start of their area, and `stamps`
+/// starts at region `block * STAMPS_PER_BLOCK`. Missing values are written as 0.
 pub fn encode_stamps(stamps: impl Iterator<Item = Stamp>, block: u32, out: &mut Vec<u8>) {
     let mut stamps = stamps;
     let base = out.len();
@@ -56,7 +56,7 @@ pub fn encode_stamps(stamps: impl Iterator<Item = Stamp>, block: u32, out: &mut 
     }
 }
 
-/// The stamps of one meta block; `None` where the sector is bad or missing.
+/// Decodes one block of generations. Entries of a corrupt or missing sector are `None`.
 #[must_use]
 pub fn decode_stamps(block: u32, bytes: &[u8]) -> Vec<Option<Stamp>> {
     let mut stamps = Vec::with_capacity(STAMPS_PER_BLOCK as usize);

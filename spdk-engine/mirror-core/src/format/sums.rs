@@ -1,22 +1,22 @@
-//! The area of checksums: for each region a page with one checksum per few blocks of the volume.
+//! On-disk format of the checksum area, which has one page of checksums per region.
 //!
 //! | bytes | field |
 //! |---|---|
 //! | 0..4 | CRC of the rest of the page |
 //! | 4..8 | region |
-//! | 8..16 | stamp that the region had when the page was written |
-//! | 16..20 | of which volume, lineage and layout it is ([`page_tag`]) |
+//! | 8..16 | generation of the region when the page was written |
+//! | 16..20 | tag of the volume, lineage and layout ([`page_tag`]) |
 //! | 20..24 | number of checksums |
-//! | 24..28 | series: the page counts only on a replica whose superblock names the same one |
-//! | 32.. | checksums of 4 bytes; 0 is none |
+//! | 24..28 | series, which must match the replica's superblock |
+//! | 32.. | checksums of 4 bytes; 0 means unknown |
 //!
-//! A page fills whole meta blocks, so that no page is read to write another. It counts only for a region that has its
-//! stamp. The area lies behind the stamps, and a meta area may end before it.
+//! A page occupies whole metadata blocks, so writing it needs no read-modify-write. It is valid only while its region
+//! has the same generation. The area follows the region generations and is optional.
 
 use super::{Geometry, META_BLOCK_BYTES, Stamp, array, put, u32_at, u64_at};
 use crate::membership::record::{Lineage, VolumeId};
 
-/// Bytes of the volume that a checksum covers, or one block where that is larger.
+/// Number of bytes covered by one checksum, unless the block size is larger.
 pub const SUM_UNIT: u32 = 4096;
 
 const AT_REGION: usize = 4;
@@ -27,25 +27,25 @@ const AT_SERIES: usize = 24;
 const HEADER: usize = 32;
 const SUM_BYTES: usize = 4;
 
-/// Blocks of the volume that a checksum covers.
+/// Returns the number of volume blocks covered by one checksum.
 #[must_use]
 pub fn sum_blocks(block_size: u32) -> u32 {
     (SUM_UNIT / block_size.max(1)).max(1)
 }
 
-/// Where the pages lie.
+/// Layout of the checksum area.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SumsArea {
     start: u64,
     regions: u32,
-    /// Checksums of a region.
+    /// Number of checksums per region.
     pub(crate) per_region: u32,
-    /// Meta blocks of a page.
+    /// Size of a page in metadata blocks.
     pub(crate) page_blocks: u32,
 }
 
 impl SumsArea {
-    /// Pages of a layout, with a checksum for each `sum_blocks`.
+    /// Computes the layout for one checksum per `sum_blocks` blocks.
     #[must_use]
     pub fn new(geometry: &Geometry, sum_blocks: u32) -> Self {
         let per_region = u32::try_from(geometry.region_blocks().div_ceil(u64::from(sum_blocks.max(1))));
@@ -61,32 +61,32 @@ impl SumsArea {
         self.start + u64::from(region) * u64::from(self.page_blocks)
     }
 
-    /// Meta blocks up to the end of the area: what the meta device must have to keep checksums.
+    /// Returns the end of the area, which is the size in blocks that the metadata device needs to store checksums.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.page(self.regions)
     }
 }
 
-/// What a page must say of itself to count.
+/// Header values that a page must have to be valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageId {
-    /// Whose it is.
+    /// Region of the page.
     pub region: u32,
-    /// The region's stamp.
+    /// Generation of the region.
     pub stamp: Stamp,
     /// See [`page_tag`].
     pub tag: u32,
 }
 
-/// Tells pages of one volume, lineage and layout from all others: stamps compare only within these.
+/// Returns a tag that identifies the volume, lineage and layout. Generations are comparable only if these match.
 #[must_use]
 pub fn page_tag(volume: &VolumeId, lineage: &Lineage, geometry: &Geometry, sum_blocks: u32) -> u32 {
     let text = format!("{volume}/{lineage}/{}/{}/{sum_blocks}", geometry.size_blocks(), geometry.region_blocks());
     crc_fast::crc32_iscsi(text.as_bytes())
 }
 
-/// The bytes of a page.
+/// Encodes a page.
 #[must_use]
 pub fn encode_page(area: &SumsArea, id: PageId, sums: impl Iterator<Item = u32>) -> Vec<u8> {
     let mut page = vec![0; area.page_blocks as usize * META_BLOCK_BYTES];
@@ -118,13 +118,13 @@ pub fn page_series(page: &[u8]) -> u32 {
     u32_at(page, AT_SERIES)
 }
 
-/// The stamp that a page says it has.
+/// Returns the generation in a page's header.
 #[must_use]
 pub fn page_stamp(page: &[u8]) -> Stamp {
     Stamp::of_number(u64_at(page, AT_STAMP))
 }
 
-/// The checksums of a page; `None` when it is damaged, torn or of another time.
+/// Decodes a page. Returns `None` if it is corrupt, torn or does not match `id`.
 #[must_use]
 pub fn decode_page(area: &SumsArea, id: PageId, page: &[u8]) -> Option<Vec<u32>> {
     let whole = page.len() == area.page_blocks as usize * META_BLOCK_BYTES

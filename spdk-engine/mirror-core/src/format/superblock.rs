@@ -1,4 +1,4 @@
-//! The superblock: who a replica is and what it last knew.
+//! The superblock, which holds a replica's identity and its last known membership record.
 //!
 //! | bytes | field |
 //! |---|---|
@@ -6,23 +6,23 @@
 //! | 8..12 | CRC of the block with this field as zero |
 //! | 12..16 | version, 1 |
 //! | 16..24 | sequence |
-//! | 24..32 | promoted epoch `g` |
+//! | 24..32 | epoch `g` |
 //! | 32..40 | configuration number `k` |
 //! | 40..48 | size of the volume in blocks |
-//! | 48..56 | blocks of a region |
-//! | 56..60 | bytes of a block |
+//! | 48..56 | region size in blocks |
+//! | 56..60 | block size in bytes |
 //! | 60..64 | `minInSync` |
-//! | 64 | state: 1 member, 2 rebuilding, 3 closed cleanly |
-//! | 65, 66 | number of members in `S`, of replicas in `R` |
+//! | 64 | state: 1 in sync, 2 rebuilding, 3 closed cleanly |
+//! | 65, 66 | number of replicas in `S`, in `R` |
 //! | 67 | 1 if the checkpoint fields are in use; 0 in superblocks of earlier versions |
 //! | 68 | number of confirmed checkpoints |
 //! | 72..136, 136..200, 200..264, 264..328 | volume, replica, lineage, engine instance `e`: length byte, then text |
-//! | 328..456 | instance of the replica (process and power): length byte, then text |
+//! | 328..456 | boot ID of the replica: length byte, then text |
 //! | 456..464 | version of the snapshot tree |
 //! | 464..480 | checkpoint: epoch, then sequence |
-//! | 480..484 | series of the pages of checksums |
+//! | 480..484 | series of the checksum pages |
 //! | 512..1536 | names of `S`, then of `R`: length byte, then text, 64 bytes each |
-//! | 1536..1600, 1600..1664 | head, and the snapshot that it began as: length byte, then text; 0 when there was no revert |
+//! | 1536..1600, 1600..1664 | head and its parent snapshot: length byte, then text; 0 if there was no revert |
 //! | 1664..3584 | confirmed checkpoints, 80 bytes each: name of the replica, epoch, sequence |
 
 use std::collections::BTreeSet;
@@ -71,17 +71,17 @@ const NAME_FIELD: usize = NAME_BYTES_MAX + 1;
 /// Maximum number of confirmed checkpoints: one for each leg, and some for replicas that have left.
 pub const CHECKPOINTS_MAX: usize = LEGS_MAX + 8;
 
-/// Longest instance of a replica, in bytes.
+/// Maximum length of a replica's boot ID in bytes.
 pub const INSTANCE_BYTES_MAX: usize = 127;
 
-/// What a replica is, by its own superblock.
+/// State of a replica according to its own superblock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ReplicaState {
     /// In `S`.
     Member,
     /// In `R`: being copied to.
     Rebuilding,
-    /// In `S`, and the engine closed in order.
+    /// In `S`, and the engine closed cleanly.
     ClosedClean,
 }
 
@@ -111,31 +111,31 @@ pub struct Superblock {
     pub volume: VolumeId,
     /// The replica.
     pub replica: ReplicaId,
-    /// The last known record, at the epoch and instance of the engine that wrote this. `clean` is not kept by itself: it
-    /// says that the state is [`ReplicaState::ClosedClean`]. The checkpoints include replicas outside the in-sync set.
+    /// The last known membership record, with the epoch and instance of the engine that wrote it. `clean` is derived
+    /// from [`ReplicaState::ClosedClean`]. The checkpoints include replicas outside the in-sync set.
     pub record: Config,
-    /// Bytes of a block.
+    /// Block size in bytes.
     pub block_size: u32,
-    /// Blocks of a region.
+    /// Region size in blocks.
     pub region_blocks: u64,
-    /// What the replica is.
+    /// State of the replica.
     pub state: ReplicaState,
-    /// Process and power instance of the replica, as the engine knew it; empty when it did not.
+    /// Boot ID of the replica as known to the engine, or empty if unknown.
     pub instance: String,
-    /// How far the replica has come (rule 24).
+    /// The replica's checkpoint (rule 24).
     pub checkpoint: Checkpoint,
-    /// Only pages of checksums of this series count. It rises when the replica's region generations are not trusted, because
+    /// Series of the valid checksum pages. It increases when the replica's region generations are not trusted, because
     /// its pages may then be outdated under a current generation.
     pub page_series: u32,
-    /// Rises with every write; the higher valid slot counts.
+    /// Increases with every write. The valid slot with the higher number is current.
     pub sequence: u64,
 }
 
 impl Superblock {
-    /// The block.
+    /// Encodes the superblock.
     ///
     /// # Errors
-    /// [`MetaError::Field`] when the sets, the checkpoints or the instance exceed their fields.
+    /// Returns [`MetaError::Field`] if the sets, the checkpoints or the boot ID exceed their fields.
     pub fn encode(&self) -> Result<Vec<u8>, MetaError> {
         let record = &self.record;
         let names = record.in_sync.len() + record.rebuilding.len();
@@ -185,20 +185,22 @@ impl Superblock {
             put_text(&mut block, at, name.as_str());
             put_checkpoint(&mut block, at + NAME_FIELD, *checkpoint);
         }
+        // Computed last, while the CRC field is still zero.
         let crc = crc_fast::crc32_iscsi(&block);
         put(&mut block, AT_CRC, &crc.to_le_bytes());
         Ok(block)
     }
 
-    /// Reads a block.
+    /// Decodes a superblock.
     ///
     /// # Errors
-    /// What is wrong with it first.
+    /// Returns the first problem found in the block.
     pub fn decode(block: &[u8]) -> Result<Self, MetaError> {
         let Some(block) = block.get(..META_BLOCK_BYTES) else { return Err(MetaError::Short(block.len())) };
         if u64_at(block, 0) != MAGIC {
             return Err(MetaError::Magic(u64_at(block, 0)));
         }
+        // The CRC is checked before the version, so that corruption is not reported as a newer format.
         check_crc(block)?;
         if u32_at(block, AT_VERSION) != VERSION {
             return Err(MetaError::Version(u32_at(block, AT_VERSION)));
@@ -243,7 +245,7 @@ impl Superblock {
     }
 }
 
-/// The superblock that counts: the valid slot with the higher sequence number.
+/// Returns the current superblock: the valid slot with the higher sequence number.
 #[must_use]
 pub fn newest_superblock(slots: &[u8]) -> Option<Superblock> {
     slots.chunks(META_BLOCK_BYTES).take(2).filter_map(|slot| Superblock::decode(slot).ok()).max_by_key(|s| s.sequence)

@@ -1,26 +1,26 @@
-//! Carrying pages of checksums between memory and the disks, and checking what was read.
+//! Loads and saves checksum pages, and verifies reads.
 //!
-//! *Reading.* The data of a read has come, and with it its checksums: they are compared with what is in memory
-//! ([`crate::integrity::checksums`]). When that is not there the answer is kept back until the page has come from a member; one whose
-//! page does not count is no news, the next one is asked. What is wrong counts as an error of that leg, so another
-//! member is read.
+//! *Reading.* The checksums of the data that was read are compared with those in memory ([`crate::sums`]). If the page
+//! is not in memory, the read waits until it has been loaded from an in-sync replica. If that replica's page is
+//! invalid, the next replica is tried. A mismatch counts as an error of the leg, so the read is retried on another
+//! replica.
 //!
-//! *Writing.* Before the bit of a region clears, after the flush, its page becomes durable on every leg that counts:
+//! *Writing.* After the flush and before a region's bit is cleared, its page becomes durable on every expected leg:
 //! ```text
-//! cooling ─▶ flushed on all ─▶ what is untouched is read ─▶ page written to all ─▶ the bit clears
+//! cooling ─▶ flushed on all ─▶ checksums of unwritten blocks loaded ─▶ page written to all ─▶ bit cleared
 //! ```
-//! So a page with the region's stamp is right wherever the bit is clear, and void where it is set: a crash needs no
-//! care. A page whose stamp is not the region's is void too: somebody wrote there who keeps no checksums, the volume
-//! was reverted, or a copy was taken over. The only other mark of validity is the replica's series (see [`crate::rollback::reconnect`]).
-//! Regions that are not live
-//! and whose page some member lacks, as it joined or as a scrub learned them, are written one by one.
+//! A page with the region's generation is therefore valid wherever the bit is clear and invalid wherever it is set, so
+//! a crash needs no special handling. A page with another generation is also invalid: an engine without checksums wrote
+//! to the region, the volume was reverted, or the region was rebuilt. The only other validity marker is the replica's
+//! series (see [`crate::reconnect`]). If a replica lacks the page of an inactive region, after a join or after a scrub
+//! has learned the checksums, such pages are written one at a time.
 //!
-//! *Invariants.* At most one page of a region is in flight to a leg. A region that is written to while its page is on
-//! its way stays live, and its page is written again.
+//! *Invariants.* At most one page per region is in flight to a leg. A region that is written while its page is in
+//! flight stays active, and its page is written again.
 //!
-//! *When things fail.* A leg whose meta area ends before the pages does without. A page that cannot be read is void. A
-//! leg that cannot write one leaves, but for lack of space: then it has no older page there, either. On the last
-//! member, which cannot leave, no bit clears and no region becomes live until its meta area works again.
+//! *Failures.* A leg whose metadata area is too small for pages is skipped. An unreadable page is invalid. A leg that
+//! fails to write a page is ejected, unless it is out of space, in which case it has no older page there either. If the
+//! last in-sync replica fails, no bit is cleared and no region becomes active until its metadata area recovers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,11 +31,11 @@ use crate::integrity::checksums::{Check, Sums};
 use crate::mirror::legs::{IoEntry, Leg, LegMask, Owner, Role};
 use crate::mirror::{Life, Mirror};
 
-/// Pages that are read, and written, at a time.
+/// Maximum numbers of concurrent page reads and page writes.
 const LOADS_MAX: usize = 64;
 const SAVES_MAX: usize = 32;
 
-/// Whether a leg's meta area has room for pages.
+/// Whether a leg's metadata area has space for checksum pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Room {
     #[default]
@@ -48,41 +48,41 @@ pub(crate) enum Room {
 #[derive(Debug)]
 struct Load {
     region: u32,
-    /// Who was asked.
+    /// The leg that is being read.
     leg: Option<LegId>,
-    /// Whose page does not count.
+    /// Legs whose page is invalid.
     tried: LegMask,
 }
 
 #[derive(Debug)]
 struct Save {
     region: u32,
-    /// The page under this stamp; `None` when it has to be made.
+    /// The encoded page and its generation, or `None` if it is not encoded yet.
     page: Option<(Stamp, Arc<[u8]>)>,
     sent: LegMask,
     done: LegMask,
-    /// The region's bit is to clear.
+    /// The save belongs to a round that will clear the region's bit.
     of_round: bool,
 }
 
-/// A read that its leg has answered and whose page is not there. It is in flight no more: the leg owes nothing.
+/// A completed read whose checksum page is not loaded yet. It no longer counts as in flight on its leg.
 #[derive(Debug)]
 struct Unchecked {
     leg: LegId,
     entry: IoEntry,
     sums: Arc<[u32]>,
-    /// The leg has left meanwhile.
+    /// The leg has been dropped in the meantime.
     gone: bool,
 }
 
-/// Pages on their way.
+/// Page loads and saves in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Pages {
     loads: Vec<Load>,
     saves: Vec<Save>,
-    /// Regions of the clearing round whose pages were not begun; `None` before it has come so far.
+    /// Regions of the clearing round whose save has not started, or `None` before the round reaches this step.
     round: Option<VecDeque<u32>>,
-    /// Regions whose page some member lacks.
+    /// Regions whose page is missing on an in-sync replica.
     missing: RegionBits,
     unchecked: Vec<Unchecked>,
 }
@@ -92,23 +92,23 @@ impl Pages {
         Self { missing: RegionBits::empty(regions), ..Self::default() }
     }
 
-    /// The layout changes: only reads that wait are still of use.
+    /// Resets the state for a new layout, keeping only the reads that await verification.
     pub(crate) fn restart(&mut self, regions: u32) {
         let unchecked = std::mem::take(&mut self.unchecked);
         *self = Self { unchecked, ..Self::new(regions) };
     }
 
-    /// Some member lacks the page of a region.
+    /// Records that a replica lacks the page of a region.
     pub(crate) fn lacks(&mut self, region: u32) {
         self.missing.insert(region);
     }
 
-    /// No member is known to lack a page.
+    /// Whether no replica is known to lack a page.
     pub(crate) fn is_complete(&self) -> bool {
         self.missing.is_empty() && self.saves.is_empty()
     }
 
-    /// Stamps have changed: pages that were written for the round are void.
+    /// Invalidates the pages written for the current round, because the region generations have changed.
     pub(crate) fn outdate(&mut self) {
         self.round = None;
     }
@@ -128,14 +128,14 @@ impl Mirror {
         self.wib.as_mut()?.sums.as_mut()
     }
 
-    /// Whether the runner has to tell checksums of what is written and read.
+    /// Whether the driver must report checksums of written and read data.
     #[must_use]
     pub fn keeps_sums(&self) -> bool {
         self.sums().is_some()
     }
 
-    /// What a write of a host puts on the legs: a checksum for each piece that lies wholly in the range, in order. To
-    /// be told when the write is sent, before anything else.
+    /// Records the checksums of a host write: one for each checksum block that lies entirely within the range, in
+    /// order. Call it when the write is sent, before any other input.
     #[inline]
     pub fn note_sums(&mut self, lba: u64, blocks: u32, sums: &[u32]) {
         if let Some(table) = self.sums_mut() {
@@ -143,7 +143,7 @@ impl Mirror {
         }
     }
 
-    /// Whether what a host's read brought is right, as far as anybody knows. False also when that has to be found out
+    /// Whether the data of a host read matches all known checksums. Also returns `false` if a page must be loaded
     /// first.
     #[inline]
     #[must_use]
@@ -151,7 +151,7 @@ impl Mirror {
         self.sums().is_none_or(|table| table.check(lba, blocks, sums) == Check::Fine)
     }
 
-    /// Whether the checksums of a range are in memory and say something of its first piece.
+    /// Whether the checksums of a range are in memory and that of its first block is known.
     #[must_use]
     pub fn claims(&self, lba: u64, blocks: u32) -> bool {
         let known = |table: &Sums| {
@@ -160,14 +160,14 @@ impl Mirror {
         self.sums().is_some_and(known)
     }
 
-    /// A change that leaves zeroes, or whose outcome is unknown.
+    /// Updates the checksums of a range that was zeroed or whose content is unknown.
     pub(crate) fn fill_sums(&mut self, lba: u64, blocks: u32, is_zero: bool) {
         if let Some(table) = self.sums_mut() {
             table.fill(lba, blocks, is_zero);
         }
     }
 
-    /// The range of an I/O whose data is to be checked when it has come, and where the data lies.
+    /// Returns the range and buffer of an I/O whose data must be verified on completion.
     #[must_use]
     pub fn to_check(&self, leg: LegId, io: IoId) -> Option<(u64, u32, Payload)> {
         self.sums()?;
@@ -197,15 +197,17 @@ impl Mirror {
         }
     }
 
-    /// The data of a read has come, with its checksums.
+    /// Handles a completed read and its checksums.
     pub(crate) fn apply_read_done(&mut self, leg: LegId, io: IoId, sums: Arc<[u32]>, out: &mut Vec<Action>) {
         if let Some(entry) = self.io.take(io, leg) {
+            // The leg is credited before the verification, which may wait for a page and must not make the leg look
+            // hung.
             self.legs.book_answered(leg, &entry, Ok(()));
             self.check_read(Unchecked { leg, entry, sums, gone: false }, out);
         }
     }
 
-    /// Hands a read over to its owner when it is known what it is worth.
+    /// Verifies a read and passes the result to its owner, or queues the read until its page is loaded.
     fn check_read(&mut self, read: Unchecked, out: &mut Vec<Action>) {
         let Unchecked { leg, entry, ref sums, gone } = read;
         let found = match self.range_to_check(&entry) {
@@ -231,7 +233,7 @@ impl Mirror {
         found
     }
 
-    /// Broken on purpose: what was read is not compared.
+    /// Injected bug: skips checksum verification.
     fn bends_check(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -243,7 +245,7 @@ impl Mirror {
         }
     }
 
-    /// Asks for the pages of a range that are not in memory. True when all are.
+    /// Requests the pages of a range that are not in memory. Returns `true` if all are loaded.
     pub(crate) fn want_pages(&mut self, lba: u64, blocks: u32) -> bool {
         let Some(wib) = self.wib.as_mut() else { return true };
         let Some(sums) = wib.sums.as_mut() else { return true };
@@ -258,7 +260,7 @@ impl Mirror {
         all
     }
 
-    /// Moves pages that are on their way, and looks again at reads that wait for one.
+    /// Advances page loads and saves, and rechecks reads that wait for a page.
     pub(crate) fn pump_pages(&mut self, out: &mut Vec<Action>) {
         if !self.keeps_sums() || (self.expansion_stills_meta() && self.marks.is_idle()) {
             return;
@@ -269,10 +271,11 @@ impl Mirror {
         }
         self.save_missing();
         self.pump_saves(out);
+        // Loads come last, because the checks and saves above may request pages.
         self.pump_loads(out);
     }
 
-    /// Finds out which legs have room for pages.
+    /// Tests which legs have space for pages.
     fn ask_for_room(&mut self, out: &mut Vec<Action>) {
         let Some(end) = self.sums().map(|table| table.area.end()) else { return };
         let counts = |l: &Leg| l.is_sendable() && (l.role == Role::Member || l.is_mirrored_joiner());
@@ -298,7 +301,7 @@ impl Mirror {
         out.push(Action::MetaIo { leg, io: ids.on(leg), op });
     }
 
-    /// A leg has answered whether it has room.
+    /// Handles the result of the test for page space.
     pub(crate) fn room_told(&mut self, leg: LegId, result: Result<(), LegError>) {
         self.meta.take_read();
         let room = match result {
@@ -311,7 +314,7 @@ impl Mirror {
 
     fn pump_loads(&mut self, out: &mut Vec<Action>) {
         if self.wib.as_ref().is_none_or(|w| !w.stamps.is_known()) {
-            return; // Nobody can tell which page counts.
+            return; // Pages cannot be validated until the region generations are known.
         }
         for load in std::mem::take(&mut self.pages.loads) {
             self.step_load(load, out);
@@ -350,7 +353,7 @@ impl Mirror {
         self.pages.loads.push(Load { leg, ..load });
     }
 
-    /// A leg has answered with the page of a region.
+    /// Handles the completion of a page read.
     pub(crate) fn page_read(&mut self, leg: LegId, region: u32, result: Result<(), LegError>) {
         let series = self.legs.get(leg).and_then(series_of);
         let data = self.meta.take_read().filter(|data| Some(page_series(data)) == series);
@@ -363,7 +366,7 @@ impl Mirror {
         load.tried.insert(leg);
         let Some(table) = self.wib.as_mut().and_then(|w| w.sums.as_mut()) else { return };
         let Some(id) = table.base(region) else {
-            table.merge(region, None); // All of it was written meanwhile.
+            table.merge(region, None); // The whole region was overwritten in the meantime.
             self.pages.loads.swap_remove(at);
             return;
         };
@@ -376,7 +379,7 @@ impl Mirror {
         }
     }
 
-    /// Broken on purpose: a page counts whatever stamp it has.
+    /// Injected bug: accepts a page with any generation.
     fn bend_page(&self, id: PageId, data: &[u8]) -> PageId {
         #[cfg(feature = "planted-bugs")]
         if self.options.bug == Some(crate::PlantedBug::SumsVoidPageBelieved) {
@@ -386,7 +389,7 @@ impl Mirror {
         id
     }
 
-    /// The next region whose page some member lacks, while nothing else is written.
+    /// Starts saving the next page that a replica lacks, if no other save or round is in progress.
     fn save_missing(&mut self) {
         let idle = self.pages.saves.is_empty() && self.marks.is_idle() && self.life == Life::Running;
         let Some(wib) = self.wib.as_ref().filter(|w| idle && w.stamps.is_known()) else { return };
@@ -399,7 +402,8 @@ impl Mirror {
         }
     }
 
-    /// The pages of the regions that cool are on all disks. Begins with it when they were flushed.
+    /// Saves the pages of the cooling regions, and returns whether they are durable on all legs. Call it only after the
+    /// flush.
     pub(crate) fn round_is_saved(&mut self, out: &mut Vec<Action>) -> bool {
         let Some(wib) = self.wib.as_ref().filter(|w| w.sums.is_some()) else { return true };
         if self.bends_saves() {
@@ -418,7 +422,7 @@ impl Mirror {
         false
     }
 
-    /// Broken on purpose: bits clear before the pages are durable.
+    /// Injected bug: clears bits before the pages are durable.
     fn bends_saves(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -439,7 +443,7 @@ impl Mirror {
             && let Some(region) = self.pages.round.as_mut().and_then(VecDeque::pop_front)
         {
             if self.pages.saves.iter().any(|s| s.region == region) {
-                busy.push(region); // An older page of it is still on its way.
+                busy.push(region); // An older page of this region is still in flight.
                 continue;
             }
             let (sent, done) = (LegMask::EMPTY, LegMask::EMPTY);
@@ -450,7 +454,7 @@ impl Mirror {
         }
     }
 
-    /// Moves one page on; forgets it when it is done.
+    /// Advances one save, and drops it when it is complete.
     fn step_save(&mut self, mut save: Save, out: &mut Vec<Action>) {
         let region = save.region;
         let Some(wib) = self.wib.as_mut() else { return };
@@ -460,10 +464,10 @@ impl Mirror {
         let current = save.page.as_ref().is_some_and(|(of, _)| *of == stamp);
         let goes_on = wanted && current;
         if !goes_on && !save.sent.is_empty() {
-            return self.pages.saves.push(save); // What is in flight has to land first.
+            return self.pages.saves.push(save); // In-flight writes must complete first, or they could overwrite a newer page.
         }
         if !wanted {
-            return; // Somebody writes there again.
+            return; // The region is being written again.
         }
         if !current {
             if !sums.is_read(region) {
@@ -474,13 +478,15 @@ impl Mirror {
                 return;
             }
             let Some(page) = sums.encode(region, stamp) else { return };
-            // Already now: a save that is given up for a new write has reached some disks, and a later one must replace it.
+            // Marked before the write: a save that is abandoned for a new host write may have reached some disks, and a
+            // later save must replace it.
             sums.paged(region);
             (save.page, save.done) = (Some((stamp, page.into())), LegMask::EMPTY);
         }
         let Some(block) = self.sums().map(|table| table.area.page(region)) else { return };
         let keeps = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room != Room::No);
-        // Also who is on its way out: it may be welcome again, and must not come back with an older page.
+        // This includes legs marked for ejection. The ejection may be canceled, and the leg must not return with an
+        // older page.
         let need = self.expected.and(self.legs.mask(keeps));
         for leg in need.without(save.done.or(save.sent)).iter() {
             let (Some((_, data)), Some(series)) = (&save.page, self.legs.get(leg).and_then(series_of)) else {
@@ -496,7 +502,7 @@ impl Mirror {
         self.pages.saves.push(save);
     }
 
-    /// A leg has answered the write of a page.
+    /// Handles the completion of a page write.
     pub(crate) fn page_written(
         &mut self,
         leg: LegId,
@@ -506,7 +512,7 @@ impl Mirror {
     ) {
         if let Some(save) = self.pages.saves.iter_mut().find(|s| s.region == region) {
             save.sent.remove(leg);
-            // Without space for it there is no older page, either.
+            // A leg that has no space for the page has no older page there either.
             if matches!(result, Ok(()) | Err(LegError::NoSpace)) {
                 save.done.insert(leg);
             }
@@ -518,25 +524,25 @@ impl Mirror {
         }
     }
 
-    /// A leg's number may be used again.
+    /// Forgets a dropped leg, whose ID may be reused.
     pub(crate) fn forget_pages_of(&mut self, leg: LegId) {
         self.pages.unchecked.iter_mut().filter(|read| read.leg == leg).for_each(|read| read.gone = true);
         self.pages.loads.iter_mut().for_each(|load| load.tried.remove(leg));
         self.pages.saves.iter_mut().for_each(|save| save.done.remove(leg));
     }
 
-    /// A close waits until no region is live, as pages are in memory until then. A meta area that fails is not waited
-    /// for.
+    /// Whether checksum pages allow a close. Pages of active regions exist only in memory, so a close waits for them
+    /// unless a metadata area has failed.
     pub(crate) fn pages_are_saved(&self) -> bool {
         !self.has_unsaved_pages() || self.broken().next().is_some()
     }
 
-    /// Bits that clear now would make pages count that are old.
+    /// Whether clearing the bitmap now would make outdated pages valid.
     pub(crate) fn has_unsaved_pages(&self) -> bool {
         self.keeps_sums() && self.wib.as_ref().is_some_and(|w| w.live_len() > 0)
     }
 
-    /// A change of a host that leaves zeroes is sent.
+    /// Updates the checksums when an unmap or write-zeroes command is sent.
     #[inline]
     pub(crate) fn note_zeroes(&mut self, op: Op, lba: u64, blocks: u32) {
         if matches!(op, Op::Unmap | Op::WriteZeroes) {

@@ -1,21 +1,24 @@
-//! Comparing what members hold with what it must be, and repairing it.
+//! Scrub: verifies the data of the in-sync replicas and repairs it.
 //!
-//! *What it is.* One window of the volume at a time: first what a read found to be wrong, then, while a *pass* is under
-//! way, all of the volume from its beginning on:
+//! The scrub processes one window at a time. Ranges in which a read found corruption come first, followed by the whole
+//! volume while a *pass* is in progress:
 //! ```text
-//! Free ─▶ Locking ─▶ Loading ─▶ Asking ─────────▶ judged ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Free
-//!        (range lock: Copy)  │  every member reads and           └ a member that has it, to those that have not
-//!                            └ pages of checksums ([`crate::integrity::checksum_io`])    tells checksums
+//! Free ─▶ Locking ─▶ Loading ─▶ Asking ─────────▶ evaluated ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Free
+//!        (range lock: Copy)  │  every replica reads and                 └ from a good replica to the bad ones
+//!                            │  returns checksums
+//!                            └ checksum pages ([`crate::pages`])
 //! ```
-//! [`judge`] decides for each checksum. Where one is known it says who is right. Where none is, members that are equal
-//! are right, and their checksum is learned; when they differ nothing is voted: it is told, and stays as it is.
+//! [`judge`] evaluates each checksum block. A known checksum identifies the correct replicas. Without one, identical
+//! replicas are assumed correct and their checksum is learned. If they differ, there is no vote: the mismatch is
+//! reported and left unchanged.
 //!
-//! *Invariants.* It runs only while all members are there and equal, and nobody is copied to. No host writes to a
-//! window. What is written to repair was checked after it was read. How fast windows of a pass follow each other is
-//! decided by [`crate::rebuild::throttle`].
+//! *Invariants.* A scrub runs only while all replicas are connected and in sync, and no rebuild is in progress. No host
+//! writes to a locked window. Data is verified before it is used for a repair. [`crate::pace`] controls the rate of a
+//! pass.
 //!
-//! *When things fail.* A leg that is lost: the window is given up, and begins anew when it is back or has left. A
-//! member that cannot read blocks gets them from another; one that cannot be written leaves, but for lack of space.
+//! *Failures.* If a leg is lost, the window is abandoned and restarts when the leg has reconnected or been ejected.
+//! Unreadable blocks are repaired from another replica. A replica that fails the write is ejected, unless it is out of
+//! space.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,11 +29,11 @@ use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Life, LockOwner, Mirror};
 
-/// Ranges that reads found and that wait. Further ones are found by the next read, or by a pass.
+/// Maximum number of queued ranges reported by reads. Further ranges are found by a later read or a pass.
 const WANTED_MAX: usize = 256;
-/// Ranges that no member can deliver, of which it is not told again before the next pass.
+/// Maximum number of remembered unrecoverable ranges, which are not reported again before the next pass.
 const HOPELESS_MAX: usize = 256;
-/// So often a window is begun anew when what was right a moment ago cannot be read.
+/// Maximum number of retries of a window whose repair source has become unreadable.
 const TRIES_MAX: u32 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -42,11 +45,11 @@ enum Stage {
     Asking,
     Reading,
     Writing,
-    /// Given up; I/O is in flight.
+    /// The window was abandoned, but I/O is still in flight.
     Draining,
 }
 
-/// What is to be done about a checksum's blocks.
+/// Action for the blocks of one checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Fine,
@@ -55,7 +58,7 @@ enum Verdict {
     Tell { legs: LegMask, outcome: RotOutcome },
 }
 
-/// Blocks of which the same is to be said.
+/// Contiguous blocks with the same repair source and targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Part {
     lba: u64,
@@ -72,42 +75,42 @@ struct Window {
     lock: Option<LockKey>,
     sent: LegMask,
     told: Vec<(LegId, Option<Arc<[u32]>>)>,
-    /// What is to be repaired, the last first.
+    /// Parts to repair, processed from the end.
     parts: Vec<Part>,
     tries: u32,
-    /// It is of the pass.
+    /// The window belongs to the current pass.
     of_pass: bool,
 }
 
-/// What was found, in blocks.
+/// Scrub results, in blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Found {
-    /// Looked at on all members.
+    /// Blocks checked on all in-sync replicas.
     pub checked: u64,
-    /// Written anew on a member.
+    /// Blocks rewritten on a replica.
     pub repaired: u64,
-    /// No member has them.
+    /// Blocks that are correct on no replica.
     pub lost: u64,
-    /// Members differ, or one had no room for what is right.
+    /// Blocks that differ without a known checksum, or whose repair could not be written.
     pub undecided: u64,
 }
 
-/// A scrub from outside.
+/// Status of the scrub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScrubStatus {
-    /// A pass is under way.
+    /// Whether a pass is in progress.
     pub running: bool,
-    /// Where it goes on.
+    /// Next block of the pass.
     pub next: u64,
-    /// Passes that came to the end of the volume.
+    /// Number of completed passes.
     pub passes: u64,
-    /// By the latest pass.
+    /// Results of the latest pass.
     pub pass: Found,
-    /// Since the volume was opened, also by reads.
+    /// Results since the volume was opened, including repairs triggered by reads.
     pub all: Found,
 }
 
-/// See the module's documentation.
+/// State of the scrub. See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Scrub {
     wanted: VecDeque<(u64, u32)>,
@@ -115,14 +118,14 @@ pub(crate) struct Scrub {
     window: Window,
     status: ScrubStatus,
     bytes_per_s: u64,
-    /// By that limit, no window of the pass begins before.
+    /// Earliest start of the pass's next window under the rate limit.
     not_before: Nanos,
-    /// Checksums that the input being taken brought.
+    /// Checksums delivered by the current input.
     arrived: Option<Arc<[u32]>>,
 }
 
 impl Scrub {
-    /// A read found something wrong there.
+    /// Queues a range in which a read found corruption.
     pub(crate) fn want(&mut self, lba: u64, blocks: u32) {
         let end = lba + u64::from(blocks);
         let is_hopeless = |(start, len): &(u64, u32)| lba <= *start && start + u64::from(*len) <= end;
@@ -134,18 +137,18 @@ impl Scrub {
         }
     }
 
-    /// Ends the pass. The window under way is finished.
+    /// Ends the pass. The current window still completes.
     pub(crate) fn end(&mut self) {
         self.status.running = false;
         self.wanted.clear();
     }
 
-    /// Nothing is under way.
+    /// Whether no window is in progress.
     pub(crate) fn is_still(&self) -> bool {
         self.window.stage == Stage::Free
     }
 
-    /// Nothing is to be done.
+    /// Whether there is no work.
     pub(crate) fn is_idle(&self) -> bool {
         self.is_still() && self.wanted.is_empty() && !self.status.running
     }
@@ -158,7 +161,7 @@ impl Scrub {
         self.status
     }
 
-    /// What is being read to be written elsewhere.
+    /// Returns the range that is being read for a repair.
     pub(crate) fn read_part(&self) -> Option<(u64, u32)> {
         let part = self.window.parts.last().filter(|_| self.window.stage == Stage::Reading)?;
         Some((part.lba, part.blocks))
@@ -172,7 +175,7 @@ impl Scrub {
     }
 }
 
-/// Decides by the checksum that blocks must have, if that is known, and by what each member holds; `None` is
+/// Evaluates one checksum block, given the expected checksum, if known, and that of each replica. `None` means
 /// unreadable.
 fn judge(right: u32, held: &[(LegId, Option<u32>)]) -> Verdict {
     let all = held.iter().fold(LegMask::EMPTY, |all, (leg, _)| all.or(LegMask::of(*leg)));
@@ -195,12 +198,12 @@ fn judge(right: u32, held: &[(LegId, Option<u32>)]) -> Verdict {
 }
 
 impl Mirror {
-    /// Blocks of a checksum; `None` when the runner tells none.
+    /// Returns the number of blocks per checksum, or `None` if the driver provides no checksums.
     fn sum_blocks(&self) -> Option<u32> {
         self.options.sums.map(|sums| sums.blocks.max(1)).filter(|unit| *unit <= self.copies.window())
     }
 
-    /// The buffer of what is repaired: the last one.
+    /// Returns the copy buffer for repairs, which is the last one.
     pub(crate) fn scrub_slot(&self) -> CopySlot {
         CopySlot(self.copies.depth() + 1 + self.regions.depth())
     }
@@ -211,10 +214,10 @@ impl Mirror {
         (status.running, status.next, status.pass) = (true, next, Found::default());
         (self.scrub.bytes_per_s, self.scrub.not_before) = (bytes_per_s, 0);
         self.scrub.hopeless.clear();
-        self.scrub.window.of_pass = false; // What is under way belongs to an earlier one.
+        self.scrub.window.of_pass = false; // The current window belongs to an earlier pass.
     }
 
-    /// All members are there and equal, and nothing else is copied.
+    /// Whether all replicas are connected and in sync, and no other copy is in progress.
     fn may_scrub(&self) -> bool {
         let member = |l: &Leg| l.is_source() && l.role == Role::Member;
         self.life == Life::Running
@@ -225,7 +228,7 @@ impl Mirror {
             && self.legs.iter().filter(|l| l.role != Role::Dropped).all(member)
     }
 
-    /// Begins the next window, or moves the one under way.
+    /// Starts the next window, or advances the current one.
     pub(crate) fn pump_scrub(&mut self, out: &mut Vec<Action>) {
         if self.scrub.is_idle() {
             return;
@@ -271,7 +274,7 @@ impl Mirror {
         }
     }
 
-    /// Blocks of the next window of the pass, when it may begin now.
+    /// Returns the size in blocks of the pass's next window, if it may start now.
     fn next_of_pass(&mut self, unit: u64, most: u64, out: &mut Vec<Action>) -> Option<u64> {
         if self.scrub.status.next >= self.num_blocks {
             self.scrub.status.running = false;
@@ -280,7 +283,7 @@ impl Mirror {
             return None;
         }
         if !self.pages.is_complete() {
-            return None; // What was learned is written first; that wakes us.
+            return None; // Learned checksums are saved first. Their completion resumes the pass.
         }
         if self.now < self.scrub.not_before {
             self.pace.waits = Some(self.scrub.not_before);
@@ -301,7 +304,7 @@ impl Mirror {
         Some(blocks)
     }
 
-    /// The window's range is locked.
+    /// Starts a window whose range lock has been granted.
     pub(crate) fn start_scrub(&mut self, out: &mut Vec<Action>) {
         let window = &mut self.scrub.window;
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
@@ -314,6 +317,7 @@ impl Mirror {
         let Window { stage, lba, blocks, .. } = self.scrub.window;
         match stage {
             Stage::Loading if self.want_pages(lba, blocks) => {
+                // Checked again, because the replicas may have changed while the window waited for its lock and pages.
                 if !self.may_scrub() {
                     return self.give_up_window();
                 }
@@ -326,7 +330,7 @@ impl Mirror {
             }
             Stage::Asking if self.scrub.window.sent.is_empty() => {
                 if !self.want_pages(lba, blocks) {
-                    return self.give_up_window(); // Others needed the room meanwhile.
+                    return self.give_up_window(); // The pages were evicted in the meantime.
                 }
                 self.judge_window(out);
                 self.next_part_of_scrub(out);
@@ -335,7 +339,7 @@ impl Mirror {
         }
     }
 
-    /// All members have told what they hold.
+    /// Evaluates a window after all replicas have returned their checksums.
     fn judge_window(&mut self, out: &mut Vec<Action>) {
         let Window { lba, blocks, .. } = self.scrub.window;
         let told = std::mem::take(&mut self.scrub.window.told);
@@ -365,6 +369,7 @@ impl Mirror {
         if let Some(regions) = self.wib.as_ref().filter(|_| learned).map(|w| w.geometry.regions_of(lba, blocks)) {
             (regions.0..=regions.1).for_each(|region| self.pages.lacks(region));
         }
+        // Reversed, because parts are taken from the end of the list.
         for (verdict, lba, blocks) in runs.into_iter().rev() {
             match verdict {
                 Verdict::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
@@ -390,7 +395,7 @@ impl Mirror {
         out.extend(legs.iter().map(|leg| Action::Event(Event::Rot { leg, lba, blocks, outcome })));
     }
 
-    /// Reads what is to be repaired next, or ends the window.
+    /// Reads the next part to repair, or ends the window.
     fn next_part_of_scrub(&mut self, out: &mut Vec<Action>) {
         let Some(part) = self.scrub.window.parts.last().copied() else { return self.end_window() };
         if !self.legs.get(part.from).is_some_and(Leg::is_source) {
@@ -404,6 +409,7 @@ impl Mirror {
 
     fn end_window(&mut self) {
         let Window { lba, blocks, of_pass, .. } = self.scrub.window;
+        // The position advances only when a window ends, so that an abandoned window is scrubbed again.
         if of_pass && self.scrub.status.running && self.scrub.status.next == lba {
             self.scrub.status.next = lba + u64::from(blocks);
         }
@@ -422,7 +428,7 @@ impl Mirror {
         self.rescan = true;
     }
 
-    /// The window begins anew, unless it was in vain several times.
+    /// Abandons the window and schedules a retry, unless it has failed too often.
     fn give_up_window(&mut self) {
         let Window { lba, blocks, of_pass, tries, .. } = self.scrub.window;
         if tries >= TRIES_MAX {
@@ -434,14 +440,14 @@ impl Mirror {
         self.let_scrub_go();
     }
 
-    /// A leg's answer, with the checksums that were asked for.
+    /// Handles the checksums returned by a leg.
     pub(crate) fn apply_sums(&mut self, leg: LegId, io: IoId, sums: Arc<[u32]>, out: &mut Vec<Action>) {
         self.scrub.arrived = Some(sums);
         self.apply_leg_done(self.now, leg, io, Ok(()), out);
         self.scrub.arrived = None;
     }
 
-    /// Notes an answer. False when it is of a window that was given up.
+    /// Records a completion. Returns `false` if its window was abandoned.
     fn scrub_answered(&mut self, leg: LegId) -> bool {
         let window = &mut self.scrub.window;
         window.sent.remove(leg);
@@ -503,7 +509,7 @@ impl Mirror {
         self.scrub.window.sent = targets;
         let payload = Payload::Copy(self.scrub_slot());
         for leg in targets.iter() {
-            // Durable at once: the bit of its region may be clear, or about to be.
+            // Written with FUA, because the region's bit may be clear or about to be cleared.
             self.send(leg, Owner::Scrub, Op::Write { fua: true }, (part.lba, part.blocks), payload, out);
         }
     }

@@ -1,19 +1,20 @@
-//! The acknowledgement gate: which legs must have a write before the host may hear of it (rules 1, 6, 7, 10).
+//! The acknowledgement gate, which determines the legs that must have a write before it is acknowledged (rules 1, 6, 7,
+//! 10).
 //!
-//! *What it is.* The committed record, the one swap that may be under way, and the set of legs that follows from
-//! both: a leg is *required* while its replica is in `S` of the committed record **or** of a proposed record whose
-//! fate is not known. No acknowledgement looks at anything else. So:
-//! - a member that failed stays required until the swap that removes it has succeeded: this acknowledgement and all
-//!   later ones wait (rule 6);
-//! - a joiner is required from before its swap is sent (rule 10) and stays so while the outcome is unknown (rule 7).
+//! The gate holds the committed record and at most one pending membership update. A leg is *required* while its replica
+//! is in `S` of the committed record **or** of a proposed record whose outcome is unknown. Acknowledgements depend on
+//! nothing else. As a result:
+//! - A failed replica stays required until the update that removes it has succeeded, so this acknowledgement and all
+//!   later ones wait (rule 6).
+//! - A rebuild target is required before the update that adds it is sent (rule 10), and for as long as the outcome is
+//!   unknown (rule 7).
 //!
-//! *Swaps.* One at a time. A swap of unknown outcome is sent again unchanged, with the same expected version, until
-//! the arbiter says that it is committed or shows a record. All attempts expect the same base, so at most one of
-//! them can ever take effect, and once one has, a request that is still queued somewhere finds another version and
-//! fails. Reading the record instead would prove nothing about such a request.
+//! *Membership updates.* Only one runs at a time. An update with an unknown outcome is resent unchanged until the
+//! membership store commits it or returns a record. All attempts expect the same version, so at most one can take
+//! effect, and any request that is still queued then fails. Re-reading the record would give no such guarantee.
 //!
-//! *When things fail.* A record that is neither the base nor the proposal means that another engine owns the volume
-//! (or the record was rewritten): the caller stops for good.
+//! *Failures.* If the stored record is neither the base nor the proposal, another engine owns the volume or the record
+//! was rewritten. The caller then stops permanently.
 
 use crate::events::{Nanos, SwapId, SwapOutcome, SwapReason};
 use crate::membership::record::Config;
@@ -27,16 +28,16 @@ pub(crate) struct PendingSwap {
     pub(crate) retry_at: Option<Nanos>,
 }
 
-/// What an answer means.
+/// Interpretation of a response from the membership store.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// The proposal is the record now.
+    /// The proposed record is committed.
     Committed(SwapReason),
-    /// Not settled: try again later.
+    /// The update must be retried later.
     Unsettled { unknown: bool },
-    /// Somebody else's record.
+    /// Another writer has replaced the record.
     Superseded(Box<Config>),
-    /// An answer to nothing.
+    /// The response matches no pending request.
     Ignored,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct Gate {
     next_swap: u64,
 }
 
-/// Same version and same sets.
+/// Whether two records have the same version and the same sets.
 fn is_same_record(a: &Config, b: &Config) -> bool {
     a.version() == b.version() && a.in_sync == b.in_sync && a.rebuilding == b.rebuilding
 }
@@ -69,7 +70,7 @@ impl Gate {
         id
     }
 
-    /// Starts a swap. Only when none is pending.
+    /// Starts a membership update. No other update may be pending.
     pub(crate) fn propose(&mut self, next: Config, reason: SwapReason) -> SwapId {
         debug_assert!(self.pending.is_none(), "one swap at a time");
         let id = self.fresh_id();
@@ -77,7 +78,7 @@ impl Gate {
         id
     }
 
-    /// The pending swap with a new number, when its time to be tried again has come.
+    /// Returns the pending update with a new ID if its retry is due.
     pub(crate) fn retry(&mut self, now: Nanos) -> Option<(SwapId, Config, SwapReason)> {
         if self.pending.as_ref().is_none_or(|s| s.retry_at.is_none_or(|at| at > now)) {
             return None;
@@ -89,13 +90,15 @@ impl Gate {
         Some((id, pending.next.clone(), pending.reason))
     }
 
-    /// Takes the arbiter's answer.
+    /// Processes a response from the membership store.
     pub(crate) fn answer(&mut self, id: SwapId, outcome: SwapOutcome, retry_at: Nanos) -> Verdict {
         let Some(pending) = self.pending.as_mut().filter(|s| s.id == id && s.retry_at.is_none()) else {
             return Verdict::Ignored;
         };
         match outcome {
             SwapOutcome::Committed => self.commit(),
+            // An earlier attempt has committed. This arm must come first, or the next one would treat that record as
+            // foreign.
             SwapOutcome::Refused { current } if is_same_record(&current, &pending.next) => self.commit(),
             SwapOutcome::Refused { current } if current.version() != self.config.version() => {
                 Verdict::Superseded(Box::new(current))

@@ -1,20 +1,20 @@
-//! Host commands: from acceptance to `HostDone` (rules 1, 2, 3, 6).
+//! Host commands, from submission to `HostDone` (rules 1, 2, 3, 6).
 //!
-//! *What it is.* The slab of live commands and their life:
+//! In-flight commands are kept in a slab and pass through these stages:
 //! ```text
 //! (Held, see `snapshot` ─▶) Waiting (for the range lock) ◀─▶ Parked, Marking (see `marks`)
-//!    └─▶ Running ─▶ answered
-//!           ├─▶ Repairing (failed write: the range is made equal) ─▶ answered
-//!           └─▶ Confirming (read: the members confirm the lease) ─▶ answered
+//!    └─▶ Running ─▶ completed
+//!           ├─▶ Repairing (failed write: the range is resynchronized) ─▶ completed
+//!           └─▶ Confirming (read: the in-sync replicas confirm the lease) ─▶ completed
 //! ```
-//! A running change or flush keeps four sets of legs: `need` (whom it was meant for), `sent` (in flight), `ok` and
-//! `failed`. It is acknowledged when `need ∩ expected ⊆ ok`, where `expected` is the core's current set of required
-//! legs; so it needs no list of its own of what it waits for, and a swap that removes a member releases it.
+//! A running write or flush tracks four sets of legs: `need` (its destinations), `sent` (in flight), `ok` and `failed`.
+//! It is acknowledged when `need ∩ expected ⊆ ok`, where `expected` is the mirror's current set of required legs. A
+//! membership update that removes a replica therefore unblocks the command without modifying it.
 //!
-//! *Invariants.* At most `max_inflight` live commands; a slot is reused only with a new generation, so a late
-//! completion cannot be taken for another command's.
+//! *Invariants.* At most `max_inflight` commands are in flight. A slot is reused only with a new generation, so a late
+//! completion cannot be attributed to another command.
 //!
-//! *When things fail.* See the crate's documentation; the decision is in [`Mirror::judge_failures`].
+//! *Failures.* See the crate documentation and [`Core::judge_failures`].
 
 use crate::events::{Action, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos, Op, Payload};
 use crate::io::range_lock::{LockKey, LockKind};
@@ -24,16 +24,16 @@ use crate::mirror::{Life, LockOwner, Mirror};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     Free,
-    /// Held back while a snapshot is taken.
+    /// Paused for a snapshot or an expansion.
     Held,
-    /// Touches an inherited region.
+    /// Waits for the resync of a dirty region.
     Parked,
     /// Waits until the bits of its regions are durable.
     Marking,
     Waiting,
     Running,
     Repairing,
-    /// A read whose data is there: the answer waits until the members have confirmed (rule 16).
+    /// The read has its data and waits for the read lease to be confirmed (rule 16).
     Confirming,
 }
 
@@ -50,19 +50,19 @@ pub(crate) struct HostOp {
     pub(crate) sent: LegMask,
     pub(crate) ok: LegMask,
     pub(crate) failed: LegMask,
-    /// Of those that failed: they had no room.
+    /// The subset of `failed` that ran out of space.
     pub(crate) full: LegMask,
     pub(crate) error: Option<LegError>,
-    /// For a read that is held back: when that is given up.
+    /// Deadline of a read that waits for the lease.
     pub(crate) hold_until: Nanos,
-    /// Its lock is settled: copies may have read its range, so it can no longer be undone by a repair.
+    /// The lock is settled. A rebuild may have read the range, so a repair can no longer undo the write.
     pub(crate) settled: bool,
-    /// It counts as a write of its regions.
+    /// The command is counted as an in-flight write of its regions.
     pub(crate) marked: bool,
 }
 
 impl HostOp {
-    /// A command that waits for its range.
+    /// Creates a command that waits for its range lock.
     pub(crate) fn new(id: HostId, op: Op, lba: u64, blocks: u32) -> Self {
         Self {
             id,
@@ -85,7 +85,7 @@ impl HostOp {
     }
 }
 
-/// The live commands.
+/// The in-flight host commands.
 #[derive(Debug)]
 pub(crate) struct HostOps {
     slots: Vec<HostOp>,
@@ -138,7 +138,7 @@ impl HostOps {
         }
     }
 
-    /// Takes a command in; its slot and generation.
+    /// Inserts a command and returns its slot and generation.
     #[inline(always)]
     pub(crate) fn insert(&mut self, fresh: HostOp) -> (u32, u32) {
         if let Some(slot) = self.free.pop() {
@@ -160,7 +160,7 @@ impl HostOps {
         Some(gone)
     }
 
-    /// Forgets what a leg that left did. What is in flight on it stays noted until it is answered.
+    /// Forgets the results of a dropped leg. Its in-flight I/O stays tracked until it completes.
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         for op in &mut self.slots {
             op.need.remove(leg);
@@ -170,7 +170,7 @@ impl HostOps {
         }
     }
 
-    /// Answers every live command with an error.
+    /// Fails every in-flight command.
     pub(crate) fn fail_all(&mut self, error: HostError, out: &mut Vec<Action>) {
         for slot in 0..self.slots() {
             if let Some(op) = self.remove(slot) {
@@ -180,7 +180,7 @@ impl HostOps {
     }
 }
 
-/// What the host hears of a leg's error.
+/// Maps a leg error to the error that the host sees.
 pub(crate) fn host_error(error: LegError) -> HostError {
     match error {
         LegError::NoSpace => HostError::NoSpace,
@@ -215,7 +215,7 @@ impl Mirror {
         }
     }
 
-    /// Asks for the range of a command; a flush has none.
+    /// Requests the range lock of a command. A flush needs none.
     pub(crate) fn admit(&mut self, slot: u32) {
         let Some(HostOp { op, lba, blocks, .. }) = self.host.get(slot).copied() else { return };
         if op == Op::Flush {
@@ -233,13 +233,14 @@ impl Mirror {
         }
     }
 
-    /// Its range is its own now: send it.
+    /// Starts a command whose range lock has been granted.
     pub(crate) fn start_host(&mut self, slot: u32, out: &mut Vec<Action>) {
         if self.is_blocked_by_space()
             && self.host.get(slot).is_some_and(|o| o.stage == Stage::Waiting && o.op.changes_blocks())
         {
             return self.answer(slot, Err(HostError::NoSpace), out);
         }
+        // Dirty regions must be resynchronized, and write-intent bits durable, before any data is sent (rule 18).
         if self.wib.is_some() && !self.enter_regions(slot) {
             return;
         }
@@ -249,13 +250,15 @@ impl Mirror {
         if op.op == Op::Read {
             self.send_read(slot, out);
         } else {
+            // The destinations are chosen now rather than at submission, to include rebuild targets added during the
+            // wait.
             op.need = expected;
             self.send_change(slot, out);
             self.judge(slot, out);
         }
     }
 
-    /// Sends a change or flush to every leg that needs it, can take it and does not have it.
+    /// Sends a write or flush to every available leg that still needs it.
     fn send_change(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(live) = self.host.get_mut(slot) else { return };
         let todo = live.need.and(self.expected).without(live.ok.or(live.failed).or(live.sent));
@@ -266,6 +269,7 @@ impl Mirror {
         live.sent = live.sent.or(todo);
         let op = *live;
         let (owner, payload) = (Owner::Host { slot, generation: op.generation }, Payload::Host(op.id));
+        // Flushes are registered per leg, because each covers a different number of changes.
         if op.op == Op::Flush {
             for leg in todo.iter() {
                 self.send(leg, owner, op.op, (op.lba, op.blocks), payload, out);
@@ -278,7 +282,7 @@ impl Mirror {
         out.extend(todo.iter().map(|leg| Action::LegIo { leg, io: ids.on(leg), op, lba, blocks, payload }));
     }
 
-    /// Sends a read to one member that has not failed it. Waits when all that are left are lost.
+    /// Sends a read to an in-sync replica that has not failed it yet. Waits if all remaining replicas are disconnected.
     fn send_read(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(op) = self.host.get(slot).copied() else { return };
         if !op.sent.is_empty() {
@@ -316,10 +320,10 @@ impl Mirror {
     ) {
         let Some(op) = self.host.get_mut(slot).filter(|o| o.generation == generation) else { return };
         op.sent.remove(leg);
-        self.rescan |= op.settled; // A copy may wait for a member that has it.
+        self.rescan |= op.settled; // A rebuild may be waiting for a source that has this write.
         match result {
             Ok(()) => op.ok.insert(leg),
-            // Unknown outcome: sent again when the leg is back.
+            // The outcome is unknown, so the command is resent when the leg reconnects.
             Err(LegError::Gone) => {}
             Err(error) => {
                 op.failed.insert(leg);
@@ -348,7 +352,7 @@ impl Mirror {
         }
     }
 
-    /// Decides whether a running change or flush can be answered.
+    /// Checks whether a running write or flush can be completed.
     pub(crate) fn judge(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(op) = self.host.get(slot).copied() else { return };
         if op.stage != Stage::Running || op.op == Op::Read {
@@ -356,7 +360,7 @@ impl Mirror {
         }
         if self.has_all(&op, op.ok) {
             if !self.meta.carried {
-                return; // Rule 6: the members carry the record first.
+                return; // The in-sync replicas must store the record first (rule 6).
             }
             // `need ∩ expected` cannot be empty here: S never is, and its legs stay expected.
             self.answer(slot, Ok(()), out);
@@ -364,10 +368,12 @@ impl Mirror {
         }
         let missing = op.need.and(self.expected).without(op.ok);
         if self.now < self.quiet_until && op.failed.is_empty() {
-            return; // The usual case: nobody has failed, some have not answered yet.
+            return; // Common case: no leg has failed, and some are still outstanding.
         }
         let leaving = self.legs.mask(Leg::is_failed);
         let may_answer = missing.without(op.failed.or(leaving));
+        // Failures are evaluated only after all legs have responded, because the decision depends on which legs
+        // succeeded.
         if may_answer.is_empty() {
             self.judge_failures(slot, op, missing.and(op.failed).without(leaving), out);
         }
@@ -376,13 +382,13 @@ impl Mirror {
         }
     }
 
-    /// Whether everyone who must have a change or flush has it, when `ok` have it.
+    /// Whether `ok` includes every leg that must have the write or flush.
     #[inline]
     pub(crate) fn has_all(&self, op: &HostOp, ok: LegMask) -> bool {
         op.need.and(self.expected).without(ok).is_empty() || self.bends_ack_first(op, ok)
     }
 
-    /// Rule 1 broken on purpose.
+    /// Injected bug (rule 1): acknowledges after the first completion.
     #[inline]
     fn bends_ack_first(&self, op: &HostOp, ok: LegMask) -> bool {
         #[cfg(feature = "planted-bugs")]
@@ -393,19 +399,22 @@ impl Mirror {
         false
     }
 
-    /// Every leg has answered or is leaving; `fresh` are those that failed and are not yet leaving.
+    /// Handles failures once every leg has responded or is leaving. `fresh` contains the failed legs that are not yet
+    /// leaving.
     fn judge_failures(&mut self, slot: u32, op: HostOp, fresh: LegMask, out: &mut Vec<Action>) {
         if fresh.is_empty() {
-            return; // Waits for the swap that removes those that leave (rule 6).
+            return; // Waits for the membership update that removes the failed legs (rule 6).
         }
         let staying = self.legs.mask(|l| l.role == crate::mirror::legs::Role::Member && l.eject.is_none());
-        // After it is settled a copy may have taken the range to a replica that joined since.
+        // A settled write may have been copied to a replica that has joined since.
         let holders = if op.settled { staying.without(op.failed) } else { op.ok.and(staying) };
         let someone_has_it = !holders.is_empty();
         let member_full = !op.full.and(fresh).and(staying).is_empty() && op.op != Op::Flush;
         if someone_has_it && (op.settled || !member_full || self.may_go_on_with(holders)) {
             // `error` is the last one that any leg reported.
             let other = op.error.filter(|error| *error != LegError::NoSpace).unwrap_or(LegError::Other);
+            // The write is not acknowledged yet. It completes when the update that removes these legs has committed
+            // (rule 6).
             for leg in fresh.iter() {
                 let error = if op.full.contains(leg) { LegError::NoSpace } else { other };
                 self.eject_or_drop(leg, DropReason::WriteFailed(error));
@@ -422,15 +431,17 @@ impl Mirror {
         }
         if let Some(live) = self.host.get_mut(slot) {
             live.stage = Stage::Repairing;
-            // Lack of space is what the host can act on, so it wins over other errors; that of a joiner is not its.
+            // The host can act on a lack of space, so that error takes precedence, unless only a rebuild target is
+            // full.
             live.error = Some(if member_full { LegError::NoSpace } else { LegError::Media });
         }
-        // Nobody knows what it leaves, and copies may read it before the host hears of it.
+        // The content of the range is now unknown, and a rebuild may read it before the host sees the error.
         self.fill_sums(op.lba, op.blocks, false);
+        // The host sees the error only after the repair, so that later reads return the same data from every replica.
         self.repairs.enqueue(slot);
     }
 
-    /// Answers the host and lets those go on that waited for the range.
+    /// Completes a host command and unblocks the commands that wait for its range.
     pub(crate) fn answer(&mut self, slot: u32, result: HostResult, out: &mut Vec<Action>) {
         if let Some(op) = self.host.remove(slot) {
             self.lease.held -= usize::from(op.stage == Stage::Confirming);
@@ -448,7 +459,7 @@ impl Mirror {
         }
     }
 
-    /// Looks at every live command again: links, roles or the record changed.
+    /// Re-evaluates every running command after a change of connections, roles or the record.
     pub(crate) fn rescan_hosts(&mut self, out: &mut Vec<Action>) {
         for slot in 0..self.host.slots() {
             match self.host.get(slot).map(|o| (o.stage, o.op)) {
@@ -465,7 +476,8 @@ impl Mirror {
         }
     }
 
-    /// Frozen writes that every healthy member has: copies may read their ranges, so that a new replica can join.
+    /// Settles frozen writes that every healthy in-sync replica has. A rebuild may then read their ranges, so that a
+    /// new replica can join.
     fn settle_frozen(&mut self) {
         let healthy = self.legs.mask(Leg::is_healthy_member);
         if healthy.is_empty() {
@@ -485,8 +497,8 @@ impl Mirror {
         self.take_granted();
     }
 
-    /// Legs that do not have some settled write that overlaps the range. It was settled when every healthy member had
-    /// it; one that was lost then and is back since would give a copy the data from before it.
+    /// Returns the legs that lack a settled write overlapping the range. A replica that was disconnected when the write
+    /// was settled, and has since reconnected, would supply stale data to a rebuild.
     pub(crate) fn behind_settled(&self, lba: u64, blocks: u32) -> LegMask {
         let end = lba + u64::from(blocks);
         let overlaps = |o: &&HostOp| o.lba < end && lba < o.lba + u64::from(o.blocks);
@@ -496,7 +508,7 @@ impl Mirror {
         LegMask::ALL.without(have)
     }
 
-    /// The count of commands sent again to a leg that is back.
+    /// Replays commands to a leg that has reconnected, and returns their number.
     pub(crate) fn replay(&mut self, leg: LegId, out: &mut Vec<Action>) -> u32 {
         let before = self.legs.get(leg).map_or(0, |l| l.inflight);
         self.rescan_hosts(out);

@@ -1,26 +1,27 @@
-//! A filter of ranges: says quickly that a range overlaps none of those that are live.
+//! A range filter (counting Bloom filter) that quickly rules out overlap with in-flight ranges.
 //!
-//! *What it is.* The volume is cut into small granules, and granules are counted in buckets by a hash. A range counts in
-//! the bucket of each of its granules; a range of very many is only counted as *wide*. When no range is wide and all
-//! buckets of another one are zero, it overlaps nothing. When they are not, it may: the caller looks at the ranges.
+//! The volume is divided into small granules, which are hashed into buckets. A range increments the bucket of each of
+//! its granules. A very long range is only counted as *wide*. If no range is wide and all buckets of a new range are
+//! zero, the new range overlaps nothing. Otherwise it may overlap, and the caller must compare the ranges.
 //!
-//! *Invariants.* Every range that was added and not removed is counted, so "free" is never said wrongly.
+//! *Invariants.* Every range that was added and not removed is counted, so an overlapping range is never reported as
+//! free.
 //!
-//! *Cost.* Independent of how many ranges are live, for those of a few granules.
+//! *Cost.* For ranges of a few granules, the cost is independent of the number of in-flight ranges.
 
-/// Buckets. With a hundred small ranges live, one in twenty is looked at for nothing.
+/// Number of buckets. With 100 small ranges in flight, the false-positive rate is about 5%.
 const BUCKETS: usize = 1 << BUCKET_BITS;
 const BUCKET_BITS: u32 = 11;
-/// A range of more granules is wide.
+/// A range with more granules than this is wide.
 const WIDE: u64 = 64;
 
-/// See the module's documentation.
+/// The range filter. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Crowd {
     buckets: Box<[u32; BUCKETS]>,
     wide: u32,
     live: u32,
-    /// Blocks of a granule, as a power of two.
+    /// Base-2 logarithm of the granule size in blocks.
     shift: u32,
 }
 
@@ -49,7 +50,7 @@ impl Crowd {
         }
     }
 
-    /// Takes out a range that was added.
+    /// Removes a range that was added earlier.
     #[inline(always)]
     pub(crate) fn remove(&mut self, start: u64, end: u64) {
         self.live -= 1;
@@ -63,7 +64,8 @@ impl Crowd {
         }
     }
 
-    /// True when no live range overlaps this one, which is not live. False says nothing.
+    /// Returns `true` if no range in the filter overlaps the given one, which must not have been added. `false` is
+    /// inconclusive.
     #[inline(always)]
     pub(crate) fn is_free(&self, start: u64, end: u64) -> bool {
         let (first, last) = self.granules(start, end);
@@ -75,7 +77,7 @@ impl Crowd {
     }
 }
 
-/// Neighbours lie in different buckets, and so do most granules that are a power of two apart.
+/// Hashes a granule so that adjacent granules, and most that are a power of two apart, use different buckets.
 fn bucket(granule: u64) -> usize {
     (granule.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - BUCKET_BITS)) as usize
 }

@@ -1,59 +1,60 @@
-//! The lease of reads: an engine that was replaced and does not know it must not answer old data (rule 16).
+//! The read lease, which prevents a superseded engine from serving stale data (rule 16).
 //!
-//! *What it is.* Writes need every member, so fencing one member ends them. A read needs one member only, perhaps one
-//! that the new engine could not reach. So a read is answered with success only while *every* required member has
-//! answered an I/O that was sent within the last `lease_ns`: up to the moment of sending nobody had been promoted on
-//! that member. A new engine that did not promote all of `S` waits for `lease_ns` and a margin after its first promote
-//! of a member (see [`crate::opener`]); by then every answer that could still allow a read here is too old.
+//! Writes need every in-sync replica, so fencing one replica stops them. A read needs only one replica, possibly one
+//! that the new engine could not reach. A read therefore succeeds only while *every* required replica has completed an
+//! I/O that was sent within the last `lease_ns`. This shows that no other engine had been activated on the replica when
+//! the I/O was sent. A new engine that did not activate all of `S` waits for `lease_ns` plus a margin after its first
+//! activation of an in-sync replica (see [`crate::opener`]). The old engine's lease has expired by then.
 //!
-//! *How.* Each completion renews its leg for free. Members that were not asked lately get a probe, a read of one block:
-//! when half of the lease is over ahead of need, so that a steady stream of reads waits for nothing, and when it is over
-//! while the answer is held back. A volume without reads sends no probes.
+//! *Renewal.* Every completion renews the lease of its leg. An idle replica receives a probe, which is a one-block
+//! read. Probes are sent once half of the lease has elapsed, so that a steady stream of reads never waits, and while
+//! reads wait for an expired lease. A volume without reads sends no probes.
 //!
-//! After an open, reads are held in the same way while the superblock of a member still names a replica that has left: that one
-//! may lack a write that was never acknowledged and that this engine would show. Were engine, members and the arbiter's record lost
-//! now, it would be taken for good, and the write would be gone after it was read (rules 6 and 21).
+//! After an open, reads also wait while the superblock of an in-sync replica still lists a removed replica. The removed
+//! replica may lack an unacknowledged write that this engine would return. If the engine, the in-sync replicas and the
+//! membership record were all lost now, recovery would trust that replica, and data that was already read would
+//! disappear (rules 6 and 21).
 //!
-//! *Invariants.* Required is whoever an acknowledgement needs by the record or by a swap under way: a replica that may be in
-//! `S` by the record that the next engine finds. One probe per leg at a time. A read that is held keeps its range
-//! lock; its data stays what it was, as no overlapping write can run.
+//! *Invariants.* A replica is required if it is in sync in the committed record or in a pending update, since the next
+//! engine may find either. Each leg has at most one probe in flight. A waiting read keeps its range lock, so no write
+//! can invalidate its data.
 //!
-//! *When things fail.* A member that is lost confirms nothing: the read waits until it is back or has left `S`, but no
-//! longer than `lease_hold_ns`; then the host is told to take another path. One that answers with nothing that
-//! confirms is asked [`VAIN_PROBES_MAX`] times, with pauses, and leaves. A probe that finds a newer epoch stops the core.
+//! *Failures.* A disconnected replica cannot confirm the lease. The read waits until the replica reconnects or leaves
+//! `S`, and fails with a path error after `lease_hold_ns`. A replica whose responses do not confirm the lease is probed
+//! [`VAIN_PROBES_MAX`] times, with pauses, and then ejected. A probe that finds a newer epoch stops the mirror.
 
 use crate::events::{Action, DropReason, HostError, LegError, LegId, Nanos, Op, Payload};
 use crate::io::host::Stage;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner};
 
-/// Probes in a row that confirm nothing, after which a member leaves.
+/// Number of consecutive failed probes after which a replica is ejected.
 const VAIN_PROBES_MAX: u32 = 8;
-/// Part of a lease between two of them.
+/// The pause between failed probes is the lease duration divided by this value.
 const VAIN_PAUSE_PART: Nanos = 20;
 
-/// What is known about the lease.
+/// State of the read lease.
 #[derive(Debug, Default)]
 pub(crate) struct Lease {
-    /// Members that must confirm.
+    /// Legs that must confirm the lease.
     pub(crate) required: LegMask,
-    /// A time until which it is known to hold; in truth it may hold longer.
+    /// Cached lower bound of the lease's expiry time.
     pub(crate) valid_until: Nanos,
-    /// Reads that are held back.
+    /// Number of reads that wait for the lease.
     pub(crate) held: usize,
     /// A read found less than half of the lease left.
     renew: bool,
 }
 
 impl Lease {
-    /// Reads are held back, or the lease is to be renewed.
+    /// Whether reads are waiting or the lease needs renewal.
     pub(crate) fn wants_pump(&self) -> bool {
         self.held > 0 || self.renew
     }
 }
 
 impl Mirror {
-    /// Answers a read whose data is there, now or when the members have confirmed.
+    /// Completes a read that has its data, either immediately or once the lease is confirmed.
     pub(crate) fn answer_read(&mut self, slot: u32, out: &mut Vec<Action>) {
         if self.lease_holds() {
             self.answer(slot, Ok(()), out);
@@ -64,8 +65,10 @@ impl Mirror {
         }
     }
 
-    /// Whether a read may be answered now. Cheap while more than half of the lease is left.
+    /// Whether a read may complete now. The check is cheap while more than half of the lease remains.
     fn lease_holds(&mut self) -> bool {
+        // Checked before the cached expiry: even a valid lease is not enough while a superblock lists a removed
+        // replica.
         if self.meta.outdated {
             return false;
         }
@@ -77,19 +80,20 @@ impl Mirror {
         self.now < self.lease.valid_until || self.bends_lease()
     }
 
-    /// When the lease ends by what the members have confirmed so far; 0 when one never has.
+    /// Computes the expiry time from the confirmations so far. Returns 0 if a required leg has never confirmed.
     fn lease_end(&self) -> Nanos {
         let confirmed = |id| self.legs.get(id).and_then(|l| l.confirmed);
         let end = |id| confirmed(id).map_or(0, |at| at.saturating_add(self.options.lease_ns));
         self.lease.required.iter().map(end).min().unwrap_or(0)
     }
 
-    /// Asks members that have not confirmed for half a lease, lets go what the lease allows, gives up what waited for
-    /// too long.
+    /// Completes reads that the lease allows, fails reads that have timed out, and probes replicas that have not
+    /// confirmed for half a lease.
     pub(crate) fn pump_lease(&mut self, out: &mut Vec<Action>) {
         if self.lease.held == 0 && !self.lease.renew {
             return; // The usual case.
         }
+        // Success is checked before the timeout, so that a read does not fail when the lease is valid again.
         if self.lease.held > 0 && self.lease_holds() {
             self.end_holds(|_| Some(Ok(())), out);
         }
@@ -101,7 +105,7 @@ impl Mirror {
         self.lease.renew = false;
     }
 
-    /// Answers reads that are held back, as `result` says by the end of their wait.
+    /// Completes each waiting read for whose deadline `result` returns a value.
     fn end_holds(&mut self, result: impl Fn(Nanos) -> Option<crate::HostResult>, out: &mut Vec<Action>) {
         if self.lease.held == 0 {
             return;
@@ -127,14 +131,14 @@ impl Mirror {
         }
     }
 
-    /// A member that answers, but with nothing that confirms, is asked again after a pause. It leaves when it goes on so,
-    /// if others stay: it would hold every read back.
+    /// Handles the completion of a probe. A replica whose response does not confirm the lease is probed again after a
+    /// pause. After repeated failures it is ejected if possible, because it would block every read.
     pub(crate) fn probe_done(&mut self, id: LegId, result: Result<(), LegError>) {
         let after = self.now.saturating_add(self.options.lease_ns / VAIN_PAUSE_PART);
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.probing = false;
         match result {
-            // That its session is lost is told by another input, and a new one is asked anew.
+            // A lost session is reported by another input, and the new session is probed separately.
             Ok(())
             | Err(LegError::Media | LegError::Corrupt | LegError::NoSpace | LegError::Gone | LegError::Fenced) => {
                 leg.vain_probes = 0
@@ -149,7 +153,7 @@ impl Mirror {
         }
     }
 
-    /// When a read is held back for too long.
+    /// Returns the next timeout of a waiting read or the next probe retry.
     pub(crate) fn lease_deadline(&self) -> Option<Nanos> {
         if self.lease.held == 0 {
             return None;
@@ -158,7 +162,7 @@ impl Mirror {
         held.chain(self.legs.iter().map(|l| l.probe_after).filter(|at| *at > self.now)).min()
     }
 
-    /// Rule 16 broken on purpose.
+    /// Injected bug: ignores the read lease (rule 16).
     fn bends_lease(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {

@@ -59,6 +59,7 @@ impl Mirror {
 
     /// Fails the changes that wait for a metadata write. None of their data was sent.
     fn fail_unsent_changes(&mut self, out: &mut Vec<Action>) {
+        // Cleared first, because the queues hold slot numbers that are freed below.
         self.marks.forget_waiting();
         for slot in 0..self.host.slots() {
             let Some(op) = self.host.get(slot) else { continue };

@@ -1,13 +1,12 @@
-//! The short way through the core while nothing but host I/O happens.
+//! The steady state, in which only host I/O happens.
 //!
-//! *What it is.* Most inputs are host commands and completions that succeed, while every member is connected, no swap is
-//! under way, nothing is copied and no deadline has come. Then nothing of what [`Mirror::run`] looks at after each input
-//! can have changed. At the end of each full pass [`Mirror::become_quiet`] finds out whether that is so, and until when;
-//! until then such inputs are handled without it.
+//! Most inputs are host commands and successful completions that arrive while every replica is connected, no membership
+//! update or copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Core::run`]
+//! examines. After each full pass, [`Core::become_quiet`] determines whether the mirror is in this state and for how
+//! long. Until then, these inputs skip the full pass.
 //!
-//! *Invariants.* Being quiet is only ever an answer of a full pass about the state it left. Whatever is not a host
-//! command or a success ends it, and so does each flag by which host I/O can ask for more than its own answer
-//! ([`Mirror::asks_for_more`]).
+//! *Invariants.* Only a full pass enters the steady state. Any input other than a host command or a successful
+//! completion ends it, as does any flag with which host I/O requests more work ([`Core::asks_for_more`]).
 
 use crate::events::{Action, Input, Nanos, Payload};
 use crate::io::fast_path::Answered;
@@ -15,7 +14,7 @@ use crate::mirror::legs::Role;
 use crate::mirror::{Life, LockOwner, Mirror};
 
 impl Mirror {
-    /// Handles a host command or a success in the quiet state; gives anything else back.
+    /// Handles a host command or a successful completion in the steady state. Returns any other input to the caller.
     pub(crate) fn apply_quiet(&mut self, input: Input, out: &mut Vec<Action>) -> Option<Input> {
         if self.now >= self.quiet_until {
             return Some(input);
@@ -27,6 +26,7 @@ impl Mirror {
             Input::Host { id, op, lba, blocks } => self.apply_host(id, op, lba, blocks, out),
             Input::LegDone { leg, io, result: Ok(()) } => self.apply_leg_done(self.now, leg, io, Ok(()), out),
             other => {
+                // Leave the steady state before this input is processed. Only a full pass may re-enter it.
                 self.quiet_until = 0;
                 return Some(other);
             }
@@ -34,7 +34,7 @@ impl Mirror {
         while let Some(owner) = self.ready.pop_front() {
             match owner {
                 LockOwner::Host(slot) => self.start_host(slot, out),
-                // There are none in the quiet state; the full pass knows what to do with them.
+                // Other owners do not occur in the steady state. Leave them to the full pass.
                 other => {
                     self.ready.push_front(other);
                     break;
@@ -51,7 +51,7 @@ impl Mirror {
         None
     }
 
-    /// Handles the usual case (see [`crate::io::fast_path`]); false when it is not.
+    /// Tries the fast path (see [`crate::quick`]) and returns whether it handled the input.
     fn apply_quick(&mut self, input: &Input, out: &mut Vec<Action>) -> bool {
         match *input {
             Input::Host { id, op, lba, blocks } => {
@@ -69,7 +69,7 @@ impl Mirror {
         true
     }
 
-    /// Host I/O left something for the full pass.
+    /// Whether host I/O has left work for a full pass.
     fn asks_for_more(&self) -> bool {
         self.rescan
             || self.meta.pump
@@ -79,7 +79,7 @@ impl Mirror {
             || self.lease.wants_pump()
     }
 
-    /// Decides whether the state that a full pass left is a quiet one, and until when; `next` is the next deadline.
+    /// Determines after a full pass whether the mirror is in the steady state, which lasts until the deadline `next`.
     pub(crate) fn become_quiet(&mut self, next: Option<Nanos>) {
         let undisturbed = self.life == Life::Running
             && self.gate.pending.is_none()

@@ -1,19 +1,20 @@
-//! Making a range equal again after a write that the host is told failed (consistency of reads, rule 18's idea).
+//! Resync of a range after a failed write, so that reads stay consistent (compare rule 18).
 //!
-//! *What it is.* When a write fails on every member, or on too many for lack of space (rule 27), the host gets the error. Until then
-//! the members may differ in that range: some have the new data, some the old, some a part. Reads from one member
-//! and then from another would flip. So, with the write's range still locked: read the range from one member, write
-//! it to all other legs, window by window, then answer. The source is preferably a member that *failed* the write:
-//! its old content fits where the others have room already, which matters when disks are full.
+//! A write fails if it fails on every in-sync replica, or if too many are out of space (rule 27). The replicas may then
+//! hold old data, new data or a mixture, and successive reads could return different results. While the write's range
+//! is still locked, the repair therefore copies the range from one replica to all other legs, window by window, and
+//! only then returns the error. It prefers a source that *failed* the write, because the other replicas already have
+//! space for the old content.
 //!
-//! *States.* queued ─▶ Read ─▶ Reading ─▶ Writing ─▶ (next window) … ─▶ settling ─▶ answered.
+//! *States.* queued ─▶ Read ─▶ Reading ─▶ Writing ─▶ (next window) … ─▶ settling ─▶ completed.
 //!
-//! *Invariants.* One repair at a time reads or writes, in its own copy buffer (the last slot). The host is answered only when every
-//! leg that acknowledgements need has the range, so a leg that failed the repair has left by a swap before.
+//! *Invariants.* Only one repair at a time performs I/O, using a dedicated copy buffer. The host command completes only
+//! when every expected leg has the range, so a leg that failed the repair has been removed from the record by then.
 //!
-//! *When things fail.* Source unreadable: another member, from the start of the range. None readable: all members
-//! but one leave, so that what is left is the same for every reader. A member that has no room for a window becomes its
-//! source, having taken the blocks that it could; so each block ends up with the content of a member that cannot change it. A leg that cannot take the range leaves.
+//! *Failures.* If the source cannot be read, the repair restarts from another replica. If none can be read, all but one
+//! are ejected, so that all reads see the same data. A replica that has no space for a window becomes its source after
+//! writing the blocks that it can, so each block ends up with the content of a replica that cannot change it. A leg
+//! that fails the write otherwise is ejected.
 
 use std::collections::VecDeque;
 
@@ -34,16 +35,16 @@ struct Active {
     slot: u32,
     stage: Stage,
     source: LegId,
-    /// Blocks of the range that are equal.
+    /// Number of blocks repaired so far.
     offset: u64,
     tried: LegMask,
     sent: LegMask,
     done: LegMask,
-    /// Members that had no room for what the source holds.
+    /// Replicas that had no space for the source's data.
     full: LegMask,
-    /// Members that have been the source of this window.
+    /// Replicas that have been the source of this window.
     sources: LegMask,
-    /// Legs that were on their way out and did not get a part of what is equal.
+    /// Legs that were being ejected and missed part of the repair.
     skipped: LegMask,
 }
 
@@ -51,19 +52,19 @@ struct Active {
 #[derive(Debug, Clone, Copy)]
 struct Queued {
     slot: u32,
-    /// Legs that do not have what others may have read there already: no source while there is another.
+    /// Legs that lack data that a rebuild may already have read. They are used as the source only as a last resort.
     without: LegMask,
 }
 
-/// A range that is final on every leg that stays.
+/// A range that is final on every remaining leg.
 #[derive(Debug, Clone, Copy)]
 struct Settled {
     slot: u32,
-    /// Legs that were on their way out then and do not have it.
+    /// Legs that were being ejected and missed the repair.
     skipped: LegMask,
 }
 
-/// Repairs waiting, the one under way, and those that are done but for legs on their way out.
+/// Queued repairs, the active repair, and finished repairs that wait for ejections to commit.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
     queue: VecDeque<Queued>,
@@ -76,7 +77,7 @@ impl Repairs {
         self.queue.push_back(Queued { slot, without: LegMask::EMPTY });
     }
 
-    /// Forgets what a leg that left did.
+    /// Forgets the results of a dropped leg.
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         if let Some(active) = &mut self.active {
             active.tried.remove(leg);
@@ -96,7 +97,7 @@ impl Repairs {
 }
 
 impl Mirror {
-    /// Moves the repair under way, or starts the next one.
+    /// Advances the active repair, or starts the next one.
     pub(crate) fn pump_repair(&mut self, out: &mut Vec<Action>) {
         loop {
             if self.repairs.active.is_none() {
@@ -114,19 +115,20 @@ impl Mirror {
         self.finish_settled(out);
     }
 
-    /// Legs that must not be the source of a range that was settled without them. When nobody else is left, what they hold is
-    /// the range; then rebuilds, whose copies may have read it elsewhere, begin anew.
+    /// Returns the legs to exclude as the source of a range that was settled without them. If no other leg remains,
+    /// their data becomes authoritative, and rebuilds are restarted because they may have copied different data.
     fn sources_to_spare(&mut self, without: LegMask) -> LegMask {
         if without.is_empty() || !self.legs.mask(stays).without(without).is_empty() {
             return without;
         }
+        // Rebuild targets are dropped before the repair restarts, because they may hold data from the previous source.
         for leg in self.legs.mask(|l| l.role != Role::Member).iter() {
             self.eject_or_drop(leg, DropReason::WriteFailed(LegError::Media));
         }
         LegMask::EMPTY
     }
 
-    /// A member to take the range from, preferably one that failed the write.
+    /// Selects the source of a repair, preferring a replica that failed the write.
     fn repair_source(&mut self, slot: u32, tried: LegMask) -> Option<LegId> {
         let failed = self.host.get(slot).map_or(LegMask::EMPTY, |o| o.failed);
         let others = self.legs.mask(|l| !failed.contains(l.id));
@@ -134,14 +136,14 @@ impl Mirror {
         self.legs.choose_source(local, tried.or(others)).or_else(|| self.legs.choose_source(local, tried))
     }
 
-    /// Legs that must get the range.
+    /// Returns the legs that must receive the range.
     fn repair_targets(&self, source: LegId) -> LegMask {
         let mut targets = self.expected.without(self.legs.mask(Leg::is_failed));
         targets.remove(source);
         targets
     }
 
-    /// One step; true when another may be possible at once.
+    /// Performs one step. Returns `true` if another step may be possible immediately.
     fn step_repair(&mut self, out: &mut Vec<Action>) -> bool {
         let Some(active) = self.repairs.active else { return false };
         let Some(op) = self.host.get(active.slot).copied() else {
@@ -163,7 +165,7 @@ impl Mirror {
             return self.change_source(active);
         }
         if !self.legs.get(active.source).is_some_and(Leg::is_sendable) {
-            return false; // Lost: it comes back or leaves.
+            return false; // Wait until the source reconnects or is ejected.
         }
         self.repairs.active = Some(Active { stage: Stage::Reading, ..active });
         let payload = Payload::Copy(CopySlot(self.copies.depth()));
@@ -171,7 +173,7 @@ impl Mirror {
         false
     }
 
-    /// The source cannot deliver: another one, from the start.
+    /// Restarts the repair from another source.
     fn change_source(&mut self, active: Active) -> bool {
         let mut tried = active.tried;
         tried.insert(active.source);
@@ -183,7 +185,7 @@ impl Mirror {
         let untried = staying.without(tried);
         self.repairs.active = Some(Active { tried, ..active });
         if !untried.is_empty() {
-            return false; // Lost members may come back.
+            return false; // Lost replicas may still reconnect.
         }
         let Some(kept) = staying.iter().next() else { return false };
         for leg in self.expected.iter().filter(|l| *l != kept) {
@@ -193,11 +195,12 @@ impl Mirror {
     }
 
     fn repair_write(&mut self, active: Active, range: (u64, u32), total: u64, out: &mut Vec<Action>) -> bool {
-        // Not before everything that was sent is answered: it would be in flight beside what comes next.
+        // Wait for all in-flight writes, which would otherwise race with the next step.
         if active.sent.is_empty()
             && let Some(leg) = active.full.iter().next()
         {
-            // What a full member holds takes no room there, and less elsewhere than what did not fit.
+            // The full replica's own data needs no new space there, and less space elsewhere than the data that did not
+            // fit.
             let Active { offset, skipped, .. } = active;
             let sources = active.sources.or(LegMask::of(active.source));
             self.repairs.active = Some(Active { offset, skipped, sources, ..fresh(active.slot, leg, active.tried) });
@@ -225,8 +228,8 @@ impl Mirror {
         self.settle_repair(active)
     }
 
-    /// The range is final on every leg that stays; copies may read it, hosts not yet. The next repair may start: what
-    /// holds this one up may need a new replica, whose copy waits for the ranges of the repairs behind it.
+    /// Marks the range as final on every remaining leg. Rebuilds may read it, but hosts may not yet. The next repair
+    /// may start, because this one may be waiting for a rebuild that needs the ranges of later repairs.
     fn settle_repair(&mut self, active: Active) -> bool {
         self.repairs.active = None;
         let skipped = active.skipped.or(self.on_their_way_out());
@@ -242,14 +245,15 @@ impl Mirror {
         false
     }
 
-    /// Legs that acknowledgements need until a swap has taken them out.
+    /// Returns failed legs that stay required until a membership update removes them.
     fn on_their_way_out(&self) -> LegMask {
         self.expected.and(self.legs.mask(Leg::is_failed))
     }
 
-    /// Answers the hosts of repairs that are done, once the legs that failed have left. A leg that was welcome again
-    /// instead, having come back before a swap could take it out, gets the range after all.
+    /// Completes the host commands of finished repairs once the failed legs are removed. If a leg's ejection was
+    /// canceled, the range is repaired again for it.
     fn finish_settled(&mut self, out: &mut Vec<Action>) {
+        // Until its removal commits, a failed leg with different data could still be read by the next engine.
         if self.repairs.settling.is_empty() || !self.on_their_way_out().is_empty() {
             return;
         }
@@ -307,7 +311,7 @@ impl Mirror {
     }
 }
 
-/// A member that is not to leave.
+/// Whether a leg is in sync and not marked for ejection.
 fn stays(leg: &Leg) -> bool {
     leg.role == Role::Member && leg.eject.is_none()
 }

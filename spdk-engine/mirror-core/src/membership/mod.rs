@@ -1,26 +1,28 @@
-//! Who is in and who is out: links, grace, ejection, joining, swaps (rules 6, 7, 8, 10, 12).
+//! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12).
 //!
-//! *What it is.* Inputs about legs and the arbiter change flags on legs; [`Mirror::pump_swap`] compares the flags with
-//! the record and asks for one swap at a time, the most urgent first: leave, abandon a rebuild, start one, join,
-//! close. What a swap changes takes effect when it is committed, never before.
+//! Inputs about legs and from the membership store set flags on the legs. [`Core::pump_swap`] compares the flags with
+//! the record and requests one update at a time, most urgent first: leave, snapshot, revert, expand, abandon a rebuild,
+//! start a rebuild, join, close. An update takes effect only when it is committed.
 //!
-//! *Decision table for a member whose connection is lost.*
+//! *Handling of an in-sync replica whose connection is lost.*
 //!
-//! | other members | after | then |
+//! | other in-sync replicas | after | result |
 //! |---|---|---|
-//! | all lost too | – | hold, for ever (the engine is the suspect) |
-//! | most look bad (see [`suspicion`]) | `grace_long_ns` | leaves, if `S` may shrink |
-//! | healthy | `grace_ns` (`grace_long_ns` when announced) | leaves, if `S` may shrink |
-//! | healthy, `S` is at `minInSync` | – | frozen; it may come back at any time |
+//! | all lost too | – | wait indefinitely (the engine suspects itself) |
+//! | most appear unhealthy (see [`suspicion`]) | `grace_long_ns` | ejected, if `S` may shrink |
+//! | healthy | `grace_ns` (`grace_long_ns` if announced) | ejected, if `S` may shrink |
+//! | healthy, `S` is at `minInSync` | – | frozen; the replica may reconnect at any time |
 //!
-//! A lost rebuild target is dropped after `grace_ns` too, but only once something waits for it; until then it has `grace_long_ns`.
+//! A lost rebuild target is also dropped after `grace_ns`, but only once something waits for it. Until then,
+//! `grace_long_ns` applies.
 //!
-//! [`suspicion`]: crate::membership::partition
+//! [`suspicion`]: crate::suspicion
 //!
-//! *Invariants.* The last member that stays is never marked to leave; `k` rises with every swap of a set.
+//! *Invariants.* The last remaining in-sync replica is never marked for ejection. `k` increases with every update of a
+//! set.
 //!
-//! *When things fail.* A swap that shows another owner stops the core. A joiner that fails before its swap was sent
-//! is dropped at once; after that it counts as a member and leaves by a swap of its own.
+//! *Failures.* The mirror stops if an update reveals another owner. A rebuild target that fails before its join is sent
+//! is dropped immediately. After that, it counts as in sync and is removed by a separate update.
 
 pub(crate) mod partition;
 pub mod record;
@@ -37,7 +39,7 @@ use crate::mirror::new::known_instance;
 use crate::mirror::{Life, Mirror};
 
 impl Mirror {
-    /// Legs that were not up at opening: their grace window begins with the first input, which brings the time.
+    /// Starts the grace window of legs that were down at open. The time is not known before the first input.
     pub(crate) fn start_grace(&mut self, now: Nanos) {
         for leg in self.legs.iter_mut() {
             if let Link::Lost { since: since @ Nanos::MAX, .. } = &mut leg.link {
@@ -47,6 +49,7 @@ impl Mirror {
     }
 
     pub(crate) fn apply_leg_lost(&mut self, now: Nanos, leg: LegId, announced: bool, out: &mut Vec<Action>) {
+        // Mark the leg as lost first, so that the owners of its I/O do not retry on the same connection.
         self.mark_lost(now, leg, announced, out);
         self.fail_inflight(leg, out);
         self.legs.reap(leg);
@@ -64,7 +67,7 @@ impl Mirror {
         }
     }
 
-    /// All I/O in flight on a leg has an unknown outcome.
+    /// Completes all in-flight I/O of a leg with an unknown outcome.
     fn fail_inflight(&mut self, leg: LegId, out: &mut Vec<Action>) {
         let mut found = std::mem::take(&mut self.found);
         self.io.list(leg, &mut found);
@@ -77,47 +80,51 @@ impl Mirror {
     }
 
     pub(crate) fn apply_leg_back(&mut self, now: Nanos, id: LegId, cache_lost: bool, out: &mut Vec<Action>) {
-        // A runner that tells of the new session only: the old one's I/O is lost all the same.
+        // The driver may report only the new session. The old session's I/O is lost regardless.
         self.mark_lost(now, id, false, out);
         self.fail_inflight(id, out);
         if let Some(leg) = self.legs.get_mut(id) {
             leg.cache_lost |= cache_lost;
         }
+        // A replica that needs a rollback check resumes only after its superblock has been read (rule 24).
         if !self.begin_verification(id, out) && self.resume_leg(id, out) {
+            // Restart before the replay, so that nothing is sent to a rebuild target based on its old state.
             self.restart_rebuild(id);
             self.announce_back(id, out);
         }
     }
 
-    /// The leg's new session counts from now on. Returns whether the leg is used again.
+    /// Starts using the leg's new session. Returns whether the leg is back in use.
     pub(crate) fn resume_leg(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let asked = self.leave_is_asked(id);
         self.meta.pump = true;
         let Some(leg) = self.legs.get_mut(id) else { return false };
         let cache_lost = std::mem::take(&mut leg.cache_lost);
         leg.link = Link::Up;
-        leg.hashless = false; // Another program may serve it now.
+        leg.hashless = false; // A different data plane may serve the replica now.
         self.copies.forget_hashes(id);
         let Some(leg) = self.legs.get_mut(id) else { return false };
         if leg.eject == Some(DropReason::Lost) && !asked {
-            // Its window was over but no swap could be sent for it: it is welcome again.
+            // The grace window expired, but no membership update was sent, so the ejection can be canceled.
             leg.eject = None;
             if leg.unequal && !leg.changed {
-                self.copies.begin(id, true); // Its copy had ended with it.
+                self.copies.begin(id, true); // Its resync ended when it was ejected.
             }
-            // What it does not carry counts again (rule 6).
+            // Acknowledgements must again wait until this replica has stored the record (rule 6).
             self.meta.carried = false;
             self.update_expected();
         } else if leg.eject == Some(DropReason::Removed) && asked {
-            // The swap that takes it out may be committed, and its data deleted since: its meta area must not be made to look
-            // like that of a member (rules 9 and 22).
+            // The update that removes it may have committed, and its data may have been deleted since. Its metadata
+            // must not be rewritten to look in sync (rules 9 and 22).
             leg.eject = Some(DropReason::Lost);
             self.update_expected();
             return false;
         } else if leg.is_failed() {
-            return false; // Dropped already, or will be when the swap is committed.
+            return false; // Already dropped, or will be when the membership update commits.
         }
         let Some(leg) = self.legs.get(id) else { return false };
+        // Checked before the replay, which restores only in-flight writes and not acknowledged ones that the cache lost
+        // (rule 1).
         let lost = cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.bends_cache();
         if lost && !self.eject_or_drop(id, DropReason::CacheLost) {
             self.stop(StopReason::CacheLost { leg: id }, out);
@@ -126,18 +133,19 @@ impl Mirror {
         true
     }
 
-    /// Makes a rebuild target that has reconnected start over from what its meta area says (see [`crate::rollback::reconnect`]).
+    /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see [`crate::reconnect`]).
     fn restart_rebuild(&mut self, id: LegId) {
         let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return };
         let restarts = |l: &&mut Leg| l.is_mirrored_joiner() && l.meta.is_some() && l.eject.is_none();
         let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
         (leg.role, leg.meta) = (Role::Announced, Some(Box::new(LegMeta::new(&geometry))));
         self.end_copy(id);
+        // The target misses writes until its rebuild restarts, so those writes need a new generation (rule 9).
         self.advance_stamps();
         self.forget_leg(id);
     }
 
-    /// Sends a leg that is back what it has missed.
+    /// Replays missed I/O to a leg that has reconnected.
     pub(crate) fn announce_back(&mut self, id: LegId, out: &mut Vec<Action>) {
         self.rescan = true;
         self.refresh_grace(self.now);
@@ -145,25 +153,25 @@ impl Mirror {
         out.push(Action::Event(Event::LegBack { leg: id, replayed }));
     }
 
-    /// A replica's instance changed. What that may have cost is told by `LegBack`.
+    /// Records a replica's new boot ID. `LegBack` reports any resulting cache loss.
     pub(crate) fn apply_leg_instance(&mut self, id: LegId, instance: &str) {
         let instance = known_instance(instance);
         let Some(leg) = self.legs.get_mut(id).filter(|l| l.instance != instance) else { return };
         leg.instance = instance;
-        // The superblock of a joiner is written once more when it joins.
+        // The superblock of a rebuild target is rewritten when it joins.
         if leg.role == Role::Member {
             self.meta.outdate();
         }
     }
 
-    /// From now on the members together are the truth (rule 1).
+    /// Accepts the current data of the in-sync replicas as authoritative (rule 1).
     pub(crate) fn apply_hosts_detached(&mut self) {
         if std::mem::take(&mut self.hosts_must_detach) {
             self.meta.outdate();
         }
     }
 
-    /// Rule 1 broken on purpose: a lost cache is not noticed.
+    /// Injected bug (rule 1): ignores a lost cache.
     fn bends_cache(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -175,13 +183,13 @@ impl Mirror {
         }
     }
 
-    /// A swap is under way that removes this member, or the leg is no member.
+    /// Whether a pending update removes this leg's replica, or the leg is not in sync.
     pub(crate) fn leave_is_asked(&self, id: LegId) -> bool {
         let Some(leg) = self.legs.get(id).filter(|l| l.role == Role::Member) else { return true };
         self.gate.pending.as_ref().is_some_and(|swap| !swap.next.in_sync.contains(&leg.replica))
     }
 
-    /// The first leg back after all were lost: the others get their whole window from now (rule 12).
+    /// Restarts the grace window of all lost legs when the first one returns after a total loss (rule 12).
     fn refresh_grace(&mut self, now: Nanos) {
         if std::mem::take(&mut self.all_lost) {
             for leg in self.legs.iter_mut() {
@@ -192,7 +200,7 @@ impl Mirror {
         }
     }
 
-    /// Marks a leg to leave. False when it is the last member that stays, which never leaves.
+    /// Marks a leg for ejection. Returns `false` for the last remaining in-sync replica, which is never ejected.
     pub(crate) fn eject_or_drop(&mut self, id: LegId, reason: DropReason) -> bool {
         let others_stay = self.legs.iter().any(|l| l.id != id && l.role == Role::Member && l.eject.is_none());
         let Some(leg) = self.legs.get_mut(id) else { return true };
@@ -220,7 +228,7 @@ impl Mirror {
         }
         let member = self.gate.requires(&fresh.replica);
         self.gone.back(&fresh.replica);
-        // One that was made ready for the old size must not join a larger volume (rule 10).
+        // A replica that was prepared for the old size must not join an expanded volume (rule 10).
         let refused = self.life != Life::Running || member || self.expansion.is_some();
         if refused || !self.legs.insert(fresh) {
             out.push(Action::LegDrop { leg, reason: DropReason::Refused });
@@ -236,7 +244,7 @@ impl Mirror {
         }
     }
 
-    /// Nothing is copied to it, and it need not come back for the record to say so.
+    /// Schedules the removal from `R` of a replica that has no leg, without waiting for it to reconnect.
     pub(crate) fn apply_abandon(&mut self, replica: ReplicaId) {
         let has_leg = self.legs.iter().any(|l| l.replica == replica && l.role != Role::Dropped);
         let recorded = self.gate.config.rebuilding.contains(&replica);
@@ -245,19 +253,19 @@ impl Mirror {
         }
     }
 
-    /// Members that are marked to leave.
+    /// Returns the number of in-sync replicas that are marked for ejection.
     fn leaving(&self) -> usize {
         self.legs.iter().filter(|l| l.role == Role::Member && l.eject.is_some()).count()
     }
 
-    /// How many members may leave by the record.
+    /// Returns how many replicas the record allows to leave `S`.
     fn may_leave(&self) -> usize {
         let config = &self.gate.config;
         let min = if self.bends_strict() { 1 } else { config.members_min() };
         config.in_sync.len().saturating_sub(min)
     }
 
-    /// Rule 12 broken on purpose: an engine that lost everybody ejects them.
+    /// Injected bug (rule 12): ejects replicas although all of them were lost.
     pub(crate) fn bends_suspicion(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -269,7 +277,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 6 broken on purpose: strict mode shrinks below its minimum.
+    /// Injected bug (rule 6): lets strict mode shrink below its minimum.
     fn bends_strict(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -281,26 +289,27 @@ impl Mirror {
         }
     }
 
-    /// How many more members may be marked to leave.
+    /// Returns how many more in-sync replicas may be marked for ejection.
     pub(crate) fn may_still_leave(&self) -> usize {
         self.may_leave().saturating_sub(self.leaving())
     }
 
-    /// Whether `S` may shrink by this member, and by all that are marked to leave.
+    /// Whether `S` may lose this replica in addition to those already marked for ejection.
     pub(crate) fn has_room_to_leave(&self, leg: &Leg) -> bool {
         self.leaving() + usize::from(leg.eject.is_none()) <= self.may_leave()
     }
 
-    /// One more member may be marked to leave.
+    /// Whether one more in-sync replica may be marked for ejection.
     fn may_shrink(&self) -> bool {
         self.leaving() < self.may_leave()
     }
 
-    /// Marks legs whose window is over, and finds out whether the engine is the suspect or the volume frozen.
+    /// Ejects legs whose grace window has expired, and updates the suspect and frozen states.
     pub(crate) fn expire(&mut self, now: Nanos, out: &mut Vec<Action>) {
         let members = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none());
         let lost = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.is_up());
         self.all_lost = !lost.is_empty() && lost == members;
+        // Suspicion is updated before the loop, because it selects the length of the grace windows.
         let suspect = self.is_suspect(now, out);
         Self::tell(&mut self.suspect, suspect, Event::Suspect, None, out);
         let mut stuck = self.leaving() > self.may_leave() || self.is_stuck_on_meta();
@@ -322,7 +331,7 @@ impl Mirror {
         Self::tell(&mut self.frozen, stuck, Event::Frozen, Some(Event::Thawed), out);
     }
 
-    /// When a lost leg's window is over.
+    /// Returns the end of a lost leg's grace window.
     fn grace_end(&self, id: LegId) -> Option<Nanos> {
         let leg = self.legs.get(id)?;
         let Link::Lost { since, announced } = leg.link else { return None };
@@ -360,8 +369,9 @@ impl Mirror {
             .min()
     }
 
-    /// Asks for the next swap, or again for the one that is not settled.
+    /// Requests the next membership update, or retries the pending one.
     pub(crate) fn pump_swap(&mut self, now: Nanos, out: &mut Vec<Action>) {
+        // Failed rebuild targets are dropped first, so that the update planned below can remove them from `R`.
         self.drop_failed_joiners(out);
         self.begin_announced(out);
         let ask = if self.gate.pending.is_some() {
@@ -375,6 +385,8 @@ impl Mirror {
         };
         if let Some((swap, next, reason)) = ask {
             out.push(Action::Swap { swap, expect: self.gate.config.version(), next: Box::new(next), reason });
+            // The new replica is required as soon as the update is sent, because it may commit without a response
+            // (rules 7 and 10).
             if reason == SwapReason::Join {
                 self.update_expected();
             }
@@ -384,6 +396,7 @@ impl Mirror {
     fn plan_swap(&mut self) -> Option<(Config, SwapReason)> {
         let recorded = &self.gate.config.rebuilding;
         self.abandoned.retain(|r| recorded.contains(r));
+        // Removals come first, because acknowledgements are waiting for them (rule 6).
         self.plan_leave()
             .or_else(|| self.plan_snapshot())
             .or_else(|| self.plan_revert())
@@ -404,10 +417,10 @@ impl Mirror {
         next
     }
 
-    /// Rule 6: those that failed leave; never so many that `S` falls below its minimum.
+    /// Plans the removal of ejected replicas, without shrinking `S` below its minimum (rule 6).
     fn plan_leave(&self) -> Option<(Config, SwapReason)> {
         if self.leaving() == 0 || self.may_leave() == 0 {
-            return None; // The usual case: nothing is copied or allocated.
+            return None; // Common case: avoids cloning the record.
         }
         let leaving = self.legs.iter().filter(|l| l.role == Role::Member && l.eject.is_some());
         let mut next = self.next_config();
@@ -438,7 +451,7 @@ impl Mirror {
         (next.rebuilding != self.gate.config.rebuilding).then_some((next, SwapReason::StartRebuild))
     }
 
-    /// Rule 10: only legs that are copied, flushed and whose answers are required already.
+    /// Plans the join of rebuild targets that are copied, flushed and already required for acknowledgements (rule 10).
     fn plan_join(&self) -> Option<(Config, SwapReason)> {
         let ready = |l: &&Leg| l.role == Role::Admitted && l.eject.is_none() && l.is_up() && self.may_join(l);
         if self.life != Life::Running || self.keeps_joiners_out() || !self.legs.iter().any(|l| ready(&l)) {
@@ -452,7 +465,7 @@ impl Mirror {
         Some((next, SwapReason::Join))
     }
 
-    /// Joiners that failed and whom no record counts in.
+    /// Drops failed rebuild targets that are not in `S` of the committed or the pending record.
     fn drop_failed_joiners(&mut self, out: &mut Vec<Action>) {
         let gate = &self.gate;
         let failed = |l: &Leg| l.eject.is_some() && l.role != Role::Member && !gate.requires(&l.replica);
@@ -462,7 +475,7 @@ impl Mirror {
         }
     }
 
-    /// Announced legs whose replica is recorded in `R`: mirror and copy to them from now on.
+    /// Starts mirroring and copying to announced legs whose replica is recorded in `R`.
     fn begin_announced(&mut self, out: &mut Vec<Action>) {
         if self.life != Life::Running || self.expansion.is_some() {
             return;
@@ -474,15 +487,18 @@ impl Mirror {
             let Some(leg) = self.legs.get_mut(id) else { continue };
             leg.role = Role::Copying;
             out.push(Action::Event(Event::RebuildStarted { leg: id, replica: leg.replica.clone() }));
-            // With a meta area it is first found out what it lacks.
+            // With a metadata area, the regions to copy are determined first.
             let everything = leg.meta.is_none();
             self.copies.begin(id, everything);
+            // The target must receive new writes before any region is copied, or it could miss a write to a copied
+            // region (rule 10).
             self.update_expected();
         }
     }
 
-    /// Lets a leg go. Its replica is in no record's `S`.
+    /// Drops a leg whose replica is not in `S` of any record.
     fn drop_leg(&mut self, id: LegId, out: &mut Vec<Action>) {
+        // The copy ends before the leg ID is freed, so that a new leg cannot inherit its windows.
         self.end_copy(id);
         let Some(leg) = self.legs.get_mut(id) else { return };
         let was_member = leg.role == Role::Member;
@@ -490,7 +506,7 @@ impl Mirror {
         let reason = leg.eject.unwrap_or(DropReason::Removed);
         let was_mirrored = leg.meta.is_some() && !was_member;
         if was_mirrored {
-            // It misses writes from now on, whenever the swap that says so is committed.
+            // The target misses writes from now on, regardless of when its membership update commits.
             self.advance_stamps();
         }
         let Some(leg) = self.legs.get_mut(id) else { return };
@@ -498,7 +514,7 @@ impl Mirror {
             self.abandoned.push(leg.replica.clone());
         }
         out.push(Action::LegDrop { leg: id, reason });
-        // Its number may be given to another leg.
+        // Its ID may be reused for another leg.
         self.forget_leg(id);
     }
 
@@ -531,7 +547,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 7 broken on purpose.
+    /// Injected bug (rule 7): treats an unknown outcome as committed.
     fn bend_unknown(&mut self, out: &mut Vec<Action>) {
         #[cfg(feature = "planted-bugs")]
         if self.options.bug == Some(crate::PlantedBug::Rule07AssumeCommitted)
@@ -545,10 +561,11 @@ impl Mirror {
     fn committed(&mut self, reason: SwapReason, out: &mut Vec<Action>) {
         let config = self.gate.config.clone();
         if reason == SwapReason::Join {
-            self.refresh_grace(self.now); // Those that were lost together are not judged by the time before.
+            self.refresh_grace(self.now); // Legs that were lost together get a full grace window from now.
         }
         let gone = self.legs.mask(|l| l.role == Role::Member && !config.in_sync.contains(&l.replica));
         for id in gone.iter() {
+            // Recorded before the drop, which may free the leg.
             self.note_gone(id);
             self.drop_leg(id, out);
         }
@@ -558,16 +575,20 @@ impl Mirror {
                 out.push(Action::Event(Event::Joined { leg: leg.id, replica: leg.replica.clone() }));
             }
         }
+        // Regions that may differ need a generation under the new record before acknowledgements resume (rule 9).
         self.advance_stamps();
         if reason == SwapReason::Expand {
             self.expansion_recorded();
         }
+        // Acknowledgements stop waiting for removed legs here, but stay blocked until the survivors have stored the
+        // record (rule 6).
         self.update_expected();
         self.meta.outdate();
-        // Checkpoints that were reported while a join was pending did not include the new member.
+        // Checkpoints that were reported while a join was pending did not include the new replica.
         let behind = reason == SwapReason::Join && self.record() != config;
         out.push(Action::Event(Event::ConfigChanged { config: Box::new(config) }));
         out.extend(behind.then_some(Action::Event(Event::Checkpointed)));
+        // The operation ends after `ConfigChanged`, so that the driver sees the new record before the result.
         if reason == SwapReason::Snapshot {
             self.snapshot_recorded(out);
         }

@@ -1,22 +1,23 @@
-//! Who is the suspect when members are lost: they, or the engine itself (rule 12).
+//! Distinguishes failed replicas from a partitioned engine (rule 12).
 //!
-//! *What it is.* A cut at the engine's own end takes all members away at once, but is noticed of one after the other: a
-//! connection without I/O is found dead seconds later. Judged one by one each of them looks like a single loss, and `S`
-//! would shrink to what is left. So when a member's connection is lost, every other member is asked for a sign of life
-//! at once, a probe as the lease sends it; by the time at which the lost one would leave, whoever has not answered
-//! looks bad too. Members that left as lost a short time before still count. When most of all these look bad, the
-//! engine is the suspect, and its members get the long window.
+//! A partition at the engine disconnects all replicas simultaneously, but the losses are detected one by one, because
+//! an idle connection takes seconds to time out. In isolation, each would look like a single failure, and `S` would
+//! shrink to the last replica. When a connection is lost, every other in-sync replica is therefore probed immediately.
+//! A replica that has not responded by the end of the grace window also counts as unhealthy, as does one that was
+//! recently ejected as lost. If most replicas are unhealthy, the engine suspects itself and applies the long grace
+//! window.
 //!
-//! *What looks bad.* A member is
-//! - *lost*: its connection is;
-//! - *silent*: connected, but it has answered nothing that was sent since the last loss whose short window is over;
-//! - *gone*: it left `S` as lost, less than `grace_long_ns` before the first of those lost now, and is not back.
+//! *Unhealthy replicas.* A replica is
+//! - *lost* if its connection is down;
+//! - *silent* if it is connected but has completed no I/O sent since the last loss whose short window has expired;
+//! - *gone* if it left `S` as lost less than `grace_long_ns` before the earliest current loss, and has not returned.
 //!
-//! *Invariants.* A member that answers is no reason to wait: a single failure is over within `grace_ns`. One probe per
-//! leg at a time. Nothing is asked while nobody is lost. Most members that really fail leave after the long window.
+//! *Invariants.* A responsive replica causes no delay, so a single failure is handled within `grace_ns`. Each leg has
+//! at most one probe in flight. No probe is sent while all legs are connected. If most replicas really have failed,
+//! they are ejected after the long window.
 //!
-//! *When things fail.* A silent member that answers late ends the suspicion with its answer. One that never does is ended by
-//! its initiator, and is lost then.
+//! *Failures.* A late response from a silent replica ends the suspicion. If it never responds, its initiator times out,
+//! and it counts as lost.
 
 use crate::LEGS_MAX;
 use crate::events::{Action, DropReason, LegId, Nanos, Op, Payload};
@@ -24,7 +25,7 @@ use crate::membership::record::ReplicaId;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Link, Owner, Role};
 
-/// Members that left as lost, with the time.
+/// Replicas that were ejected as lost, with the time of ejection.
 #[derive(Debug, Default)]
 pub(crate) struct Gone(Vec<(ReplicaId, Nanos)>);
 
@@ -37,18 +38,18 @@ impl Gone {
         self.0.push((replica.clone(), now));
     }
 
-    /// How many left less than `remembered` before `first`, or later.
+    /// Counts the replicas that were ejected later than `remembered` before `first`.
     fn since(&self, first: Nanos, remembered: Nanos) -> usize {
         self.0.iter().filter(|(_, at)| at.saturating_add(remembered) > first).count()
     }
 
-    /// The engine reaches it again.
+    /// Forgets a replica that is reachable again.
     pub(crate) fn back(&mut self, replica: &ReplicaId) {
         self.0.retain(|(gone, _)| gone != replica);
     }
 }
 
-/// Since when a member that may still come back is lost.
+/// Returns when an in-sync replica was lost, unless it is already marked for ejection.
 fn lost_since(leg: &Leg) -> Option<Nanos> {
     match leg.link {
         Link::Lost { since, .. } if is_in(leg) && leg.eject.is_none() => Some(since),
@@ -56,20 +57,21 @@ fn lost_since(leg: &Leg) -> Option<Nanos> {
     }
 }
 
-/// It is a member, or may be one by a swap that is under way.
+/// Whether a leg is in sync, or may be as a result of a pending membership update.
 fn is_in(leg: &Leg) -> bool {
     matches!(leg.role, Role::Member | Role::Admitted)
 }
 
-/// A member that stays, or that leaves for nothing but being lost.
+/// Whether a leg is in sync and either stays or is being ejected only because it is lost.
 fn is_counted(leg: &Leg) -> bool {
     is_in(leg) && matches!(leg.eject, None | Some(DropReason::Lost))
 }
 
 impl Mirror {
-    /// Whether the engine is the suspect now. Asks members for a sign of life when another one is lost.
+    /// Whether the engine suspects its own connectivity. Probes the other in-sync replicas if one is lost.
     pub(crate) fn is_suspect(&mut self, now: Nanos, out: &mut Vec<Action>) -> bool {
         let Some(first) = self.legs.iter().filter_map(lost_since).min() else { return false };
+        // Peers are probed as soon as a leg is lost, so that they can respond before its grace window expires.
         self.ask_for_signs(now, out);
         let gone = self.gone.since(first, self.options.grace_long_ns);
         let lost = self.legs.mask(|l| is_counted(l) && !l.is_up());
@@ -81,8 +83,8 @@ impl Mirror {
         bad * 2 > counted.len() + gone
     }
 
-    /// Whether most legs look bad, when these of those that are connected have since `first`. Whoever gets every write counts
-    /// here: a joiner may be a member before this is acted on.
+    /// Whether most legs are unhealthy, given that the connected legs in `these` have been so since `first`. Rebuild
+    /// targets count too, because they may join before the result is acted on.
     pub(crate) fn most_look_bad(&self, first: Nanos, these: LegMask) -> bool {
         let gone = self.gone.since(first, self.options.grace_long_ns);
         let counted = self.legs.mask(|l| is_counted(l) || (l.is_mirrored_joiner() && !l.is_failed()));
@@ -91,7 +93,7 @@ impl Mirror {
         !self.bends_peers() && bad * 2 > counted.len() + gone
     }
 
-    /// Rule 12 broken on purpose: a slow member is judged without its peers.
+    /// Injected bug (rule 12): evaluates a slow replica without regard to its peers.
     fn bends_peers(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -103,7 +105,7 @@ impl Mirror {
         }
     }
 
-    /// Probes to members that have answered nothing since the last loss.
+    /// Probes in-sync replicas that have completed no I/O sent since the last loss.
     fn ask_for_signs(&mut self, now: Nanos, out: &mut Vec<Action>) {
         let last = self.legs.iter().filter_map(lost_since).max();
         let is_due = |l: &Leg| !l.probing && l.probe_after <= now && l.is_sendable();
@@ -116,14 +118,14 @@ impl Mirror {
         }
     }
 
-    /// Members that are connected and have answered nothing since the last loss whose short window is over.
+    /// Returns the connected legs that have completed no I/O sent since the last loss whose short window has expired.
     fn silent(&self, now: Nanos) -> LegMask {
         let over = |since: &Nanos| since.saturating_add(self.options.grace_ns) <= now;
         let last = self.legs.iter().filter_map(lost_since).filter(over).max();
         self.legs.mask(|l| l.is_up() && l.confirmed < last)
     }
 
-    /// A member leaves `S`.
+    /// Remembers a replica that leaves `S` because it is lost.
     pub(crate) fn note_gone(&mut self, id: LegId) {
         let Some(leg) = self.legs.get(id) else { return };
         if leg.eject == Some(DropReason::Lost) && !leg.is_up() {
@@ -131,7 +133,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 12 broken on purpose: each loss is judged alone.
+    /// Injected bug (rule 12): evaluates each loss in isolation.
     fn bends_one_by_one(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {

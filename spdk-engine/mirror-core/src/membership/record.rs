@@ -1,14 +1,15 @@
-//! The configuration record of a volume: what the arbiter keeps and every swap changes.
+//! The membership record of a volume, which the membership store keeps and each membership update replaces.
 //!
-//! *What it is.* Plain values: lineage, epoch, engine instance, configuration number `k`, in-sync set `S`,
-//! rebuilding set `R`, `minInSync`, size, the version of the snapshot tree, whether the last engine closed cleanly, and
-//! the confirmed checkpoints. No behaviour beyond checks.
+//! The record consists of plain values: lineage, epoch, engine instance, configuration number `k`, in-sync set `S`,
+//! rebuilding set `R`, `minInSync`, size, snapshot tree version, clean-close flag and confirmed checkpoints. Its only
+//! behavior is validation.
 //!
-//! *Invariants.* `S` is never empty; `S` and `R` are disjoint; `k` rises with every change of `S` or `R` (rule 8);
-//! the epoch never falls, nor does the tree's version; a record is replaced only by compare-and-swap on its [`ConfigVersion`].
+//! *Invariants.* `S` is never empty. `S` and `R` are disjoint. `k` increases with every change of `S` or `R` (rule 8).
+//! The epoch and the tree version never decrease. A record is replaced only by compare-and-swap on its
+//! [`ConfigVersion`].
 //!
-//! *When things fail.* A record that breaks an invariant is refused by [`Config::check`] or
-//! [`Config::check_successor`] with an error naming the field, the value and what is allowed.
+//! *Failures.* [`Config::check`] and [`Config::check_successor`] reject a record that violates an invariant. The error
+//! names the field, its value and the constraint.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,48 +17,48 @@ use std::sync::Arc;
 
 use crate::rollback::{Checkpoints, merge_checkpoints};
 
-/// Longest accepted name in bytes: a DNS label, so that names fit object names and NQNs.
+/// Maximum length of a name in bytes. This is the limit of a DNS label, so names fit into object names and NQNs.
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// A record or a name that breaks an invariant.
+/// A record or a name violates an invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A name is empty, too long, or has other characters than letters, digits, `-`, `.` and `_`.
-    #[error("{kind} {value:?} is not a name: 1 to 63 letters, digits, '-', '.' or '_' are allowed")]
+    /// A name is empty, is too long, or contains characters other than letters, digits, `-`, `.` and `_`.
+    #[error("{kind} {value:?} is not a valid name: use 1 to 63 letters, digits, '-', '.' or '_'")]
     Name {
-        /// Which name.
+        /// Kind of object that is named.
         kind: &'static str,
-        /// The value given.
+        /// The rejected value.
         value: String,
     },
     /// The in-sync set is empty.
-    #[error("in_sync is empty: at least one member is required")]
+    #[error("in_sync is empty: at least one replica is required")]
     EmptyInSync,
     /// A replica is in both sets.
-    #[error("replica {0} is in in_sync and in rebuilding: only one of them is allowed")]
+    #[error("replica {0} is in both in_sync and rebuilding: the sets must be disjoint")]
     InBothSets(ReplicaId),
-    /// A size of nothing.
+    /// The size is zero.
     #[error("size_blocks is 0: at least 1 is required")]
     ZeroSize,
     /// The in-sync set would shrink below `minInSync`.
-    #[error("in_sync would have {members} members: min_in_sync allows no fewer than {min}")]
+    #[error("in_sync would have {members} replicas: min_in_sync requires at least {min}")]
     BelowMinimum {
-        /// Members of the proposed set.
+        /// Size of the proposed in-sync set.
         members: usize,
-        /// Fewest allowed.
+        /// Minimum size.
         min: u32,
     },
-    /// The epoch would fall.
-    #[error("epoch would go from {from} to {to}: it never falls")]
+    /// The epoch would decrease.
+    #[error("epoch would go from {from} to {to}: it must not decrease")]
     EpochFalls {
         /// Recorded epoch.
         from: Epoch,
         /// Proposed epoch.
         to: Epoch,
     },
-    /// A set changed and `k` did not rise, or `k` fell.
-    #[error("config_number would go from {from} to {to}: it rises with every change of a set and never falls")]
+    /// A set changed without an increase of `k`, or `k` decreased.
+    #[error("config_number would go from {from} to {to}: it must increase when a set changes and must not decrease")]
     ConfigNumber {
         /// Recorded number.
         from: ConfigNumber,
@@ -65,15 +66,15 @@ pub enum ConfigError {
         to: ConfigNumber,
     },
     /// The volume would shrink.
-    #[error("size_blocks would go from {from} to {to}: it never falls")]
+    #[error("size_blocks would go from {from} to {to}: it must not decrease")]
     SizeFalls {
-        /// Of the record.
+        /// Recorded size.
         from: u64,
-        /// Of its successor.
+        /// Proposed size.
         to: u64,
     },
-    /// The version of the snapshot tree would fall.
-    #[error("tree.version would go from {from} to {to}: it never falls")]
+    /// The version of the snapshot tree would decrease.
+    #[error("tree.version would go from {from} to {to}: it must not decrease")]
     TreeVersion {
         /// Recorded version.
         from: TreeVersion,
@@ -81,7 +82,7 @@ pub enum ConfigError {
         to: TreeVersion,
     },
     /// The head would change without a new version of the tree.
-    #[error("tree.head would change while tree.version stays {0}: a revert raises it")]
+    #[error("tree.head would change while tree.version stays {0}: a revert must increase the version")]
     HeadChanges(TreeVersion),
     /// The lineage would change.
     #[error("lineage would go from {from} to {to}: only a forced open may change it")]
@@ -146,29 +147,28 @@ name_type!(
     "volume"
 );
 name_type!(
-    /// Name of a replica: one copy of the volume.
+    /// Name of a replica.
     ReplicaId,
     "replica"
 );
 name_type!(
-    /// Name of one run of an engine; new at every start.
+    /// Incarnation ID of an engine. It changes at every start.
     EngineIncarnation,
     "engine instance"
 );
 name_type!(
-    /// Name of a history of the volume; new at a forced open (rule 11).
+    /// Identifies one history of the volume. A forced open starts a new lineage (rule 11).
     Lineage,
     "lineage"
 );
 name_type!(
-    /// Name of an attempt to take a snapshot: a UUID, the same on every replica. A failed attempt is never tried again
-    /// under its name.
+    /// UUID of one attempt to take a snapshot, identical on every replica. The ID of a failed attempt is never reused.
     SnapshotId,
     "snapshot"
 );
 
 name_type!(
-    /// Name of what the replicas of a volume hold: new with every revert, the same on all of them.
+    /// Identifies the head of a volume. It is identical on all replicas and changes with every revert.
     HeadId,
     "head"
 );
@@ -180,7 +180,7 @@ macro_rules! number_type {
         pub struct $name(pub u64);
 
         impl $name {
-            /// The next number. Saturates: 2^64 changes do not happen.
+            /// Returns the next number. Saturates at `u64::MAX`, which is never reached in practice.
             #[must_use]
             pub fn next(self) -> Self {
                 Self(self.0.saturating_add(1))
@@ -208,40 +208,40 @@ number_type!(
     TreeVersion
 );
 
-/// What the record says of the volume's snapshots.
+/// Snapshot state in the membership record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Tree {
-    /// How many snapshots were taken so far, and how often the volume was reverted.
+    /// Number of snapshots and reverts so far.
     pub version: TreeVersion,
-    /// The latest of them.
+    /// The latest snapshot.
     pub last: Option<LastSnapshot>,
-    /// What the volume was reverted to last; `None` when it never was.
+    /// The head created by the latest revert, or `None` if the volume was never reverted.
     pub head: Option<Head>,
 }
 
-/// What the volume holds since it was reverted. Each replica keeps its data under the name of its head; one whose head is
-/// another one holds what was before, whatever it was told since.
+/// A head created by a revert. Each replica stores its data under the ID of its head. A replica with a different head
+/// holds data from before the revert, regardless of any record that it has received since.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// Its name.
+    /// ID of the head.
     pub id: HeadId,
-    /// The snapshot that it began as.
+    /// Parent snapshot of the head.
     pub of: SnapshotId,
 }
 
-/// The latest snapshot: whoever asked for it and did not hear the answer finds it here.
+/// The latest snapshot. A client that missed the response to its request can find the result here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LastSnapshot {
-    /// Its name.
+    /// ID of the snapshot.
     pub id: SnapshotId,
-    /// The replicas that have it: the in-sync set of that moment. What another replica has under the name is not it
-    /// (rule 19).
+    /// Replicas that hold the snapshot, which is the in-sync set at the time it was taken. A snapshot with the same ID
+    /// on any other replica is invalid (rule 19).
     pub replicas: BTreeSet<ReplicaId>,
 }
 
-/// What a compare-and-swap compares: two records with the same version differ at most in their checkpoints.
+/// The value that a membership update compares. Two records with the same version differ at most in their checkpoints.
 ///
-/// An arbiter that compares by `resourceVersion` reads the object, checks that its record has the expected
+/// A membership store that compares by `resourceVersion` reads the object, checks that its record has the expected
 /// version, and writes with that object's `resourceVersion`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ConfigVersion {
@@ -253,11 +253,11 @@ pub struct ConfigVersion {
     pub engine_incarnation: EngineIncarnation,
     /// Configuration number.
     pub config_number: ConfigNumber,
-    /// Whether the record says "closed cleanly".
+    /// Whether the record is marked as closed cleanly.
     pub clean: bool,
 }
 
-/// The configuration record.
+/// The membership record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// History this record belongs to.
@@ -268,15 +268,15 @@ pub struct Config {
     pub engine_incarnation: EngineIncarnation,
     /// Configuration number `k`.
     pub config_number: ConfigNumber,
-    /// In-sync set `S`: its members have every acknowledged write.
+    /// In-sync set `S`: the replicas that have every acknowledged write.
     pub in_sync: BTreeSet<ReplicaId>,
-    /// Rebuilding set `R`: being copied to, never a source.
+    /// Rebuilding set `R`: the rebuild targets, which are never used as a source.
     pub rebuilding: BTreeSet<ReplicaId>,
-    /// Fewest members `S` may shrink to. 1 (or 0) is the available mode, more is the strict mode.
+    /// Minimum size of `S`. 0 or 1 selects available mode, and a larger value selects strict mode.
     pub min_in_sync: u32,
     /// Size of the volume in blocks.
     pub size_blocks: u64,
-    /// The last engine closed in order: all members are equal and flushed.
+    /// Whether the last engine closed cleanly, so that all in-sync replicas are identical and flushed.
     pub clean: bool,
     /// The volume's snapshots.
     pub tree: Tree,
@@ -307,7 +307,7 @@ impl Config {
         }
     }
 
-    /// Fewest members `S` may have: `min_in_sync`, but never 0.
+    /// Returns the minimum size of `S`: `min_in_sync`, but at least 1.
     #[must_use]
     pub fn members_min(&self) -> usize {
         usize::try_from(self.min_in_sync.max(1)).unwrap_or(usize::MAX)
@@ -330,10 +330,10 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that `next` may follow this record by a swap of an engine.
+    /// Checks that an engine may replace this record with `next`.
     ///
     /// # Errors
-    /// The first broken invariant.
+    /// Returns the first violated invariant.
     pub fn check_successor(&self, next: &Config) -> Result<(), ConfigError> {
         next.check()?;
         if next.lineage != self.lineage {

@@ -1,55 +1,56 @@
-//! A member whose connection lives and whose disk does not answer: ejected relative to its peers (rule 12).
+//! Straggler detection: ejects a connected replica whose disk is unresponsive compared with its peers (rule 12).
 //!
-//! *What it is.* A transport that gives signs of life says nothing of the disk behind it, and a write waits for every
-//! member. While I/O is in flight the core looks, four times in `hung_ns`, how long each leg owes its oldest answer. One
-//! that owes one for `hung_ns` (a flush may take [`FLUSH_WINDOWS`] times as long) is *hung*, and is ended if its peers are well: its
-//! connection is reset, so that nothing of it can land later than the drain of its next session (rule 13), and it
-//! leaves like one whose window is over.
+//! Keep-alives show nothing about the disk behind a transport, and a write waits for every in-sync replica. While I/O
+//! is in flight, the mirror therefore checks each leg's oldest outstanding I/O four times per `hung_ns`. A leg is
+//! *hung* if an I/O has been outstanding for `hung_ns`, or [`FLUSH_WINDOWS`] times as long for a flush. If its peers
+//! are healthy, it is ejected as if its grace window had expired. Its connection is reset, so that none of its I/O can
+//! complete after the drain of its next session (rule 13).
 //!
-//! *Invariants.* Nobody leaves at once for being as slow as most: a peer is *well* only when it owes nothing for longer than half of
-//! that time and has answered something that was sent after what the hung one owes; one that has not been asked
-//! anything since is probed. Lost members, and those that left a short time before, are not well ([`suspicion`]). `S` never
-//! shrinks below its minimum. An engine that was itself stopped for a while starts to count anew. Nothing is in flight, nothing
-//! is looked at: an idle volume costs no wake-up.
+//! *Invariants.* A replica is not ejected immediately for being as slow as most others. A peer is *healthy* only if
+//! none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after the hung
+//! one. An idle peer is probed. Lost and recently ejected replicas are not healthy ([`suspicion`]). `S` never shrinks
+//! below its minimum. An engine that was itself suspended restarts the timers. No check runs without in-flight I/O, so
+//! an idle volume causes no wake-ups.
 //!
-//! *When things fail.* When most are hung, those are waited for `grace_long_ns` longer, as when most are lost; when all are, or
-//! when they may not leave, as long as it takes. A rebuild target that nothing else waits for gets `grace_long_ns` longer too.
+//! *Failures.* If most replicas are hung, they get an extra `grace_long_ns`, as when most are lost. If all are hung, or
+//! if they may not leave, the mirror waits indefinitely. A rebuild target that nothing else waits for also gets an
+//! extra `grace_long_ns`.
 //!
-//! [`suspicion`]: crate::membership::partition
+//! [`suspicion`]: crate::suspicion
 
 use crate::LEGS_MAX;
 use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, Payload};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Life, Mirror};
 
-/// How much longer than other I/O a flush may take: it writes out whatever a disk has in its cache.
+/// Timeout multiplier for flushes, which write out a disk's entire cache.
 const FLUSH_WINDOWS: u64 = 5;
 
-/// When the core looks for stragglers.
+/// Timers of straggler detection.
 #[derive(Debug, Default)]
 pub(crate) struct Stragglers {
-    /// The next look; `None` while nothing is in flight.
+    /// Time of the next check, or `None` while no I/O is in flight.
     pub(crate) look_at: Option<Nanos>,
-    /// What was sent before counts as sent then: the engine itself was away until then.
+    /// End of the engine's last suspension. Earlier I/O counts as sent at this time.
     since: Nanos,
 }
 
-/// What a leg owes.
+/// Outstanding I/O of a leg.
 #[derive(Debug, Clone, Copy)]
 struct Debt {
-    /// When its first answer is overdue.
+    /// Time at which its first I/O becomes overdue.
     due: Nanos,
-    /// When the oldest I/O was sent that it has not answered.
+    /// Send time of its oldest outstanding I/O.
     sent: Nanos,
 }
 
 impl Mirror {
-    /// Something is in flight, and no look is to come.
+    /// Whether I/O is in flight but no check is scheduled.
     pub(crate) fn wants_watch(&self) -> bool {
         self.stragglers.look_at.is_none() && self.life != Life::Stopped && self.legs.iter().any(|l| l.inflight > 0)
     }
 
-    /// Sees to it that there is a look while anything is in flight.
+    /// Schedules a check if any I/O is in flight.
     pub(crate) fn watch_stragglers(&mut self, now: Nanos) {
         if self.wants_watch() {
             self.stragglers.look_at = Some(now.saturating_add(self.look_every()));
@@ -60,12 +61,12 @@ impl Mirror {
         (self.options.hung_ns / 4).max(1)
     }
 
-    /// Looks for hung legs when it is time to.
+    /// Checks for hung legs if a check is due.
     pub(crate) fn pump_stragglers(&mut self, now: Nanos, out: &mut Vec<Action>) {
         let Some(at) = self.stragglers.look_at.filter(|at| *at <= now) else { return };
         self.stragglers.look_at = None;
         if now > at.saturating_add(self.look_every()) {
-            self.stragglers.since = now; // Answers may be there and not read yet.
+            self.stragglers.since = now; // The check is late, so completions may have arrived without being processed.
             return;
         }
         let debts = self.debts();
@@ -87,11 +88,12 @@ impl Mirror {
         }
     }
 
-    /// What each leg owes.
+    /// Returns the outstanding I/O of each leg.
     fn debts(&self) -> [Option<Debt>; LEGS_MAX] {
         let mut debts = [None; LEGS_MAX];
         for entry in self.io.in_flight() {
             let windows = if entry.flushes() { FLUSH_WINDOWS } else { 1 };
+            // Time during which the engine was suspended does not count against the leg.
             let counted = entry.sent.max(self.stragglers.since);
             let due = counted.saturating_add(self.options.hung_ns.saturating_mul(windows));
             for leg in entry.legs.iter() {
@@ -104,7 +106,7 @@ impl Mirror {
         debts
     }
 
-    /// Members that were asked nothing since: whether they are well is found out by a probe.
+    /// Probes idle in-sync replicas to find out whether they are healthy.
     fn probe_unheard(&mut self, unheard: LegMask, out: &mut Vec<Action>) {
         let now = self.now;
         let due = |l: &Leg| l.role == Role::Member && !l.probing && l.probe_after <= now && l.is_sendable();
@@ -122,6 +124,7 @@ impl Mirror {
         if is_member && !is_leaving && self.may_still_leave() == 0 {
             return;
         }
+        // Eject before reporting the loss, so that the leg does not get another grace window.
         if is_leaving || self.eject_or_drop(id, DropReason::Lost) {
             out.push(Action::Event(Event::LegHung { leg: id }));
             out.push(Action::LegReset { leg: id });

@@ -1,15 +1,16 @@
-//! Closing cleanly: drain, write a checkpoint, flush every member, clear the bits, tell the superblocks, then the record.
+//! Clean close: drains I/O, writes a checkpoint, flushes every in-sync replica, clears the write-intent bitmap, and
+//! marks first the superblocks and then the membership record as clean.
 //!
 //! ```text
 //! Running ─▶ Draining ─▶ ClosingFlush ─▶ ClosingMeta ─▶ ClosingSwap ─▶ Closed
-//!                                             └─ regions are still inherited, or a meta area fails: Closed, the record
+//!                                             └─ dirty regions remain, or a metadata area fails: Closed, and the record
 //!                                                stays unclean
 //! ```
-//! *Invariants.* The record says "clean" only when all members are equal and flushed. Regions that are not equal yet are
-//! not waited for, as that may take long: their bits stay, and the next engine goes on with them.
+//! *Invariants.* The record is marked clean only when all in-sync replicas are identical and flushed. A close does not
+//! wait for a resync, which may take long. Dirty regions keep their bits, and the next engine resumes the resync.
 //!
-//! *When things fail.* A member that cannot flush leaves by a swap first; when it is the last one, the core stops and
-//! the record stays unclean.
+//! *Failures.* A replica that cannot flush is first removed by a membership update. If it is the last in-sync replica,
+//! the mirror stops and the record stays unclean.
 
 use super::{Life, Mirror};
 use crate::events::{Action, DropReason, LegError, LegId, Op, Payload, StopReason, SwapReason};
@@ -17,7 +18,7 @@ use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 
 impl Mirror {
-    /// Ends an orderly close step by step: drain, flush every member; the swap follows in `pump_swap`.
+    /// Advances a clean close through the drain and the flush. `pump_swap` sends the final membership update.
     pub(crate) fn pump_close(&mut self, out: &mut Vec<Action>) {
         if self.life == Life::Draining
             && self.host.is_empty()
@@ -29,19 +30,21 @@ impl Mirror {
             && self.scrub.is_still()
             && self.pages_are_saved()
             && self.barrier.is_none()
+            // Evaluated last, because it starts a checkpoint and requires that no write is in flight.
             && self.cover_writes()
         {
             self.life = Life::ClosingFlush { sent: LegMask::EMPTY, done: LegMask::EMPTY };
         }
         if self.life == Life::ClosingMeta && self.is_stuck_on_meta() {
-            return self.closed(out); // Nobody knows how long that takes.
+            return self.closed(out); // The metadata area may never recover.
         }
         if self.life == Life::ClosingMeta && self.meta.carried && self.meta_is_settled() {
-            // Regions that are not equal yet keep their bits, and the record does not say "clean". Nor does it while
-            // hosts have to detach: the next engine must refuse them too.
+            // Dirty regions keep their bits, and the record stays unclean. It also stays unclean while hosts have to
+            // detach, because the next engine must reject them too.
             if self.inherited_left() > 0 || self.hosts_must_detach || self.has_unsaved_pages() {
                 return self.closed(out);
             }
+            // The record is marked clean last, after all replicas are flushed and their superblocks are durable.
             self.life = Life::ClosingSwap;
         }
         let Life::ClosingFlush { mut sent, done } = self.life else { return };
@@ -52,11 +55,11 @@ impl Mirror {
             }
         }
         self.life = Life::ClosingFlush { sent, done };
-        // Old pages would count where a bit clears.
+        // Clearing a bit would make an outdated checksum page of its region valid.
         let stuck = self.is_stuck_on_meta() || self.has_unsaved_pages();
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
             self.life = Life::ClosingMeta;
-            // Regions that clear must have their stamps everywhere.
+            // Bits may be cleared only if the region generations are durable on every replica.
             if let Some(wib) = self.wib.as_mut().filter(|_| !stuck) {
                 wib.clear_all();
             }
@@ -81,7 +84,7 @@ impl Mirror {
         }
     }
 
-    /// The record with the orderly close, once everything else is done.
+    /// Returns the membership update that records a clean close, once all other steps are done.
     pub(crate) fn plan_close(&self) -> Option<(Config, SwapReason)> {
         (self.life == Life::ClosingSwap).then(|| {
             let mut next = self.gate.config.clone();
@@ -90,7 +93,7 @@ impl Mirror {
         })
     }
 
-    /// The close is recorded.
+    /// Completes the close and drops all legs.
     pub(crate) fn closed(&mut self, out: &mut Vec<Action>) {
         self.life = Life::Closed;
         for leg in self.legs.iter_mut().filter(|l| l.role != Role::Dropped) {

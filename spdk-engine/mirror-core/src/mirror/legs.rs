@@ -1,21 +1,22 @@
-//! The legs of a mirror and the I/O in flight on them.
+//! The legs of a mirror and their in-flight I/O.
 //!
-//! *What it is.* One [`Leg`] per connection to a replica: its role, its link, whether it is to leave; and one table
-//! of all leg I/O, so that every completion finds its owner and a completion of an older life is recognised.
+//! Each connection to a replica is a [`Leg`] with a role, a link state and an ejection flag. A single table tracks all
+//! leg I/O, so that every completion finds its owner and stale completions are recognized.
 //!
 //! *States of a leg.*
 //! ```text
-//! Member ───────────────────────────────▶ Dropped ─▶ (free when its I/O is answered)
-//! Joiner: Announced ▶ Copying ▶ Flushing ▶ Admitted ─▶ Member
-//! link:   Up ◀──▶ Lost{since}
+//! Member ───────────────────────────────▶ Dropped ─▶ (freed when its I/O has completed)
+//! rebuild target: Announced ▶ Copying ▶ Flushing ▶ Admitted ─▶ Member
+//! link:           Up ◀──▶ Lost{since}
 //! ```
-//! `eject` marks a member whose removal is decided; it never goes back. A member with `eject` is not a source. It
-//! gets no writes either, unless the removal is an orderly one.
+//! `eject` marks an in-sync replica that is to be removed. Such a replica is not used as a source, and receives no
+//! writes unless the removal is graceful. The mark is cleared only if a lost leg reconnects before its membership
+//! update is sent.
 //!
-//! *Numbers of I/O.* What is sent to several legs at once is one entry; each of them has a number of its own, made of the
-//! entry's and the leg's.
+//! *I/O IDs.* An I/O that is sent to several legs has one table entry. Each leg gets its own ID, which combines the IDs
+//! of the entry and the leg.
 //!
-//! *Invariants.* At most [`LEGS_MAX`] legs, at most one per replica; an [`IoId`] is never given out twice.
+//! *Invariants.* There are at most [`LEGS_MAX`] legs, and at most one per replica. An [`IoId`] is never reused.
 
 use crate::LEGS_MAX;
 use crate::bitmap::persist::LegMeta;
@@ -70,7 +71,7 @@ impl LegMask {
         let mut rest = self.0;
         std::iter::from_fn(move || {
             let bit = rest.trailing_zeros();
-            rest &= rest.wrapping_sub(1); // Takes its lowest bit away.
+            rest &= rest.wrapping_sub(1); // Clears the lowest set bit.
             (bit < u32::BITS).then_some(LegId(bit))
         })
     }
@@ -82,15 +83,15 @@ const _: () = assert!(LEGS_MAX <= u32::BITS as usize, "a leg mask has one bit pe
 pub(crate) enum Role {
     /// Its replica is in `S`.
     Member,
-    /// Waits for the swap that puts its replica into `R`.
+    /// Waits for the membership update that adds its replica to `R`.
     Announced,
-    /// Gets writes, is copied to.
+    /// Receives host writes and rebuild data.
     Copying,
-    /// Copied; its flush is under way.
+    /// The copy is complete, and the flush is in flight.
     Flushing,
-    /// Flushed; the swap that adds it may be sent.
+    /// Flushed. The membership update that adds it to `S` may be sent.
     Admitted,
-    /// Left; stays only until its I/O is answered.
+    /// Removed, and kept only until its I/O has completed.
     Dropped,
 }
 
@@ -108,38 +109,39 @@ pub(crate) struct Leg {
     pub(crate) role: Role,
     pub(crate) link: Link,
     pub(crate) eject: Option<DropReason>,
-    /// Its instance, for its superblock; empty when it has none.
+    /// Boot ID for the replica's superblock, or empty if it has none.
     pub(crate) instance: String,
-    /// May lack acknowledged writes (rule 1) until it was made equal.
+    /// The replica may lack acknowledged writes (rule 1) until it is resynchronized.
     pub(crate) changed: bool,
     /// The opener found it rolled back (rule 24), and it has not been rebuilt yet.
     pub(crate) rolled_back: bool,
-    /// A session since it was last used has found that its cache may be lost (rule 1).
+    /// A session since the leg was last used reported that its cache may be lost (rule 1).
     pub(crate) cache_lost: bool,
     /// When to repeat a failed read of its superblock over a new session.
     pub(crate) verify_at: Option<Nanos>,
-    /// Does not tell hashes of its blocks.
+    /// The leg does not support hash requests.
     pub(crate) hashless: bool,
-    /// May differ from the other members: is being made equal (strict mode); never a source.
+    /// The replica may differ from its peers and is being resynchronized. It is never a source.
     pub(crate) unequal: bool,
-    /// Reads in flight, to spread them.
+    /// Number of in-flight reads, for load balancing.
     pub(crate) reading: u32,
-    /// Changes in flight: a flush sent meanwhile does not cover them.
+    /// Number of in-flight writes. A flush sent now would not cover them.
     pub(crate) changing: u32,
-    /// Changes sent so far that are not durable by themselves, and how many of them a flush has covered.
+    /// Number of writes sent that need a flush, and how many of them a flush has covered.
     pub(crate) changes: u64,
     pub(crate) changes_flushed: u64,
     /// I/O in flight of any kind.
     pub(crate) inflight: u32,
-    /// When the latest I/O was sent that it has answered: until then no newer engine had been promoted there.
+    /// Send time of the latest I/O that the leg has completed. No newer engine had been activated on the replica by
+    /// then.
     pub(crate) confirmed: Option<Nanos>,
     /// A probe is in flight.
     pub(crate) probing: bool,
-    /// Probes in a row that were answered, but by nothing that confirms.
+    /// Number of consecutive probes whose response did not confirm the lease.
     pub(crate) vain_probes: u32,
-    /// No probe before that.
+    /// Earliest time of the next probe.
     pub(crate) probe_after: Nanos,
-    /// Its meta area, when it has one and the volume uses them.
+    /// The metadata area, if the replica has one and the volume uses it.
     pub(crate) meta: Option<Box<LegMeta>>,
 }
 
@@ -176,12 +178,12 @@ impl Leg {
         self.link == Link::Up
     }
 
-    /// Its writes count for a rebuild: it gets every write and its answer is waited for (rule 10).
+    /// Whether the leg is a rebuild target that receives every write and must complete it (rule 10).
     pub(crate) fn is_mirrored_joiner(&self) -> bool {
         matches!(self.role, Role::Copying | Role::Flushing | Role::Admitted)
     }
 
-    /// Has failed and is to leave: gets nothing any more.
+    /// Whether the leg has failed and receives no further I/O.
     pub(crate) fn is_failed(&self) -> bool {
         self.role == Role::Dropped || self.eject.is_some_and(|reason| reason != DropReason::Removed)
     }
@@ -191,12 +193,12 @@ impl Leg {
         self.is_up() && !self.is_failed()
     }
 
-    /// A member that is connected and stays.
+    /// Whether the leg is in sync, connected and not being ejected.
     pub(crate) fn is_healthy_member(&self) -> bool {
         self.role == Role::Member && self.is_up() && self.eject.is_none()
     }
 
-    /// May be read from: rule 10 and rule 15, a replica outside `S` never is.
+    /// Whether the leg may be read from. A replica outside `S` is never a source (rules 10 and 15).
     pub(crate) fn is_source(&self) -> bool {
         self.is_healthy_member() && !self.unequal
     }
@@ -206,12 +208,12 @@ impl Leg {
     }
 }
 
-/// The legs by number.
+/// The legs, indexed by ID.
 #[derive(Debug)]
 pub(crate) struct Legs {
-    /// As many as the highest number so far asks for.
+    /// Grows to fit the highest ID so far.
     slots: Vec<Option<Leg>>,
-    /// Where the round robin goes on.
+    /// Next position of the round robin.
     turn: u32,
 }
 
@@ -238,7 +240,8 @@ impl Legs {
         self.slots.iter_mut().flatten()
     }
 
-    /// Puts a leg in. False when the number is too large or taken, or the replica has a live leg already.
+    /// Inserts a leg. Returns `false` if its ID is too large or in use, or if the replica already has a leg that is not
+    /// dropped.
     pub(crate) fn insert(&mut self, leg: Leg) -> bool {
         let duplicate = self.iter().any(|l| l.replica == leg.replica && l.role != Role::Dropped);
         let at = leg.id.0 as usize;
@@ -256,7 +259,7 @@ impl Legs {
         free
     }
 
-    /// Books an I/O that goes to all of `targets`.
+    /// Updates the counters for an I/O that is sent to all of `targets`.
     #[inline(always)]
     pub(crate) fn book_sent(&mut self, targets: LegMask, op: Op) {
         let (reads, changes) = (u32::from(op == Op::Read), u32::from(op.changes_blocks()));
@@ -270,7 +273,7 @@ impl Legs {
         }
     }
 
-    /// Books what an answer says of its leg.
+    /// Updates a leg's counters and lease confirmation for a completed I/O.
     #[inline(always)]
     pub(crate) fn book_answered(&mut self, id: LegId, entry: &IoEntry, result: Result<(), LegError>) {
         let Some(leg) = self.get_mut(id) else { return };
@@ -281,11 +284,12 @@ impl Legs {
             leg.changes_flushed = leg.changes_flushed.max(covers);
         }
         if matches!(result, Ok(()) | Err(LegError::Media | LegError::NoSpace)) {
+            // Uses the send time, because another engine may have been activated before the completion arrived.
             leg.confirmed = Some(leg.confirmed.unwrap_or(0).max(entry.sent));
         }
     }
 
-    /// Frees the number of a dropped leg whose I/O is answered.
+    /// Frees the ID of a dropped leg once its I/O has completed.
     pub(crate) fn reap(&mut self, leg: LegId) {
         if let Some(slot) = self.slots.get_mut(leg.0 as usize)
             && slot.as_ref().is_some_and(|l| l.role == Role::Dropped && l.inflight == 0)
@@ -302,11 +306,12 @@ impl Legs {
         mask
     }
 
-    /// The member to read from: a local one if preferred, else the one with the fewest reads in flight, in turns.
+    /// Selects the leg to read from: a local one if preferred, otherwise the one with the fewest in-flight reads. Ties
+    /// are broken round-robin.
     pub(crate) fn choose_source(&mut self, prefer_local: bool, not: LegMask) -> Option<LegId> {
         let mut best = (u64::MAX, None);
         for leg in self.iter().filter(|l| l.is_source() && !not.contains(l.id)) {
-            // In this order: where it is, how busy it is, how far its turn is.
+            // Ranks by locality, then by load, then by round-robin distance.
             let distance = leg.id.0.wrapping_sub(self.turn) % u32::BITS;
             let far = u64::from(!(prefer_local && leg.local)) << 40;
             let rank = far | u64::from(leg.reading) << 5 | u64::from(distance);
@@ -320,7 +325,7 @@ impl Legs {
     }
 }
 
-/// Whose I/O it is.
+/// Owner of a leg I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// A host command.
@@ -336,60 +341,60 @@ pub(crate) enum Owner {
     Hash {
         slot: CopySlot,
     },
-    /// The range repair under way.
+    /// The range repair in progress.
     Repair,
     /// The flush of a rebuilt leg.
     JoinFlush,
-    /// The flush of an orderly close.
+    /// The flush of a clean close.
     CloseFlush,
-    /// A question whether the session still holds.
+    /// A probe that renews the read lease.
     Probe,
     /// The flush before the size changes.
     ExpandFlush,
     /// The flush before a snapshot.
     SnapshotFlush,
-    /// The flush before a checkpoint, after which live bits clear.
+    /// The flush before a checkpoint, after which the bits of idle regions are cleared.
     ClearFlush {
         round: u32,
     },
-    /// An inherited region that is being made equal.
+    /// The resync of a dirty region.
     Region {
         slot: u32,
     },
-    /// The meta area.
+    /// I/O on the metadata area.
     Meta(MetaPart),
-    /// The page of a region: read, written.
+    /// The read of a region's checksum page.
     PageRead {
         region: u32,
     },
     PageWrite {
         region: u32,
     },
-    /// Whether the meta area has room for pages.
+    /// A test of whether the metadata area has space for checksum pages.
     PageRoom,
-    /// What a scrub reads to write it elsewhere, or writes.
+    /// A read or write of a scrub repair.
     Scrub,
-    /// Checksums that a scrub asks for.
+    /// A checksum request of a scrub.
     ScrubAsk,
 }
 
 impl Owner {
-    /// It is about a meta area.
+    /// Whether the I/O targets a metadata area.
     pub(crate) fn is_meta(&self) -> bool {
         matches!(self, Owner::Meta(_) | Owner::PageRead { .. } | Owner::PageWrite { .. } | Owner::PageRoom)
     }
 }
 
-/// Which part of a meta area.
+/// Kind of metadata I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetaPart {
-    /// Reads superblock slots and bits.
+    /// Reads the superblock slots and the bitmap.
     Read,
     /// Reads the superblock slots over a new session.
     Verify,
-    /// Reads blocks of stamps.
+    /// Reads blocks of region generations.
     ReadStamps { first: u32, count: u32 },
-    /// Writes blocks of stamps.
+    /// Writes blocks of region generations.
     Stamps { first: u32, count: u32 },
     /// Writes a superblock.
     Superblock,
@@ -400,7 +405,7 @@ pub(crate) enum MetaPart {
 /// One I/O in flight, on one leg or on several.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IoEntry {
-    /// Legs that have not answered.
+    /// Legs that have not completed the I/O.
     pub(crate) legs: LegMask,
     pub(crate) owner: Owner,
     pub(crate) reads: bool,
@@ -412,32 +417,32 @@ pub(crate) struct IoEntry {
 }
 
 impl IoEntry {
-    /// It is a flush.
+    /// Whether the I/O is a flush.
     pub(crate) fn flushes(&self) -> bool {
         !self.reads && !self.changes && !self.owner.is_meta()
     }
 }
 
-/// A place is free when no leg is left to answer.
+/// A table slot. It is free when all legs have completed its I/O.
 #[derive(Debug, Clone, Copy)]
 struct IoSlot {
     generation: u64,
     entry: IoEntry,
 }
 
-/// Where the parts of an [`IoId`] lie: the place in the lowest bits, then the leg, then the generation.
+/// Layout of an [`IoId`], from the lowest bits up: slot index, leg, generation.
 const PLACE_BITS: u32 = 24;
 const LEG_BITS: u32 = 4;
-const _: () = assert!(LEGS_MAX <= 1 << LEG_BITS, "a number of an I/O has room for each leg's");
+const _: () = assert!(LEGS_MAX <= 1 << LEG_BITS, "an I/O ID has enough bits for every leg ID");
 
-/// All leg I/O in flight. A slab with generations; grows to its bound and stays.
+/// All in-flight leg I/O, in a slab with generations. The slab never shrinks.
 #[derive(Debug, Default)]
 pub(crate) struct IoTable {
     slots: Vec<IoSlot>,
     free: Vec<u32>,
 }
 
-/// An entry's numbers, one for each leg.
+/// The I/O IDs of an entry, one for each leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IoIds(u64);
 
@@ -466,7 +471,7 @@ impl IoTable {
         IoIds(self.slots[place as usize].generation << (PLACE_BITS + LEG_BITS) | u64::from(place))
     }
 
-    /// The place of an I/O; `None` when it is not in flight (any more) or on another leg.
+    /// Returns the slot index of an I/O, or `None` if it is not in flight on this leg.
     #[inline]
     fn place(&self, io: IoId, leg: LegId) -> Option<usize> {
         let place = (io.0 & ((1 << PLACE_BITS) - 1)) as usize;
@@ -476,13 +481,13 @@ impl IoTable {
         (known && slot.entry.legs.contains(leg)).then_some(place)
     }
 
-    /// An I/O in flight on a leg, with its place; `None` when it is not (any more) or on another leg.
+    /// Returns the slot index and entry of an I/O, or `None` if it is not in flight on this leg.
     #[inline]
     pub(crate) fn get(&self, io: IoId, leg: LegId) -> Option<(usize, &IoEntry)> {
         self.place(io, leg).map(|place| (place, &self.slots[place].entry))
     }
 
-    /// Notes that a leg has answered the I/O at this place, and gives it.
+    /// Records that a leg has completed the I/O in this slot, and returns the entry.
     #[inline(always)]
     pub(crate) fn answered(&mut self, place: usize, leg: LegId) -> &IoEntry {
         let entry = &mut self.slots[place].entry;
@@ -493,7 +498,7 @@ impl IoTable {
         entry
     }
 
-    /// All that is in flight.
+    /// Returns all in-flight entries.
     pub(crate) fn in_flight(&self) -> impl Iterator<Item = &IoEntry> {
         self.slots.iter().map(|slot| &slot.entry).filter(|entry| !entry.legs.is_empty())
     }
@@ -504,7 +509,7 @@ impl IoTable {
         Some(*self.answered(place, leg))
     }
 
-    /// Numbers of all I/O in flight on a leg, into `found`.
+    /// Collects the IDs of a leg's in-flight I/O into `found`.
     pub(crate) fn list(&self, leg: LegId, found: &mut Vec<IoId>) {
         found.clear();
         for (place, slot) in self.slots.iter().enumerate().filter(|(_, slot)| slot.entry.legs.contains(leg)) {

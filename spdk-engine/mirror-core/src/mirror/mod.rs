@@ -1,12 +1,12 @@
-//! The core: takes one input, appends the actions that follow.
+//! The mirror state machine, which takes one input and appends the resulting actions.
 //!
-//! *What it is.* The owner of all state. [`Mirror::apply`] hands the input to the part that knows it (`host`,
-//! `membership`, `rebuild`, `repair`) and then runs what became possible until nothing more does ([`Mirror::run`]).
+//! [`Core`] owns all state. [`Core::apply`] dispatches the input to the responsible module (`host`, `membership`,
+//! `rebuild`, `repair`) and then runs all work that has become possible ([`Core::run`]).
 //!
-//! *Invariants.* See the crate's documentation. Every loop is bounded by the number of live commands and legs.
+//! *Invariants.* See the crate documentation. Every loop is bounded by the number of in-flight commands and legs.
 //!
-//! *When things fail.* [`Mirror::open`] refuses parameters that contradict each other. `apply` has no error: an input
-//! that makes no sense (an unknown number) is ignored.
+//! *Failures.* [`Core::open`] rejects inconsistent parameters. `apply` cannot fail: it ignores invalid inputs, such as
+//! an unknown ID.
 
 mod close;
 pub(crate) mod legs;
@@ -44,17 +44,17 @@ use crate::rebuild::Copies;
 use crate::rebuild::throttle::Pace;
 use crate::rollback::checkpoint::Checkpointer;
 
-/// Most I/O is of this size and aligned to it; see [`crate::io::range_filter`].
+/// Size and alignment of most I/O; see [`crate::crowd`].
 const GRANULE_BYTES: u32 = 4096;
 
-/// Whose range it is.
+/// Owner of a range lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockOwner {
     Host(u32),
     Copy(u32),
     Region(u32),
     Scrub,
-    /// Keeps hosts out while members are made equal.
+    /// Blocks host I/O during a full resync.
     Barrier,
 }
 
@@ -63,20 +63,20 @@ pub(crate) enum Life {
     Running,
     /// Waits until no command, copy or repair is in flight.
     Draining,
-    /// Waits for the flush of every member: sent, done.
+    /// Waits for every in-sync replica to flush.
     ClosingFlush {
         sent: LegMask,
         done: LegMask,
     },
-    /// All flushed; meta areas are told.
+    /// All replicas are flushed, and the close is being written to their metadata areas.
     ClosingMeta,
-    /// All flushed; the swap says so.
+    /// The membership update that marks the record clean is pending.
     ClosingSwap,
     Closed,
     Stopped,
 }
 
-/// The mirror core of one volume. See the crate's documentation.
+/// The mirror state machine of one volume. See the crate documentation.
 #[derive(Debug)]
 pub struct Mirror {
     pub(crate) volume: VolumeId,
@@ -92,10 +92,10 @@ pub struct Mirror {
     pub(crate) pace: Pace,
     pub(crate) repairs: Repairs,
     pub(crate) lease: Lease,
-    /// Write-intent bits; `None` when the volume has no meta areas.
+    /// Write-intent bitmap, or `None` if the volume has no metadata areas.
     pub(crate) wib: Option<Wib>,
     pub(crate) meta: MetaState,
-    /// Epoch of the last engine before this one that may have served.
+    /// Epoch of the most recent earlier engine that may have served I/O.
     pub(crate) served: Option<Epoch>,
     pub(crate) marks: Marks,
     pub(crate) checkpoints: Checkpointer,
@@ -110,55 +110,58 @@ pub struct Mirror {
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) revert: Option<Revert>,
     pub(crate) expansion: Option<Expansion>,
-    /// `S` had one member at opening: whatever it is, every copy came from it.
+    /// `S` had a single replica at open, so all other replicas were rebuilt from it.
     pub(crate) opened_single: bool,
     pub(crate) life: Life,
-    /// No member is certain to hold every acknowledged write, and hosts that may know better are attached.
+    /// No in-sync replica is certain to hold every acknowledged write, and hosts that may have seen the lost writes are
+    /// still attached.
     pub(crate) hosts_must_detach: bool,
-    /// How many replicas the volume should have; `None` until the runner has reported it.
+    /// Requested number of replicas, or `None` until the driver has reported it.
     pub(crate) replica_count: Option<u32>,
-    /// Time of the input being taken.
+    /// Time of the current input.
     pub(crate) now: Nanos,
-    /// Legs whose answer an acknowledgement needs now: required ones and mirrored joiners.
+    /// Legs that must complete a write before it is acknowledged: required legs and mirrored rebuild targets.
     pub(crate) expected: LegMask,
-    /// Ranges granted and not yet started.
+    /// Owners whose range lock is granted but whose I/O has not started.
     pub(crate) ready: VecDeque<LockOwner>,
     pub(crate) granted: Vec<LockOwner>,
     pub(crate) found: Vec<IoId>,
-    /// Something changed that any command may wait for.
+    /// State has changed that may unblock any command.
     pub(crate) rescan: bool,
-    /// Holds hosts back while members are made equal.
+    /// Range lock that blocks host I/O during a full resync.
     pub(crate) barrier: Option<LockKey>,
-    /// Replicas whose rebuild ended and that are still in `R`.
+    /// Replicas whose rebuild was abandoned but that are still in `R`.
     pub(crate) abandoned: Vec<ReplicaId>,
     pub(crate) frozen: bool,
     pub(crate) suspect: bool,
-    /// Members that left a short time ago (rule 12).
+    /// Replicas that recently left the in-sync set (rule 12).
     pub(crate) gone: Gone,
-    /// When to look for members that do not answer.
+    /// State of straggler detection.
     pub(crate) stragglers: Stragglers,
-    /// No member is connected: nobody is ejected.
+    /// No in-sync replica is connected, so none is ejected.
     pub(crate) all_lost: bool,
-    /// Until this time only host I/O happens; 0 when that is not known.
+    /// End of the steady state, in which only host I/O happens. 0 if unknown.
     pub(crate) quiet_until: Nanos,
     pub(crate) full_passes: u64,
     armed: Option<Nanos>,
-    /// Every input goes the general way.
+    /// Disables the fast path.
     #[cfg(test)]
     pub(crate) without_quick: bool,
 }
 
 impl Mirror {
-    /// A core that serves. The record was swapped in by the caller at its own epoch, and the members were promoted.
+    /// Creates a mirror that is ready to serve I/O. The caller must have committed the record at its own epoch and
+    /// activated the in-sync replicas.
     ///
     /// # Errors
-    /// [`CoreError`] when the parameters contradict each other.
+    /// Returns [`CoreError`] if the parameters are inconsistent.
     pub fn open(mut params: OpenParams) -> Result<Self, CoreError> {
         check_bounds(&mut params)?;
         params.config.check()?;
         if params.num_blocks != params.config.size_blocks {
             return Err(CoreError::Size { num_blocks: params.num_blocks, recorded: params.config.size_blocks });
         }
+        // Read before `open_wib`, which takes `params.meta`.
         let served = params.meta.as_ref().and_then(|m| m.served);
         let changed = params.meta.as_ref().map_or((false, false), |m| (m.reverted, m.outdated));
         let wib = open_wib(&mut params)?;
@@ -234,7 +237,7 @@ impl Mirror {
         Ok(core)
     }
 
-    /// Strict mode after an unclean stop: all members but one are copied over before hosts are served.
+    /// In strict mode after an unclean shutdown, copies one in-sync replica to all others before hosts are served.
     fn open_equalise(&mut self, from: Option<LegId>) -> Result<(), CoreError> {
         let Some(source) = from else { return Ok(()) };
         if self.legs.get(source).is_none_or(|l| l.role != Role::Member) {
@@ -245,12 +248,13 @@ impl Mirror {
             self.copies.begin(leg.id, true);
         }
         let (key, _) = self.locks.acquire(0, self.num_blocks, LockKind::Write, LockOwner::Barrier);
+        // A settled lock still blocks hosts, but lets the resync read the range.
         self.locks.settle(key, &mut self.granted);
         self.barrier = Some(key);
         Ok(())
     }
 
-    /// Takes one input and appends the actions that follow from it, in the order to be carried out.
+    /// Processes one input and appends the resulting actions in the order in which they must be performed.
     pub fn apply(&mut self, now: Nanos, input: Input, out: &mut Vec<Action>) {
         self.now = now;
         if matches!(self.life, Life::Stopped | Life::Closed) {
@@ -288,6 +292,8 @@ impl Mirror {
             Input::Close => {
                 if self.life == Life::Running {
                     self.close_revert(out);
+                    // An expansion or snapshot is aborted first, because the commands that it has paused would delay
+                    // the drain.
                     self.close_expansion(out);
                     self.close_snapshot(out);
                     self.scrub.end();
@@ -300,6 +306,7 @@ impl Mirror {
             Input::Tick => self.armed = None,
         }
         self.run(now, out);
+        // The timer is armed last, because `run` may add or remove deadlines.
         self.arm(now, out);
     }
 
@@ -329,7 +336,7 @@ impl Mirror {
         }
     }
 
-    /// Runs what became possible until nothing more does.
+    /// Runs all pending work until no further progress is possible.
     pub(crate) fn run(&mut self, now: Nanos, out: &mut Vec<Action>) {
         self.full_passes += 1;
         loop {
@@ -345,6 +352,7 @@ impl Mirror {
                     LockOwner::Barrier => {}
                 }
             }
+            // Ejections come before the rescan, so that waiting commands are evaluated against the new set of legs.
             self.expire(now, out);
             self.pump_stragglers(now, out);
             if std::mem::take(&mut self.rescan) {
@@ -360,14 +368,16 @@ impl Mirror {
             self.pump_revert(out);
             self.pump_expand(out);
             self.pump_close(out);
+            // Runs last, so that it sees the ejections and stage changes of the steps above.
             self.pump_swap(now, out);
+            // The steps above may have released range locks or unblocked commands, which requires another iteration.
             if self.ready.is_empty() && !self.rescan {
                 return;
             }
         }
     }
 
-    /// Everything about bits and meta areas; nothing without them.
+    /// Advances all work on the write-intent bitmap and the metadata areas, if the volume has them.
     fn pump_bits(&mut self, out: &mut Vec<Action>) {
         if self.wib.is_some() {
             self.retry_meta();
@@ -376,14 +386,15 @@ impl Mirror {
             self.pump_regions(out);
             self.pump_marks();
             self.pump_clear(out);
-            self.pump_marks(); // Room that was made is used by the same meta write.
+            self.pump_marks(); // Reuses freed slots in the same metadata write.
             self.arm_checkpoint();
         }
+        // Runs after the bitmap steps, so that one metadata write carries all their changes.
         self.pump_meta(out);
         self.pump_space(out);
     }
 
-    /// Asks to be woken for the next deadline, when it is another one than last time.
+    /// Requests a wake-up at the next deadline, if that deadline has changed.
     pub(crate) fn arm(&mut self, now: Nanos, out: &mut Vec<Action>) {
         self.watch_stragglers(now);
         let next = self.next_deadline(now);
@@ -408,13 +419,14 @@ impl Mirror {
         out: &mut Vec<Action>,
     ) {
         let Some(leg) = self.legs.get(target) else { return };
+        // A flush is only known to cover the leg's changes if none of them is still in flight.
         let covers = (op == Op::Flush && leg.changing == 0).then_some(leg.changes);
         let ids = self.book_sent(LegMask::of(target), owner, op, covers);
         let (lba, blocks) = range;
         out.push(Action::LegIo { leg: target, io: ids.on(target), op, lba, blocks, payload });
     }
 
-    /// Books an I/O that goes to all of `legs`, which exist.
+    /// Registers an I/O that is sent to all of `legs`, which must exist.
     #[inline(always)]
     pub(crate) fn book_sent(&mut self, legs: LegMask, owner: Owner, op: Op, covers: Option<u64>) -> IoIds {
         self.legs.book_sent(legs, op);
@@ -436,6 +448,8 @@ impl Mirror {
             self.stop(StopReason::Fenced { leg }, out);
             return;
         }
+        // Mark the leg as lost before the owner sees the result, so that the owner does not retry on the same
+        // connection.
         if result == Err(LegError::Gone) {
             self.mark_lost(now, leg, false, out);
         }
@@ -449,7 +463,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 13 broken on purpose.
+    /// Injected bug: violates fencing (rule 13).
     fn bend_fenced(&self, result: Result<(), LegError>, reads: bool) -> Result<(), LegError> {
         #[cfg(feature = "planted-bugs")]
         if result == Err(LegError::Fenced) && self.options.bug == Some(crate::PlantedBug::Rule13FencedCountsAsDone) {
@@ -459,15 +473,15 @@ impl Mirror {
         result
     }
 
-    /// Books an I/O out of its leg and tells its owner.
+    /// Records the completion of an I/O on its leg and notifies its owner.
     pub(crate) fn finish_io(&mut self, id: LegId, entry: IoEntry, result: Result<(), LegError>, out: &mut Vec<Action>) {
         self.legs.book_answered(id, &entry, result);
         self.hand_over(id, entry, result, out);
     }
 
-    /// Tells the owner of an I/O how it ended.
+    /// Passes the result of an I/O to its owner.
     pub(crate) fn hand_over(&mut self, id: LegId, entry: IoEntry, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        // What a leg that left did counts for nothing.
+        // Results from a dropped leg are ignored.
         let dropped = self.legs.get(id).is_none_or(|l| l.role == Role::Dropped);
         let result = if dropped { Err(LegError::Gone) } else { result };
         match entry.owner {
@@ -490,10 +504,11 @@ impl Mirror {
             Owner::Scrub => self.scrub_io_done(id, entry.reads, result, out),
             Owner::ScrubAsk => self.scrub_told(id, result, out),
         }
+        // The leg is freed last, because the handlers above still look it up.
         self.legs.reap(id);
     }
 
-    /// Stops for good: every host command fails with a retryable error and nothing is acknowledged any more.
+    /// Stops the mirror permanently. Every host command fails with a retryable error, and nothing more is acknowledged.
     pub(crate) fn stop(&mut self, reason: StopReason, out: &mut Vec<Action>) {
         self.life = Life::Stopped;
         for leg in self.legs.iter_mut().filter(|l| l.role != Role::Dropped) {
@@ -515,7 +530,8 @@ impl Mirror {
         out.push(Action::Stopped { reason });
     }
 
-    /// Recomputes which legs acknowledgements wait for; call after every change of a record, a role or an ejection.
+    /// Recomputes the legs that acknowledgements wait for. Call it after every change of the record, a role or an
+    /// ejection.
     pub(crate) fn update_expected(&mut self) {
         let gate = &self.gate;
         let joiners_count = !self.bends_join();
@@ -527,12 +543,13 @@ impl Mirror {
             gate.requires(&l.replica) || (joiners_count && l.is_mirrored_joiner())
         });
         self.lease.required = self.legs.mask(|l| l.role != Role::Dropped && gate.requires(&l.replica));
+        // The cached expiry was computed for the previous set of legs.
         self.lease.valid_until = 0;
         self.rescan = true;
         self.meta.pump = true;
     }
 
-    /// Rule 10 broken on purpose.
+    /// Injected bug: violates the join rule (rule 10).
     fn bends_join(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -544,7 +561,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 6 broken on purpose.
+    /// Injected bug: acknowledges before the membership update (rule 6).
     fn bends_ack(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -556,7 +573,7 @@ impl Mirror {
         }
     }
 
-    /// Moves ranges that were granted to the work list.
+    /// Moves the owners of granted range locks to the ready queue.
     pub(crate) fn take_granted(&mut self) {
         self.ready.extend(self.granted.drain(..));
     }
@@ -566,7 +583,7 @@ impl Mirror {
         self.take_granted();
     }
 
-    /// Whether an event is worth telling once: sets the flag and says whether it changed.
+    /// Sets `flag` to `value`. If that changes the flag, emits the event `on` or `off`.
     pub(crate) fn tell(flag: &mut bool, value: bool, on: Event, off: Option<Event>, out: &mut Vec<Action>) {
         if *flag != value {
             *flag = value;

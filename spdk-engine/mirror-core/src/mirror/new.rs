@@ -1,8 +1,6 @@
-//! Opening a core: what its parameters may be.
+//! Validation of [`OpenParams`] and construction of the initial state of the legs.
 //!
-//! *What it is.* Checks of [`OpenParams`] and the first state of the legs.
-//!
-//! *When things fail.* [`CoreError`] names the parameter, its value and what is allowed; nothing was started.
+//! *Failures.* [`CoreError`] names the parameter, its value and the constraint. Nothing has been started at that point.
 
 use crate::LEGS_MAX;
 use crate::bitmap::Wib;
@@ -14,73 +12,74 @@ use crate::membership::record::{ConfigError, Lineage, ReplicaId, VolumeId};
 use crate::mirror::legs::{Leg, Legs, Link, Role};
 use crate::mirror::params::{LegInit, OpenParams, Options};
 
-/// Most bytes of a copy window, so that buffers stay modest: 16 MiB.
+/// Maximum size of a copy window (16 MiB), which bounds buffer memory.
 const COPY_WINDOW_BYTES_MAX: u64 = 16 << 20;
-/// Window when none is given: 1 MiB.
+/// Default size of a copy window (1 MiB).
 const COPY_WINDOW_BYTES_DEFAULT: u64 = 1 << 20;
-/// Most copies at a time.
+/// Maximum number of concurrent copies.
 const COPY_QUEUE_DEPTH_MAX: u32 = 64;
-/// Most host commands in flight that may be configured.
+/// Upper limit for `max_inflight`.
 const INFLIGHT_MAX: u32 = 65_536;
 
-/// Parameters that contradict each other.
+/// Invalid or inconsistent open parameters.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CoreError {
-    /// The record breaks an invariant.
+    /// The record violates an invariant.
     #[error("config: {0}")]
     Config(#[from] ConfigError),
-    /// Not a block size.
-    #[error("block_size is {0}: a power of two from 512 to 65536 is allowed")]
+    /// The block size is invalid.
+    #[error("block_size is {0}: it must be a power of two from 512 to 65536")]
     BlockSize(u32),
-    /// Two sizes.
-    #[error("num_blocks is {num_blocks}: the record says {recorded}")]
+    /// The size differs from the recorded size.
+    #[error("num_blocks is {num_blocks}, but the membership record has {recorded}")]
     Size {
-        /// Given.
+        /// Size in the parameters.
         num_blocks: u64,
-        /// Recorded.
+        /// Size in the record.
         recorded: u64,
     },
-    /// A member without a leg.
-    #[error("member {0} of in_sync has no leg: one is required for every member")]
+    /// An in-sync replica has no leg.
+    #[error("in-sync replica {0} has no leg: every in-sync replica needs one")]
     MemberWithoutLeg(ReplicaId),
-    /// A leg whose replica is in neither set, twice there, or with a number too large or taken.
+    /// A leg's replica is in neither set or has another leg, or its ID is too large or in use.
     #[error(
-        "leg {leg} for replica {replica} is not allowed: the replica must be in in_sync or rebuilding, once, and the number free and below {LEGS_MAX}"
+        "leg {leg} for replica {replica} is invalid: the replica must be in in_sync or rebuilding and have \
+         no other leg, and the leg ID must be unused and below {LEGS_MAX}"
     )]
     Leg {
-        /// Number.
+        /// ID of the leg.
         leg: u32,
-        /// Replica.
+        /// Replica of the leg.
         replica: ReplicaId,
     },
-    /// The leg to copy from is not a member.
-    #[error("equalise_from is leg {0}: it must be a member of in_sync")]
+    /// The resync source is not in sync.
+    #[error("the resync source is leg {0}, whose replica is not in in_sync")]
     ResyncFrom(u32),
-    /// The meta areas cannot have this layout.
+    /// The metadata layout is invalid.
     #[error("meta: {0}")]
     Meta(#[from] MetaError),
-    /// Inherited regions of another layout.
+    /// The bitmap of dirty regions does not match the layout.
     #[error("meta.inherited has {given} regions: the volume has {regions}")]
     Regions {
-        /// Given.
+        /// Number of regions in the bitmap.
         given: u32,
-        /// By the layout.
+        /// Number of regions in the layout.
         regions: u32,
     },
-    /// Two ways to make members equal.
-    #[error("equalise_from is leg {0} and meta is given: only one of them is allowed")]
+    /// Both a full resync and a write-intent bitmap were specified.
+    #[error("a full resync from leg {0} cannot be combined with metadata areas")]
     EqualiseWithBits(u32),
-    /// A bound out of range.
-    #[error("{name} is {value}: {min} to {max} are allowed")]
+    /// An option is out of range.
+    #[error("{name} is {value}: it must be from {min} to {max}")]
     Bound {
-        /// Which option.
+        /// Name of the option.
         name: &'static str,
-        /// Given.
+        /// The rejected value.
         value: u64,
-        /// Least.
+        /// Minimum value.
         min: u64,
-        /// Most.
+        /// Maximum value.
         max: u64,
     },
 }
@@ -100,7 +99,7 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
     };
     bound("copy_window_blocks", options.copy_window_blocks, COPY_WINDOW_BYTES_MAX / block)?;
     bound("copy_queue_depth", options.copy_queue_depth, u64::from(COPY_QUEUE_DEPTH_MAX))?;
-    // Windows begin where a hash does.
+    // Copy windows must be aligned to hash boundaries.
     if options.hash_blocks > 0 && !options.copy_window_blocks.is_multiple_of(options.hash_blocks) {
         options.hash_blocks = 0;
     }
@@ -108,7 +107,7 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
     bound("max_inflight", options.max_inflight, u64::from(INFLIGHT_MAX))
 }
 
-/// The bits to start with, when the volume has meta areas.
+/// Creates the initial write-intent bitmap, if the volume has metadata areas.
 pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError> {
     let Some(meta) = params.meta.take() else { return Ok(None) };
     if let Some(leg) = params.resync_from {
@@ -119,7 +118,7 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
     if meta.inherited.len() != geometry.regions() {
         return Err(CoreError::Regions { given: meta.inherited.len(), regions: geometry.regions() });
     }
-    // Any region may be missing on a member that lost its cache or was rolled back.
+    // A replica that lost its cache or was rolled back may lack any region.
     let changed =
         params.legs.iter().any(|leg| leg.changed || (leg.rolled_back && params.config.in_sync.contains(&leg.replica)));
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
@@ -133,7 +132,7 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
         let number = u32::try_from(params.config.config_number.0).unwrap_or(u32::MAX);
         wib.stamps.by_number = (options.bug == Some(crate::PlantedBug::Rule08StampsByNumber)).then_some(number);
     }
-    // What members may differ in is changed by this engine; a revert changes everything.
+    // This engine's resync changes the dirty regions, and a revert changes all regions.
     wib.stamp_inherited();
     #[allow(unused_mut)]
     let mut anew = meta.reverted;
@@ -147,13 +146,13 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
     Ok(Some(wib))
 }
 
-/// The table of checksums, when the runner wants them kept and the layout allows it.
+/// Creates the checksum table, if checksums are enabled and the layout supports them.
 pub(crate) fn open_sums(options: &Options, volume: &VolumeId, lineage: &Lineage, geometry: &Geometry) -> Option<Sums> {
     let sums = options.sums.filter(|sums| sums.kept)?;
     Sums::new(geometry, sums, page_tag(volume, lineage, geometry, sums.blocks))
 }
 
-/// The layout of a volume's meta areas; `region_blocks` 0 is the usual one of its size.
+/// Returns the layout of a volume's metadata areas. A `region_blocks` of 0 selects the default for the volume's size.
 pub(crate) fn geometry(size_blocks: u64, block_size: u32, region_blocks: u64) -> Result<Geometry, MetaError> {
     match region_blocks {
         0 => Geometry::for_volume(size_blocks, block_size),
@@ -161,7 +160,7 @@ pub(crate) fn geometry(size_blocks: u64, block_size: u32, region_blocks: u64) ->
     }
 }
 
-/// An instance that a superblock has room for; one that is longer tells nothing, like none.
+/// Returns the boot ID if it fits into a superblock. A longer one is treated as unknown.
 pub(crate) fn known_instance(instance: &str) -> String {
     if instance.len() > INSTANCE_BYTES_MAX { String::new() } else { instance.to_owned() }
 }
@@ -170,15 +169,15 @@ pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, 
     let mut legs = Legs::new();
     for LegInit { leg, replica, local, up, meta, instance, changed, rolled_back } in &params.legs {
         let role = if params.config.in_sync.contains(replica) { Role::Member } else { Role::Announced };
-        // The grace window of a leg that is not up begins with the first input, which brings the time.
+        // The grace window of a leg that is down starts with the first input, which provides the time.
         let link = if *up { Link::Up } else { Link::Lost { since: Nanos::MAX, announced: false } };
         let known = role == Role::Member || params.config.rebuilding.contains(replica);
         let mut fresh = Leg::new(*leg, replica.clone(), *local, role, link);
         fresh.instance = known_instance(instance);
-        // Never read from until all regions are equal.
+        // The leg is not read until all regions are resynchronized.
         let changed = *changed || (*rolled_back && role == Role::Member);
         (fresh.changed, fresh.unequal, fresh.rolled_back) = (changed, changed, *rolled_back);
-        // What an older engine wrote there may not be flushed yet.
+        // Writes of an earlier engine may not have been flushed yet.
         fresh.changes = u64::from(!params.flushed);
         fresh.meta = wib.filter(|_| *meta).map(|w| Box::new(LegMeta::new(&w.geometry)));
         if !known || !legs.insert(fresh) {
@@ -187,7 +186,7 @@ pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, 
     }
     let without = params.config.in_sync.iter().find(|r| !legs.iter().any(|l| l.replica == **r));
     match without {
-        // Rule 15 broken on purpose opens with members that have no leg.
+        // Injected bug (rule 15): opens with in-sync replicas that have no leg.
         #[cfg(feature = "planted-bugs")]
         Some(_) if params.options.bug == Some(crate::PlantedBug::Rule15OpenKeepsUnpromoted) => Ok(legs),
         Some(replica) => Err(CoreError::MemberWithoutLeg(replica.clone())),

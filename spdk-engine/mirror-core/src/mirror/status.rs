@@ -1,4 +1,4 @@
-//! What a core looks like from outside. Nothing here changes it.
+//! Read-only status of a mirror.
 
 use super::{Life, Mirror};
 use crate::bitmap::Wib;
@@ -9,82 +9,82 @@ use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, Role};
 use crate::rebuild::CopyProgress;
 
-/// What the core looks like from outside, for status reports.
+/// Status report of a mirror.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The committed record, with the checkpoints that are confirmed by now.
     pub config: Config,
     /// Host commands in flight.
     pub inflight: usize,
-    /// A swap is under way.
+    /// A membership update is pending.
     pub swapping: bool,
     /// `S` may not shrink further and acknowledgements wait.
     pub frozen: bool,
-    /// Members are being made equal; hosts wait.
+    /// Hosts are waiting for a resync.
     pub resyncing: bool,
-    /// Reads whose data is there and whose answer waits until every member has confirmed (rule 16).
+    /// Number of reads that have their data and wait for the read lease (rule 16).
     pub held_reads: usize,
-    /// Hosts that were attached before it was opened have to detach (rule 1).
+    /// Hosts that were attached before the open must detach (rule 1).
     pub hosts_must_detach: bool,
-    /// How many replicas the volume should have, if the runner has reported it.
+    /// Requested number of replicas, if the driver has reported it.
     pub replica_count: Option<u32>,
-    /// Rebuilds under way.
+    /// Rebuilds in progress.
     pub rebuilds: Vec<Rebuild>,
-    /// What rebuilds came to in this engine's time.
+    /// Rebuild totals since the open.
     pub healed: Healed,
     /// Legs whose connection is lost.
     pub lost: Vec<LegId>,
-    /// Members that have failed and are to leave, as soon as `S` may shrink.
+    /// Failed in-sync replicas that will be removed as soon as `S` may shrink.
     pub leaving: Vec<LegId>,
-    /// Regions in which members may still differ since an earlier engine.
+    /// Number of dirty regions, which need a resync.
     pub inherited_regions: u32,
-    /// Regions with writes in flight or lately.
+    /// Number of active regions, which have recent or in-flight writes.
     pub live_regions: u32,
-    /// What was found by comparing checksums.
+    /// Scrub status and results.
     pub scrub: ScrubStatus,
-    /// Checksums are kept.
+    /// Whether checksums are stored.
     pub keeps_sums: bool,
-    /// Legs whose meta area has no room for them.
+    /// Legs whose metadata area has no space for checksums.
     pub without_sums: Vec<LegId>,
-    /// Writes to meta areas so far, over all legs.
+    /// Total number of metadata writes on all legs.
     pub meta_writes: u64,
-    /// Inputs so far after which everything was looked at, not host I/O alone.
+    /// Number of inputs that required a full pass.
     pub full_passes: u64,
     /// Stopped or closed.
     pub finished: bool,
 }
 
-/// A rebuild from outside.
+/// Status of one rebuild.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rebuild {
-    /// Which leg.
+    /// The leg.
     pub leg: LegId,
-    /// Which replica.
+    /// The replica.
     pub replica: ReplicaId,
-    /// Blocks of regions that were copied.
+    /// Number of blocks in the regions copied so far.
     pub copied: u64,
-    /// Blocks of all regions that have to be copied; 0 until that is known.
+    /// Number of blocks in all regions to copy, or 0 until that is known.
     pub total: u64,
-    /// Blocks that need not be copied, as they did not change while the replica was away.
+    /// Number of blocks skipped because they did not change while the replica was absent.
     pub skipped: u64,
-    /// Blocks of regions that were copied, which it was found to hold already.
+    /// Number of blocks in copied regions that the replica already held.
     pub equal: u64,
 }
 
-/// What rebuilds came to, over all legs since the core was opened. A leg that is copied to counts for itself.
+/// Rebuild totals since the mirror was opened. Each target is counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Healed {
     /// Blocks written to legs.
     pub copied: u64,
-    /// Blocks that were not looked at, as stamps said that they did not change.
+    /// Blocks skipped because their region generations matched.
     pub skipped: u64,
-    /// Blocks that were not copied, as their hashes were equal.
+    /// Blocks skipped because their hashes matched.
     pub equal: u64,
-    /// Bytes of hashes that came from other machines.
+    /// Bytes of hashes received from other nodes.
     pub hash_bytes: u64,
 }
 
-/// Its meta area ends before the pages of checksums.
+/// Whether a leg's metadata area is too small for checksum pages.
 fn lacks_room(leg: &Leg) -> bool {
     leg.role != Role::Dropped && leg.meta.as_deref().is_none_or(|m| m.room == Room::No)
 }
@@ -96,13 +96,13 @@ impl Mirror {
         &self.gate.config
     }
 
-    /// Number of copy buffers (of `copy_window_blocks` each) the runner provides.
+    /// Returns the number of copy buffers, each of `copy_window_blocks`, that the driver must provide.
     #[must_use]
     pub fn copy_slots(&self) -> u32 {
         self.copies.depth() + 1 + self.regions.depth() + 1
     }
 
-    /// Blocks of a copy buffer.
+    /// Returns the size of a copy buffer in blocks.
     #[must_use]
     pub fn copy_window_blocks(&self) -> u32 {
         self.copies.window()
@@ -118,25 +118,25 @@ impl Mirror {
         self.life == Life::Running && self.host.has_room()
     }
 
-    /// When an I/O that is in flight was sent; the time that was told with the input that led to it.
+    /// Returns the send time of an in-flight I/O, which is the time of the input that caused it.
     #[must_use]
     pub fn sent_at(&self, leg: LegId, io: IoId) -> Option<Nanos> {
         self.io.get(io, leg).map(|(_, entry)| entry.sent)
     }
 
-    /// Whether all of the volume is being compared.
+    /// Whether a scrub pass is in progress.
     #[must_use]
     pub fn is_scrubbing(&self) -> bool {
         self.scrub.has_pass()
     }
 
-    /// Whether the core has stopped or closed.
+    /// Whether the mirror has stopped or closed.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         matches!(self.life, Life::Stopped | Life::Closed)
     }
 
-    /// What it looks like from outside.
+    /// Returns a status report.
     #[must_use]
     pub fn status(&self) -> Status {
         let rebuild = |leg: &Leg| {

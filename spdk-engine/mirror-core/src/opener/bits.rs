@@ -1,26 +1,26 @@
-//! The opener's part about write-intent bits (rules 15 and 18): reading them, whom to trust, what is inherited.
+//! Reads the write-intent bitmaps at open, and determines the sources and the dirty regions (rules 15 and 18).
 //!
-//! *Whom to trust.* An engine writes a replica's bits first and then its superblock with its own epoch; after that it
-//! keeps them as long as the replica is a member. So the bits are those of the last engine exactly when the
-//! superblock's epoch is that of the last engine that served. Anything else (an engine that knew of no bits wrote
-//! meanwhile, the area is new or damaged, sizes differ) means: nothing is known, every region counts as set.
+//! *Trust.* An engine writes a replica's bitmap before the superblock with its own epoch, and maintains it for as long
+//! as the replica is in sync. A bitmap is therefore current exactly when the superblock has the epoch of the last
+//! engine that served I/O. Otherwise every region counts as dirty, for example if an engine without bitmaps has written
+//! since, the area is new or corrupt, or the sizes differ.
 //!
-//! *What becomes of the promoted members* after an unclean stop:
+//! *Outcome for the activated in-sync replicas* after an unclean shutdown:
 //!
-//! | bits readable on | mode | `S` | inherited |
+//! | bitmap readable on | mode | `S` | dirty regions |
 //! |---|---|---|---|
-//! | enough for `minInSync` | any | those | union of theirs; the others are copied in full |
-//! | some, not enough | strict | all promoted | every region |
-//! | none | available, or one is left | one | every region; copied in full to the others |
-//! | none, but some have areas | strict | all promoted | every region |
-//! | none has an area | strict | all promoted | the core copies one over the others first |
-//! | too few unchanged (see [`power`]) | strict | all promoted | every region, from those that are |
+//! | enough for `minInSync` | any | those | union of their bitmaps; the others are rebuilt in full |
+//! | some, not enough | strict | all activated | every region |
+//! | none | available, or one is left | one | every region; the others are rebuilt in full |
+//! | none, but some have metadata areas | strict | all activated | every region |
+//! | none has a metadata area | strict | all activated | the mirror runs a full resync first |
+//! | too few unchanged (see [`power`]) | strict | all activated | every region, copied from the unchanged ones |
 //!
-//! Wherever there is a meta area the core keeps superblocks in it, so that they carry what is decided here (rule 6).
+//! The mirror writes superblocks to every metadata area, so that they store this decision (rule 6).
 //!
 //! [`power`]: super::power
 //!
-//! A single member is equal to itself, but its bits also say what it may not have flushed yet: they are kept too.
+//! A single replica needs no resync, but its bitmap is kept because it also shows what may be unflushed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,16 +35,16 @@ use crate::io::flushes::may_have_lost_flushed;
 use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::params::{LegInit, MetaInit};
 
-/// What a member's meta area said.
+/// State of reading an in-sync replica's bitmap.
 #[derive(Debug)]
 pub(super) enum MemberBits {
-    /// Asked for, for the `reads`th time.
+    /// Read attempt number `reads` is in flight.
     Reading { reads: u32 },
-    /// The read failed: promoted again at that time; at `None` that is under way.
+    /// The read failed. The replica is reactivated at time `at`, which is `None` once that has started.
     Again { reads: u32, at: Option<Nanos> },
-    /// Where it may differ.
+    /// The regions in which the replica may differ.
     Known(RegionBits),
-    /// It has none, or it cannot be read.
+    /// The replica has no metadata area, or it cannot be read.
     Unreadable,
 }
 
@@ -54,7 +54,7 @@ impl Opener {
         crate::mirror::new::geometry(size, self.params.block_size, self.params.options.region_blocks).ok()
     }
 
-    /// Asks every connected member for its superblock and its bits.
+    /// Reads the superblock and bitmap of every connected in-sync replica.
     pub(super) fn read_bits(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         self.phase = Phase::ReadingBits { until: now.saturating_add(self.params.waits.bits_wait_ns) };
         let Some(config) = self.config.clone().filter(|_| self.geometry().is_some()) else { return };
@@ -73,7 +73,7 @@ impl Opener {
         }
     }
 
-    /// Asks for the superblocks and the bits of a replica.
+    /// Requests the superblock slots and the bitmap of a replica.
     pub(super) fn ask_bits(&mut self, leg: LegId, replica: &ReplicaId, reads: u32, out: &mut Vec<OpenAction>) {
         let Some(geometry) = self.geometry() else { return };
         let blocks = u32::try_from(geometry.stamps_start()).unwrap_or(u32::MAX);
@@ -97,6 +97,7 @@ impl Opener {
         let (reads, Phase::ReadingBits { .. }) = (*reads, &self.phase) else { return };
         match result {
             Ok(bytes) => {
+                // Checked first, because a stale record invalidates every decision that would be based on it (rule 21).
                 if let Some(error) = self.record_is_old(&replica, &bytes) {
                     return self.fail(error, out);
                 }
@@ -107,7 +108,7 @@ impl Opener {
         }
     }
 
-    /// Takes bits that are the last engine's; else every region may differ.
+    /// Returns the replica's bitmap if the last engine wrote it. Otherwise, every region counts as dirty.
     fn judge_bits(&mut self, replica: &ReplicaId, bytes: &[u8], out: &mut Vec<OpenAction>) -> MemberBits {
         let Some(geometry) = self.geometry() else { return MemberBits::Unreadable };
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
@@ -128,12 +129,12 @@ impl Opener {
         MemberBits::Known(bits)
     }
 
-    /// It is this replica's.
+    /// Whether a superblock belongs to this volume and replica.
     fn is_own(&self, superblock: &Superblock, replica: &ReplicaId) -> bool {
         superblock.volume == self.params.volume && superblock.replica == *replica
     }
 
-    /// Rule 21: a replica that carries a later record shows that the arbiter's is an old copy.
+    /// Detects a stale membership record: a replica has stored a newer one (rule 21).
     fn record_is_old(&self, replica: &ReplicaId, bytes: &[u8]) -> Option<OpenError> {
         let config = self.config.as_ref()?;
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
@@ -157,13 +158,16 @@ impl Opener {
             && superblock.region_blocks == geometry.region_blocks()
     }
 
-    /// The members to go on with, by the module's table; sets what the core inherits or copies first.
+    /// Returns the new in-sync set according to the table in the module documentation, and sets the dirty regions or
+    /// the resync source.
     pub(super) fn choose_sources(
         &mut self,
         base: &Config,
         members: BTreeSet<ReplicaId>,
         out: &mut Vec<OpenAction>,
     ) -> BTreeSet<ReplicaId> {
+        // Cache loss is evaluated before the bitmaps, because a bitmap does not show which acknowledged writes were
+        // lost (rule 1).
         let usable = self.unchanged(&members, out);
         if usable.len() < members_needed(base) {
             self.keep_unread(&usable, &members);
@@ -190,7 +194,8 @@ impl Opener {
         let Some(source) = self.best_source(promoted) else { return promoted.clone() };
         let some_have_meta = self.legs.iter().any(|l| l.meta);
         if base.members_min() > 1 && promoted.len() > 1 && some_have_meta {
-            // They could not be asked, but they will be told: superblocks have to carry what is decided here (rule 6).
+            // The areas could not be read, but they are still used, because superblocks must store this decision (rule
+            // 6).
             self.inherited = Some(RegionBits::full(regions));
             return promoted.clone();
         }
@@ -202,14 +207,14 @@ impl Opener {
         BTreeSet::from([source])
     }
 
-    /// A member that is connected, preferably one on this machine.
+    /// Selects a source, preferring a connected replica and then a local one.
     fn best_source(&self, members: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
         let is_up = |r: &&ReplicaId| self.legs.iter().any(|l| l.up && l.replica == **r);
         let is_local = |r: &&ReplicaId| self.params.local.contains(*r);
         members.iter().max_by_key(|r| (is_up(r), is_local(r), std::cmp::Reverse(*r))).cloned()
     }
 
-    /// Rule 1: those that hold every acknowledged write for certain; all of them when none does.
+    /// Returns the replicas that are certain to hold every acknowledged write, or all of them if none is (rule 1).
     fn unchanged(&mut self, promoted: &BTreeSet<ReplicaId>, out: &mut Vec<OpenAction>) -> BTreeSet<ReplicaId> {
         let changed = |replica: &ReplicaId| {
             let facts = self.candidates.get(replica).map(|c| &c.facts);
@@ -230,7 +235,7 @@ impl Opener {
         usable
     }
 
-    /// Members that were not connected, or did not answer: they may be unchanged.
+    /// Returns the replicas that did not connect or respond, and may therefore be unchanged.
     pub(super) fn unread(&self, members: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let is_up = |r: &ReplicaId| self.legs.iter().any(|l| l.up && l.replica == *r);
         let read = |r: &ReplicaId| {
@@ -239,7 +244,7 @@ impl Opener {
         members.iter().filter(|r| !read(r)).cloned().collect()
     }
 
-    /// Rule 1 broken on purpose.
+    /// Injected bug (rule 1): trusts replicas that may have lost their cache.
     fn trusts_all(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -251,7 +256,7 @@ impl Opener {
         }
     }
 
-    /// What the core is told of the regions: nothing when no replica has a meta area.
+    /// Returns the initial region state for the mirror, or `None` if no replica has a metadata area.
     pub(super) fn meta_init(
         &mut self,
         geometry: Option<Geometry>,
@@ -262,7 +267,7 @@ impl Opener {
         let used = self.resync_from.is_none() && legs.iter().any(|l| l.meta);
         let inherited = self.inherited.take();
         let served = self.served;
-        // A record that says "clean" was carried by all of its members when it was closed.
+        // All in-sync replicas stored a clean record when the volume was closed.
         let all_carry = |what: &dyn Fn(&Config) -> bool| {
             let mut members = legs.iter().filter(|l| l.meta && config.in_sync.contains(&l.replica));
             self.was_clean || members.all(|l| self.superblocks.get(&l.replica).is_some_and(|s| what(&s.record)))

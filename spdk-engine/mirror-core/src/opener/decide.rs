@@ -1,4 +1,5 @@
-//! The opener's decisions: how long to wait for an older engine's lease, and which sets to go on with (rules 15, 16).
+//! The opener's decisions: how long to wait for an older engine's read lease, and which replicas stay in sync (rules
+//! 15, 16).
 
 use std::collections::BTreeSet;
 
@@ -8,17 +9,18 @@ use crate::format::RegionBits;
 use crate::membership::record::{Config, ReplicaId};
 
 impl Opener {
-    /// When an older engine's reads end (rule 16); `None` when none can be answered any more.
+    /// Returns when an older engine's read lease expires (rule 16), or `None` if no wait is needed.
     pub(super) fn lease_end(&self, promoted: usize) -> Option<Nanos> {
         let members = self.config.as_ref().map_or(0, |c| c.in_sync.len());
         if promoted == members || self.was_clean || self.follows_dead || self.skips_lease() {
             return None;
         }
         let wait = self.params.options.lease_ns.saturating_add(self.params.waits.lease_margin_ns);
+        // The lease needs every in-sync replica, so it cannot have been renewed since the first one was fenced.
         self.first_promoted_at.map(|at| at.saturating_add(wait))
     }
 
-    /// Rule 16 broken on purpose: the old engine's lease is not waited for.
+    /// Injected bug (rule 16): does not wait for the old engine's lease.
     fn skips_lease(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -30,11 +32,13 @@ impl Opener {
         }
     }
 
-    /// Chooses the sets from what was promoted and swaps them in (rule 15).
+    /// Chooses the new sets from the activated replicas and commits them (rule 15).
     pub(super) fn decide(&mut self, out: &mut Vec<OpenAction>) {
         let Some(base) = self.config.clone() else { return };
         let (promoted, dropped) = self.promoted_of(&base);
         let mut next = base.clone();
+        // Rollbacks are checked first. This excludes replicas as sources and may reset `was_clean`, which is read
+        // below.
         let mut sources = match self.verify(&mut next, &promoted, out) {
             Ok(sources) => sources,
             Err(error) => return self.fail(error, out),
@@ -42,6 +46,7 @@ impl Opener {
         if !self.was_clean {
             sources = self.choose_sources(&base, sources, out);
             let unread = self.unread(&promoted);
+            // An unread replica may still have every write, so retry the open instead of accepting a loss (rule 1).
             if self.hosts_must_detach && !unread.is_empty() {
                 return self.fail(OpenError::Unread(unread), out);
             }
@@ -51,6 +56,7 @@ impl Opener {
             sources.clone_from(&promoted);
         }
         next.rebuilding.extend(promoted.difference(&sources).cloned());
+        // Pruned after the rollback check, which needs the entries of the excluded replicas.
         next.checkpoints.retain(|replica, _| sources.contains(replica));
         next.in_sync = sources;
         if self.skips_drop() {
@@ -66,11 +72,14 @@ impl Opener {
         }
         next.config_number = base.config_number.next();
         out.push(OpenAction::Event(OpenEvent::Decided { config: next.clone(), dropped }));
+        // The sets are committed before `Ready`, so that no I/O completes while an excluded replica is recorded as in
+        // sync (rule 15).
         let cas = self.send_cas(base, next, out);
         self.phase = Phase::Deciding(cas);
     }
 
-    /// The in-sync set may not shrink to `sources`: the other `members` stay, and are not read before they have every region.
+    /// Keeps all `members` in sync because the set may not shrink to `sources`. The others are not read until they are
+    /// fully resynchronized.
     pub(super) fn keep_unread(&mut self, sources: &BTreeSet<ReplicaId>, members: &BTreeSet<ReplicaId>) {
         for leg in self.legs.iter_mut().filter(|l| members.contains(&l.replica) && !sources.contains(&l.replica)) {
             leg.changed = true;
@@ -78,7 +87,7 @@ impl Opener {
         self.inherited = self.geometry().map(|g| RegionBits::full(g.regions()));
     }
 
-    /// Rule 15 broken on purpose: members that were not promoted stay in `S`.
+    /// Injected bug (rule 15): keeps replicas in `S` that were not activated.
     fn skips_drop(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -90,7 +99,7 @@ impl Opener {
         }
     }
 
-    /// Members of `S` that were promoted, and those that were not.
+    /// Splits `S` into the replicas that were activated and those that were not.
     pub(super) fn promoted_of(&self, config: &Config) -> (BTreeSet<ReplicaId>, BTreeSet<ReplicaId>) {
         let is_promoted = |r: &ReplicaId| self.candidates.get(r).is_some_and(|c| c.promoted);
         config.in_sync.iter().cloned().partition(is_promoted)

@@ -1,111 +1,111 @@
-//! Opening by force: an operator names one replica although members of the in-sync set are out of reach (rule 11). A pure
-//! decision.
+//! Forced open: an operator recovers the volume from one replica while in-sync replicas are unreachable (rule 11).
 //!
-//! *What it is.* [`force_open`] looks at the record and at what was found of every known replica and gives the record that
-//! makes the named replica the volume, or the reason why not. The caller has raised the record's epoch before and fences the
-//! replica before it swaps the result in.
+//! [`force_open`] is a pure function. From the membership record and the observed state of every known replica, it
+//! returns either a record based on the chosen replica or a reason for rejection. The caller must have raised the
+//! record's epoch, and must fence the replica before committing the result.
 //!
-//! *Invariants.* The new record has a new lineage and a higher number, so that nothing of before (an engine, a request, a
-//! stamp) takes it for its own. The named replica is its only member. Every other replica with data is set aside: it may
-//! hold acknowledged writes that the volume has lost, and is kept.
+//! *Invariants.* The new record has a new lineage and a higher configuration number, so no earlier engine, request or
+//! region generation matches it. The chosen replica is its only in-sync replica. Every other replica with data is
+//! quarantined, because it may hold acknowledged writes that the volume has lost.
 //!
-//! *When force is needed.* As long as enough members can be reached the volume opens by itself, and force would only lose
-//! what they hold. When some can be reached, but fewer than `min_in_sync` asks for, one of these has to be the named one: it
-//! has every acknowledged write, and nothing is lost.
+//! *When force is needed.* If enough in-sync replicas are reachable, the volume opens normally, and a forced open would
+//! only lose data. If some are reachable, but fewer than `min_in_sync`, one of them must be chosen. It has every
+//! acknowledged write, so nothing is lost.
 //!
-//! A replica that was rolled back (rule 24) does not have every acknowledged write, although the record calls it in sync. It can be
-//! named when no other in-sync replica can be reached.
+//! A rolled-back replica (rule 24) lacks acknowledged writes, although the record lists it as in sync. It can be chosen
+//! only if no other in-sync replica is reachable.
 //!
-//! *When things fail.* [`ForceRefusal`] names the replica, what was found of it, and what is allowed.
+//! *Failures.* [`ForceRefusal`] names the replica, its state, and the valid choices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::membership::record::{Config, EngineIncarnation, Epoch, Head, Lineage, ReplicaId, Tree};
 
-/// What was found of a replica.
+/// Observed state of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
-    /// It can be reached, and holds data.
+    /// The replica is reachable and holds data.
     Used {
-        /// The epoch that it was promoted to.
+        /// Epoch for which the replica was last activated.
         promoted: Epoch,
-        /// Its superblock says that a copy to it was under way: what it holds is a mixture.
+        /// Its superblock shows an unfinished rebuild, so its data is inconsistent.
         incomplete: bool,
         /// It is behind its checkpoint in the record.
         rolled_back: bool,
     },
-    /// It can be reached, and was never used.
+    /// The replica is reachable and was never used.
     Fresh,
-    /// Its agent answers and does not have it.
+    /// The agent responds but does not have the replica.
     Gone,
-    /// Nobody answers for it, or its disk is away.
+    /// The agent does not respond, or the disk is unavailable.
     Unreachable,
 }
 
-/// What an operator asks for, and what is known.
+/// The operator's request and the observed state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForceEvidence {
-    /// The record as it is.
+    /// The current membership record.
     pub record: Config,
-    /// What was found of every known replica of the volume.
+    /// Observed state of every known replica of the volume.
     pub replicas: BTreeMap<ReplicaId, Found>,
-    /// The replica that is to be the volume.
+    /// The replica to recover the volume from.
     pub chosen: ReplicaId,
-    /// The head that the chosen one serves: one that missed a revert holds what was before.
+    /// Current head of the chosen replica. It is an older head if the replica missed a revert.
     pub held: Option<Head>,
-    /// The lineage that the record gets; never used before.
+    /// Lineage for the new record. It must not have been used before.
     pub new_lineage: Lineage,
-    /// Who does it; never used by an engine.
+    /// Author of the new record. No engine may use this ID.
     pub author: EngineIncarnation,
 }
 
-/// The record that goes on, and what becomes of the others.
+/// Result of a forced open.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forced {
-    /// The record.
+    /// The new membership record.
     pub config: Config,
-    /// Replicas that may hold data of the volume and are out of it now.
+    /// Replicas to quarantine, because they may hold data of the volume.
     pub discarded: BTreeSet<ReplicaId>,
-    /// The named replica was in sync: nothing that was acknowledged is lost.
+    /// Whether the chosen replica was in sync, so that no acknowledged write is lost.
     pub lossless: bool,
 }
 
-/// Why not.
+/// Reason why a forced open is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ForceRefusal {
-    /// Enough members can be reached.
+    /// Enough in-sync replicas are reachable.
     #[error("replica {0} is in sync and can be reached: no force is needed, attach the volume")]
     NotNeeded(ReplicaId),
-    /// A member can be reached, but another replica was named.
-    #[error("replica is {chosen}: replica {member} is in sync and can be reached, only such a one is allowed")]
+    /// An in-sync replica is reachable, but another replica was chosen.
+    #[error("cannot force open from replica {chosen}: replica {member} is in sync and reachable, choose it instead")]
     MemberReachable {
-        /// The named one.
+        /// The chosen replica.
         chosen: ReplicaId,
-        /// The member.
+        /// The reachable in-sync replica.
         member: ReplicaId,
     },
-    /// Not of this volume.
-    #[error("replica is {chosen}: one of the volume's replicas is allowed: {}", names(.known))]
+    /// The replica does not belong to this volume.
+    #[error("replica {chosen} does not belong to the volume: choose one of {}", names(.known))]
     Unknown {
-        /// The named one.
+        /// The chosen replica.
         chosen: ReplicaId,
-        /// Those that are known.
+        /// The known replicas of the volume.
         known: BTreeSet<ReplicaId>,
     },
-    /// It holds nothing.
-    #[error("replica is {0}, which was never used: one that holds data is allowed")]
+    /// The replica holds no data.
+    #[error("replica {0} was never used: choose a replica that holds data")]
     NeverUsed(ReplicaId),
-    /// It was being rebuilt.
+    /// The replica was being rebuilt.
     #[error(
-        "replica is {0}, which was being rebuilt: it holds a mixture of old and new, one that was in sync is allowed"
+        "replica {0} was being rebuilt and holds a mixture of old and new data: choose a replica that was \
+         once in sync"
     )]
     Incomplete(ReplicaId),
-    /// It has no data any more.
-    #[error("replica is {0}, whose node does not have it any more: one that can be reached is allowed")]
+    /// The replica no longer exists.
+    #[error("replica {0} no longer exists on its node: choose a reachable replica")]
     Gone(ReplicaId),
-    /// It cannot be reached.
-    #[error("replica is {0}, which cannot be reached: one that can be reached is allowed")]
+    /// The replica is unreachable.
+    #[error("replica {0} cannot be reached: choose a reachable replica")]
     Unreachable(ReplicaId),
 }
 
@@ -113,10 +113,10 @@ fn names(replicas: &BTreeSet<ReplicaId>) -> String {
     replicas.iter().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Decides on a forced open.
+/// Computes the result of a forced open.
 ///
 /// # Errors
-/// Why it is refused.
+/// Returns the reason why the request is rejected.
 pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
     let ForceEvidence { record, replicas, chosen, .. } = evidence;
     let promoted = match replicas.get(chosen) {
@@ -168,7 +168,8 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
     Ok(Forced { config, discarded, lossless: reachable.contains(chosen) })
 }
 
-/// A member changes over to the record's head, which it has prepared. Any other replica has the head that it has.
+/// Returns the new snapshot tree. An in-sync replica switches to the record's head, which it has prepared. Any other
+/// replica keeps its current head.
 fn tree_of(evidence: &ForceEvidence, in_sync: bool) -> Tree {
     let ForceEvidence { record, held, .. } = evidence;
     if in_sync || *held == record.tree.head {
@@ -245,9 +246,9 @@ mod tests {
         let mixed = Found::Used { promoted: Epoch(7), incomplete: true, rolled_back: false };
         assert_eq!(refuse(&["a"], 1, &[("a", lost), ("c", mixed)], "c"), ForceRefusal::Incomplete(id("c")));
         let unknown = refuse(&["a"], 1, &[("a", lost), ("c", USED)], "x").to_string();
-        assert!(unknown.contains("replica is x") && unknown.contains("a, c"), "{unknown}");
+        assert!(unknown.contains("replica x does not belong") && unknown.contains("a, c"), "{unknown}");
         let other = refuse(&["a", "b"], 2, &[("a", USED), ("b", lost), ("c", USED)], "c").to_string();
-        assert!(other.contains("replica is c") && other.contains("replica a is in sync"), "{other}");
+        assert!(other.contains("from replica c") && other.contains("replica a is in sync"), "{other}");
     }
 
     #[test]
@@ -298,8 +299,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is found: the result is a lawful record above everything, nothing with data is forgotten, and nobody is
-        /// forced past members that could serve.
+        /// For any observed state, the result is a valid record that supersedes all earlier ones, no replica with data
+        /// is forgotten, and usable in-sync replicas are never bypassed.
         #[test]
         fn a_forced_record_stands_above_what_was_and_keeps_all_data(
             found in proptest::collection::vec(found(), 4),

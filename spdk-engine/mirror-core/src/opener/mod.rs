@@ -1,44 +1,46 @@
-//! Opening a volume: from the arbiter's record to a core that may serve (rules 8, 11, 15, 21).
+//! Opens a volume: leads from the membership record to a mirror that may serve I/O (rules 8, 11, 15, 21).
 //!
 //! *Flow.*
 //! ```text
-//! Start ─▶ read record ─▶ CAS epoch g+1, clean=false ─▶ promote S (and R) ─▶ connect ─▶ bits ─▶ CAS the sets ─▶ Ready
-//!              ▲  refused: the record moved │                  │ retry until enough or given up
+//! Start ─▶ read record ─▶ CAS epoch g+1, clean=false ─▶ activate S (and R) ─▶ connect ─▶ bitmaps ─▶ CAS the sets ─▶ Ready
+//!              ▲  rejected: record changed  │                  │ retry until enough or timeout
 //!              └────────────────────────────┘                  ▼
 //!                                                            Failed
 //! ```
-//! The epoch is raised *before* any replica is promoted, so that an older opener that is still under way loses at
-//! the arbiter. A member is used only after its promote: the replica has then ended and drained the sessions of
-//! older engines, so no late write can land on it. Members that were not promoted leave `S` by a swap before
-//! `Ready`, hence before any completion. A replica outside `S` is never a source, whatever it says.
+//! The epoch is raised *before* any replica is activated, so that an older opener that is still running fails at the
+//! membership store. A replica is used only after its activation has ended and drained the sessions of older engines,
+//! so no late write can reach it. Replicas that were not activated are removed from `S` before `Ready`, and therefore
+//! before any I/O completes. A replica outside `S` is never a source.
 //!
-//! After an unclean stop members may differ where writes were in flight. Their write-intent bits say where (rule 18);
-//! they are read only now, after the promotes (see [`bits`]; read again over a new promote when that fails, see [`reread`]). The union over all promoted members is what the core
-//! inherits; a region of which nothing is known counts as set. Those whose bits cannot be read go to `R` for a full
-//! copy, if `S` may shrink so far. Without any bits, available mode keeps one promoted member as `S` and puts the
-//! others into `R`; strict mode keeps them in `S` and asks the core to copy one over the others before it serves
-//! anything ([`OpenParams::equalise_from`]). All of them have every acknowledged write, so each stays a lawful source
-//! if the engine dies meanwhile. After a clean close members are equal and their bits are ignored.
+//! After an unclean shutdown, replicas may differ where writes were in flight. Their write-intent bitmaps identify
+//! these regions (rule 18), and are read only after the activations (see [`bits`], and [`reread`] for retries). The
+//! union of the bitmaps gives the mirror's dirty regions, and a region whose state is unknown counts as dirty. Replicas
+//! with an unreadable bitmap move to `R` for a full rebuild, if `S` may shrink that far. Without any bitmap, available
+//! mode keeps one activated replica in `S` and moves the others to `R`. Strict mode keeps them all in `S` and has the
+//! mirror run a full resync before it serves I/O ([`OpenParams::resync_from`]). All of them have every acknowledged
+//! write, so each remains a valid source if the engine crashes meanwhile. After a clean close, the replicas are
+//! identical and their bitmaps are ignored.
 //!
-//! Superblocks are read at every open, and a replica that was rolled back is no source (rule 24; see [`verify`]).
+//! Superblocks are read at every open, and a rolled-back replica is not used as a source (rule 24; see [`verify`]).
 //!
-//! *The old engine's lease* (rule 16). An engine that was not fenced on some member may still answer reads from it, but
-//! only while every member of `S` confirms. Each member of `S` that was promoted confirms nothing to it any more. So
-//! when all of `S` are promoted there is nothing to wait for, nor after a clean close or when all older engines are
-//! known to be dead. Else the sets are decided only when the lease and a margin have passed since the first promote
-//! of a member. The wait comes *before* the swap of the sets: were a smaller `S` recorded during it and this engine
-//! replaced, the next one could promote all of that `S` and would not wait for the oldest engine. Members that are
-//! promoted meanwhile end the wait.
+//! *The old engine's read lease* (rule 16). An old engine may still serve reads from a replica on which it was not
+//! fenced, but only while every replica in `S` confirms its lease. An activated replica no longer does. No wait is
+//! needed if all of `S` is activated, after a clean close, or if all older engines are known to have terminated.
+//! Otherwise, the sets are decided only after the lease and a margin have elapsed since the first activation of an
+//! in-sync replica. The wait comes *before* the update of the sets. If a smaller `S` were recorded first and this
+//! engine were replaced, the next one could activate all of that `S` and would not wait for the oldest engine. The wait
+//! ends early if the remaining replicas are activated.
 //!
-//! *Invariants.* One swap in flight at a time; a swap of unknown outcome is sent again unchanged until the arbiter
-//! has answered (rule 7); `Ready` or `Failed` comes once and is the last action.
+//! *Invariants.* At most one membership update is in flight. An update with an unknown outcome is resent unchanged
+//! until the membership store responds (rule 7). `Ready` or `Failed` is emitted once, as the last action.
 //!
-//! *When things fail.* No record: `Failed(NoRecord)` (rule 21: that is not a new volume). A newer epoch anywhere:
-//! `Failed(Superseded)`. Too few members within `give_up_ns`: `Failed(NoMember)`; the epoch stays raised, which is
-//! harmless: the next opener raises it again. The runner retries with a new engine instance or reports.
+//! *Failures.* A missing record results in `Failed(NoMembershipRecord)`, because it does not imply a new volume (rule 21). A
+//! newer epoch anywhere results in `Failed(Superseded)`. Too few replicas within `give_up_ns` result in
+//! `Failed(NoMember)`. The epoch stays raised, which is harmless because the next opener raises it again. The driver
+//! retries with a new engine instance or reports the error.
 //!
-//! *Duties of the runner.* Each action that asks something gets one answer within the runner's own deadline. A leg
-//! given `up: false` in `Ready` is reconnected by the runner and announced to the core by `LegBack`.
+//! *Driver requirements.* Every request gets one response within the driver's own timeout. The driver reconnects a leg
+//! that has `up: false` in `Ready`, and reports it to the mirror with `LegBack`.
 
 mod bits;
 mod decide;
@@ -73,13 +75,13 @@ enum Phase {
     Finished,
 }
 
-/// A swap being tried until it is settled.
+/// A membership update that is retried until its outcome is known.
 #[derive(Debug)]
 struct Cas {
     id: SwapId,
     base: Config,
     next: Config,
-    /// Set while no request is in flight.
+    /// Time of the next retry. `None` while a request is in flight.
     retry_at: Option<Nanos>,
 }
 
@@ -91,7 +93,7 @@ struct Candidate {
     retry_at: Option<Nanos>,
 }
 
-/// The state machine. See the module's documentation.
+/// The state machine that opens a volume. See the module documentation.
 #[derive(Debug)]
 pub struct Opener {
     params: OpenerParams,
@@ -99,22 +101,22 @@ pub struct Opener {
     /// The record as last committed by this opener.
     config: Option<Config>,
     was_clean: bool,
-    /// The record that this one was raised on top of is of an engine that has ended, with all before it.
+    /// The previous owner of the record and all engines before it are known to have terminated.
     follows_dead: bool,
     candidates: BTreeMap<ReplicaId, Candidate>,
     first_promoted_at: Option<Nanos>,
-    /// The wait for the old engine's lease was told.
+    /// The wait for the old engine's lease has been reported.
     lease_told: bool,
     resync_from: Option<LegId>,
     legs: Vec<LegInit>,
     connected: u32,
-    /// Of the last engine that may have served.
+    /// Epoch of the last engine that may have served I/O.
     served: Option<Epoch>,
     bits: BTreeMap<ReplicaId, MemberBits>,
-    /// What the members' superblocks say of their caches.
+    /// Cache state recorded in the superblocks of the in-sync replicas.
     recorded: BTreeMap<ReplicaId, Recorded>,
     hosts_must_detach: bool,
-    /// The members' own superblocks.
+    /// Superblocks of the in-sync replicas.
     superblocks: BTreeMap<ReplicaId, Superblock>,
     inherited: Option<RegionBits>,
     give_up_at: Nanos,
@@ -148,27 +150,27 @@ impl Opener {
         }
     }
 
-    /// Whether `Ready` or `Failed` was given.
+    /// Whether `Ready` or `Failed` has been emitted.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         matches!(self.phase, Phase::Finished)
     }
 
-    /// What to tell the next attempt when this one has failed.
+    /// Returns the value to pass to the next attempt if this one has failed.
     #[must_use]
     pub fn raised_in_vain(&self) -> Option<RaisedInVain> {
         let raised = self.config.as_ref()?.epoch;
         self.served.map(|served| RaisedInVain { served, raised })
     }
 
-    /// Whether no engine before this one can answer anything, so that it belongs to `dead_engines` of the next attempt if
-    /// this one fails. Meaningful once the epoch was raised.
+    /// Whether no earlier engine can still serve I/O. If so and this attempt fails, its engine belongs in
+    /// `dead_engines` of the next attempt. Valid once the epoch has been raised.
     #[must_use]
     pub fn follows_dead(&self) -> bool {
         self.follows_dead
     }
 
-    /// Takes one input and appends the actions that follow from it.
+    /// Processes one input and appends the resulting actions.
     pub fn apply(&mut self, now: Nanos, input: OpenInput, out: &mut Vec<OpenAction>) {
         if self.is_finished() {
             return;
@@ -209,7 +211,7 @@ impl Opener {
         }
     }
 
-    /// Asks for epoch g+1 on top of `record` (rule 15: first of all).
+    /// Requests epoch g+1 on top of `record`, which must be the first step of an open (rule 15).
     fn raise(&mut self, record: Config, out: &mut Vec<OpenAction>) {
         if let Err(error) = self.check_record(&record) {
             self.fail(error, out);
@@ -218,10 +220,13 @@ impl Opener {
         let mut next = record.clone();
         next.epoch = record.epoch.next();
         next.engine_incarnation = self.params.engine_incarnation.clone();
+        // Cleared together with the epoch, before any write is possible, so that a later crash cannot look like a clean
+        // close.
         next.clean = false;
         if let Some(previous) = &self.params.previous {
             next.keep_checkpoints(previous);
         }
+        // Saved now, because the raised record no longer shows whether the last close was clean.
         self.was_clean = record.clean;
         self.follows_dead = self.params.dead_engines.contains(&record.engine_incarnation);
         let in_vain = self.params.in_vain.filter(|v| v.raised == record.epoch);
@@ -259,25 +264,29 @@ impl Opener {
         let next_version = cas.next.version();
         match outcome {
             SwapOutcome::Committed => self.cas_committed(out),
+            // An earlier attempt has committed. This arm must come first, or the next one would treat that record as
+            // foreign.
             SwapOutcome::Refused { current } if current.version() == next_version => self.cas_committed(out),
             SwapOutcome::Refused { current } if current.version() != cas.base.version() => {
                 self.cas_lost(current, out);
             }
-            // Unknown, or refused although nothing changed that we compare: settle it by trying again (rule 7).
+            // The outcome is unknown, or the update was rejected although the version is unchanged. Retry to settle it
+            // (rule 7).
             SwapOutcome::Refused { .. } | SwapOutcome::Unknown => {
                 cas.retry_at = Some(now.saturating_add(self.params.waits.retry_ns));
             }
         }
     }
 
-    /// The record moved under us. Before our epoch stands that is the old engine's last change, and we build on it.
+    /// Handles a concurrent change of the record. Until this opener's epoch is committed, the old engine may still
+    /// update it, and the raise is retried on the new record.
     fn cas_lost(&mut self, current: Config, out: &mut Vec<OpenAction>) {
         let Phase::Raising(cas) = &self.phase else {
             self.fail(OpenError::Superseded, out);
             return;
         };
         let same_engine = current.epoch == cas.base.epoch && current.engine_incarnation == cas.base.engine_incarnation;
-        // A number that fell is an old copy of the record (rule 21).
+        // A lower configuration number indicates a stale record (rule 21).
         if same_engine && current.config_number >= cas.base.config_number {
             self.raise(current, out);
         } else {
@@ -294,6 +303,8 @@ impl Opener {
             Phase::Raising(cas) => {
                 let event = OpenEvent::EpochRaised { epoch: cas.next.epoch, was_clean: self.was_clean };
                 out.push(OpenAction::Event(event));
+                // Replicas are fenced only after the epoch has committed, so that no two engines can activate them with
+                // the same epoch.
                 self.promote_all(&cas.next, out);
                 self.config = Some(cas.next);
             }
@@ -325,6 +336,8 @@ impl Opener {
                 candidate.promoted = true;
                 candidate.facts = facts;
                 if member {
+                    // Only an in-sync replica starts the wait, because the old engine's lease does not depend on
+                    // rebuild targets.
                     self.first_promoted_at.get_or_insert(now);
                 }
                 out.push(OpenAction::Event(OpenEvent::Promoted { replica: replica.clone() }));
@@ -353,7 +366,7 @@ impl Opener {
         }
     }
 
-    /// Does what time or the last answer made possible.
+    /// Performs the steps that the current time or the last response has made possible.
     fn advance(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         match &mut self.phase {
             Phase::Reading { retry_at } if retry_at.is_some_and(|at| at <= now) => {
@@ -372,6 +385,7 @@ impl Opener {
         if let Phase::Connecting { until } = self.phase
             && (until <= now || self.connected.count_ones() as usize == self.legs.len())
         {
+            // Bitmaps are read only after fencing, because the old engine could change them until then (rule 15).
             self.read_bits(now, out);
         }
         if let Phase::ReadingBits { until } = self.phase {
@@ -381,6 +395,7 @@ impl Opener {
                 self.promote_again(now, out);
             }
         }
+        // The timeout is checked last, so that an input that completes the open is not discarded.
         if !self.is_finished() && self.give_up_at <= now {
             let reason = self.give_up_reason();
             self.fail(reason, out);
@@ -393,6 +408,7 @@ impl Opener {
         let waited =
             self.first_promoted_at.is_some_and(|at| at.saturating_add(self.params.waits.promote_wait_ns) <= now);
         if promoted >= members_needed(config) && (undecided == 0 || waited) {
+            // The lease must expire before a smaller `S` is recorded, or the next opener would skip the wait (rule 16).
             match self.lease_end(promoted).filter(|end| *end > now) {
                 None => return self.connect_all(now, out),
                 Some(until) if !std::mem::replace(&mut self.lease_told, true) => {
@@ -409,7 +425,7 @@ impl Opener {
         }
     }
 
-    /// Members promoted, and members that may still be.
+    /// Returns the numbers of in-sync replicas that are activated and that may still be.
     fn count_members(&self, config: &Config) -> (usize, usize) {
         let mut counts = (0, 0);
         for replica in &config.in_sync {
@@ -454,11 +470,13 @@ impl Opener {
     }
 
     fn ready(&mut self, out: &mut Vec<OpenAction>) {
+        // Computed first, because it depends on `self.config`, which is taken below.
         let geometry = self.geometry();
         let Some(config) = self.config.take() else { return };
         self.phase = Phase::Finished;
-        // A replica of R that did not connect is added later by the runner; a member must be present.
+        // The driver adds a disconnected replica of `R` later. Every in-sync replica needs a leg.
         let legs = std::mem::take(&mut self.legs);
+        // Runs before disconnected legs are filtered out, because any replica with a metadata area requires a bitmap.
         let meta = self.meta_init(geometry, &config, &legs);
         let legs = legs.into_iter().filter(|l| l.up || config.in_sync.contains(&l.replica)).collect();
         out.push(OpenAction::Ready(Box::new(OpenParams {
@@ -504,7 +522,7 @@ impl Opener {
 
     fn next_promote_deadline(&self) -> Option<Nanos> {
         let retry = self.candidates.values().filter_map(|c| c.retry_at).min();
-        // With too few members the end of the wait changes nothing; only retries do.
+        // With too few replicas, the end of the wait changes nothing, so only retries matter.
         let config = self.config.as_ref()?;
         let (promoted, undecided) = self.count_members(config);
         if promoted < members_needed(config) {
@@ -516,7 +534,7 @@ impl Opener {
     }
 }
 
-/// Fewest members to open with: `minInSync` in strict mode, but no more than there are.
+/// Returns the minimum number of replicas needed to open: `minInSync`, capped at the size of `S`.
 fn members_needed(config: &Config) -> usize {
     config.members_min().min(config.in_sync.len())
 }

@@ -1,29 +1,29 @@
-//! The opener's part about volatile caches (rule 1): which promoted members still hold every acknowledged write.
+//! Determines at open which in-sync replicas still hold every acknowledged write despite volatile caches (rule 1).
 //!
-//! *What it is.* A replica on a disk with a volatile cache names its *instance*: a text that changes whenever what was
-//! not flushed may be gone (its machine lost power; for devices that live in a process, that process ended). Its
-//! superblock names the instance of a time when it was certain to hold everything acknowledged. Equal: *unchanged*, it
-//! still does, whatever engines came since: as a member it got all that was acknowledged, and it lost nothing.
-//! Different: *changed*, writes that were acknowledged and not flushed may be missing.
+//! A replica on a disk with a volatile cache reports a boot ID (`instance`), which changes whenever unflushed data may
+//! have been lost: after a power loss or, for in-process devices, a process restart. Its superblock stores the boot ID
+//! from a time when it was certain to hold every acknowledged write. If the two match, the replica is *unchanged*: it
+//! has received every acknowledged write since and lost none. Otherwise it is *changed* and may lack acknowledged
+//! writes that were not flushed.
 //!
-//! | promoted members of `S` | sources | hosts |
+//! | activated replicas of `S` | sources | hosts |
 //! |---|---|---|
-//! | some unchanged | those; the changed ones are copied in full before they count again | served |
-//! | all changed | any | those that were attached must detach first: they may hold acknowledged writes that no copy has |
+//! | some unchanged | those; the changed ones are rebuilt in full | served |
+//! | all changed | any | previously attached hosts must detach first, because they may have seen writes that no replica has |
 //!
-//! A member whose superblock says that the engine closed in order was flushed then, and got nothing since that was
-//! acknowledged: it is unchanged whatever it is named. That matters when an opening after the close failed half-way.
-//! A replica that ignores flushes is changed all the same (see [`crate::io::flushes`]), but no host has to detach on its account.
+//! A replica whose superblock records a clean close was flushed then and has received no acknowledged write since, so
+//! it is unchanged regardless of its boot ID. This matters if an open after the close failed partway. A replica that
+//! ignores flushes still counts as changed (see [`crate::flushes`]), but does not require hosts to detach.
 //!
-//! A member that was not promoted is no help in either case. It was waited for as long as the others allow. When no
-//! member is known to be unchanged and one that was promoted could not be asked, opening fails and is tried again.
+//! A replica that was not activated in time is not considered. If no replica is known to be unchanged and an activated
+//! one could not be read, the open fails and is retried.
 //!
-//! A member without a superblock is unchanged: a mirror acknowledges nothing before every in-sync replica has one, so either the
-//! first open was interrupted, or the writes were served by raid1, which makes no promise about power loss.
-//! A superblock that has vanished is a rollback (see [`super::verify`]).
+//! A replica without a superblock is unchanged. A mirror acknowledges nothing before every in-sync replica has one, so
+//! either the first open was interrupted, or the writes were served by raid1, which gives no guarantee about power
+//! loss. A superblock that has vanished is a rollback (see [`super::verify`]).
 //!
-//! *When things fail.* A superblock that cannot be read names no instance: changed. A replica without a meta area cannot name
-//! one at all: nothing is known of it, and it counts as unchanged.
+//! *Failures.* A replica with an unreadable superblock counts as changed. A replica without a metadata area cannot
+//! store a boot ID and counts as unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,31 +31,31 @@ use super::ReplicaFacts;
 use crate::io::flushes::may_have_lost_flushed;
 use crate::membership::record::ReplicaId;
 
-/// Which members may be sources.
+/// Result of the source selection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sources {
-    /// These.
+    /// Replicas that may be sources.
     pub(super) usable: BTreeSet<ReplicaId>,
-    /// None is unchanged: hosts that were attached are refused until they have detached.
+    /// No replica is unchanged, so previously attached hosts are rejected until they have detached.
     pub(super) hosts_must_detach: bool,
 }
 
-/// What a superblock says of the replica's cache.
+/// Cache state recorded in a superblock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Recorded {
-    /// The instance that it names.
+    /// The recorded boot ID.
     pub(super) instance: String,
-    /// The engine that wrote it had flushed everything, and has closed.
+    /// The engine that wrote the superblock flushed everything and closed cleanly.
     pub(super) closed: bool,
 }
 
-/// Whether a member may lack acknowledged writes; `recorded` is `None` when it has no superblock.
+/// Whether a replica may lack acknowledged writes. `recorded` is `None` if it has no superblock.
 pub(super) fn is_changed(facts: &ReplicaFacts, recorded: Option<&Recorded>) -> bool {
     let unchanged = |r: &Recorded| r.closed || (!r.instance.is_empty() && r.instance == facts.instance);
     recorded.is_some_and(|r| (facts.volatile && !unchanged(r)) || may_have_lost_flushed(&r.instance, &facts.instance))
 }
 
-/// Chooses the sources among the promoted members; each with whether it is changed.
+/// Selects the sources. `members` maps each activated in-sync replica to whether it is changed.
 pub(super) fn sources(members: &BTreeMap<ReplicaId, bool>) -> Sources {
     let unchanged: BTreeSet<ReplicaId> =
         members.iter().filter(|(_, changed)| !**changed).map(|(replica, _)| replica.clone()).collect();

@@ -1,32 +1,35 @@
-//! When the arbiter's record is gone or old, and when data may be deleted (rules 11, 21 and 22): pure decisions.
+//! Pure functions that recover a missing or stale membership record and decide when replica data may be deleted (rules
+//! 11, 21 and 22).
 //!
-//! *What it is.* [`recover`] looks at the record that the arbiter holds, if any, and at what every known replica says of
-//! itself, and tells which record is right. [`may_delete`] tells whether the data of a replica may go. Neither
-//! changes anything; the caller reads the replicas and swaps the record in.
+//! [`recover`] determines the correct record from the stored record, if any, and the superblocks of all known replicas.
+//! [`may_delete`] decides whether a replica's data may be deleted. The caller reads the replicas and commits the
+//! result.
 //!
-//! *Why the newest superblock is right.* A record `(k, S, R)` is carried by every member of `S` before a write is
-//! acknowledged by it (rule 6). So when every known replica was read, the highest `k` found is the last one under which
-//! anything was acknowledged, or a later one that was committed and not yet used; in both cases each member of its `S`
-//! has every acknowledged write. As long as one replica was not read, it may be the one that knows more.
+//! *Why the newest superblock is correct.* Every replica in `S` stores a record `(k, S, R)` before any write is
+//! acknowledged under it (rule 6). Once all known replicas are read, the highest `k` is therefore either the last one
+//! under which a write was acknowledged, or a later one that was committed but not used. In both cases, each replica in
+//! its `S` has every acknowledged write. Any unread replica may hold a newer record.
 //!
-//! *Fence first.* Every replica is promoted to an epoch of the recovery's own, and drained, *before* its superblock is
-//! read, as when a volume is opened. Else an engine that still runs could carry a swap that was committed before the
-//! record was lost to replicas that were read already, and acknowledge writes by it.
+//! *Fence first.* As during an open, every replica is fenced with the recovery's own epoch and drained *before* its
+//! superblock is read. Otherwise, a running engine could write an update that was committed before the record was lost
+//! to replicas that were already read, and acknowledge writes under it.
 //!
-//! The epoch of that fence ([`fence_epoch`]) is far above all that is known: an engine of before may have raised the epoch in the
-//! record that was lost, and have promoted nobody yet, so that no replica tells of it; it would be let in by replicas that
-//! were fenced at less, and acknowledge writes that the rebuilt record's other members never get. It says nothing about who knows more; what counts is the epoch in the superblocks. A record that
-//! is kept is raised to it, though, as no replica lets an engine in whose epoch is not above.
+//! The fencing epoch ([`fence_epoch`]) is far above all known epochs. An earlier engine may have raised the epoch in
+//! the lost record without activating any replica. Replicas fenced with a lower epoch would admit that engine, and it
+//! could acknowledge writes that the other replicas of the rebuilt record never receive. Only the epochs in the
+//! superblocks, not the fencing epoch, determine which record is newest. A record that is kept is still raised to the
+//! fencing epoch, because replicas admit only engines with a higher one.
 //!
-//! *Rolled-back replicas* (rule 24) are left to the opener: the record that results lists every confirmed checkpoint that was found
-//! ([`with_checkpoints`]). Only a replica that was rolled back to an earlier lineage is excluded here, as one without data.
+//! *Rolled-back replicas* (rule 24) are left to the opener: the resulting record lists every confirmed checkpoint that
+//! was found ([`with_checkpoints`]). Only a replica that was rolled back to an earlier lineage is excluded here, as if
+//! it had no data.
 //!
-//! *Invariants.* A volume is never initialised here: replicas without data are no proof that there was none. A rebuilt
-//! record has a new lineage, a `k` above all that were seen and an epoch that no replica is above, a raised one another
-//! epoch and author, so whatever engine or request is left of the time before finds another record and stops.
+//! *Invariants.* A volume is never initialized here, because empty replicas do not show that it had no data. A rebuilt
+//! record has a new lineage, a `k` above all observed values and an epoch at least as high as any replica's. A raised
+//! record has a new epoch and author. Any earlier engine or request therefore finds a different record and stops.
 //!
-//! *When things fail.* Missing replicas are waited for ([`Recovery::Wait`]); what contradicts itself is left to an
-//! operator ([`Recovery::Ask`]), with the reason.
+//! *Failures.* Recovery waits for missing replicas ([`Recovery::Wait`]), and refers contradictory evidence to an
+//! operator with a reason ([`Recovery::Ask`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,29 +37,29 @@ use crate::format::Superblock;
 use crate::membership::record::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId, Tree};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
-/// How often engines may have raised the epoch in a record that was lost without a replica that knows it: more than one that
-/// tries to open a volume whose replicas are all away does in hours. Stamps have room for 65 536 such steps.
+/// Upper bound on how often engines may have raised the epoch in a lost record without any replica seeing it. It
+/// exceeds hours of open attempts with all replicas unavailable. Region generations allow 65 536 such steps.
 const EPOCHS_UNSEEN: u64 = 1 << 16;
 
-/// The epoch to which a recovery promotes replicas before it reads them, by all epochs that are known.
+/// Returns the epoch with which a recovery fences replicas before reading them, given all known epochs.
 #[must_use]
 pub fn fence_epoch(known: impl Iterator<Item = Epoch>) -> Epoch {
     Epoch(known.max().unwrap_or_default().0.saturating_add(EPOCHS_UNSEEN))
 }
 
-/// What a replica knows of its volume.
+/// A replica's view of its volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaKnows {
-    /// The record in its superblock; `clean` when the engine closed in order and this replica was a member.
+    /// The record in its superblock. `clean` is set if the engine closed cleanly while this replica was in sync.
     pub record: Config,
-    /// Epoch it was promoted to: at least that of the record.
+    /// Epoch for which the replica was activated. It is at least that of the record.
     pub promoted: Epoch,
     /// The checkpoint in its superblock.
     pub checkpoint: Checkpoint,
 }
 
 impl ReplicaKnows {
-    /// By a superblock, and the epoch that the replica itself keeps as promoted.
+    /// Builds the view from a superblock and the activation epoch that the replica stores.
     #[must_use]
     pub fn of(superblock: &Superblock, promoted: Epoch) -> Self {
         Self {
@@ -67,27 +70,27 @@ impl ReplicaKnows {
     }
 }
 
-/// What became of asking a replica.
+/// Result of querying a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
-    /// It did not answer, or could not read its superblock.
+    /// The replica did not respond or could not read its superblock.
     Unread,
-    /// It is there and never belonged to this volume: a fresh or emptied disk.
+    /// The replica exists but has no data of this volume, as on a new or wiped disk.
     Empty,
-    /// What it knows.
+    /// The replica's view of the volume.
     Knows(Box<ReplicaKnows>),
 }
 
-/// What is known when the record is in doubt.
+/// Inputs for recovering a record that may be stale.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Evidence {
-    /// The record as the arbiter holds it; `None` when it is gone.
+    /// The stored record, or `None` if it is missing.
     pub record: Option<Config>,
-    /// Every known replica of the volume, also those that neither set names.
+    /// Every known replica of the volume, including those in neither set.
     pub replicas: BTreeMap<ReplicaId, Report>,
-    /// The lineage that a rebuilt record gets; never used before.
+    /// Lineage for a rebuilt record. It must not have been used before.
     pub new_lineage: Lineage,
-    /// Who rebuilds it; never used by an engine.
+    /// Author of the new record. No engine may use this ID.
     pub author: EngineIncarnation,
 }
 
@@ -99,29 +102,29 @@ pub enum AskReason {
     #[error("no replica has data of the volume")]
     NoData,
     /// Replicas belong to different histories.
-    #[error("replicas belong to the lineages {0:?}: one is required")]
+    #[error("replicas belong to different lineages: {0:?}")]
     Lineages(BTreeSet<Lineage>),
-    /// Two replicas remember different sets or sizes under the same number.
-    #[error("replicas {0} and {1} remember different records under the same config_number")]
+    /// Two replicas have different sets or sizes under the same configuration number.
+    #[error("replicas {0} and {1} have different records with the same config_number")]
     Contradiction(ReplicaId, ReplicaId),
-    /// None of the members of the newest record has its data.
-    #[error("no member of the newest in-sync set {0:?} has its data")]
+    /// No in-sync replica of the newest record still has its data.
+    #[error("no replica of the newest in-sync set {0:?} still has its data")]
     MembersGone(BTreeSet<ReplicaId>),
     /// The record names replicas that are not among the known ones.
-    #[error("replica {0} is recorded or remembered but not among the known replicas")]
+    #[error("replica {0} is listed in a record or a superblock but is not among the known replicas")]
     Unknown(ReplicaId),
 }
 
-/// Which record is right.
+/// Outcome of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Recovery {
-    /// The record the arbiter holds: no replica knows more. The hold may end.
+    /// The stored record is current, and the recovery hold may end.
     Keep,
-    /// The same, but replicas were promoted to a higher epoch, by the fence mostly: this record, which differs from the
-    /// arbiter's in epoch and author alone, and never says that the last engine closed in order: one that did not, and
-    /// acknowledged nothing, may have been promoted since.
+    /// The stored record is current, but replicas have a higher epoch, usually from the fence. The new record has a new
+    /// epoch and author. It is never marked clean, because an engine that acknowledged nothing and did not close
+    /// cleanly may have been activated since.
     Raise(Box<Config>),
-    /// No record, or an old copy: this one.
+    /// The stored record is missing or stale and must be replaced with this one.
     Rebuild(Box<Config>),
     /// These known replicas have to be read first.
     Wait(BTreeSet<ReplicaId>),
@@ -129,11 +132,12 @@ pub enum Recovery {
     Ask(AskReason),
 }
 
-/// Decides which record is right (rule 21).
+/// Determines the correct membership record (rule 21).
 #[must_use]
 pub fn recover(evidence: &Evidence) -> Recovery {
     let unread = evidence.replicas.iter().filter(|(_, report)| **report == Report::Unread);
     let unread: BTreeSet<ReplicaId> = unread.map(|(replica, _)| replica.clone()).collect();
+    // Nothing is decided until every replica is read, because any of them may hold the newest record.
     if !unread.is_empty() {
         return Recovery::Wait(unread);
     }
@@ -149,6 +153,7 @@ pub fn recover(evidence: &Evidence) -> Recovery {
         let mut later = all.iter().filter(|(_, peer)| peer.record.lineage != knows.record.lineage);
         later.any(|(_, peer)| Rollback::detect(replica, knows.checkpoint, &peer.record.checkpoints).is_some())
     };
+    // Filtered before `newest`, which would report the earlier lineage as a conflict.
     let known: Vec<_> = all.iter().copied().filter(|entry| !predates_lineage(entry)).collect();
     match newest(&known) {
         Ok((_, newest)) => judge(evidence, &known, &newest.record),
@@ -156,7 +161,8 @@ pub fn recover(evidence: &Evidence) -> Recovery {
     }
 }
 
-/// Adds to `record` what the replicas and the arbiter's record list as confirmed on its in-sync replicas in `lineage`.
+/// Adds to `record` the checkpoints that the replicas and the stored record list as confirmed on its in-sync replicas
+/// in `lineage`.
 #[must_use]
 pub fn with_checkpoints(mut record: Config, lineage: &Lineage, evidence: &Evidence) -> Config {
     let read = evidence.replicas.values().filter_map(|report| match report {
@@ -170,7 +176,7 @@ pub fn with_checkpoints(mut record: Config, lineage: &Lineage, evidence: &Eviden
     record
 }
 
-/// The replica that knows most; refuses what contradicts itself.
+/// Returns the replica with the newest record, or an error if the evidence is contradictory.
 fn newest<'a>(known: &[(&'a ReplicaId, &'a ReplicaKnows)]) -> Result<(&'a ReplicaId, &'a ReplicaKnows), AskReason> {
     let lineages: BTreeSet<Lineage> = known.iter().map(|(_, k)| k.record.lineage.clone()).collect();
     if lineages.len() > 1 {
@@ -201,7 +207,7 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
     if let Some(stranger) = named.clone().find(|r| !evidence.replicas.contains_key(*r)) {
         return Recovery::Ask(AskReason::Unknown(stranger.clone()));
     }
-    // A member that lost its data is no member; the others have every acknowledged write.
+    // A replica that lost its data is no longer in sync. The others have every acknowledged write.
     let has_data = |r: &&ReplicaId| known.iter().any(|(replica, _)| replica == r);
     let in_sync: BTreeSet<ReplicaId> = newest.in_sync.iter().filter(has_data).cloned().collect();
     if in_sync.is_empty() {
@@ -213,7 +219,7 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
         epoch: recorded.map_or(promoted, |r| r.epoch.max(promoted)),
         engine_incarnation: evidence.author.clone(),
         config_number: recorded.map_or(newest.config_number, |r| r.config_number.max(newest.config_number)).next(),
-        // Superblocks that say so prove nothing: an engine that came after may have made members equal, and not be done.
+        // Clean superblocks are not sufficient: a later engine may have started a resync without finishing it.
         clean: false,
         rebuilding: newest.rebuilding.iter().filter(has_data).cloned().collect(),
         in_sync,
@@ -223,7 +229,8 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
     Recovery::Rebuild(Box::new(with_checkpoints(rebuilt, &newest.lineage, evidence)))
 }
 
-/// Replicas know the version of the snapshot tree alone; an old copy of the record may know more of that version.
+/// Returns the newest snapshot tree. A stale record is preferred at the same version, because it may have details that
+/// superblocks lack.
 fn newest_tree(recorded: Option<&Config>, newest: &Config) -> Tree {
     match recorded {
         Some(record) if record.tree.version >= newest.tree.version => record.tree.clone(),
@@ -231,7 +238,8 @@ fn newest_tree(recorded: Option<&Config>, newest: &Config) -> Tree {
     }
 }
 
-/// The arbiter's record is right. Replicas that the recovery has fenced let in only whoever is above its epoch.
+/// Keeps the stored record, and raises its epoch if necessary, because fenced replicas admit only engines with a higher
+/// epoch.
 fn keep(record: &Config, promoted: Epoch, evidence: &Evidence) -> Recovery {
     if record.epoch >= promoted {
         return Recovery::Keep;
@@ -241,35 +249,35 @@ fn keep(record: &Config, promoted: Epoch, evidence: &Evidence) -> Recovery {
     Recovery::Raise(Box::new(with_checkpoints(raised, &record.lineage, evidence)))
 }
 
-/// Why the data of a replica has to stay.
+/// Reason why the data of a replica must be kept.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeepReason {
-    /// The record names it.
-    #[error("the record names it in {0}: a swap has to take it out first")]
+    /// The record lists the replica.
+    #[error("the membership record still lists the replica in {0}")]
     Recorded(&'static str),
-    /// Nobody knows the record.
-    #[error("there is no record: its data may be the last copy")]
+    /// The record is missing.
+    #[error("there is no record, so the replica may hold the only remaining data")]
     NoMembershipRecord,
-    /// It could not be read.
+    /// The superblock could not be read.
     #[error("its superblock could not be read")]
     Unread,
-    /// It belongs to another history.
-    #[error("its lineage is {found}, that of the record {recorded}")]
+    /// The replica belongs to another lineage.
+    #[error("its lineage is {found}, but the record has {recorded}")]
     Lineage {
-        /// Its own.
+        /// Lineage of the replica.
         found: Lineage,
-        /// That of the record.
+        /// Lineage of the record.
         recorded: Lineage,
     },
-    /// It knows as much as the record: the record may be an old copy.
-    #[error("it knows config_number {found} and epoch {epoch}, as new as the record's {recorded}")]
+    /// The replica is at least as recent as the record, which may be stale.
+    #[error("it has config_number {found} and epoch {epoch}, and is as new as the record (config_number {recorded})")]
     AsNewAsRecord {
-        /// What it knows.
+        /// Configuration number in the replica's superblock.
         found: ConfigNumber,
-        /// What it was promoted to.
+        /// Epoch for which the replica was activated.
         epoch: Epoch,
-        /// The record's number.
+        /// Configuration number of the record.
         recorded: ConfigNumber,
     },
 }
@@ -277,9 +285,11 @@ pub enum KeepReason {
 /// Decides whether the data of a replica may be deleted without an operator (rule 22).
 ///
 /// # Errors
-/// Why it has to stay.
+/// Returns the reason why the data must be kept.
 pub fn may_delete(record: Option<&Config>, replica: &ReplicaId, report: &Report) -> Result<(), KeepReason> {
     let record = record.ok_or(KeepReason::NoMembershipRecord)?;
+    // The record is checked before the superblock, because a listed replica must be kept even if it appears empty (rule
+    // 22).
     if record.in_sync.contains(replica) {
         return Err(KeepReason::Recorded("in_sync"));
     }

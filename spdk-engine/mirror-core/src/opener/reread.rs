@@ -1,25 +1,26 @@
-//! The opener's part about meta areas that could not be read: they are read again over a new promote.
+//! Retries failed metadata reads at open by reactivating the replica.
 //!
-//! *Why.* A promote that was given up may still arrive, later than the one that was answered. It names this very engine, so
-//! that the replica does as it is told: it ends the session on which its meta area is being read. Nothing was lost, but
-//! a replica that cannot be read counts as one that lost its cache (rule 1), and hosts would be refused for nothing.
+//! *Motivation.* An activation request that timed out may still arrive after a later one has completed. It names the
+//! same engine, so the replica accepts it and ends the session on which its metadata area is being read. No data was
+//! lost, but an unreadable replica is assumed to have lost its cache (rule 1), and hosts would be rejected
+//! unnecessarily.
 //!
-//! *What it does.* The replica is promoted anew, connected and read, [`READS_MAX`] times at most and no longer than
-//! `OpenWaits::bits_wait_ns` allows. What it says of itself at the last promote is what counts: it may have lost power
-//! since the one before. A replica that is not back in time is *unread*: it may be unchanged.
+//! *Behavior.* The replica is reactivated, reconnected and read again, up to [`READS_MAX`] times and within
+//! `OpenWaits::bits_wait_ns`. The facts from the last activation apply, because the replica may have lost power since
+//! the previous one. A replica that does not return in time is *unread* and may be unchanged.
 //!
-//! *When things fail.* A replica that knows a newer epoch ends the opening. A read that fails the last time is final.
+//! *Failures.* The open fails if a replica has a newer epoch. After the last attempt, the area counts as unreadable.
 
 use super::bits::MemberBits;
 use super::{OpenAction, OpenError, Opener, Phase, PromoteError, ReplicaFacts, promote};
 use crate::events::{LegId, Nanos};
 use crate::membership::record::ReplicaId;
 
-/// How often a meta area is read at most.
+/// Maximum number of attempts to read a metadata area.
 const READS_MAX: u32 = 4;
 
 impl Opener {
-    /// A read failed: what is known of the replica's bits now.
+    /// Schedules a retry of a failed read, or marks the replica as unreadable.
     pub(super) fn read_failed(&mut self, now: Nanos, replica: &ReplicaId, reads: u32) {
         let bits = if reads >= READS_MAX {
             MemberBits::Unreadable
@@ -29,7 +30,7 @@ impl Opener {
         self.bits.insert(replica.clone(), bits);
     }
 
-    /// Asks for the promotes that are due. Its connection counts for nothing until there is a new one.
+    /// Requests the reactivations that are due. Their legs count as down until they reconnect.
     pub(super) fn promote_again(&mut self, now: Nanos, out: &mut Vec<OpenAction>) {
         let Some(config) = &self.config else { return };
         for (replica, bits) in &mut self.bits {
@@ -44,7 +45,7 @@ impl Opener {
         }
     }
 
-    /// Whether the replica was promoted again in order to be read.
+    /// Returns the number of read attempts so far if the replica is being reactivated for a retry.
     fn is_promoted_again(&self, replica: &ReplicaId) -> Option<u32> {
         match self.bits.get(replica) {
             Some(MemberBits::Again { reads, at: None }) if matches!(self.phase, Phase::ReadingBits { .. }) => {
@@ -54,7 +55,7 @@ impl Opener {
         }
     }
 
-    /// The answer to such a promote.
+    /// Handles the response to a reactivation.
     pub(super) fn apply_promoted_again(
         &mut self,
         now: Nanos,
@@ -66,6 +67,8 @@ impl Opener {
         let Some(leg) = self.legs.iter_mut().find(|l| l.replica == *replica) else { return };
         match result {
             Ok(facts) => {
+                // The new facts replace the old ones before the read, because the replica may have rebooted in between
+                // (rule 1).
                 (leg.meta, leg.instance) = (facts.meta, facts.instance.clone());
                 out.push(OpenAction::Connect { leg: leg.leg, replica: replica.clone() });
                 if let Some(candidate) = self.candidates.get_mut(replica) {
@@ -77,7 +80,7 @@ impl Opener {
         }
     }
 
-    /// The answer to the connection after it.
+    /// Handles the result of the reconnection that follows a reactivation.
     pub(super) fn apply_connected_again(&mut self, now: Nanos, leg: LegId, up: bool, out: &mut Vec<OpenAction>) {
         let Some(replica) = self.legs.iter().find(|l| l.leg == leg).map(|l| l.replica.clone()) else { return };
         let Some(reads) = self.is_promoted_again(&replica) else { return };
@@ -92,7 +95,7 @@ impl Opener {
         }
     }
 
-    /// When the next of them is due.
+    /// Returns the time of the next retry.
     pub(super) fn next_read(&self) -> Option<Nanos> {
         let due = |bits: &MemberBits| match bits {
             MemberBits::Again { at, .. } => *at,

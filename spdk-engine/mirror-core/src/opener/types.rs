@@ -1,4 +1,4 @@
-//! What goes into the opener and what comes out. Plain values without behaviour.
+//! Inputs, actions, parameters and errors of the opener.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,20 +11,20 @@ use crate::membership::record::{
 use crate::mirror::params::{OpenParams, Options};
 use crate::rollback::{Checkpoint, Rollback};
 
-/// Times of an opener.
+/// Timeouts of the opener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OpenWaits {
-    /// After the first promoted member: how long the others are waited for before they leave `S`.
+    /// Time to wait for the other in-sync replicas after the first is activated, before they are removed from `S`.
     pub promote_wait_ns: Nanos,
-    /// Pause before a promote or a swap is tried again.
+    /// Delay before an activation or a membership update is retried.
     pub retry_ns: Nanos,
-    /// How long connecting may take before the core starts without a leg.
+    /// Connect timeout, after which the mirror starts without the leg.
     pub connect_wait_ns: Nanos,
-    /// How long reading the bits of connected members may take, with all that is tried again.
+    /// Timeout for reading the bitmaps of connected replicas, including retries.
     pub bits_wait_ns: Nanos,
-    /// When the attempt is given up. Longer than `Options::lease_ns` and the margin together.
+    /// Timeout of the whole attempt. It must exceed `Options::lease_ns` plus the margin.
     pub give_up_ns: Nanos,
-    /// Added to `Options::lease_ns` when the old engine's lease is waited for: what clocks may differ in that time.
+    /// Margin for clock drift, added to `Options::lease_ns` when waiting for the old engine's lease.
     pub lease_margin_ns: Nanos,
 }
 
@@ -41,70 +41,71 @@ impl Default for OpenWaits {
     }
 }
 
-/// What is needed to open.
+/// Parameters of an opener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenerParams {
     /// The volume.
     pub volume: VolumeId,
-    /// Bytes of a block.
+    /// Block size in bytes.
     pub block_size: u32,
-    /// This run of the engine; never used before.
+    /// Incarnation ID of this engine. It must not have been used before.
     pub engine_incarnation: EngineIncarnation,
-    /// When set, a record of another lineage is refused.
+    /// If set, a record of another lineage is rejected.
     pub lineage: Option<Lineage>,
-    /// Replicas on this machine.
+    /// Replicas on this node.
     pub local: BTreeSet<ReplicaId>,
-    /// Engines of which it is known that they *and all engines before them* have ended. When the record is one of theirs,
-    /// nobody's lease is waited for (rule 16). An engine that served, and is known to have ended, is one: before it
-    /// served, all older ones were fenced everywhere, or their lease was over. So is one that never served, but was
-    /// raised on top of such a one ([`crate::Opener::follows_dead`]). Any other last owner is not: it may never have
-    /// served, and one before it may still be reading.
+    /// Engines that are known to have terminated, *together with all engines before them*. If one of them owns the
+    /// record, no read lease is waited for (rule 16). A terminated engine qualifies if it served I/O, because all older
+    /// engines were then fenced everywhere or their lease had expired. It also qualifies if it never served but
+    /// directly followed a qualifying engine ([`crate::Opener::follows_dead`]). Any other engine does not, because one
+    /// before it may still be serving reads.
     pub dead_engines: BTreeSet<EngineIncarnation>,
-    /// Epochs that the runner's own last attempts raised without ever serving; see [`RaisedInVain`].
+    /// Epoch that the driver's previous attempts raised without serving I/O; see [`RaisedInVain`].
     pub in_vain: Option<RaisedInVain>,
-    /// [`crate::Mirror::record`] of the runner's last core: the membership store may lack its checkpoints (rule 24).
+    /// [`crate::Core::record`] of the driver's previous mirror, whose checkpoints the membership store may lack (rule
+    /// 24).
     pub previous: Option<Config>,
-    /// Bounds and times of the core.
+    /// Limits and timeouts of the mirror.
     pub options: Options,
-    /// Times of the opener.
+    /// Timeouts of the opener.
     pub waits: OpenWaits,
 }
 
-/// What an attempt that failed leaves behind: the record is at an epoch whose engine never served.
+/// State left by a failed open: the record has an epoch whose engine never served I/O.
 ///
-/// Bits are trusted when the replica's superblock is of the last engine that served. The next attempt of the same
-/// runner is told by this which one that was ([`crate::Opener::raised_in_vain`]).
+/// A bitmap is trusted only if the last engine that served I/O wrote the replica's superblock. This value identifies
+/// that engine to the driver's next attempt ([`crate::Opener::raised_in_vain`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaisedInVain {
     /// Epoch of the last engine that may have served.
     pub served: Epoch,
-    /// The epoch that the record was raised to in vain.
+    /// Epoch to which the failed attempt raised the record.
     pub raised: Epoch,
 }
 
-/// Why a meta area could not be read.
+/// A metadata area could not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the meta area cannot be read")]
+#[error("the metadata area cannot be read")]
 pub struct MetaUnreadable;
 
 /// Why the record could not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The arbiter has no record of this volume.
+    /// The membership store has no record of this volume.
     #[error("no record")]
     NotFound,
-    /// The arbiter did not answer; it is asked again.
-    #[error("arbiter unavailable")]
+    /// The membership store did not respond. The read is retried.
+    #[error("membership store unavailable")]
     Unavailable,
 }
 
-/// Why a replica was not promoted.
+/// Reason why a replica was not activated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PromoteError {
-    /// No answer; tried again.
+    /// The replica did not respond. The request is retried.
     #[error("unreachable")]
     Unreachable,
-    /// The replica knows a newer epoch.
+    /// The replica has a newer epoch.
     #[error("a newer epoch exists")]
     Newer,
     /// The replica has no data of this volume and lineage, or cannot serve it.
@@ -112,15 +113,15 @@ pub enum PromoteError {
     Unusable,
 }
 
-/// What a replica says of itself when it is promoted.
+/// Properties that a replica reports when it is activated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaFacts {
-    /// It has a meta area beside its data.
+    /// Whether the replica has a metadata area.
     pub meta: bool,
-    /// Its disk has a volatile cache: what was written and not flushed is gone when power is lost (rule 1).
+    /// Whether its disk has a volatile cache, so that unflushed writes are lost with power (rule 1).
     pub volatile: bool,
-    /// A text that changes whenever what was not flushed may be gone: names the start of the machine, for devices that
-    /// keep data in a process that of the process too. At most [`crate::format::INSTANCE_BYTES_MAX`] bytes.
+    /// Boot ID, which changes whenever unflushed writes may have been lost. It identifies the boot of the node and, for
+    /// in-process devices, the process. At most [`crate::meta::INSTANCE_BYTES_MAX`] bytes.
     pub instance: String,
 }
 
@@ -128,52 +129,52 @@ pub struct ReplicaFacts {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The arbiter has no record (rule 21: not a new volume).
-    #[error("the arbiter has no record of the volume")]
+    /// The membership record is missing, which does not imply a new volume (rule 21).
+    #[error("the membership store has no record of the volume")]
     NoMembershipRecord,
-    /// The record breaks an invariant.
+    /// The record violates an invariant.
     #[error("the record is invalid: {0}")]
     BadRecord(#[from] ConfigError),
     /// The record is of another lineage.
     #[error("the record has lineage {found}, expected {expected}")]
     Lineage {
-        /// Expected.
+        /// Expected lineage.
         expected: Lineage,
-        /// Found.
+        /// Lineage of the record.
         found: Lineage,
     },
-    /// More replicas than legs.
+    /// The record lists more replicas than a mirror supports.
     #[error("the record names {0} replicas: at most {LEGS_MAX} are allowed")]
     TooManyReplicas(usize),
     /// Another engine has a newer epoch.
     #[error("superseded by a newer epoch")]
     Superseded,
-    /// Not enough members of the latest in-sync set could be promoted in time.
-    #[error("{promoted} members of the in-sync set were promoted in time: {needed} are required")]
+    /// Too few in-sync replicas were activated in time.
+    #[error("only {promoted} in-sync replicas were activated in time: {needed} are required")]
     NoMember {
-        /// Promoted.
+        /// Number of activated replicas.
         promoted: usize,
-        /// Required.
+        /// Number of required replicas.
         needed: usize,
     },
-    /// Whether members lost acknowledged writes is not known, as they were promoted but could not be connected and read.
-    #[error("members {0:?} could not be read: whether they hold every acknowledged write is not known")]
+    /// Activated replicas could not be read, so it is unknown whether they lost acknowledged writes.
+    #[error("in-sync replicas {0:?} could not be read, so it is unknown whether they hold every acknowledged write")]
     Unread(BTreeSet<ReplicaId>),
     /// Every in-sync replica that was reached has been restored to an earlier image (rule 24).
     #[error("every reachable in-sync replica was rolled back to an earlier image: {}", list(.0))]
     RolledBack(Vec<Rollback>),
-    /// A replica knows more than the record: that is an old copy (rule 21), and has to be recovered first.
-    #[error("replica {replica} knows config_number {found}, the record has {recorded}: the record is an old copy")]
+    /// The membership record is older than a replica's superblock and must be recovered first (rule 21).
+    #[error("replica {replica} has config_number {found}, but the record has {recorded}: the record is stale")]
     StaleRecord {
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
-        /// What it knows.
+        /// Configuration number in the replica's superblock.
         found: ConfigNumber,
-        /// What the record says.
+        /// Configuration number of the record.
         recorded: ConfigNumber,
     },
-    /// The arbiter did not answer in time.
-    #[error("the arbiter did not answer in time")]
+    /// The membership store did not respond in time.
+    #[error("the membership store did not respond in time")]
     ArbiterTimeout,
 }
 
@@ -181,89 +182,89 @@ fn list(rollbacks: &[Rollback]) -> String {
     rollbacks.iter().map(Rollback::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// What the opener is told.
+/// Input to the opener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpenInput {
-    /// Begin. Exactly once.
+    /// Starts the open. Send it exactly once.
     Start,
-    /// Answer to [`OpenAction::ReadRecord`].
+    /// Response to [`OpenAction::ReadRecord`].
     RecordRead {
         /// The record.
         result: Result<Config, RecordError>,
     },
-    /// Answer to [`OpenAction::DoCas`].
+    /// Response to [`OpenAction::DoCas`].
     CasAnswer {
-        /// Which.
+        /// ID of the membership update.
         cas: SwapId,
-        /// What the arbiter said.
+        /// Outcome of the update.
         outcome: SwapOutcome,
     },
-    /// Answer to [`OpenAction::Promote`].
+    /// Response to [`OpenAction::Promote`].
     Promoted {
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
         /// `Ok` when epoch and instance are durable and older sessions ended and drained (rule 13).
         result: Result<ReplicaFacts, PromoteError>,
     },
-    /// Answer to [`OpenAction::Connect`].
+    /// Response to [`OpenAction::Connect`].
     Connected {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
         /// Whether it is up.
         up: bool,
     },
-    /// Answer to [`OpenAction::ReadMeta`].
+    /// Response to [`OpenAction::ReadMeta`].
     MetaRead {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
-        /// The bytes of all blocks asked for.
+        /// Content of the requested blocks.
         result: Result<Arc<[u8]>, MetaUnreadable>,
     },
     /// Time passed.
     Tick,
 }
 
-/// What the opener asks for.
+/// Request from the opener to its driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpenAction {
-    /// Read the arbiter's record.
+    /// Read the membership record.
     ReadRecord,
     /// Replace the record of version `expect` by `next`.
     DoCas {
-        /// Number, given back in the answer.
+        /// ID of the update, to be returned in the response.
         cas: SwapId,
-        /// What the record must be now.
+        /// Expected version of the stored record.
         expect: ConfigVersion,
-        /// What it becomes.
+        /// The new record.
         next: Config,
     },
-    /// Raise a replica to this epoch.
+    /// Fence older engines on a replica and activate it for this epoch.
     Promote {
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
         /// The new epoch.
         epoch: Epoch,
         /// The new owner.
         engine_incarnation: EngineIncarnation,
-        /// What it has to serve from now on; `None` when the volume was never reverted. A member whose head is another one
-        /// changes over to it; one that has not prepared it is not promoted ([`PromoteError::Unusable`]).
+        /// Head to serve from now on, or `None` if the volume was never reverted. An in-sync replica switches to it,
+        /// and fails with [`PromoteError::Unusable`] if it has not prepared it.
         head: Option<Head>,
-        /// It is in `S`. One that is not gets everything from the members, whatever it holds, so it may give its head the
-        /// new name when it has none of that name.
+        /// Whether the replica is in `S`. Any other replica is overwritten by its rebuild, so it may rename its current
+        /// head if it lacks the requested one.
         member: bool,
         /// Its checkpoint in the record. A replica that is behind it will be rebuilt (rule 24), so it may rename its head too.
         confirmed: Option<Checkpoint>,
     },
-    /// Open a session at the new epoch. One that there was before on this leg has ended with the promote.
+    /// Open a session at the new epoch. The activation has ended any earlier session on this leg.
     Connect {
-        /// Number of the leg.
+        /// ID of the leg.
         leg: LegId,
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
     },
-    /// Read the meta area of a connected leg, in blocks of [`crate::format::META_BLOCK_BYTES`].
+    /// Read the metadata area of a connected leg, in blocks of [`crate::meta::META_BLOCK_BYTES`].
     ReadMeta {
-        /// Which leg.
+        /// The leg.
         leg: LegId,
         /// First block.
         block: u64,
@@ -272,61 +273,61 @@ pub enum OpenAction {
     },
     /// Send `Tick` at this time. Replaces the previous request.
     WakeAt {
-        /// When.
+        /// The deadline.
         at: Nanos,
     },
-    /// Something worth telling.
+    /// An event to report.
     Event(OpenEvent),
-    /// Start a core with this.
+    /// Start a mirror with these parameters.
     Ready(Box<OpenParams>),
-    /// Opening failed; end what was connected.
+    /// The open has failed. Close all connections.
     Failed {
-        /// Why.
+        /// The reason.
         reason: OpenError,
     },
 }
 
-/// What happened. Nothing depends on it.
+/// Informational event of the opener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpenEvent {
-    /// The epoch is this engine's.
+    /// This engine now owns the epoch.
     EpochRaised {
         /// The new epoch.
         epoch: Epoch,
-        /// The previous engine closed in order.
+        /// Whether the previous engine closed cleanly.
         was_clean: bool,
     },
-    /// A replica was promoted.
+    /// A replica was activated.
     Promoted {
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
     },
-    /// A replica could not be promoted.
+    /// A replica could not be activated.
     NotPromoted {
-        /// Which.
+        /// The replica.
         replica: ReplicaId,
-        /// Why.
+        /// The error.
         error: PromoteError,
     },
-    /// Not all of `S` were promoted: an older engine may still answer reads until this time (rule 16).
+    /// Not all of `S` was activated, so an older engine may serve reads until its lease expires (rule 16).
     LeaseWait {
-        /// When its lease is over.
+        /// Expiry time of the lease.
         until: Nanos,
     },
-    /// A member's bits were read.
+    /// The bitmap of an in-sync replica was read.
     BitsRead {
-        /// Which replica.
+        /// The replica.
         replica: ReplicaId,
-        /// Regions that are set.
+        /// Number of dirty regions.
         set: u32,
-        /// They are of the last engine; otherwise every region counts as set.
+        /// Whether the last engine wrote the bitmap. If not, every region counts as dirty.
         trusted: bool,
     },
-    /// Members that may lack acknowledged writes, as their machines lost power (rule 1).
+    /// In-sync replicas may lack acknowledged writes because their nodes lost power (rule 1).
     Changed {
-        /// Which.
+        /// The affected replicas.
         replicas: BTreeSet<ReplicaId>,
-        /// All that were promoted: hosts that were attached must detach first.
+        /// All activated replicas are affected, so previously attached hosts must detach first.
         hosts_must_detach: bool,
     },
     /// An in-sync replica was restored to an earlier image (rule 24).
@@ -335,7 +336,7 @@ pub enum OpenEvent {
     Decided {
         /// The new record.
         config: Config,
-        /// Members that left.
+        /// Replicas removed from `S` because they were not activated.
         dropped: BTreeSet<ReplicaId>,
     },
 }

@@ -1,19 +1,19 @@
 //! The opener's check for rolled-back replicas (rule 24; see [`crate::rollback`]).
 //!
-//! *What it is.* The superblock of each promoted in-sync replica is compared with the highest checkpoint that the membership
-//! record or any of these superblocks lists as confirmed on that replica.
+//! The superblock of each activated in-sync replica is compared with the highest checkpoint that the membership record
+//! or any of these superblocks lists as confirmed on that replica.
 //!
-//! | Superblock | Verdict |
+//! | Superblock | Result |
 //! |---|---|
 //! | not behind, or no checkpoint is confirmed | the replica may be a source |
 //! | behind | rolled back |
 //! | behind, on a replica that ignores flushes and has rebooted since (rule 28) | it lost its cache (rule 1) |
 //! | unreadable | unverified: excluded like a rolled-back replica, but not reported |
 //!
-//! Excluded replicas become rebuild targets. Where the in-sync set may not shrink that far they stay in it, and are not read
-//! before every region has been copied to them.
+//! Excluded replicas become rebuild targets. If the in-sync set may not shrink that far, they stay in it and are not
+//! read until every region has been copied to them.
 //!
-//! *When things fail.* Without a replica that may be a source, the open fails and changes nothing but the epoch.
+//! *Failures.* If no replica may be a source, the open fails and changes nothing but the epoch.
 
 use std::collections::BTreeSet;
 
@@ -36,6 +36,8 @@ impl Opener {
             return Ok(promoted.clone());
         }
         let peers = self.superblocks.values().filter(|_| !injected!(self.params.options, Rule24PeersIgnored));
+        // All evidence is merged before any replica is checked, because its latest confirmed checkpoint may be known
+        // only to a peer.
         for superblock in peers.filter(|s| s.record.lineage == next.lineage) {
             merge_checkpoints(&mut next.checkpoints, &superblock.record.checkpoints, |r| next.in_sync.contains(r));
         }
@@ -58,6 +60,8 @@ impl Opener {
             let Some(rollback) = Rollback::detect(replica, Checkpoint::of(superblock), &next.checkpoints) else {
                 continue;
             };
+            // Checked before the rollback is reported, because a reboot explains the lag on a replica that ignores
+            // flushes (rule 28).
             if lost_flushed {
                 next.checkpoints.remove(replica);
                 self.recorded.insert(replica.clone(), super::Recorded::default());

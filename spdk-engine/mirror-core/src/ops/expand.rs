@@ -1,27 +1,29 @@
-//! Making the volume larger, all or nothing (rule 20).
+//! All-or-nothing volume expansion (rule 20).
 //!
-//! *What it is.* The core's part. The runner first makes the devices of all members larger, data and meta area, durably, and
-//! says who has it ([`Input::Expand`](crate::Input::Expand)). Then:
+//! The driver first durably expands the data and metadata areas of all in-sync replicas and reports which ones
+//! succeeded ([`Input::Expand`](crate::Input::Expand)). The mirror then runs these stages:
 //! ```text
-//! Draining ─▶ Flushing ─▶ Settling ─▶ Recording ─────────▶ Publishing ─▶ done: the runner shows hosts the new size
-//! changes     every       meta areas  the swap with the    every member has bits, stamps and a superblock
-//! in flight   member      are still   new size             of the new layout
+//! Draining ─▶ Flushing ─▶ Settling ──▶ Recording ─────────▶ Publishing ─▶ done: the driver shows hosts the new size
+//! in-flight   in-sync     metadata     membership update    every in-sync replica has a bitmap, region generations
+//! writes      replicas    I/O drains   with the new size    and a superblock in the new layout
 //! ```
-//! The layout of the meta areas follows from the size. It changes when the swap is committed: from then on they count as
-//! unread, and are read and written anew as when a volume is opened; nothing is acknowledged before all members carry the
-//! record in the new layout. As everything was flushed and is covered by a checkpoint (rule 24), no bit is needed for what was before.
+//! The metadata layout depends on the size and changes when the membership update commits. The metadata areas then
+//! count as unread, and are read and rewritten as during an open. Nothing is acknowledged until all in-sync replicas
+//! have stored the record in the new layout. Earlier writes need no write-intent bit, because they are flushed and
+//! covered by a checkpoint (rule 24).
 //!
 //! *Invariants.*
-//! - The record gets the size only when every member of its `S` has room for it.
-//! - The size is told ([`Action::ExpandDone`](crate::Action::ExpandDone)) only when every member of `S` carries it.
-//! - From `Settling` to the swap's outcome nothing is written to a meta area, so that no write of the old layout can land on
-//!   the new one.
-//! - It begins only while no region is inherited, nobody is being rebuilt and no snapshot or revert is under way; nobody
-//!   joins meanwhile.
+//! - The new size is recorded only when every replica in `S` has been expanded.
+//! - The new size is reported ([`Action::ExpandDone`](crate::Action::ExpandDone)) only when every replica in `S` has
+//!   stored it.
+//! - No metadata is written from `Settling` until the outcome of the update is known, so a write in the old layout
+//!   cannot corrupt the new one.
+//! - An expansion starts only when there is no dirty region, rebuild, snapshot or revert. No replica joins while it
+//!   runs.
 //!
-//! *When things fail.* [`ExpandError`]; the volume keeps its size, and the room that members have is used by the next
-//! attempt. Until the swap is asked for there is a deadline. An engine that dies after the swap leaves superblocks of the old
-//! size: the next one trusts their bits as little as those of a replica without any.
+//! *Failures.* See [`ExpandError`]. The volume keeps its size, and the next attempt reuses the expanded replicas. A
+//! timeout applies until the membership update is sent. If the engine crashes after the update, superblocks with the
+//! old size remain, and the next engine treats those replicas as having no bitmap.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -38,37 +40,37 @@ use crate::mirror::{Life, Mirror};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Changes in flight are finished.
+    /// Waits for in-flight writes.
     Draining,
-    /// Flushes: sent, done.
+    /// Waits for every in-sync replica to flush.
     Flushing { sent: LegMask, done: LegMask },
-    /// Meta I/O in flight is finished.
+    /// Waits for in-flight metadata I/O.
     Settling,
-    /// The record is to say so.
+    /// Waits for the membership update.
     Recording,
-    /// Members are to carry it.
+    /// Waits until every in-sync replica has stored the new record.
     Publishing,
 }
 
-/// The expansion under way.
+/// The expansion in progress.
 #[derive(Debug)]
 pub(crate) struct Expansion {
     num_blocks: u64,
     geometry: Option<Geometry>,
     stage: Stage,
-    /// When it is given up.
+    /// Deadline of the expansion.
     until: Nanos,
-    /// Commands that are held back, in their order.
+    /// Paused commands, in arrival order.
     waiting: VecDeque<u32>,
 }
 
 impl Mirror {
-    /// Changes are held back for an expansion.
+    /// Whether writes are paused for an expansion.
     pub(crate) fn expansion_holds(&self) -> bool {
         self.expansion.as_ref().is_some_and(|e| e.stage != Stage::Publishing)
     }
 
-    /// Keeps a command back until the record has the size.
+    /// Pauses a command until the new size is recorded.
     pub(crate) fn hold_for_expansion(&mut self, slot: u32) {
         self.host.set_stage(slot, HostStage::Held);
         if let Some(expansion) = &mut self.expansion {
@@ -76,7 +78,7 @@ impl Mirror {
         }
     }
 
-    /// Nothing may be written to a meta area.
+    /// Whether an expansion currently forbids metadata writes.
     pub(crate) fn expansion_stills_meta(&self) -> bool {
         self.expansion.as_ref().is_some_and(|e| matches!(e.stage, Stage::Settling | Stage::Recording))
     }
@@ -107,7 +109,7 @@ impl Mirror {
         }
     }
 
-    /// The layout of the new size, when there may be one.
+    /// Validates an expansion and returns the new metadata layout, if the volume has metadata areas.
     fn check_expand(&self, num_blocks: u64, grown: &BTreeSet<ReplicaId>) -> Result<Option<Geometry>, ExpandError> {
         if self.life != Life::Running {
             return Err(ExpandError::Closing);
@@ -142,16 +144,19 @@ impl Mirror {
         if missing.is_empty() || self.bends_grown() { Ok(()) } else { Err(ExpandError::NotGrown { missing }) }
     }
 
-    /// Moves the expansion under way.
+    /// Advances the expansion in progress.
     pub(crate) fn pump_expand(&mut self, out: &mut Vec<Action>) {
         let Some(expansion) = &self.expansion else { return };
+        // The timeout does not apply once the membership update may have been sent, because it could still commit.
         if expansion.is_early() && expansion.until <= self.now {
             return self.end_expansion(Err(ExpandError::TooSlow), out);
         }
+        // Drain before flushing, because a flush covers only completed writes.
         self.drain_for_expansion();
         self.flush_for_expansion(out);
         let Some(expansion) = &self.expansion else { return };
         if expansion.stage == Stage::Settling && self.is_still() {
+            // The layout may change only when no metadata write in the old layout is in flight.
             self.set_expansion(Stage::Recording);
         } else if expansion.stage == Stage::Publishing && (self.meta.carried || self.bends_publishing()) {
             self.end_expansion(Ok(()), out);
@@ -176,7 +181,7 @@ impl Mirror {
         }
     }
 
-    /// The new layout begins without a bit.
+    /// Flushes all in-sync replicas, because the new layout starts with an empty bitmap.
     fn flush_for_expansion(&mut self, out: &mut Vec<Action>) {
         let Some(Stage::Flushing { mut sent, done }) = self.expansion.as_ref().map(|e| e.stage) else { return };
         let need = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none());
@@ -190,12 +195,13 @@ impl Mirror {
         self.set_expansion(if over { Stage::Settling } else { Stage::Flushing { sent, done } });
     }
 
-    /// No member waits for a swap that takes it out: it could carry nothing any more.
+    /// Whether no in-sync replica is waiting to be removed. Such a replica could not store the new record.
     fn leaving_nobody(&self) -> bool {
         !self.legs.iter().any(|l| l.role == Role::Member && l.eject.is_some())
     }
 
-    /// No I/O on a meta area is in flight, no flush before bits clear, and no I/O of a rebuild that has just failed.
+    /// Whether all of these have completed: metadata I/O, the flush before bits are cleared, and I/O of a scrub or a
+    /// failed rebuild.
     fn is_still(&self) -> bool {
         self.marks.is_quiet()
             && self.scrub.is_still()
@@ -213,7 +219,7 @@ impl Mirror {
         }
     }
 
-    /// A leg left; its number may be used again.
+    /// Forgets a dropped leg, whose ID may be reused.
     pub(crate) fn forget_expand_flush(&mut self, leg: LegId) {
         if let Some(Stage::Flushing { sent, done }) = self.expansion.as_mut().map(|e| &mut e.stage) {
             sent.remove(leg);
@@ -221,7 +227,7 @@ impl Mirror {
         }
     }
 
-    /// The record with the new size.
+    /// Returns the membership update that records the new size.
     pub(crate) fn plan_expand(&self) -> Option<(Config, SwapReason)> {
         let expansion = self.expansion.as_ref().filter(|e| e.stage == Stage::Recording)?;
         let mut next = self.next_config();
@@ -229,7 +235,7 @@ impl Mirror {
         Some((next, SwapReason::Expand))
     }
 
-    /// The record has the size: the layout changes.
+    /// Switches to the new layout after the new size has been recorded.
     pub(crate) fn expansion_recorded(&mut self) {
         let Some(expansion) = &mut self.expansion else { return };
         expansion.stage = Stage::Publishing;
@@ -254,11 +260,13 @@ impl Mirror {
         } else {
             self.copies.resize(self.num_blocks, u64::from(self.options.copy_window_blocks));
         }
+        // Paused writes resume only now, so that they set their bits in the new bitmap.
         self.release_for_expansion();
     }
 
-    /// Ends the expansion, told to the runner, and the hold.
+    /// Ends the expansion, resumes paused commands and reports the result to the driver.
     pub(crate) fn end_expansion(&mut self, result: Result<(), ExpandError>, out: &mut Vec<Action>) {
+        // The queue of paused commands is part of the expansion, so release it before the expansion is dropped.
         self.release_for_expansion();
         if let Some(expansion) = self.expansion.take() {
             self.rescan = true;
@@ -269,14 +277,14 @@ impl Mirror {
         }
     }
 
-    /// The volume is being closed. A size that may be recorded already is seen to its end.
+    /// Aborts the expansion for a close, unless the new size may already be recorded.
     pub(crate) fn close_expansion(&mut self, out: &mut Vec<Action>) {
         if self.expansion.as_ref().is_some_and(Expansion::is_early) {
             self.end_expansion(Err(ExpandError::Closing), out);
         }
     }
 
-    /// Held commands go on, in their order.
+    /// Resumes paused commands in arrival order.
     fn release_for_expansion(&mut self) {
         let Some(expansion) = &mut self.expansion else { return };
         for slot in std::mem::take(&mut expansion.waiting) {
@@ -285,17 +293,17 @@ impl Mirror {
         }
     }
 
-    /// Rule 20 broken on purpose: hosts see the size before the record has it.
+    /// Injected bug (rule 20): publishes the size before it is recorded.
     fn bends_published(&self) -> bool {
         self.bends_expansion(BentBy::Early)
     }
 
-    /// Rule 20 broken on purpose: a member without room for it stays.
+    /// Injected bug (rule 20): keeps a replica that was not expanded.
     fn bends_grown(&self) -> bool {
         self.bends_expansion(BentBy::Grown)
     }
 
-    /// Rule 20 broken on purpose: hosts see the size before members carry it.
+    /// Injected bug (rule 20): publishes the size before the replicas have stored it.
     fn bends_publishing(&self) -> bool {
         self.bends_expansion(BentBy::Carried)
     }
@@ -319,18 +327,18 @@ impl Mirror {
 }
 
 impl Expansion {
-    /// The swap was not asked for.
+    /// Whether the membership update has not been requested yet.
     fn is_early(&self) -> bool {
         !matches!(self.stage, Stage::Recording | Stage::Publishing)
     }
 
-    /// What the runner hears of it when the core stops; held commands are failed with all others.
+    /// Returns the result to report when the mirror stops. Paused commands fail together with all others.
     pub(crate) fn stopped(self) -> Action {
         Action::ExpandDone { num_blocks: self.num_blocks, result: Err(ExpandError::Stopped) }
     }
 }
 
-/// Ways to break rule 20.
+/// Injected bugs that violate rule 20.
 #[derive(Debug, Clone, Copy)]
 enum BentBy {
     Early,

@@ -1,33 +1,33 @@
-//! The heads of a replica: which one it serves, and which may go (rules 15, 21 and 22): pure decisions.
+//! Pure functions that decide which head a replica serves and which heads it may delete (rules 15, 21 and 22).
 //!
-//! *What it is.* A replica keeps its data under the name of a head, and beside it heads that were prepared for a revert or
-//! that it has left. A promote names the head of the record ([`crate::OpenAction::Promote`]). [`change_over`] tells what the
-//! replica does about it, [`may_go`] which of the others it deletes afterwards.
+//! A replica stores its data under the ID of a head. It may also have heads that were prepared for a revert or that it
+//! served earlier. An activation names the head of the membership record ([`crate::OpenAction::Promote`]).
+//! [`change_over`] decides how the replica responds, and [`may_go`] decides which other heads it deletes afterwards.
 //!
-//! *Invariants.* A member serves exactly the head of the record, or it is not promoted. What a replica outside `S` holds is
-//! written over by its rebuild, so there the name is all that matters. A head that was left goes only when the replica's
-//! superblock carries the one that took its place: until then an old copy of the record may want it back. One that was
-//! prepared goes when no swap can name it any more: at a higher epoch.
+//! *Invariants.* An in-sync replica is activated only if it serves the record's head. The data of a replica outside `S`
+//! is overwritten by its rebuild, so only the ID matters there. A former head is deleted only when the replica's
+//! superblock names its successor, because a stale record may require it until then. A prepared head is deleted at a
+//! higher epoch, when no membership update can name it any more.
 //!
-//! *When things fail.* [`Over::Refused`]; nothing has changed.
+//! *Failures.* [`Over::Refused`] leaves the replica unchanged.
 
 use crate::membership::record::{Epoch, HeadId};
 
-/// What a promoted replica does.
+/// Effect of an activation on the head of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Over {
-    /// It serves that head already.
+    /// The replica already serves the requested head.
     Stays,
-    /// It serves the head that it has beside it, and keeps the other one there.
+    /// The replica switches to the requested head and keeps the previous one as a spare.
     Changes,
-    /// What it serves gets the new name: it is no member.
+    /// The replica is not in sync and renames its current head.
     Renames,
-    /// A member that does not have the head.
+    /// The replica is in sync but does not have the requested head.
     Refused,
 }
 
-/// What to do when the head of the record is `wanted`; `None` is the one that the replica was made with. `has` says that
-/// the replica has it beside the one that it serves.
+/// Decides how a replica switches to `wanted`, the head of the record. `None` denotes the replica's original head.
+/// `has` is true if the replica has the requested head as a spare.
 #[must_use]
 pub fn change_over(serves: Option<&HeadId>, wanted: Option<&HeadId>, has: bool, member: bool) -> Over {
     match (serves == wanted, has, member) {
@@ -38,17 +38,18 @@ pub fn change_over(serves: Option<&HeadId>, wanted: Option<&HeadId>, has: bool, 
     }
 }
 
-/// A head beside the one that is served.
+/// A head that is not currently served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Spare {
-    /// Epoch of the engine that had it prepared, or that had it left.
+    /// Epoch in which the head was prepared or replaced.
     pub epoch: Epoch,
-    /// It was served once.
+    /// Whether the head was served earlier.
     pub left: bool,
 }
 
-/// Whether it may be deleted by a replica that is promoted to that epoch. `carried` says that the replica's superblock has
-/// the head that is served; `None` when it has no meta area, so that nothing can be recovered by it.
+/// Whether a replica that was activated for epoch `promoted` may delete a spare head. `carried` is true if the
+/// superblock names the current head. It is `None` if the replica has no metadata area, and therefore cannot be used
+/// for recovery.
 #[must_use]
 pub fn may_go(spare: Spare, promoted: Epoch, carried: Option<bool>) -> bool {
     match carried {

@@ -1,34 +1,35 @@
 //! Reverting the volume to a snapshot (rules 9 and 19).
 //!
-//! *What it is.* The core's part: it sees to it that nobody joins, has the runner prepare the new head on every member, takes
-//! the runner's word on who has it, has the record say so, and stops.
+//! The mirror blocks joins, requests that the driver prepare the new head on every in-sync replica, records the new
+//! head, and stops.
 //! ```text
-//! Begin ─▶ Waiting ─▶ Ready ──(RevertPrepared)──▶ Recording ─▶ recorded: the core stops, the volume is opened anew
-//!            swap in    RevertReady: the runner     members without it leave
-//!            flight     asks replicas               first (rule 6)
+//! Begin ─▶ Waiting ─▶ Ready ──(RevertPrepared)──▶ Recording ─▶ recorded: the mirror stops, the volume is reopened
+//!            pending    RevertReady: the driver     replicas without the head
+//!            update     calls the replicas          are removed first (rule 6)
 //! ```
-//! A replica *prepares* a head by making a clone of the snapshot beside the head that it serves. Nothing that is served
-//! changes by that. The swap decides: the record names the new head and has a higher version of the tree. The next
-//! opener promotes each replica *to the head of the record* ([`crate::OpenAction::Promote`]); it is the replica that changes
-//! over then, after it has ended the sessions of older engines. So at each moment, whoever dies, the volume is what the record
-//! says: all of it before the revert, or all of it after.
+//! A replica *prepares* a head by cloning the snapshot alongside its current head, which does not affect the data that
+//! it serves. The membership update is the commit point: it names the new head and increases the tree version. The next
+//! opener activates each replica *with the head of the record* ([`crate::OpenAction::Promote`]), and the replica
+//! switches heads after ending the sessions of older engines. The revert is therefore atomic, whichever component
+//! crashes.
 //!
-//! *Stamps.* A replica that was away during the revert has other content everywhere, under stamps that are as good as any. So
-//! an opener that finds a member whose superblock does not carry the head of the record has all regions stamped anew
-//! ([`crate::MetaInit::reverted`]); a superblock is written after the stamps (rule 9). Members do not differ by a revert,
-//! as each of them serves one head or the other as a whole, so there is nothing to make equal.
+//! *Region generations.* A replica that missed the revert has different data everywhere, but its generations look
+//! valid. If the opener finds an in-sync replica whose superblock lacks the record's head, all regions therefore get a
+//! new generation ([`crate::MetaInit::reverted`]). Superblocks are written after the generations (rule 9). No resync is
+//! needed, because each replica serves either head as a whole.
 //!
-//! *Hosts.* Those that were attached remember the old content, so the runner lets none in; commands that come all the same
-//! find the path gone. After the next open nothing is answered, not even reads, until every member carries the new head: what was
-//! read could be taken back by an old copy of the record (rule 21).
+//! *Hosts.* Attached hosts may have cached the old content, so the driver admits none, and any command that arrives
+//! fails with a path error. After the next open, no command succeeds until every in-sync replica has stored the new
+//! head. A stale record could otherwise undo data that was already read (rule 21).
 //!
 //! *Invariants.*
-//! - It begins only while no command is in flight, and no snapshot is being taken.
-//! - The record names a head only when every member of its `S` has it prepared.
-//! - Once the swap is asked for, no command is answered by this core any more unless that swap is known to have failed.
+//! - A revert starts only while no command is in flight and no snapshot is in progress.
+//! - The record names a head only when every replica in its `S` has prepared it.
+//! - Once the membership update is requested, no command succeeds unless the update is known to have failed.
 //!
-//! *When things fail.* [`RevertError`]; commands are taken again, and what replicas have prepared is the runner's to delete. It
-//! ends by itself at its deadline, unless the swap is under way: that is waited for, as nobody knows what the volume is.
+//! *Failures.* See [`RevertError`]. Commands are accepted again, and the driver must delete the prepared heads. A
+//! revert times out at its deadline unless the membership update is pending, because the volume's content is unknown
+//! until that completes.
 
 use std::collections::BTreeSet;
 
@@ -39,25 +40,25 @@ use crate::mirror::{Life, Mirror};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
-    /// A swap is in flight: who is a member is open.
+    /// Waits for a pending membership update, which may change the in-sync set.
     Waiting,
-    /// The replicas make it.
+    /// The replicas are preparing the new head.
     Ready,
-    /// These have it; the record is to say so.
+    /// These replicas have the new head, which is about to be recorded.
     Recording { prepared: BTreeSet<ReplicaId> },
 }
 
-/// The revert under way.
+/// The revert in progress.
 #[derive(Debug)]
 pub(crate) struct Revert {
     head: Head,
     stage: Stage,
-    /// When it ends by itself.
+    /// Deadline of the revert.
     until: Nanos,
 }
 
 impl Revert {
-    /// What the runner hears of it when the core stops.
+    /// Returns the result to report when the mirror stops.
     pub(crate) fn stopped(self) -> Action {
         Action::RevertDone { id: self.head.id, result: Err(RevertError::Stopped) }
     }
@@ -68,17 +69,17 @@ impl Revert {
 }
 
 impl Mirror {
-    /// Nobody may join: members are being asked for the new head.
+    /// Whether a revert blocks joins, because the in-sync replicas are preparing the new head.
     pub(crate) fn revert_keeps_joiners_out(&self) -> bool {
         self.revert.as_ref().is_some_and(|r| r.stage != Stage::Waiting)
     }
 
-    /// When it ends by itself.
+    /// Returns the deadline of the revert, unless it is being recorded.
     pub(crate) fn revert_deadline(&self) -> Option<Nanos> {
         self.revert.as_ref().filter(|_| !self.is_recording_revert()).map(|r| r.until)
     }
 
-    /// Commands are not taken: the volume is being reverted, or was and not every member carries that yet.
+    /// Whether host commands are rejected because a revert is in progress or not yet stored on every in-sync replica.
     pub(crate) fn keeps_hosts_out(&self) -> bool {
         self.revert.is_some() || (self.meta.reverted && !self.meta.carried && !self.bends_carried())
     }
@@ -103,7 +104,7 @@ impl Mirror {
         self.revert = Some(Revert { head, stage: Stage::Waiting, until });
     }
 
-    /// The runner's word: these replicas have it.
+    /// Handles the driver's report of which replicas have prepared the head.
     pub(crate) fn apply_revert_prepared(&mut self, id: &HeadId, prepared: BTreeSet<ReplicaId>, out: &mut Vec<Action>) {
         let ready = self.revert.as_ref().is_some_and(|r| r.head.id == *id && r.stage == Stage::Ready);
         if !ready {
@@ -116,7 +117,7 @@ impl Mirror {
             return self.end_revert(RevertError::NobodyHoldsIt, out);
         }
         if !self.bends_unprepared() {
-            // Rule 12: who misses it because the engine is cut off has done nothing.
+            // Do not eject replicas that may have missed it only because the engine is partitioned (rule 12).
             let suspect = self.suspect && !missed.is_empty();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -129,42 +130,44 @@ impl Mirror {
         if let Some(revert) = &mut self.revert {
             revert.stage = Stage::Recording { prepared };
         }
+        // The record must carry a checkpoint that no image without the new head has (rule 24).
         self.require_checkpoint();
     }
 
-    /// The runner gives it up.
+    /// Aborts the revert at the driver's request.
     pub(crate) fn apply_revert_abort(&mut self, id: &HeadId, out: &mut Vec<Action>) {
         if self.revert.as_ref().is_some_and(|r| r.head.id == *id) && !self.is_recording_revert() {
             self.end_revert(RevertError::Aborted, out);
         }
     }
 
-    /// The volume is being closed. When the record may say already that it is reverted, that comes first.
+    /// Aborts the revert for a close, unless it may already be recorded.
     pub(crate) fn close_revert(&mut self, out: &mut Vec<Action>) {
         if self.revert.is_some() && !self.is_recording_revert() {
             self.end_revert(RevertError::Closing, out);
         }
     }
 
-    /// A replica has reconnected, so what it has prepared may be gone.
+    /// Aborts the revert because a replica has reconnected and may have lost its prepared head.
     pub(crate) fn interrupt_revert(&mut self, out: &mut Vec<Action>) {
         if self.revert_keeps_joiners_out() && !self.is_recording_revert() {
             self.end_revert(RevertError::Reconnected, out);
         }
     }
 
-    /// The swap that records it is under way.
+    /// Whether the membership update that records the revert is pending.
     fn is_recording_revert(&self) -> bool {
         self.revert.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == SwapReason::Revert)
     }
 
-    /// Moves the revert under way.
+    /// Advances the revert in progress.
     pub(crate) fn pump_revert(&mut self, out: &mut Vec<Action>) {
         let now = self.now;
         let Some(revert) = &self.revert else { return };
         if revert.until <= now && !self.is_recording_revert() {
             return self.end_revert(RevertError::TooSlow, out);
         }
+        // A pending update may add a replica, which must prepare the head too.
         if revert.stage != Stage::Waiting || self.gate.pending.is_some() {
             return;
         }
@@ -177,12 +180,12 @@ impl Mirror {
         }
     }
 
-    /// The record with the new head, once every member by the record has it.
+    /// Returns the membership update that records the new head, once every replica in `S` has it.
     pub(crate) fn plan_revert(&self) -> Option<(Config, SwapReason)> {
         let revert = self.revert.as_ref()?;
         let Stage::Recording { prepared } = &revert.stage else { return None };
         if !self.gate.config.in_sync.is_subset(prepared) && !self.bends_unprepared() {
-            return None; // Those without it leave first.
+            return None; // Replicas without the head are removed first.
         }
         if !self.members_have_required_checkpoint() {
             return None;
@@ -193,9 +196,10 @@ impl Mirror {
         Some((next, SwapReason::Revert))
     }
 
-    /// The record names the new head: what the members serve by now is not the volume any more.
+    /// Stops the mirror after the new head is recorded, because the replicas are serving an obsolete head.
     pub(crate) fn revert_recorded(&mut self, out: &mut Vec<Action>) {
         let version: TreeVersion = self.gate.config.tree.version;
+        // Report success before stopping, because `stop` fails a revert that is still in progress.
         if let Some(revert) = self.revert.take() {
             out.push(Action::RevertDone { id: revert.head.id, result: Ok(version) });
         }
@@ -211,7 +215,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 21 broken on purpose: hosts read what an old copy of the record would take back.
+    /// Injected bug (rule 21): lets hosts read data that a stale record could undo.
     fn bends_carried(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -223,7 +227,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 19 broken on purpose: a member without the new head stays.
+    /// Injected bug (rule 19): keeps a replica without the new head.
     fn bends_unprepared(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {
@@ -235,7 +239,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 19 broken on purpose: the engine goes on with what was before the revert.
+    /// Injected bug (rule 19): continues to serve the old head.
     fn bends_stop(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {

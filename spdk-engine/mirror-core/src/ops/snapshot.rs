@@ -1,26 +1,25 @@
-//! Taking a snapshot on all members at one moment (rule 19).
+//! Takes a consistent snapshot on all in-sync replicas (rule 19).
 //!
-//! *What it is.* The core's part: it holds changes back, tells the runner when the members are equal and still, takes the
-//! runner's word on who has the snapshot, has the record say so, and lets changes go on. The snapshot itself is taken by the
-//! runner, on each replica, while everything is held:
+//! The mirror pauses writes, notifies the driver when the replicas are identical and quiesced, records which replicas
+//! have the snapshot, and resumes writes. The driver takes the snapshot on each replica during the pause:
 //! ```text
-//! Begin ─▶ Draining ─▶ Flushing ─▶ Held ──(SnapshotTaken)──▶ Recording ─▶ done: tree version and name are in the record
-//!            changes     every       SnapshotHeld: the          members without it leave first (rule 6)
-//!            in flight   member      runner asks replicas
+//! Begin ─▶ Draining ─▶ Flushing ─▶ Held ──(SnapshotTaken)──▶ Recording ─▶ done: the record has the tree version and ID
+//!            in-flight   in-sync     SnapshotHeld: the          replicas without it are removed first (rule 6)
+//!            writes      replicas    driver calls the replicas
 //! ```
-//! Reads pass: they change nothing. Copies to joiners go on, too: a joiner is no member, misses the snapshot, and has its
-//! writes in its head only. Nobody joins between `Held` and the record, so that `S` only shrinks.
+//! Reads continue. So do rebuilds: a rebuild target misses the snapshot and stores its writes only in its head. No
+//! replica joins between `Held` and the membership update, so `S` can only shrink.
 //!
 //! *Invariants.*
-//! - It begins only while no region is inherited and no member is being made equal.
-//! - From `SnapshotHeld` to the end of the hold no member is written to by a host.
-//! - The record names a snapshot only when every member of its `S` has it. What a replica outside that set has under the
-//!   same name is not the snapshot.
-//! - Held commands keep their order and their places among `max_inflight`.
+//! - A snapshot starts only while no region is dirty and no resync is in progress.
+//! - No host write reaches an in-sync replica between `SnapshotHeld` and the end of the pause.
+//! - The record names a snapshot only when every replica in its `S` has it. A snapshot with the same ID on any other
+//!   replica is invalid.
+//! - Paused commands keep their order and count towards `max_inflight`.
 //!
-//! *When things fail.* [`SnapshotError`]; changes go on at once, and what replicas have taken is the runner's to delete. The
-//! hold ends by itself at its deadline, whatever the runner does. A swap that is under way then is waited for without a
-//! hold: all members have the snapshot already, and only whether it counts is open.
+//! *Failures.* See [`SnapshotError`]. Writes resume immediately, and the driver must delete any snapshots that were
+//! taken. The pause ends at its deadline regardless of the driver. If the membership update is pending then, it
+//! completes without the pause, because all in-sync replicas already have the snapshot.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -32,31 +31,31 @@ use crate::mirror::{Life, Mirror};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
-    /// Changes in flight are finished.
+    /// Waits for in-flight writes.
     Draining,
-    /// Flushes: sent, done.
+    /// Waits for every in-sync replica to flush.
     Flushing { sent: LegMask, done: LegMask },
-    /// The replicas take it.
+    /// The replicas are taking the snapshot.
     Held,
-    /// These have it; the record is to say so.
+    /// These replicas have the snapshot, which is about to be recorded.
     Recording { taken: BTreeSet<ReplicaId> },
 }
 
-/// The snapshot under way.
+/// The snapshot in progress.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     id: SnapshotId,
     stage: Stage,
-    /// When changes go on, come what may.
+    /// Time at which writes resume unconditionally.
     until: Nanos,
-    /// Changes are held back.
+    /// Whether writes are paused.
     holds: bool,
-    /// Commands that are held back, in their order.
+    /// Paused commands, in arrival order.
     waiting: VecDeque<u32>,
 }
 
 impl Snapshot {
-    /// What the runner hears of it when the core stops; held commands are failed with all others.
+    /// Returns the result to report when the mirror stops. Paused commands fail together with all others.
     pub(crate) fn stopped(self) -> Action {
         Action::SnapshotDone { id: self.id, result: Err(SnapshotError::Stopped) }
     }
@@ -67,12 +66,12 @@ impl Snapshot {
 }
 
 impl Mirror {
-    /// Changes are held back for a snapshot.
+    /// Whether writes are paused for a snapshot.
     pub(crate) fn holds_changes(&self) -> bool {
         self.snapshot.as_ref().is_some_and(|s| s.holds)
     }
 
-    /// Keeps a command back until the snapshot is taken.
+    /// Pauses a command until the snapshot is taken.
     pub(crate) fn hold_back(&mut self, slot: u32) {
         self.host.set_stage(slot, HostStage::Held);
         if let Some(snapshot) = &mut self.snapshot {
@@ -80,12 +79,12 @@ impl Mirror {
         }
     }
 
-    /// When the hold ends by itself.
+    /// Returns the deadline of the pause.
     pub(crate) fn snapshot_deadline(&self) -> Option<Nanos> {
         self.snapshot.as_ref().filter(|s| s.holds).map(|s| s.until)
     }
 
-    /// Nobody may join: members of `S` are being asked for a snapshot.
+    /// Whether a snapshot, a revert or an expansion currently blocks joins.
     pub(crate) fn keeps_joiners_out(&self) -> bool {
         self.snapshot.as_ref().is_some_and(|s| s.stage != Stage::Draining)
             || self.revert_keeps_joiners_out()
@@ -116,7 +115,7 @@ impl Mirror {
         self.snapshot = Some(Snapshot { id, stage: Stage::Draining, until, holds, waiting: VecDeque::new() });
     }
 
-    /// The runner's word: these replicas have the snapshot.
+    /// Handles the driver's report of which replicas have taken the snapshot.
     pub(crate) fn apply_snapshot_taken(&mut self, id: &SnapshotId, taken: BTreeSet<ReplicaId>, out: &mut Vec<Action>) {
         let held = self.snapshot.as_ref().is_some_and(|s| s.id == *id && s.stage == Stage::Held);
         if !held {
@@ -130,7 +129,7 @@ impl Mirror {
             return self.end_snapshot(Err(SnapshotError::NobodyTookIt), out);
         }
         if !self.bends_missed() {
-            // Rule 12: who misses it because the engine is cut off has done nothing.
+            // Do not eject replicas that may have missed it only because the engine is partitioned (rule 12).
             let suspect = self.suspect && !missed.is_empty() && !self.bends_suspicion();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -143,10 +142,11 @@ impl Mirror {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.stage = Stage::Recording { taken };
         }
+        // The record must carry a checkpoint that no image without the snapshot has (rule 24).
         self.require_checkpoint();
     }
 
-    /// The runner gives it up.
+    /// Aborts the snapshot at the driver's request.
     pub(crate) fn apply_snapshot_abort(&mut self, id: &SnapshotId, out: &mut Vec<Action>) {
         if self.snapshot.as_ref().is_some_and(|s| s.id == *id) && !self.is_recording() {
             self.end_snapshot(Err(SnapshotError::Aborted), out);
@@ -160,27 +160,30 @@ impl Mirror {
         }
     }
 
-    /// The volume is being closed: held commands are finished first, and no snapshot begins or goes on.
+    /// Aborts the snapshot for a close, unless it may already be recorded. Paused commands resume so that they can
+    /// drain.
     pub(crate) fn close_snapshot(&mut self, out: &mut Vec<Action>) {
         if self.snapshot.is_some() && !self.is_recording() {
             self.end_snapshot(Err(SnapshotError::Closing), out);
         }
     }
 
-    /// The swap that records it is under way.
+    /// Whether the membership update that records the snapshot is pending.
     fn is_recording(&self) -> bool {
         self.snapshot.is_some() && self.gate.pending.as_ref().is_some_and(|s| s.reason == SwapReason::Snapshot)
     }
 
-    /// Moves the snapshot under way.
+    /// Advances the snapshot in progress.
     pub(crate) fn pump_snapshot(&mut self, out: &mut Vec<Action>) {
         let Some(snapshot) = &self.snapshot else { return };
         if snapshot.holds && snapshot.until <= self.now {
             if !self.is_recording() {
                 return self.end_snapshot(Err(SnapshotError::TooSlow), out);
             }
+            // Writes may resume before the update completes, because every in-sync replica already has the snapshot.
             self.release_held();
         }
+        // Drain before flushing, because a flush covers only completed writes.
         self.drain_for_snapshot();
         self.flush_for_snapshot(out);
     }
@@ -192,7 +195,7 @@ impl Mirror {
         let changes = |slot: u32| self.host.get(slot).is_some_and(|o| o.op != Op::Read && o.stage != HostStage::Held);
         let drained = !(0..self.host.slots()).any(changes) || self.bends_drain();
         let equal = self.inherited_left() == 0 || self.bends_inherited();
-        // Whether a joiner is a member is open while its swap is.
+        // A pending membership update may still change the in-sync set.
         if drained && equal && self.repairs.is_idle() && self.gate.pending.is_none() {
             self.set_stage(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
         }
@@ -204,7 +207,8 @@ impl Mirror {
         }
     }
 
-    /// What is in a snapshot must not be lost with a disk's cache: nothing would make the copies equal again.
+    /// Flushes all in-sync replicas. Snapshot data must not be lost with a disk cache, because snapshots are never
+    /// resynchronized.
     fn flush_for_snapshot(&mut self, out: &mut Vec<Action>) {
         let Some(Stage::Flushing { mut sent, done }) = self.snapshot.as_ref().map(|s| s.stage.clone()) else { return };
         let staying = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none());
@@ -219,6 +223,7 @@ impl Mirror {
         if !need.without(done).is_empty() {
             return;
         }
+        // The driver is notified only after every flush has completed, so the snapshot contains only durable data.
         self.set_stage(Stage::Held);
         if let Some(snapshot) = &self.snapshot {
             let members = staying.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -240,7 +245,7 @@ impl Mirror {
         }
     }
 
-    /// A leg left; its number may be used again.
+    /// Forgets a dropped leg, whose ID may be reused.
     pub(crate) fn forget_snapshot_flush(&mut self, leg: LegId) {
         if let Some(Stage::Flushing { sent, done }) = self.snapshot.as_mut().map(|s| &mut s.stage) {
             sent.remove(leg);
@@ -248,13 +253,13 @@ impl Mirror {
         }
     }
 
-    /// The record with the snapshot, once every member by the record has it.
+    /// Returns the membership update that records the snapshot, once every replica in `S` has it.
     pub(crate) fn plan_snapshot(&self) -> Option<(Config, SwapReason)> {
         let snapshot = self.snapshot.as_ref()?;
         let Stage::Recording { taken } = &snapshot.stage else { return None };
         let members = &self.gate.config.in_sync;
         if !members.is_subset(taken) && !self.bends_missed() {
-            return None; // Those without it leave first.
+            return None; // Replicas without the snapshot are removed first.
         }
         if !self.members_have_required_checkpoint() {
             return None;
@@ -265,14 +270,15 @@ impl Mirror {
         Some((next, SwapReason::Snapshot))
     }
 
-    /// The record names it.
+    /// Completes the snapshot after it has been recorded.
     pub(crate) fn snapshot_recorded(&mut self, out: &mut Vec<Action>) {
         let version = self.gate.config.tree.version;
         self.end_snapshot(Ok(version), out);
     }
 
-    /// Ends the snapshot, told to the runner, and the hold.
+    /// Ends the snapshot, resumes paused commands and reports the result to the driver.
     pub(crate) fn end_snapshot(&mut self, result: Result<crate::TreeVersion, SnapshotError>, out: &mut Vec<Action>) {
+        // The queue of paused commands is part of the snapshot, so release it before the snapshot is dropped.
         self.release_held();
         if let Some(snapshot) = self.snapshot.take() {
             self.rescan = true;
@@ -280,7 +286,7 @@ impl Mirror {
         }
     }
 
-    /// Held commands go on, in their order.
+    /// Resumes paused commands in arrival order.
     fn release_held(&mut self) {
         let Some(snapshot) = &mut self.snapshot else { return };
         snapshot.holds = false;
@@ -290,22 +296,22 @@ impl Mirror {
         }
     }
 
-    /// Rule 19 broken on purpose: a snapshot is taken while members may differ.
+    /// Injected bug (rule 19): takes a snapshot while replicas may differ.
     fn bends_inherited(&self) -> bool {
         self.bends(BentBy::Inherited)
     }
 
-    /// Rule 19 broken on purpose: hosts are not held.
+    /// Injected bug (rule 19): does not pause writes.
     fn bends_drain(&self) -> bool {
         self.bends(BentBy::Drain)
     }
 
-    /// Rule 19 broken on purpose: what is in a disk's cache is in the snapshot.
+    /// Injected bug (rule 19): skips the flush before the snapshot.
     fn bends_flush(&self) -> bool {
         self.bends(BentBy::Flush)
     }
 
-    /// Rule 19 broken on purpose: a member without the snapshot stays.
+    /// Injected bug (rule 19): keeps a replica without the snapshot.
     fn bends_missed(&self) -> bool {
         self.bends(BentBy::Missed)
     }
@@ -329,7 +335,7 @@ impl Mirror {
     }
 }
 
-/// Ways to break rule 19.
+/// Injected bugs that violate rule 19.
 #[derive(Debug, Clone, Copy)]
 enum BentBy {
     Inherited,

@@ -1,22 +1,22 @@
-//! Finding out by hashes which blocks of a region differ, so that only those are copied.
+//! Hash comparison, which finds the blocks of a region that differ so that only those are copied.
 //!
-//! *What it is.* A step of a copy window (see [`crate::rebuild`]), between its range lock and its first read:
+//! Hashing is a stage of a copy window (see [`crate::rebuild`]), between its range lock and its first read:
 //! ```text
-//! Locking ─▶ Hashing: a member and every target are asked ─▶ all have answered ─▶ part ─▶ part ─▶ … ─▶ Free
-//!                │ a target does not tell: all of the window is a part of its
-//!                └ no member tells: the whole window is read and written
+//! Locking ─▶ Hashing: query a source and every target ─▶ all have responded ─▶ part ─▶ part ─▶ … ─▶ Free
+//!                │ a target returns no hashes: it receives the whole window
+//!                └ no source returns hashes: the whole window is read and written
 //! ```
-//! A *part* is a run of blocks that differ on the same targets. Only targets that hold an earlier state are asked: of one
-//! that is new, or of another lineage, nothing is to be expected but a wasted read.
+//! A *part* is a run of blocks that differ on the same targets. Only targets that hold an earlier state of the volume
+//! are queried. Hashing a new replica, or one of another lineage, would waste a read.
 //!
-//! *Invariants.* The window's lock is held from before the first question until the last part is written: what was compared
-//! is what is copied, and no host writes in between. A target's blocks that are equal are as good as written: they are
-//! durable only with the next flush of that leg, so a cache that it loses before counts as lost writes (rule 1). What a leg
-//! answered before its connection was lost is forgotten when it is back.
+//! *Invariants.* The window's lock is held from before the first request until the last part is written, so no host
+//! write can come between the comparison and the copy. Matching blocks on a target count as written. They are durable
+//! only after the next flush of that leg, so an earlier cache loss counts as lost writes (rule 1). Hashes from before a
+//! lost connection are dropped when the leg reconnects.
 //!
-//! *When things fail.* A connection that is lost: the leg is asked again when it is back; for a member another one is asked at
-//! once. A member that cannot read the blocks: another one. A leg that does not know the question is not asked again until it
-//! has reconnected, and gets whole windows.
+//! *Failures.* A target that loses its connection is queried again when it reconnects. A source that loses its
+//! connection or cannot read the blocks is replaced immediately. A leg that does not support hashing receives whole
+//! windows and is not queried again until it reconnects.
 
 use std::sync::Arc;
 
@@ -26,20 +26,20 @@ use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner};
 use crate::rebuild::{Copies, Stage, Window};
 
-/// What is known of a window's blocks.
+/// State of the hash comparison of one window.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ask {
-    /// The member that they are compared with.
+    /// The in-sync replica that the targets are compared with.
     source: Option<LegId>,
     answers: Vec<(LegId, Arc<[u8]>)>,
-    /// Legs that could not tell of this window.
+    /// Legs that failed to hash this window.
     mute: LegMask,
-    /// By hash: on whom its blocks differ. Empty until all have answered.
+    /// For each hash, the targets on which its blocks differ. Empty until all legs have responded.
     differs: Vec<LegMask>,
 }
 
 impl Ask {
-    /// Nothing is known.
+    /// Resets the state.
     pub(crate) fn begin(&mut self) {
         (self.source, self.mute) = (None, LegMask::EMPTY);
         self.answers.clear();
@@ -57,8 +57,8 @@ impl Ask {
         }
     }
 
-    /// Compares what the targets answered; `blind` ones are taken to differ everywhere. Gives how many hashes of each asked
-    /// target are equal.
+    /// Compares the hashes of the targets with those of the source. Targets in `blind` are assumed to differ
+    /// everywhere. Returns, for each queried target, which hashes match.
     fn compare(&mut self, hashes: usize, blind: LegMask) -> Vec<(LegId, Vec<bool>)> {
         self.differs.clear();
         self.differs.resize(hashes, blind);
@@ -77,7 +77,7 @@ impl Ask {
         equal
     }
 
-    /// The next part of a window, from the block `next` on: where it lies, and who lacks it.
+    /// Returns the next part of a window from block `next` onwards: its range and the targets that need it.
     pub(crate) fn part(&self, next: u32, window: &Window, hash_blocks: u32) -> Option<((u32, u32), LegMask)> {
         let hash_blocks = hash_blocks.max(1);
         let lack = |i: usize| self.differs.get(i).map_or(LegMask::EMPTY, |mask| mask.and(window.targets));
@@ -91,14 +91,14 @@ impl Ask {
 }
 
 impl Copies {
-    /// A leg is back: what it said before may not be so any more.
+    /// Drops the hashes of a leg that has reconnected, because its data may have changed.
     pub(crate) fn forget_hashes(&mut self, leg: LegId) {
         self.asks.iter_mut().for_each(|ask| ask.forget(leg));
     }
 }
 
 impl Mirror {
-    /// Asks whom has not been asked; goes on when all have answered.
+    /// Sends outstanding hash requests, and compares the hashes once all legs have responded.
     pub(crate) fn step_hashes(&mut self, slot: u32, window: Window, out: &mut Vec<Action>) {
         let tells = self.tell_hashes(slot, window);
         if tells.is_empty() {
@@ -108,6 +108,7 @@ impl Mirror {
         let asked = tells.or(LegMask::of(source));
         let ask = &self.copies.asks[slot as usize];
         let answered = asked.iter().filter(|leg| ask.has(*leg)).count();
+        // Outstanding requests must complete first, because `sent` tracks the window's writes afterwards.
         if answered == asked.len() && window.sent.is_empty() {
             return self.compare_hashes(slot, window, tells, out);
         }
@@ -120,13 +121,13 @@ impl Mirror {
         }
     }
 
-    /// Targets that can be asked.
+    /// Returns the targets that can be queried for hashes.
     fn tell_hashes(&self, slot: u32, window: Window) -> LegMask {
         let hashless = self.legs.mask(|l| l.hashless);
         self.copies.by_hash(window.targets).without(hashless).without(self.copies.asks[slot as usize].mute)
     }
 
-    /// The member to compare with.
+    /// Returns the in-sync replica to compare with.
     fn hash_source(&mut self, slot: u32, window: Window) -> Option<LegId> {
         if let Some(source) = self.copies.asks[slot as usize].source {
             return Some(source);
@@ -144,11 +145,11 @@ impl Mirror {
         out.push(Action::HashIo { leg, io: ids.on(leg), lba, blocks });
     }
 
-    /// Nothing can be compared: the whole window is copied to all.
+    /// Copies the whole window to all targets, because no comparison is possible.
     fn copy_all(&mut self, slot: u32, out: &mut Vec<Action>) {
         let window = &mut self.copies.windows[slot as usize];
         if !window.sent.is_empty() {
-            return; // Answers that are on their way would be taken for those of writes.
+            return; // Outstanding hash responses would be mistaken for write completions.
         }
         (window.stage, window.part, window.need) = (Stage::Read, (0, window.blocks), window.targets);
         self.copies.asks[slot as usize].begin();
@@ -167,6 +168,7 @@ impl Mirror {
             let blocks: u64 = same.iter().enumerate().filter(|(_, same)| **same).map(|(i, _)| blocks(i)).sum();
             self.copies.note_equal(leg, blocks);
             if blocks > 0 {
+                // Matching blocks may exist only in the target's volatile cache, so they need a flush like copied ones.
                 self.count_unflushed(leg);
             }
         }
@@ -175,7 +177,7 @@ impl Mirror {
         self.next_part(slot, out);
     }
 
-    /// A leg holds what nobody knows to be durable there: a flush has to cover it.
+    /// Records that a leg holds data that is not known to be durable and needs a flush.
     fn count_unflushed(&mut self, leg: LegId) {
         if let Some(leg) = self.legs.get_mut(leg) {
             leg.changes += 1;
@@ -200,6 +202,8 @@ impl Mirror {
         let hash_blocks = self.copies.hash_blocks.max(1);
         let Some(window) = self.copies.windows.get_mut(slot as usize) else { return };
         window.sent.remove(id);
+        // An abandoned window is reused only after its last response, which would otherwise be attributed to the next
+        // window.
         if window.stage == Stage::Draining && window.sent.is_empty() {
             window.stage = Stage::Free;
         }
@@ -227,7 +231,7 @@ impl Mirror {
         self.step_copy(slot, out);
     }
 
-    /// Rule 10 broken on purpose: hosts may write between the comparison and the copy.
+    /// Injected bug (rule 10): lets hosts write between the comparison and the copy.
     fn bend_lock(&mut self, slot: u32) {
         #[cfg(feature = "planted-bugs")]
         if self.options.bug == Some(crate::PlantedBug::Rule10CopiedUnlocked)
@@ -270,10 +274,10 @@ mod tests {
         let window = Window { blocks: 35, targets: mask(&[one, two]), ..FREE };
         let expected = vec![((8, 8), mask(&[one])), ((16, 8), mask(&[one, two])), ((24, 11), mask(&[two]))];
         assert_eq!(parts(&ask, &window, 8), expected);
-        // One that left needs nothing more.
+        // A dropped target needs no further parts.
         let rest = Window { targets: mask(&[one]), ..window };
         assert_eq!(parts(&ask, &rest, 8), [((8, 16), mask(&[one]))]);
-        // Who does not tell gets everything.
+        // A target that returns no hashes receives the whole window.
         ask.answers = vec![(source, hashes(&[1, 2])), (one, hashes(&[1, 2]))];
         ask.compare(2, mask(&[blind]));
         let window = Window { blocks: 2, targets: mask(&[one, blind]), ..FREE };

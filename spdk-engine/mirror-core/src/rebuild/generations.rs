@@ -1,54 +1,57 @@
-//! Region stamps in memory: what every member's disk is to say about when each region was changed (rule 9).
+//! In-memory region generations, which record when each region was last changed (rule 9).
 //!
-//! *What it is.* A number for each region. A replica that was away holds the numbers of the time when it left; where they
-//! differ from the members', the region was changed without it. The numbers rise:
-//! - with every engine: the epoch is part of them;
-//! - whenever a set of the record changes, or a replica that got all writes stops to get them: all regions in which
-//!   members may differ are stamped anew then, before acknowledgements go on.
+//! A replica that was absent holds the generations from the time when it left. A region whose generation differs from
+//! that of the in-sync replicas was changed without it. The current generation advances:
+//! - with every engine, because it includes the epoch;
+//! - whenever a set of the record changes, or a replica stops receiving writes. All regions in which replicas may
+//!   differ then get the new generation before acknowledgements resume.
 //!
-//! A region is stamped with the current number when its bit is set, in the same durable step; so a number is written once
-//! for each region and engine, and hot regions cost nothing.
+//! A region gets the current generation in the same durable step that sets its bit. A generation is therefore written
+//! once per region and engine, and writes to active regions cost nothing.
 //!
-//! *Why not `k` itself.* It tells too little of when a replica was there. A replica in `R` that is not connected when an
-//! engine opens misses writes although no set has changed; a joiner that failed misses them until its swap is committed,
-//! which may take as long as the arbiter is away; and an arbiter that was restored from an old copy gives numbers twice.
+//! *Why `k` is not sufficient.* It does not show precisely when a replica received writes. A replica in `R` that is
+//! disconnected at open misses writes although no set has changed. A failed rebuild target misses writes until its
+//! membership update commits, which may take as long as the membership store is unavailable. A membership store that
+//! was restored from a backup also reuses numbers.
 //!
-//! *After an unclean stop* members may hold different numbers for a region whose stamping was under way. No data went out
-//! for it then (it waits for bit and stamp on all), or its bit is set and it is stamped anew by the next engine. Whatever
-//! number is taken is right; the highest is.
+//! *After an unclean shutdown*, in-sync replicas may hold different generations for a region whose update was in
+//! flight. Either no data was sent for it, since data waits for the bit and the generation on all replicas, or its bit
+//! is set and the next engine assigns a new generation. Any of the values is correct, and the highest is used.
 //!
-//! *Invariants.* The content of a block of stamps has a version, which rises with every change. Numbers never fall.
+//! *Invariants.* Each block of generations has a version, which increases with every change. Generations never
+//! decrease.
 //!
-//! *When things fail.* A region of which no member's stamp can be read gets the current number: as if it had changed.
+//! *Failures.* A region whose generation cannot be read from any in-sync replica is treated as changed and gets the
+//! current generation.
 
 use crate::format::{Geometry, RegionBits, STAMPS_PER_BLOCK, Stamp};
 use crate::membership::record::Epoch;
 
-/// The stamps that members share. See the module's documentation.
+/// The region generations shared by all in-sync replicas. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Stamps {
     values: Vec<Stamp>,
-    /// Regions whose stamp was read or given; of no use once they are known.
+    /// Regions whose generation has been read or assigned. Unused once `known` is set.
     seen: RegionBits,
-    /// All members that could be asked were read.
+    /// All reachable in-sync replicas have been read.
     known: bool,
     epoch: Epoch,
     change: u32,
     /// Version of each block; the first is 1.
     versions: Vec<u64>,
     clock: u64,
-    /// Blocks that changed since legs were told.
+    /// Changed blocks that have not been queued for the legs yet.
     changed: RegionBits,
-    /// What is to be durable before acknowledgements go on.
+    /// Version that must be durable before acknowledgements resume.
     floor: u64,
-    /// Rule 8 broken on purpose: stamps are configuration numbers.
+    /// Injected bug (rule 8): uses configuration numbers as generations.
     pub(crate) by_number: Option<u32>,
-    /// Rule 9 broken on purpose: regions that may differ keep their stamps when the record changes.
+    /// Injected bug (rule 9): regions that may differ keep their generations when the record changes.
     pub(crate) keeps_dirty: bool,
 }
 
 impl Stamps {
-    /// Inherited regions count as changed by this engine.
+    /// Creates the table for an engine of `epoch`. The generations are unknown until the replicas have been read.
     pub(crate) fn new(geometry: &Geometry, epoch: Epoch) -> Self {
         let (regions, blocks) = (geometry.regions(), geometry.stamps_blocks());
         Self {
@@ -66,7 +69,7 @@ impl Stamps {
         }
     }
 
-    /// The current number.
+    /// Returns the current generation.
     fn now(&self) -> Stamp {
         match self.by_number {
             Some(number) => Stamp::new(Epoch(0), number),
@@ -96,12 +99,12 @@ impl Stamps {
         self.version(region / STAMPS_PER_BLOCK)
     }
 
-    /// What a leg must have of a block before acknowledgements go on.
+    /// Returns the version of a block that a leg must have before acknowledgements resume.
     pub(crate) fn floor_of(&self, block: u32) -> u64 {
         self.version(block).min(self.floor)
     }
 
-    /// The version that everything has now.
+    /// Returns the latest version of any block.
     pub(crate) fn clock(&self) -> u64 {
         self.clock
     }
@@ -115,7 +118,7 @@ impl Stamps {
         }
     }
 
-    /// A region is changed from now on.
+    /// Assigns the current generation to a region.
     pub(crate) fn stamp(&mut self, region: u32) {
         let now = self.now();
         let Some(value) = self.values.get_mut(region as usize).filter(|v| **v != now) else {
@@ -126,7 +129,8 @@ impl Stamps {
         self.touch(region);
     }
 
-    /// Who gets writes changes, or the record does: regions in which members may differ count as changed by what follows.
+    /// Starts a new generation and assigns it to the regions in `dirty`. Called when the record or the set of written
+    /// legs changes.
     pub(crate) fn advance(&mut self, number: u64, dirty: &RegionBits) {
         self.change = self.change.saturating_add(1);
         if let Some(by_number) = &mut self.by_number {
@@ -135,10 +139,11 @@ impl Stamps {
         if !self.keeps_dirty {
             dirty.iter().for_each(|region| self.stamp(region));
         }
+        // Set last, so that acknowledgements also wait for the blocks changed above.
         self.floor = self.clock;
     }
 
-    /// What a member holds: the highest counts.
+    /// Merges the generations of an in-sync replica, keeping the higher value.
     pub(crate) fn merge(&mut self, held: &[Stamp]) {
         for (region, stamp) in (0u32..).zip(held).filter(|(_, s)| **s != Stamp::UNKNOWN) {
             self.seen.insert(region);
@@ -148,7 +153,8 @@ impl Stamps {
         }
     }
 
-    /// All members that could be asked were read. What none of them knows counts as changed.
+    /// Marks the generations as known after all reachable in-sync replicas have been read. Regions without a readable
+    /// generation count as changed.
     pub(crate) fn become_known(&mut self) {
         for region in 0..self.seen.len() {
             if !self.seen.contains(region) {
@@ -158,7 +164,7 @@ impl Stamps {
         self.known = true;
     }
 
-    /// A block that changed since legs were told, once.
+    /// Takes the next changed block to queue for the legs.
     pub(crate) fn next_changed(&mut self) -> Option<u32> {
         let block = self.changed.next(0)?;
         self.changed.remove(block);

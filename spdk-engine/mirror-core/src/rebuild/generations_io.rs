@@ -1,25 +1,27 @@
-//! Carrying stamps to the legs, and finding out what a returning replica lacks (rules 9, 10 and 11).
+//! Writes region generations to the legs, and determines which regions a returning replica lacks (rules 9, 10 and 11).
 //!
-//! *What it is.* For each leg with a meta area: what is known of its stamps, and what is on its way.
+//! For each leg with a metadata area, this module tracks which generations are durable and which are in flight.
 //! ```text
-//! Unread ─▶ Reading, piece by piece ─▶ Read ──all members that can be asked are──▶ settled: what differs is written
-//!   ▲            └ connection lost: anew                                              then whatever changes
-//!   └─ error: it leaves, or its whole meta area is tried again later (`legmeta`)
+//! Unread ─▶ Reading, in chunks ─▶ Read ──all reachable in-sync replicas are read──▶ settled: differences are written,
+//!   ▲            └ connection lost: restart                                          then later changes
+//!   └─ error: the leg is ejected, or its whole metadata area is retried later (`legmeta`)
 //! ```
-//! Members whose superblock is of the last engine that served tell what the stamps are (see [`crate::rebuild::generations`]).
+//! The current generations come from in-sync replicas whose superblock was written by the last engine that served I/O
+//! (see [`crate::stamps`]).
 //!
-//! *A joiner* holds the stamps of the time when it left. It *lacks* a region when its stamp is another one, or its own bit
-//! is set there, or the region is live or inherited here; all regions when its superblock is not of this volume, lineage and
-//! layout, or when its stamps are not trusted (see [`crate::rollback::reconnect`]). Only those are copied. As long as it lacks a region its stamp there equals nobody's, on its disk, and that is so
-//! *before* its bits are overwritten. When copied regions are flushed it takes over their stamps. So a rebuild that is
-//! interrupted, also by the death of the engine, goes on by comparing again.
+//! *A rebuild target* holds the generations from the time when it left. It *lacks* a region if its generation differs,
+//! if its own bit is set, or if the region is active or dirty in this engine. It lacks all regions if its superblock
+//! belongs to another volume, lineage or layout, or if its generations are not trusted (see [`crate::reconnect`]). Only
+//! the regions that it lacks are copied. While it lacks a region, its on-disk generation there matches that of no other
+//! replica, and this is durable *before* its bitmap is overwritten. It takes over the generations of copied regions
+//! after they are flushed. An interrupted rebuild therefore resumes by comparing again, even after an engine crash.
 //!
-//! *Invariants.* At most one write is in flight per block and leg. A superblock of this engine's epoch is written only
-//! after all stamps were; a joiner is not swapped in before it has all of them durably.
+//! *Invariants.* At most one write is in flight per block and leg. A superblock with this engine's epoch is written
+//! only after all generations. A rebuild target joins only when all its generations are durable.
 //!
-//! *When things fail.* As for bits: a leg that cannot keep its stamps leaves. On the last member, which cannot leave,
-//! writes to regions whose stamps are not durable wait: without them a replica outside `S` could be taken for equal. It is
-//! tried again, and heals when another member has joined.
+//! *Failures.* As with the bitmap, a leg that cannot store its generations is ejected. The last in-sync replica cannot
+//! be ejected, so writes to regions whose generations are not durable wait. Otherwise a replica outside `S` could be
+//! mistaken for up to date. The write is retried, and the volume recovers when another replica has joined.
 
 use std::sync::Arc;
 
@@ -29,13 +31,13 @@ use crate::format::{Geometry, RegionBits, STAMPS_PER_BLOCK, Stamp, Superblock, d
 use crate::mirror::Mirror;
 use crate::mirror::legs::{MetaPart, Role};
 
-/// Most blocks of one read or write: 256 KiB.
+/// Maximum number of blocks per read or write (256 KiB).
 const RUN_MAX: u32 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Area {
     Unread,
-    /// Up to that block it is read; the next piece is asked for or not.
+    /// Blocks before `next` have been read. `asked` is set while the next read is in flight.
     Reading {
         next: u32,
         asked: bool,
@@ -43,40 +45,40 @@ enum Area {
     Read,
 }
 
-/// The write in flight says nothing about what the block is to hold by now.
+/// Marks an in-flight write whose content is already outdated.
 const STALE: u64 = u64::MAX;
 
-/// Whose meta area it was when it was read.
+/// Origin of a metadata area, as determined when it was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// Of something else, or nobody can tell: stamps say nothing.
+    /// Foreign or unknown origin. Its generations are meaningless.
     Foreign,
-    /// Of this volume, replica, lineage and layout.
+    /// It matches this volume, replica, lineage and layout.
     Own,
-    /// And of the last engine that served.
+    /// Like `Own`, and written by the last engine that served I/O.
     Current,
 }
 
-/// The stamps of a leg, as far as they are known.
+/// Known state of a leg's region generations.
 #[derive(Debug)]
 pub(crate) struct LegStamps {
     area: Area,
     origin: Origin,
-    /// As read; given up when settled.
+    /// The generations as read from the leg. Freed once settled.
     held: Vec<Stamp>,
-    /// Its bits when it was read.
+    /// The bitmap as read from the leg.
     bits: RegionBits,
     settled: bool,
-    /// All blocks were durable once in this engine's time.
+    /// Every block has been durable at least once under this engine.
     complete: bool,
     blocks: Vec<BlockCopy>,
-    /// Blocks that it is to be sent.
+    /// Blocks that must be sent.
     todo: RegionBits,
-    /// Regions that a joiner has not got, or not flushed; empty on members.
+    /// Regions that a rebuild target has not yet received and flushed. Empty for in-sync replicas.
     lacking: RegionBits,
-    /// Version of the stamps that a joiner must have, once it lacks nothing.
+    /// Minimum version of the generations that a rebuild target must have once it lacks no region.
     floor: u64,
-    /// Rule 9 broken on purpose: what it is to be sent counts as durable.
+    /// Injected bug (rule 9): treats pending writes as durable.
     pretends: bool,
 }
 
@@ -98,7 +100,7 @@ impl LegStamps {
         }
     }
 
-    /// Nothing is known of what it holds.
+    /// Forgets what the leg is known to hold.
     pub(crate) fn forget(&mut self) {
         (self.area, self.settled, self.complete) = (Area::Unread, false, false);
         self.held = Vec::new();
@@ -112,12 +114,12 @@ impl LegStamps {
         !matches!(self.area, Area::Reading { asked: true, .. }) && self.blocks.iter().all(|b| b.sent == 0)
     }
 
-    /// All stamps were durable once.
+    /// Whether every block has been durable at least once.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// The version that it holds of a block.
+    /// Returns the durable version of a block.
     pub(crate) fn durable(&self, block: u32) -> u64 {
         self.blocks.get(block as usize).map_or(0, |b| b.durable)
     }
@@ -132,8 +134,8 @@ impl LegStamps {
 }
 
 impl Mirror {
-    /// Who gets writes changes, or the record does: what members may differ in is stamped anew, and acknowledgements wait
-    /// for it (rule 9).
+    /// Assigns a new generation to all regions in which replicas may differ, and blocks acknowledgements until it is
+    /// durable (rule 9). Called when the record or the set of written legs changes.
     pub(crate) fn advance_stamps(&mut self) {
         let number = self.gate.config.config_number.0;
         if let Some(wib) = self.wib.as_mut() {
@@ -144,19 +146,19 @@ impl Mirror {
         }
     }
 
-    /// A leg has every stamp that acknowledgements wait for.
+    /// Whether a leg has every generation that acknowledgements wait for.
     pub(crate) fn carries_stamps(&self, meta: &LegMeta) -> bool {
         let Some(wib) = &self.wib else { return true };
         (0..wib.stamps.blocks()).all(|block| meta.stamps.durable(block) >= wib.stamps.floor_of(block))
     }
 
-    /// A leg holds exactly the stamps in memory.
+    /// Whether a leg's generations match those in memory.
     pub(crate) fn has_all_stamps(&self, meta: &LegMeta) -> bool {
         let Some(wib) = &self.wib else { return true };
         (0..wib.stamps.blocks()).all(|block| meta.stamps.durable(block) >= wib.stamps.version(block))
     }
 
-    /// Rule 9: a joiner lacks nothing, and its stamps say so.
+    /// Whether a rebuild target lacks no region and its durable generations reflect that (rule 9).
     pub(crate) fn has_taken_over(&self, meta: &LegMeta) -> bool {
         let Some(wib) = &self.wib else { return true };
         let (stamps, floor) = (&wib.stamps, meta.stamps.floor);
@@ -164,7 +166,7 @@ impl Mirror {
         meta.stamps.complete && meta.stamps.lacking.is_empty() && (0..stamps.blocks()).all(has)
     }
 
-    /// Tells legs what changed, and settles those of which all is known.
+    /// Queues changed blocks for all legs, and settles legs that have been read completely.
     pub(crate) fn pump_stamps(&mut self, out: &mut Vec<Action>) {
         if self.wib.as_ref().is_some_and(|w| !w.stamps.is_known()) {
             self.find_stamps();
@@ -178,6 +180,7 @@ impl Mirror {
             }
         }
         if self.wib.as_ref().is_some_and(|w| w.stamps.is_known()) {
+            // A leg can be compared only after the generations of the in-sync replicas have been merged.
             let ready = |m: &LegMeta| m.stamps.is_read() && !m.stamps.settled;
             for leg in self.legs.mask(|l| !l.is_failed() && l.meta.as_deref().is_some_and(ready)).iter() {
                 self.settle_stamps(leg, out);
@@ -185,7 +188,8 @@ impl Mirror {
         }
     }
 
-    /// Stamps are known when every member that is connected was read, and at least one that can be.
+    /// Marks the generations as known once every connected in-sync replica has been read. At least one must have been
+    /// read, unless all metadata areas have failed.
     fn find_stamps(&mut self) {
         let members = || self.legs.iter().filter(|l| l.role == Role::Member && !l.is_failed());
         let areas = || members().filter_map(|l| Some((l.is_up(), l.meta.as_deref()?)));
@@ -197,11 +201,11 @@ impl Mirror {
         }
         if let Some(wib) = self.wib.as_mut() {
             wib.stamps.become_known();
-            self.rescan |= wib.sums.is_some(); // Writes and pages may wait for it.
+            self.rescan |= wib.sums.is_some(); // Writes and checksum pages may be waiting for the generations.
         }
     }
 
-    /// What the replica's own superblock says of the stamps beside it.
+    /// Determines the origin of a leg's generations from its superblock.
     pub(crate) fn judge_stamps(&mut self, id: LegId, found: Option<&Superblock>, bits: RegionBits) {
         let Some(wib) = self.wib.as_ref() else { return };
         let own = |s: &&Superblock| {
@@ -220,7 +224,8 @@ impl Mirror {
         }
     }
 
-    /// Sends the next read or write of stamps. False while a joiner's bits have to wait.
+    /// Sends the next read or write of generations. Returns `false` while the bitmap of a rebuild target must not be
+    /// written yet.
     pub(crate) fn pump_leg_stamps(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
         let Some(wib) = &self.wib else { return true };
         let (start, blocks) = (wib.geometry.stamps_start(), wib.stamps.blocks());
@@ -242,10 +247,12 @@ impl Mirror {
                 self.send_meta(id, MetaPart::Stamps { first, count }, MetaOp::Write { block, data }, out);
             }
         }
+        // A rebuild target's bitmap records regions that it lacks, so it may be overwritten only after its generations
+        // record them too.
         member || self.meta_of(id).is_some_and(|m| m.stamps.complete)
     }
 
-    /// The next run of blocks that a leg lacks; notes it as sent.
+    /// Returns the next run of blocks that a leg lacks, and marks it as sent.
     fn next_stamps(&mut self, id: LegId) -> Option<(u32, u32)> {
         let stamps = &self.wib.as_ref()?.stamps;
         let mine = &mut self.legs.get_mut(id)?.meta.as_deref_mut()?.stamps;
@@ -273,7 +280,7 @@ impl Mirror {
         Some((first, count))
     }
 
-    /// What a leg is to hold of some blocks.
+    /// Encodes the desired content of a run of blocks for a leg.
     fn image(&self, id: LegId, first: u32, count: u32) -> Arc<[u8]> {
         let mut bytes = Vec::new();
         let lacking = self.legs.get(id).and_then(|l| l.meta.as_deref()).map(|m| &m.stamps.lacking);
@@ -291,7 +298,7 @@ impl Mirror {
         bytes.into()
     }
 
-    /// A read of stamps is done.
+    /// Handles the completion of a read of generations.
     pub(crate) fn stamps_read(&mut self, id: LegId, (first, count): (u32, u32), read: Result<Arc<[u8]>, LegError>) {
         let Some((blocks, regions)) = self.wib.as_ref().map(|w| (w.stamps.blocks(), w.geometry.regions())) else {
             return;
@@ -318,6 +325,7 @@ impl Mirror {
             && self.legs.get(id).is_some_and(|l| l.role == Role::Member)
             && let Some(wib) = self.wib.as_mut()
         {
+            // Merged only after the whole area is read, and only from in-sync replicas that the last engine wrote.
             wib.stamps.merge(&held);
         }
         if let Some(meta) = self.meta_of(id) {
@@ -325,7 +333,7 @@ impl Mirror {
         }
     }
 
-    /// A write of stamps is done.
+    /// Handles the completion of a write of generations.
     pub(crate) fn stamps_written(&mut self, id: LegId, (first, count): (u32, u32), done: bool) {
         let Some(meta) = self.meta_of(id) else { return };
         let mine = &mut meta.stamps;
@@ -341,7 +349,7 @@ impl Mirror {
         mine.complete |= mine.settled && mine.blocks.iter().all(|b| b.durable > 0);
     }
 
-    /// Finds out what a leg is to be sent, and for a joiner what it lacks.
+    /// Determines which blocks a leg must be sent and, for a rebuild target, which regions it lacks.
     fn settle_stamps(&mut self, id: LegId, out: &mut Vec<Action>) {
         let joins = self.legs.get(id).is_some_and(|l| !matches!(l.role, Role::Member | Role::Admitted));
         let trusted = !joins || self.trusts_generations(id, out);
@@ -360,7 +368,7 @@ impl Mirror {
                 if !lacking.contains(r) {
                     return held == stamps.get(r);
                 }
-                // A stamp of this lineage that differs now will never be a member's again.
+                // A generation of this lineage that differs now can never match an in-sync replica again.
                 held == Stamp::UNKNOWN || (mine.origin != Origin::Foreign && held != stamps.get(r))
             };
             let right = (from..to).all(is_right);
@@ -375,13 +383,13 @@ impl Mirror {
         mine.lacking = lacking.clone();
         mine.floor = stamps.clock();
         let known = mine.origin != Origin::Foreign;
-        self.rescan |= wib.sums.is_some(); // Pages of checksums wait for its series.
+        self.rescan |= wib.sums.is_some(); // Checksum pages wait for the leg's series.
         if joins {
             self.copies.plan(id, lacking, known);
         }
     }
 
-    /// The regions that have to be copied to a joiner.
+    /// Returns the regions that must be copied to a rebuild target.
     fn what_it_lacks(&self, id: LegId, trusted: bool) -> RegionBits {
         let (Some(wib), Some(meta)) = (&self.wib, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
             return RegionBits::default();
@@ -400,7 +408,7 @@ impl Mirror {
         lacking
     }
 
-    /// Regions were copied to a joiner and flushed: it takes over their stamps.
+    /// Gives a rebuild target the current generations of regions that were copied and flushed.
     pub(crate) fn take_over_stamps(&mut self, id: LegId, regions: &[u32]) {
         let (Some(leg), Some(wib)) = (self.legs.get_mut(id), self.wib.as_ref()) else { return };
         let Some(meta) = leg.meta.as_deref_mut() else { return };
@@ -411,6 +419,7 @@ impl Mirror {
             mine.todo.insert(block);
             if let Some(copy) = mine.blocks.get_mut(block as usize) {
                 copy.durable = 0;
+                // A write in flight still marks these regions as lacking, so its completion must not count.
                 copy.sent = if copy.sent == 0 { 0 } else { STALE };
             }
         }
@@ -421,7 +430,7 @@ impl Mirror {
         }
     }
 
-    /// Rule 9 broken on purpose: a joiner is taken to hold the stamps already.
+    /// Injected bug (rule 9): assumes that a rebuild target already has the generations.
     fn bends_takeover(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         {

@@ -1,31 +1,32 @@
-//! Copying a member to a joiner while hosts write (rule 10), and making members equal after an unclean stop.
+//! Rebuilds, which copy data to a replica while hosts write (rule 10), and full resyncs after an unclean shutdown.
 //!
-//! *What it is.* One job per leg that is copied to, with the set of regions it lacks (see [`crate::rebuild::generations_io`]; all of them
-//! without a meta area); *runs*, each through one region for all jobs that lack it; and a fixed number of copy windows:
+//! Each target leg has a *job* with the set of regions that it lacks (see [`crate::legstamps`]), or all regions if it
+//! has no metadata area. A *run* copies one region to all jobs that lack it, using a fixed pool of copy windows:
 //! ```text
 //! Free ─▶ Locking ─▶ Read ─▶ Reading ─▶ Writing (to each target) ─▶ Free
-//!             (range lock: Copy)   │ read failed: another member
-//!                                  └ leg lost: waits and goes on when it is back
+//!             (range lock: Copy)   │ read failed: try another source
+//!                                  └ leg lost: wait until it reconnects
 //! ```
-//! A window of regions that a target has a state of is not read at once: hashes are compared before, and only *parts* with
-//! blocks that differ are read and written, one after another, under the same lock (see [`crate::rebuild::block_hashes`]).
+//! If a target holds an earlier state of a region, hashes are compared first. Only the *parts* that differ are then
+//! read and written, sequentially and under the same lock (see [`crate::hashes`]).
 //!
-//! So one read feeds all joiners. Sources are all members in turns, those with fewer reads in flight first.
+//! One read therefore serves all targets. Sources rotate among the in-sync replicas, preferring those with fewer reads
+//! in flight.
 //!
-//! The joiner gets every host write from the start of its job. A window holds a *Copy* lock: no host write overlaps
-//! it between its read and its write, so it cannot put old data over new. Zeroes stay zeroes: the runner may write them as such.
-//! From time to time, and when a job has copied everything, the leg is flushed; with a meta area it then takes over the
-//! stamps of what was copied, so that a rebuild that is interrupted goes on there. Then it may be admitted (or counts as
-//! equal).
+//! A target receives every host write from the start of its job. A window holds a *Copy* lock, so no host write can
+//! come between its read and its write, and old data cannot overwrite new data. The driver may write zero blocks as
+//! zeroes. The leg is flushed periodically and at the end of the job. If it has a metadata area, it then takes over the
+//! generations of the copied regions, so that an interrupted rebuild can resume. After the last flush, it may be
+//! admitted (or counts as resynchronized).
 //!
-//! How fast windows follow each other is decided by [`crate::rebuild::throttle`].
+//! [`crate::pace`] controls the rate at which windows start.
 //!
-//! *Invariants.* A slot's buffer is used for one window at a time, and not again before the I/O on it is answered.
-//! Windows are read from members of `S` only. A job lives no longer than its leg; it does not survive the core.
+//! *Invariants.* A slot's buffer serves one window at a time and is not reused until its I/O has completed. Windows are
+//! read only from replicas in `S`. A job outlives neither its leg nor the mirror.
 //!
-//! *When things fail.* Joiner lost: its windows wait until it is back or dropped; with a meta area it then starts over
-//! (see [`crate::rollback::reconnect`]). A read error on one member: the
-//! next one. On all: the rebuild ends and the joiner is dropped, the volume stays up. A write error: likewise.
+//! *Failures.* The windows of a lost target wait until it reconnects or is dropped. With a metadata area, it then
+//! restarts (see [`crate::reconnect`]). A failed read is retried on the next source. If all sources fail, or if a write
+//! fails, the rebuild ends and the target is dropped. The volume stays available.
 
 mod block_hashes;
 pub(crate) mod generations;
@@ -43,21 +44,22 @@ use crate::mirror::status::Healed;
 use crate::mirror::{Life, LockOwner, Mirror};
 use crate::rebuild::block_hashes::Ask;
 
-/// Progress is told when another 1/64 is copied.
+/// Progress is reported in steps of 1/64.
 const PROGRESS_STEPS: u64 = 64;
-/// A joiner takes over stamps when so many regions were copied: so much is copied again after an interruption at most.
+/// Number of copied regions after which a target is flushed and takes over their generations. It bounds the work that
+/// is repeated after an interruption.
 const TAKE_OVER_REGIONS: usize = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     Free,
     Locking,
-    /// Hashes are asked for and compared.
+    /// Hashes are being requested and compared.
     Hashing,
     Read,
     Reading,
     Writing,
-    /// No target is left while I/O is in flight.
+    /// No target is left, but I/O is still in flight.
     Draining,
 }
 
@@ -65,21 +67,21 @@ pub(crate) enum Stage {
 pub(crate) struct Window {
     pub(crate) stage: Stage,
     pub(crate) run: usize,
-    /// Whom it is for.
+    /// Legs that the window is copied to.
     pub(crate) targets: LegMask,
     /// Targets that do not have the part yet.
     pub(crate) need: LegMask,
-    /// Writes or questions in flight.
+    /// Legs with a write or a hash request in flight.
     pub(crate) sent: LegMask,
     pub(crate) lba: u64,
     pub(crate) blocks: u32,
-    /// What is copied of it now: the offset of the first block, and how many.
+    /// The part being copied, as block offset and length.
     pub(crate) part: (u32, u32),
     pub(crate) lock: Option<LockKey>,
     pub(crate) tried: LegMask,
-    /// Of these: what they hold is not what was written there.
+    /// The subset of `tried` that returned corrupt data.
     pub(crate) rotten: LegMask,
-    /// That is so on all members: it is copied as it is, and checksums go on to say what is wrong.
+    /// No source has correct data, so the window is copied unverified. The checksums continue to flag the corruption.
     pub(crate) as_it_is: bool,
 }
 
@@ -98,14 +100,14 @@ pub(crate) const FREE: Window = Window {
     as_it_is: false,
 };
 
-/// One region on its way to its targets.
+/// The copy of one region to its targets.
 #[derive(Debug, Clone, Copy, Default)]
 struct Run {
     unit: u32,
     next: u64,
     end: u64,
     targets: LegMask,
-    /// Windows under way.
+    /// Number of windows in progress.
     windows: u32,
 }
 
@@ -118,26 +120,26 @@ impl Run {
 #[derive(Debug)]
 struct Job {
     leg: LegId,
-    /// Regions that no run was started for; `None` while that is being found out.
+    /// Regions whose run has not started, or `None` while they are being determined.
     todo: Option<RegionBits>,
-    /// The leg holds an earlier state of them: only what differs is copied.
+    /// The leg holds an earlier state, so only blocks that differ are copied.
     by_hash: bool,
-    /// Blocks of them that it was found to hold.
+    /// Number of blocks whose hashes matched.
     equal: u64,
     cursor: u32,
-    /// Runs under way.
+    /// Number of runs in progress.
     active: u32,
     copied: u64,
     total: u64,
-    /// Copied regions that no flush was sent for, and those that one is under way for.
+    /// Copied regions for which no flush has been sent. `flushing` holds those of the flush in flight.
     unflushed: Vec<u32>,
     flushing: Vec<u32>,
     flush_sent: bool,
-    /// The flush under way is the last one.
+    /// The flush in flight is the final one.
     last: bool,
 }
 
-/// How far a rebuild is.
+/// Progress of a rebuild.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct CopyProgress {
     pub(crate) copied: u64,
@@ -152,17 +154,17 @@ pub(crate) struct Copies {
     jobs: Vec<Job>,
     runs: Vec<Run>,
     pub(crate) windows: Vec<Window>,
-    /// By window: its hashes.
+    /// Hash comparison of each window.
     pub(crate) asks: Vec<Ask>,
     pub(crate) hash_blocks: u32,
     pub(crate) healed: Healed,
-    /// Hashes that the input being taken brought.
+    /// Hashes delivered by the current input.
     pub(crate) arrived: Option<Arc<[u8]>>,
     window_blocks: u32,
     num_blocks: u64,
-    /// Blocks that are copied as one: a region.
+    /// Size of a region in blocks, the unit of a run.
     unit: u64,
-    /// Which job goes first, in turns.
+    /// Next job in round-robin order.
     turn: usize,
 }
 
@@ -175,9 +177,9 @@ impl Copies {
         Self { jobs, runs, windows, asks, hash_blocks, healed, arrived, window_blocks, num_blocks, unit, turn: 0 }
     }
 
-    /// The volume has another size. Only without jobs.
+    /// Updates the volume size. No job may exist.
     pub(crate) fn resize(&mut self, num_blocks: u64, unit: u64) {
-        debug_assert!(self.has_no_jobs(), "nobody is copied to while the size changes");
+        debug_assert!(self.has_no_jobs(), "no rebuild runs while the size changes");
         (self.num_blocks, self.unit) = (num_blocks, unit);
     }
 
@@ -202,7 +204,7 @@ impl Copies {
         units.map(|unit| self.range_of(unit)).map(|(start, end)| end - start).sum()
     }
 
-    /// Starts a job: of everything, or of what [`Self::plan`] will say. One that exists starts again.
+    /// Starts or restarts a job. It copies everything, or the regions later passed to [`Self::plan`].
     pub(crate) fn begin(&mut self, leg: LegId, everything: bool) {
         self.jobs.retain(|j| j.leg != leg);
         let todo = everything.then(|| RegionBits::full(self.units()));
@@ -226,7 +228,7 @@ impl Copies {
         });
     }
 
-    /// What a job has to copy is known; `known` when the leg holds an earlier state of it.
+    /// Sets the regions that a job must copy. `known` is true if the leg holds an earlier state of them.
     pub(crate) fn plan(&mut self, leg: LegId, regions: RegionBits, known: bool) {
         let total = self.blocks_of(regions.iter());
         let (skipped, by_hash) = (self.num_blocks - total, known && self.hash_blocks > 0);
@@ -237,14 +239,14 @@ impl Copies {
         }
     }
 
-    /// Those of some legs that hold an earlier state of what is copied to them.
+    /// Returns the subset of `legs` that holds an earlier state and is compared by hash.
     pub(crate) fn by_hash(&self, legs: LegMask) -> LegMask {
         let mut found = LegMask::EMPTY;
         self.jobs.iter().filter(|j| j.by_hash && legs.contains(j.leg)).for_each(|j| found.insert(j.leg));
         found
     }
 
-    /// A leg was found to hold so many blocks.
+    /// Counts blocks that a leg already holds.
     pub(crate) fn note_equal(&mut self, leg: LegId, blocks: u64) {
         self.healed.equal += blocks;
         if let Some(job) = self.job_mut(leg) {
@@ -257,7 +259,7 @@ impl Copies {
         self.jobs.iter().find(|j| j.leg == leg).map(of).unwrap_or_default()
     }
 
-    /// Forgets that a leg that left could not read.
+    /// Forgets the read failures of a dropped leg.
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         self.windows.iter_mut().for_each(|w| {
             w.tried.remove(leg);
@@ -265,7 +267,7 @@ impl Copies {
         });
     }
 
-    /// Nothing is copied, or waits to be.
+    /// Whether no copy is in progress or pending.
     pub(crate) fn has_no_jobs(&self) -> bool {
         self.jobs.is_empty() && self.is_idle()
     }
@@ -279,13 +281,13 @@ impl Copies {
         self.jobs.iter_mut().find(|j| j.leg == leg)
     }
 
-    /// What is being read of a window, when it is to be checked.
+    /// Returns the range that a window is reading, if it must be verified.
     pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<(u64, u32)> {
         let window = self.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.as_it_is)?;
         Some((window.lba + u64::from(window.part.0), window.part.1))
     }
 
-    /// A run's last window is done.
+    /// Completes a run after its last window.
     fn end_run(&mut self, run: usize) {
         let Run { unit, targets, .. } = std::mem::take(&mut self.runs[run]);
         let blocks = self.blocks_of(std::iter::once(unit));
@@ -298,7 +300,7 @@ impl Copies {
 }
 
 impl Mirror {
-    /// Ends a leg's job and takes back its windows.
+    /// Ends a leg's job and removes the leg from all windows.
     pub(crate) fn end_copy(&mut self, leg: LegId) {
         self.copies.jobs.retain(|j| j.leg != leg);
         self.copies.runs.iter_mut().for_each(|r| r.targets.remove(leg));
@@ -312,21 +314,22 @@ impl Mirror {
             if window.targets.is_empty() {
                 self.let_window_go(slot);
             } else {
-                self.rescan = true; // The others may wait for nobody else.
+                self.rescan = true; // The window may now be complete for its remaining targets.
             }
         }
-        // Nobody wants what was not begun yet.
+        // Cancel the rest of each run that has no target left.
         for run in self.copies.runs.iter_mut().filter(|r| r.targets.is_empty()) {
             run.next = run.end;
         }
     }
 
-    /// A window has no target any more, or all of them have it.
+    /// Releases a window that is complete or has no target left.
     fn let_window_go(&mut self, slot: usize) {
         let window = &mut self.copies.windows[slot];
         let in_flight = window.stage == Stage::Reading || !window.sent.is_empty();
         let (lock, run) = (window.lock.take(), window.run);
         window.targets = LegMask::EMPTY;
+        // The buffer must not be reused while I/O on it is in flight.
         window.stage = if in_flight { Stage::Draining } else { Stage::Free };
         let live = &mut self.copies.runs[run];
         live.windows -= 1;
@@ -338,7 +341,7 @@ impl Mirror {
         }
     }
 
-    /// Starts windows, flushes what is copied, keeps the making-equal going.
+    /// Advances the full resync, starts windows and flushes copied data.
     pub(crate) fn pump_copies(&mut self, out: &mut Vec<Action>) {
         self.pump_equalise(out);
         let copying = !self.copies.has_no_jobs();
@@ -353,13 +356,13 @@ impl Mirror {
         }
     }
 
-    /// Legs that are copied to now. While closing, only the making-equal goes on: without it the close would not be clean.
+    /// Returns the legs to copy to now. During a close, only a resync continues, because a clean close requires it.
     fn copied_to(&self) -> LegMask {
         let running = self.life == Life::Running;
         self.legs.mask(|l| l.is_sendable() && (running || l.unequal))
     }
 
-    /// The run that has something left for these legs; else a new one.
+    /// Returns a run with remaining work for these legs, or starts a new one.
     fn choose_run(&mut self, wanted: LegMask) -> Option<usize> {
         let copies = &mut self.copies;
         if let Some(run) = copies.runs.iter().position(|r| r.next < r.end && !r.targets.and(wanted).is_empty()) {
@@ -393,14 +396,14 @@ impl Mirror {
         Some(run)
     }
 
-    /// Gives a free slot the next window of a run. False when no job wants one.
+    /// Starts the next window in a free slot. Returns `false` if there is no work or the throttle delays it.
     fn start_window(&mut self, slot: usize) -> bool {
         if self.copies.jobs.is_empty() {
             return false;
         }
         let wanted = self.copied_to();
         let Some(run) = self.choose_run(wanted) else { return false };
-        // Hosts that wait for a barrier wait for this; and a close has to end.
+        // Do not throttle while a barrier blocks hosts or while the volume is closing.
         let paced = self.barrier.is_none() && self.life == Life::Running;
         if let (true, Err(at)) = (paced, self.pace.may_begin(self.now)) {
             self.pace.waits = Some(at);
@@ -414,6 +417,8 @@ impl Mirror {
         live.next += blocks;
         live.windows += 1;
         let owner = LockOwner::Copy(u32::try_from(slot).unwrap_or(u32::MAX));
+        // The lock is held from before the read until after the write, so that the copy cannot overwrite a newer host
+        // write.
         let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Copy, owner);
         let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
         let (need, part, lock) = (targets, (0, blocks), Some(key));
@@ -426,7 +431,7 @@ impl Mirror {
         true
     }
 
-    /// Blocks of a window that begins now: windows begin where a hash does.
+    /// Returns the size in blocks of a window that starts now, aligned to hash boundaries.
     fn window_blocks(&self) -> u64 {
         let most = u64::from(self.copies.window_blocks);
         let unit = u64::from(self.copies.hash_blocks.max(1));
@@ -434,10 +439,10 @@ impl Mirror {
         if wanted < most { (wanted / unit * unit).max(unit) } else { most }
     }
 
-    /// The window's range is locked.
+    /// Starts a window whose range lock has been granted.
     pub(crate) fn start_copy(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
-        // The job may have ended between the grant and now; the slot may even wait for another range.
+        // The job may have ended since the grant, and the slot may already wait for another range.
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
             let asks = !self.copies.by_hash(window.targets).is_empty();
             self.copies.windows[slot as usize].stage = if asks { Stage::Hashing } else { Stage::Read };
@@ -458,8 +463,9 @@ impl Mirror {
             Stage::Read | Stage::Writing if window.need.is_empty() => self.next_part(slot, out),
             Stage::Hashing => self.step_hashes(slot, window, out),
             Stage::Read => {
+                // A copy does not wait for settled writes, so it must avoid sources that do not have them yet.
                 let behind = self.behind_settled(window.lba, window.blocks);
-                // All members in turns: a local one alone would be read at its own speed.
+                // Rotate among all sources. A local replica alone would limit the rebuild to its own speed.
                 let Some(source) = self.legs.choose_source(false, window.tried.or(behind)) else {
                     return if self.takes_as_it_is(slot) { self.step_copy(slot, out) } else { self.no_source(window) };
                 };
@@ -478,8 +484,8 @@ impl Mirror {
         }
     }
 
-    /// No member delivers what was written, but some deliver something: the volume must not lose a copy for it. True
-    /// when the window is to be read again.
+    /// Switches to an unverified copy if no source has correct data but some return corrupt data, so that corruption
+    /// does not prevent a rebuild. Returns `true` if the window must be read again.
     fn takes_as_it_is(&mut self, slot: u32) -> bool {
         let may_come = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
         let Some(window) = self.copies.windows.get_mut(slot as usize) else { return false };
@@ -491,10 +497,10 @@ impl Mirror {
         true
     }
 
-    /// No member is up that has not failed this window. Those that are lost may come back; else the jobs end.
+    /// Handles a window that no connected source can read. It waits for lost sources, and otherwise ends the jobs.
     fn no_source(&mut self, window: Window) {
         if window.need.iter().any(|id| self.legs.get(id).is_some_and(|l| l.unequal)) {
-            // The target has every acknowledged write too: it is the source that goes, and another one is chosen.
+            // In a resync, the target also has every acknowledged write, so eject the source and choose another.
             for leg in window.tried.iter() {
                 self.eject_or_drop(leg, DropReason::NoSource);
             }
@@ -545,7 +551,7 @@ impl Mirror {
         self.step_copy(slot.0, out);
     }
 
-    /// The part is done: the next one with blocks that differ, or the window is done.
+    /// Advances to the next part that differs, or completes the window.
     pub(crate) fn next_part(&mut self, slot: u32, out: &mut Vec<Action>) {
         let copies = &mut self.copies;
         let window = &mut copies.windows[slot as usize];
@@ -554,7 +560,7 @@ impl Mirror {
             return self.window_copied(CopySlot(slot), out);
         };
         if !window.sent.is_empty() {
-            return; // In flight to a leg that left, from the buffer.
+            return; // A write to a dropped leg is still using the buffer.
         }
         (window.stage, window.part, window.need) = (Stage::Read, part, need);
         self.step_copy(slot, out);
@@ -573,6 +579,7 @@ impl Mirror {
                 out.push(Action::Progress { leg, copied: after.copied, total: after.total });
             }
         }
+        // Released after the progress report, because releasing the last window resets the run.
         self.let_window_go(slot.0 as usize);
     }
 
@@ -580,8 +587,8 @@ impl Mirror {
         self.copies.blocks_of(std::iter::once(self.copies.runs[run].unit))
     }
 
-    /// Ends jobs of legs that failed (one that may not leave yet must not keep the windows), and looks at every
-    /// waiting window again.
+    /// Ends the jobs of failed legs and re-evaluates all waiting windows. A failed leg that cannot leave yet must not
+    /// keep windows occupied.
     pub(crate) fn rescan_copies(&mut self, out: &mut Vec<Action>) {
         for leg in self.legs.mask(Leg::is_failed).iter() {
             if self.copies.job_mut(leg).is_some() {
@@ -593,7 +600,7 @@ impl Mirror {
         }
     }
 
-    /// A job that has copied everything, or enough to note it: flush its leg.
+    /// Flushes a job's leg when the job is complete or has copied enough regions to record its progress.
     fn flush_copied(&mut self, index: usize, out: &mut Vec<Action>) {
         let Some(job) = self.copies.jobs.get_mut(index).filter(|j| !j.flush_sent) else { return };
         let last = job.active == 0 && job.todo.as_ref().is_some_and(RegionBits::is_empty);
@@ -605,6 +612,7 @@ impl Mirror {
             leg.role = Role::Flushing;
         }
         (job.flush_sent, job.last) = (true, last);
+        // The flush covers only the regions copied so far. Later ones wait for the next flush.
         std::mem::swap(&mut job.unflushed, &mut job.flushing);
         let target = job.leg;
         self.send(target, Owner::JoinFlush, Op::Flush, (0, 0), Payload::None, out);
@@ -617,12 +625,14 @@ impl Mirror {
             Ok(()) => {
                 let last = job.last;
                 let mut flushed = std::mem::take(&mut job.flushing);
+                // Generations are taken over only after the flush, or a power loss could leave current generations on
+                // stale data.
                 self.take_over_stamps(id, &flushed);
                 flushed.clear();
                 self.rescan = true;
                 if !last {
                     if let Some(job) = self.copies.job_mut(id) {
-                        job.flushing = flushed; // Its room is used again.
+                        job.flushing = flushed; // Reuses the allocation.
                     }
                     return;
                 }
@@ -631,6 +641,8 @@ impl Mirror {
                     leg.unequal = false;
                     if leg.role == Role::Flushing {
                         leg.role = Role::Admitted;
+                        // The join must record a checkpoint that no image from before the end of the rebuild has (rule
+                        // 24).
                         if !injected!(self.options, Rule24JoinWithoutCheckpoint) {
                             self.require_checkpoint();
                         }
@@ -647,16 +659,19 @@ impl Mirror {
         }
     }
 
-    /// Strict mode after an unclean stop: keeps one member as the source; serves hosts when all are equal.
+    /// Advances the full resync of strict mode. It maintains one source, and unblocks hosts when all replicas are
+    /// identical.
     fn pump_equalise(&mut self, out: &mut Vec<Action>) {
         let Some(barrier) = self.barrier else { return };
         let staying = |l: &Leg| l.role == Role::Member && l.eject.is_none();
         if !self.legs.iter().any(|l| staying(l) && !l.unequal) {
-            // The source leaves. Every member has all acknowledged writes (one that may not has a meta area, and is made
-            // equal region by region) and nothing was served yet: any will do, but what was copied came from another one.
+            // The source is being ejected. Any other replica can replace it, because all have every acknowledged write
+            // and no host I/O has been served. (One that may lack writes has a metadata area and is resynchronized by
+            // region.) The copy restarts, because its data came from the old source.
             let unequal = self.legs.mask(|l| l.unequal);
             unequal.iter().for_each(|id| self.end_copy(id));
-            // A write to one that stays is still in flight: it must not land on what is read or written after it.
+            // Wait for in-flight writes to the remaining replicas, which could otherwise overwrite data that is read or
+            // written next.
             let stays = self.legs.mask(staying);
             if self.copies.windows.iter().any(|w| w.stage == Stage::Draining && !stays.and(w.sent).is_empty()) {
                 return;

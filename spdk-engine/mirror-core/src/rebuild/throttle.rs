@@ -1,44 +1,44 @@
-//! How fast a rebuild may go: what hosts notice of it decides, and a limit.
+//! The rebuild throttle, which adapts the copy rate to host latency and enforces a rate limit.
 //!
-//! *What it is.* Copy windows begin at least a *gap* apart. The gap is learned from how long host commands take:
-//! - of commands during which nothing was copied, the latency that one in a hundred exceeds is followed (reads and changes
-//!   apart): what hosts are used to;
-//! - each command that met a copy and took more than [`WORSE_PERCENT`] of that widens the gap by a quarter; any other narrows it
-//!   so little that the two are in balance when one in two hundred is that slow.
+//! Copy windows start at least a *gap* apart. The gap is derived from the latency of host commands:
+//! - The baseline is the 99th-percentile latency of commands that did not coincide with a copy. Reads and writes are
+//!   tracked separately.
+//! - A command that coincided with a copy and took more than [`WORSE_PERCENT`] of the baseline widens the gap by a
+//!   quarter. Every other command narrows it slightly, so that the gap is stable when one command in 200 is slow.
 //!
-//! So the gap settles where the latency that one in a hundred exceeds is at most doubled. While hosts are silent there is no
-//! gap. While they are not, windows are small, and copying pauses now and then to see what they are used to. [`GAP_MAX`] bounds the gap: a rebuild
-//! always ends, and a volume that lacks a copy for long is the greater evil. A limit in bytes per second, which the node gives,
-//! holds besides, for silent hosts too.
+//! The gap therefore settles where the 99th-percentile latency is at most doubled. While hosts are idle, there is no
+//! gap. While they are active, windows are small, and copying pauses periodically to measure the baseline. [`GAP_MAX`]
+//! bounds the gap so that a rebuild always finishes, because prolonged loss of redundancy is worse than higher latency.
+//! The node's rate limit in bytes per second applies in addition, even while hosts are idle.
 //!
-//! *Invariants.* Nothing here decides what is copied or in which order, only when a window may begin. Time that goes
-//! backwards changes nothing.
+//! *Invariants.* The throttle decides only when a window may start, not what is copied or in which order. Time that
+//! goes backwards has no effect.
 //!
-//! *When things fail.* Commands that failed or waited for a swap are samples like others: a slow rebuild does not
-//! lengthen what they wait for.
+//! *Failures.* Commands that failed or waited for a membership update are sampled like any other. A slower rebuild does
+//! not prolong their wait.
 
 use crate::events::{Nanos, Op};
 
 const MS: Nanos = 1_000_000;
-/// How long a command has to take, in percent of the usual, to count against the rebuild. Less than the 200 that hosts are
-/// promised: the usual is learned between copies, and up to a fifth too high.
+/// Latency, in percent of the baseline, above which a command slows the rebuild. It is below the 200% target because
+/// the baseline is measured between copies and may be up to 20% too high.
 const WORSE_PERCENT: Nanos = 150;
-/// The gap that the first slow command leads to; one below is none.
+/// Gap after the first slow command. A much smaller gap is rounded to zero.
 const GAP_MIN: Nanos = MS / 10;
-/// The widest gap: with [`BUSY_WINDOW_BYTES`], 16 MiB/s.
+/// Maximum gap. With [`BUSY_WINDOW_BYTES`], it corresponds to 16 MiB/s.
 const GAP_MAX: Nanos = 4 * MS;
-/// Bytes of a window while hosts are not silent. A command that waits in its socket while the core moves a window is in no sample,
-/// so only the size bounds that wait.
+/// Window size in bytes while hosts are active. The time that a command waits in its socket while a window is processed
+/// is not sampled, so only the window size bounds it.
 const BUSY_WINDOW_BYTES: u64 = 64 << 10;
-/// Hosts that begin nothing for so long are silent.
+/// Time without commands after which hosts count as idle.
 const SILENT: Nanos = 100 * MS;
-/// So often what hosts are used to is looked at, at least, and for so long.
+/// Maximum interval between baseline measurements, and maximum duration of one.
 const LOOK_EVERY: Nanos = 500 * MS;
 const LOOK_FOR: Nanos = 20 * MS;
-/// Enough commands without a copy to look no longer.
+/// Number of samples without a copy that completes a baseline measurement.
 const LOOKS: u32 = 32;
 
-/// The latency that one command in a hundred exceeds.
+/// Estimate of the 99th-percentile latency.
 #[derive(Debug, Clone, Copy, Default)]
 struct Usual {
     ns: Nanos,
@@ -46,55 +46,55 @@ struct Usual {
 }
 
 impl Usual {
-    /// Follows it in steps of an eighth: up with what exceeds it, down by a 99th of that with the rest.
+    /// Adds a sample. A higher sample raises the estimate by 1/8, and any other lowers it by 1/99 of that.
     fn note(&mut self, took: Nanos) {
         self.seen = self.seen.saturating_add(1);
         if took > self.ns {
-            // Until there is anything to go by: the slowest.
+            // Use the maximum until there are enough samples.
             self.ns = if self.seen <= LOOKS { took } else { self.ns + self.ns / 8 };
         } else {
             self.ns -= self.ns / (8 * 99);
         }
     }
 
-    /// `None` until enough was seen.
+    /// Returns the estimate, or `None` until there are enough samples.
     fn known(&self) -> Option<Nanos> {
         (self.seen >= LOOKS).then_some(self.ns)
     }
 }
 
-/// A host command under way.
+/// An in-flight host command.
 #[derive(Debug, Clone, Copy, Default)]
 struct Began {
     at: Nanos,
-    /// Windows that had begun then, and whether one was under way.
+    /// Number of windows started before the command arrived.
     windows: u64,
     met: bool,
     live: bool,
 }
 
-/// See the module.
+/// The rebuild throttle. See the module documentation.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     is_on: bool,
-    /// Bytes in a second; 0: no limit.
+    /// Rate limit in bytes per second, or 0 for no limit.
     limit: u64,
     began: Vec<Began>,
     live: u32,
     reads: Usual,
     changes: Usual,
     gap: Nanos,
-    /// When the last window began, the least time to the next by the limit, and how many have begun.
+    /// Start time of the last window.
     last: Nanos,
     limit_gap: Nanos,
     windows: u64,
-    /// Something is copied.
+    /// Whether there is data to copy.
     copying: bool,
-    /// When a window that has to wait may begin.
+    /// Earliest start of a delayed window.
     pub(crate) waits: Option<Nanos>,
-    /// When a host last began or ended something.
+    /// Time of the last host submission or completion.
     heard: Nanos,
-    /// When it was last known what hosts are used to; the look under way since.
+    /// End of the last baseline measurement. `looking` is the start of the one in progress.
     looked: Nanos,
     looking: Option<Nanos>,
     looks: u32,
@@ -105,14 +105,14 @@ impl Pace {
         Self { is_on, ..Self::default() }
     }
 
-    /// Bytes that may be copied in a second; 0: any number.
+    /// Sets the rate limit in bytes per second. 0 disables it.
     pub(crate) fn set_limit(&mut self, bytes: u64) {
         self.limit = bytes;
         self.limit_gap = 0;
     }
 
-    /// Whether there is something to copy. What was seen of host commands before is of no use any more when there is again:
-    /// they may have ended unseen.
+    /// Sets whether there is data to copy. Tracked commands are forgotten when copying resumes, because they may have
+    /// completed unobserved.
     pub(crate) fn set_copying(&mut self, now: Nanos, copying: bool) {
         self.waits = None;
         if copying && !self.copying {
@@ -122,7 +122,7 @@ impl Pace {
         self.copying = copying;
     }
 
-    /// A host command has come; it meets a window that is under way.
+    /// Records the arrival of a host command. `met` is true if a window is in flight.
     pub(crate) fn host_began(&mut self, now: Nanos, slot: u32, met: bool) {
         if !self.is_on || !self.copying {
             return;
@@ -136,7 +136,7 @@ impl Pace {
         self.heard = now;
     }
 
-    /// It is answered.
+    /// Records the completion of a host command.
     pub(crate) fn host_done(&mut self, now: Nanos, slot: u32, op: Op) {
         let Some(began) = self.began.get_mut(slot as usize).filter(|b| b.live).map(std::mem::take) else { return };
         self.live -= 1;
@@ -144,7 +144,7 @@ impl Pace {
         let took = now.saturating_sub(began.at);
         let usual = match op {
             Op::Read => &mut self.reads,
-            Op::Flush => return, // Takes as long as what was written before it.
+            Op::Flush => return, // Flush latency depends on earlier writes.
             _ => &mut self.changes,
         };
         let met = began.met || began.windows != self.windows;
@@ -170,13 +170,14 @@ impl Pace {
         self.live == 0 && now >= self.heard.saturating_add(SILENT)
     }
 
-    /// Most bytes of a window that begins now.
+    /// Returns the maximum size in bytes of a window that starts now.
     pub(crate) fn window_bytes(&self, now: Nanos) -> u64 {
         if !self.is_on || self.is_silent(now) { u64::MAX } else { BUSY_WINDOW_BYTES }
     }
 
-    /// Whether a window may begin now; if not, when to ask again.
+    /// Checks whether a window may start now. If not, returns the time to retry.
     pub(crate) fn may_begin(&mut self, now: Nanos) -> Result<(), Nanos> {
+        // The rate limit is checked first, because it also applies while hosts are idle.
         let by_limit = self.last.saturating_add(self.limit_gap);
         if self.limit > 0 && now < by_limit {
             return Err(by_limit);
@@ -195,15 +196,15 @@ impl Pace {
             if now < until {
                 return Err(until);
             }
-            // What was not seen now may be seen next time.
+            // Too few samples arrived. Try again in the next interval.
             (self.looking, self.looked, self.looks) = (None, now, 0);
         }
         Ok(())
     }
 
-    /// A window of so many bytes begins.
+    /// Records the start of a window of `bytes`.
     pub(crate) fn began(&mut self, now: Nanos, bytes: u64) {
-        // Several at once count as one after another, so that the limit holds over any time.
+        // Concurrent windows are accounted sequentially, so that the limit applies over any interval.
         let ahead = self.last.saturating_add(self.limit_gap);
         self.last = if self.limit > 0 && self.limit_gap > 0 { now.max(ahead) } else { now };
         let gap = u128::from(bytes) * 1_000_000_000 / u128::from(self.limit.max(1));
@@ -219,8 +220,8 @@ mod tests {
     const US: Nanos = 1000;
     const WINDOW: u64 = 1 << 20;
 
-    /// A volume: a host that does one read after another, each of `quick` alone and longer by `load` for each window that
-    /// began within the last 2 ms; copies begin whenever they may. Gives windows, and all latencies with copies.
+    /// Simulates a host that issues sequential reads. Each takes `quick`, plus `load` for every window started within
+    /// the last 2 ms. Copies start whenever allowed. Returns the number of windows and the latencies during copying.
     fn run(pace: &mut Pace, from: Nanos, span: Nanos, quick: Nanos, load: Nanos) -> (u64, Vec<Nanos>) {
         pace.set_copying(from, true);
         let (mut now, mut windows, mut took) = (from, Vec::<Nanos>::new(), Vec::new());
@@ -270,21 +271,21 @@ mod tests {
     fn copies_that_hosts_do_not_notice_go_at_full_speed() {
         let mut pace = Pace::new(true);
         let (windows, _) = run(&mut pace, MS, 5000 * MS, 400 * US, 0);
-        // 4 at a time, 2 ms each, less the looks: 20 in 520 ms.
+        // 4 concurrent windows of 2 ms each, minus baseline pauses of 20 ms in every 520 ms.
         assert!(windows > 9000, "{windows}");
     }
 
     #[test]
     fn copies_that_hosts_notice_are_slowed_down_until_they_do_not() {
         let mut pace = Pace::new(true);
-        // One window at a time is not noticed; two are.
+        // One window at a time does not affect latency, but two do.
         run(&mut pace, MS, 5000 * MS, 400 * US, 150 * US);
         let (windows, took) = run(&mut pace, 5000 * MS, 20_000 * MS, 400 * US, 150 * US);
         let p99 = exceeded_by_one_in_a_hundred(took);
         assert!(p99 <= 2 * 440 * US, "{p99} with {windows} windows");
         assert!(windows > 8000, "one at a time is 10 000 windows: {windows}");
         assert_eq!(pace.window_bytes(25_000 * MS), BUSY_WINDOW_BYTES);
-        // The host falls silent: all of it at once.
+        // The host becomes idle, so the rebuild runs at full speed.
         pace.host_done(25_000 * MS, 0, Op::Read);
         assert_eq!(pace.window_bytes(25_000 * MS + SILENT), u64::MAX);
         for i in 0..100 {
@@ -315,7 +316,7 @@ mod tests {
             (now, refused) = (at, refused + 1);
         }
         assert_eq!((now, refused), (MS + GAP_MAX, 1));
-        // With a look in between it is a little later, and still ends.
+        // A baseline measurement delays the window further, but the delay still ends.
         let mut now = LOOK_EVERY * 3;
         while let Err(at) = pace.may_begin(now) {
             assert!(at > now);

@@ -1,23 +1,25 @@
-//! Checking a replica that reconnects or returns for a rebuild: it may have been restored to an earlier image (rule 24).
+//! Rollback checks for a replica that reconnects or returns for a rebuild (rule 24).
 //!
 //! *An in-sync replica* counts as lost until its superblock has been read over the new session.
 //!
 //! | Its checkpoint | It may leave the in-sync set | Result |
 //! |---|---|---|
-//! | behind the confirmed one | yes | it leaves, and is rebuilt like any replica that has left |
-//! | behind the confirmed one | no | the core stops; the opener decides with this core's evidence |
+//! | behind the confirmed one | yes | it is ejected and rebuilt like any other replica |
+//! | behind the confirmed one | no | the mirror stops, and the opener decides using this mirror's evidence |
 //! | not behind | | it is used again; regions with uncovered writes are resynchronized first |
 //!
-//! The last row exists because an image that is newer than the confirmed checkpoint cannot be told from the present. The
-//! resync prefers a source that stayed connected, and the bitmap and the region generations of the replica are compared again.
+//! The last row exists because an image that is newer than the confirmed checkpoint is indistinguishable from the
+//! current state. The resync prefers a source that stayed connected, and the bitmap and the region generations of the
+//! replica are compared again.
 //!
-//! *A rebuild target* starts its rebuild over from what its metadata area says, because copies are covered by no checkpoint.
+//! *A rebuild target* restarts its rebuild based on its metadata area, because no checkpoint covers copied data.
 //!
-//! *Region generations* of a rebuild target are trusted only if it is neither behind the checkpoint that the in-sync replicas
-//! list for it, nor has itself seen a later one confirmed. The second case means that the in-sync replicas may have been
-//! rolled back unnoticed. In both cases, and without an entry, every region is compared, and its pages of checksums are void.
+//! *Region generations* of a rebuild target are trusted only if it is not behind the checkpoint that the in-sync
+//! replicas list for it, and has not itself seen a later one confirmed. The second case means that the in-sync replicas
+//! may have been rolled back unnoticed. In both cases, and without an entry, every region is compared and the target's
+//! checksum pages are invalid.
 //!
-//! *When things fail.* A superblock that cannot be read is read again; the replica leaves when its grace window ends.
+//! *Failures.* A failed superblock read is retried. The replica is ejected when its grace window ends.
 
 use crate::events::{Action, DropReason, Event, LegError, LegId, MetaOp, Nanos, StopReason};
 use crate::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
@@ -26,15 +28,15 @@ use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, MetaPart, Role};
 use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 
-/// What a replica's superblock held when it was read.
+/// Values read from a replica's superblock.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) checkpoint: Checkpoint,
     /// The entry for the replica itself.
     own: Option<Checkpoint>,
-    /// The instance that it names (rule 1).
+    /// The boot ID in the superblock (rule 1).
     pub(crate) instance: String,
-    /// The series of its pages of checksums, or the next one once its metadata is distrusted.
+    /// The series of its checksum pages, or the next series once its metadata is distrusted.
     pub(crate) page_series: u32,
 }
 
@@ -86,7 +88,7 @@ impl Mirror {
         }
     }
 
-    /// When the next of them is due.
+    /// Returns the time of the next retry.
     pub(crate) fn verification_deadline(&self) -> Option<Nanos> {
         self.legs.iter().filter_map(|l| l.verify_at).min()
     }
@@ -109,6 +111,7 @@ impl Mirror {
             Some(event) if !injected!(self.options, Rule24ReconnectUnchecked) => self.reject(id, event, out),
             _ => {
                 if self.resume_leg(id, out) {
+                    // Regions are marked dirty before the replay, so that no read returns stale data from this replica.
                     self.resync_uncovered(id, out);
                     self.announce_back(id, out);
                 }
@@ -116,8 +119,8 @@ impl Mirror {
         }
     }
 
-    /// Checks an in-sync replica against the record once more: its session may be newer than the opener's read. Returns
-    /// false when it was rolled back.
+    /// Checks an in-sync replica against the record again, because its session may be newer than the opener's read.
+    /// Returns `false` if it was rolled back.
     pub(crate) fn verify_member(&mut self, id: LegId, found: &Found, out: &mut Vec<Action>) -> bool {
         let leg = self.legs.get(id).filter(|l| l.role == Role::Member && !l.rolled_back && !l.is_failed());
         let Some(event) = leg.and_then(|leg| detect(leg, found, &self.gate.config.checkpoints)) else { return true };
@@ -125,7 +128,7 @@ impl Mirror {
         false
     }
 
-    /// An in-sync replica was rolled back.
+    /// Ejects an in-sync replica that was rolled back, or stops the mirror if it cannot leave.
     fn reject(&mut self, id: LegId, event: Action, out: &mut Vec<Action>) {
         out.push(event);
         let others = |l: &Leg| l.id != id && l.role == Role::Member && l.eject.is_none() && !l.unequal;
@@ -140,12 +143,13 @@ impl Mirror {
         self.update_expected();
     }
 
-    /// The replica may lack everything that was written to it after its confirmed checkpoint.
+    /// Schedules a resync of everything written to a replica after its confirmed checkpoint, which it may lack.
     fn resync_uncovered(&mut self, id: LegId, out: &mut Vec<Action>) {
         if let Some(meta) = self.meta_of(id) {
             meta.forget();
         }
         self.meta.carried = false;
+        // The round's flush may have reached only the old session, so its bits must not be cleared.
         self.give_up_round();
         self.interrupt_snapshot(out);
         self.interrupt_revert(out);
@@ -157,11 +161,11 @@ impl Mirror {
         self.opened_single = false;
         self.regions.delays_close |= was_equal;
         self.regions.reconnected.insert(id);
-        // The checksums of these regions are unknown now, and a new generation voids those on the disks.
+        // The checksums of these regions are now unknown, and a new generation invalidates those on disk.
         self.advance_stamps();
     }
 
-    /// Whether the region generations of a rebuild target say what it holds. Reports a rollback.
+    /// Whether the region generations of a rebuild target describe its data. Reports a rollback if it finds one.
     pub(crate) fn trusts_generations(&self, id: LegId, out: &mut Vec<Action>) -> bool {
         let Some((leg, meta)) = self.legs.get(id).and_then(|l| Some((l, l.meta.as_deref()?))) else { return false };
         let (found, confirmed) = (&meta.found, &self.checkpoints.confirmed);

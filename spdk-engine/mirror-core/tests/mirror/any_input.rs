@@ -1,4 +1,4 @@
-//! Whatever comes in, in any order: no panic, one answer per command, no success after a stop, only lawful records.
+//! For any input sequence: no panic, one completion per command, no success after a stop, and only valid records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,32 +59,32 @@ struct Any {
     now: u64,
     ios: Vec<(LegId, IoId)>,
     metas: Vec<Meta>,
-    /// The volume has meta areas: what is on them, by replica.
+    /// On-disk bitmap of each replica, if the volume has metadata areas.
     disks: Option<BTreeMap<ReplicaId, RegionBits>>,
     legs: BTreeMap<LegId, ReplicaId>,
-    /// Replicas that are members although their meta area failed.
+    /// Replicas that are in sync although their metadata area has failed.
     without: BTreeSet<ReplicaId>,
     swaps: Vec<(SwapId, Config)>,
-    /// Commands given, and how often each was answered.
+    /// Number of completions of each submitted command.
     answers: BTreeMap<HostId, u32>,
     stopped: bool,
     record: Config,
-    /// Snapshots begun, and how often each was answered.
+    /// Number of completions of each started snapshot.
     snapshots: BTreeMap<SnapshotId, u32>,
-    /// Reverts begun, and how often each was answered.
+    /// Number of completions of each started revert.
     reverts: BTreeMap<HeadId, u32>,
-    /// Who was ever said to have prepared a head.
+    /// Replicas that were ever reported to have prepared each head.
     prepared: BTreeMap<HeadId, BTreeSet<ReplicaId>>,
-    /// When each was.
+    /// Start time of each snapshot.
     begun: BTreeMap<SnapshotId, u64>,
-    /// Hosts may change nothing until then.
+    /// End of the pause of host writes.
     still_until: u64,
-    /// Who has the latest snapshot, as the core was told, and as it was told before.
+    /// Replicas that were reported to have the latest snapshot.
     taken: BTreeSet<ReplicaId>,
     taken_before: BTreeSet<ReplicaId>,
 }
 
-/// Longest hold of a snapshot.
+/// Maximum pause for a snapshot.
 const HOLD: u64 = 2000 * MS;
 
 impl Any {
@@ -132,7 +132,7 @@ impl Any {
                     self.still_until = self.begun[&id] + HOLD;
                 }
                 Action::SnapshotDone { id, result } => {
-                    // A word on one that is not being taken is answered, too, and ends and changes nothing.
+                    // A report for a snapshot that is not in progress gets a response but has no effect.
                     if result == Err(SnapshotError::NotHeld) {
                         self.taken.clone_from(&self.taken_before);
                     }
@@ -150,14 +150,14 @@ impl Any {
                 _ => {}
             }
         }
-        // The runner ends connections: what was in flight on them is lost.
+        // The driver closes the connections, and their in-flight I/O is lost.
         for leg in dropped {
             self.lose(leg);
             self.input(Input::LegLost { leg, announced: false });
         }
     }
 
-    /// What is in flight on a leg is lost; half of it was executed.
+    /// Loses the in-flight I/O of a leg after executing half of it.
     fn lose(&mut self, leg: LegId) {
         self.ios.retain(|(l, _)| *l != leg);
         let (lost, kept) = std::mem::take(&mut self.metas).into_iter().partition(|m| m.leg == leg);
@@ -177,7 +177,7 @@ impl Any {
         }
     }
 
-    /// Rules 9 and 18: whatever happened before, every recorded member's disk says that this region is written.
+    /// Checks that the on-disk bitmap of every recorded in-sync replica marks the range (rules 9 and 18).
     fn check_bits(&self, lba: u64, blocks: u32) {
         let Some(disks) = &self.disks else { return };
         let (first, last) = geometry().regions_of(lba, blocks);
@@ -187,7 +187,7 @@ impl Any {
         }
     }
 
-    /// Ends one I/O on a meta area.
+    /// Completes one metadata I/O.
     fn finish_meta(&mut self, meta: &Meta, result: Result<(), LegError>) -> Input {
         let (leg, io) = (meta.leg, meta.io);
         if result.is_ok() || io.0.is_multiple_of(2) {
@@ -302,13 +302,13 @@ impl Any {
         self.input(input);
     }
 
-    /// The revert that is not answered, or any.
+    /// Returns the pending revert, or an arbitrary one.
     fn reverting(&self) -> HeadId {
         let open = self.reverts.iter().find(|(_, answers)| **answers == 0);
         open.map_or_else(|| HeadId::new("h").unwrap(), |(id, _)| id.clone())
     }
 
-    /// The snapshot that is not answered, or any.
+    /// Returns the pending snapshot, or an arbitrary one.
     fn latest(&self) -> SnapshotId {
         let open = self.snapshots.iter().find(|(_, answers)| **answers == 0);
         open.map_or_else(|| snapshot(0), |(id, _)| id.clone())
@@ -336,7 +336,7 @@ proptest! {
         p.resync_from = (equalise && min == 2 && inherited.is_none()).then_some(LegId(1));
         p.options = Options { max_inflight: 16, live_regions_max: 4, ..p.options };
         let legs = p.legs.iter().map(|l| (l.leg, l.replica.clone())).collect();
-        // What an earlier engine left: nothing that this one may rely on.
+        // State left by an earlier engine, which this one must not rely on.
         let disks = inherited.map(|_| members.iter().map(|m| (replica(m), regions(&[]))).collect());
         let core = Mirror::open(p).unwrap();
         let record = config(&["a", "b", "c"], &["d"], min);
@@ -367,7 +367,7 @@ proptest! {
             prop_assert!(any.reverts.values().all(|n| *n <= 1), "a revert ended twice");
             prop_assert!(!any.core.config().in_sync.is_empty());
         }
-        // What is not answered is known to be in flight.
+        // Every uncompleted command is reported as in flight.
         let waiting = any.answers.values().filter(|n| **n == 0).count();
         prop_assert_eq!(waiting, any.core.status().inflight);
     }

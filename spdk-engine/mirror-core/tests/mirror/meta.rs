@@ -1,4 +1,4 @@
-//! The meta area's bytes: what is written is read, what is damaged is refused or counts as set, nothing panics.
+//! Metadata encoding: values round-trip, corrupt data is rejected or treated as dirty, and decoding never panics.
 
 use mirror_core::format::{
     BITS_PER_BLOCK, Geometry, META_BLOCK_BYTES, MetaError, RegionBits, ReplicaState, STAMPS_PER_BLOCK, Stamp,
@@ -79,7 +79,7 @@ proptest! {
         prop_assert_eq!(Superblock::decode(&block), Ok(superblock));
     }
 
-    /// One bit anywhere, also in bytes that hold nothing: a CRC finds it.
+    /// The CRC detects any single flipped bit, even in unused bytes.
     #[test]
     fn a_damaged_superblock_is_refused(superblock in superblock(), bit in 0usize..META_BLOCK_BYTES * 8) {
         let mut block = superblock.encode().unwrap();
@@ -117,7 +117,7 @@ proptest! {
         prop_assert_eq!(decode_bits(&geometry, &encoded(&written, &geometry)), (written, 0));
     }
 
-    /// Whole sectors of an older state may be left: each region then says what either state said. Damage says "set".
+    /// After a torn write, each region has its old or its new bit. Corrupt sectors read as set.
     #[test]
     fn torn_and_damaged_bits_never_lose_a_set_one(
         old in proptest::collection::vec(0u32..20_000, 0..40),
@@ -156,7 +156,7 @@ proptest! {
         prop_assert_eq!(decode_stamps(block, &bytes).iter().filter(|s| s.is_none()).count(), 63);
     }
 
-    /// Whatever the bytes: no panic, and what is not whole counts as set.
+    /// Arbitrary bytes cause no panic, and invalid sectors read as set.
     #[test]
     fn random_bytes_are_no_superblock_and_all_bits(bytes in proptest::collection::vec(any::<u8>(), 0..9000)) {
         prop_assert!(Superblock::decode(&bytes).is_err());
@@ -166,7 +166,7 @@ proptest! {
         prop_assert!(decode_stamps(0, &bytes).iter().all(Option::is_none));
     }
 
-    /// Sound checksums over nonsense: every field is looked at, nothing panics.
+    /// Arbitrary fields with a valid checksum are validated without a panic.
     #[test]
     fn sealed_nonsense_does_not_panic(
         superblock in superblock(), writes in proptest::collection::vec((16usize..1536, any::<u8>()), 1..40),
@@ -184,7 +184,7 @@ proptest! {
     }
 }
 
-/// The layout does not change by itself: volumes outlive programs.
+/// The on-disk format must stay stable, because volumes outlive releases.
 #[test]
 fn the_bytes_are_those_of_version_1() {
     let superblock = Superblock {

@@ -130,7 +130,7 @@ fn rule_15_a_last_change_of_the_old_engine_is_built_upon() {
     assert_eq!((next.epoch, next.in_sync), (Epoch(6), set(&["a"])));
 }
 
-/// Up to the moment where one of two members was promoted and the other cannot be.
+/// Runs an open until one of two replicas is activated and the other has failed.
 fn half_promoted(record: &Config, dead: &[&str]) -> Bench {
     let mut b = Bench::with(dead);
     b.record(record.clone());
@@ -184,7 +184,7 @@ fn rule_16_the_engine_that_the_record_is_of_in_the_end_has_to_be_dead() {
     let mut b = Bench::with(&["e5"]);
     b.record(config(&["a", "b"], &[], 1));
     assert!(b.opener.follows_dead());
-    // Its last change, which the arbiter had not executed yet.
+    // The old engine's last update, which the membership store had not applied yet.
     let current = Config { config_number: ConfigNumber(11), ..config(&["a", "b"], &[], 1) };
     b.cas(SwapOutcome::Refused { current });
     b.cas(SwapOutcome::Committed);

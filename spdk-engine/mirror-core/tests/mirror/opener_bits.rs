@@ -1,4 +1,4 @@
-//! The opener and write-intent bits, by rule.
+//! Tests of the opener's handling of write-intent bitmaps.
 
 use crate::common::opening::{Bench, clean};
 
@@ -11,7 +11,7 @@ use mirror_core::{
     RaisedInVain, SwapOutcome,
 };
 
-/// A meta area as an engine of that epoch left it.
+/// Returns a metadata area as written by an engine of `epoch`.
 fn area(name: &str, epoch: u64, dirty: &[u32]) -> Arc<[u8]> {
     let mut bytes = superblock(name, epoch, "").encode().unwrap();
     bytes.extend([0; META_BLOCK_BYTES]);
@@ -19,12 +19,12 @@ fn area(name: &str, epoch: u64, dirty: &[u32]) -> Arc<[u8]> {
     bytes.into()
 }
 
-/// Unclean record, members with meta areas, all promoted and connected: now bits are asked for.
+/// Runs an unclean open with metadata areas until the bitmaps are requested.
 fn asked_for_bits(members: &[&str], min: u32) -> Bench {
     asked_but(members, min, &[])
 }
 
-/// The same, but these have no meta area.
+/// Like `asked_for_bits`, but the replicas in `without` have no metadata area.
 fn asked_but(members: &[&str], min: u32, without: &[&'static str]) -> Bench {
     let mut b = Bench::raised(&config(members, &[], min));
     (b.meta, b.without_meta) = (true, without.to_vec());
@@ -95,7 +95,7 @@ fn rule_18_a_member_whose_bits_cannot_be_read_is_copied_in_full() {
     let mut b = asked_for_bits(&["a", "b", "c"], 1);
     b.bits(0, Ok(area("a", 5, &[3])));
     b.bits(1, Err(MetaUnreadable));
-    b.advance(5_000 * MS); // The third does not answer.
+    b.advance(5_000 * MS); // The third replica does not respond.
     let next = b.asked().unwrap().1;
     assert_eq!((next.in_sync, next.rebuilding), (set(&["a"]), set(&["b", "c"])));
     b.cas(SwapOutcome::Committed);
@@ -134,7 +134,7 @@ fn rule_06_strict_mode_keeps_superblocks_where_there_are_meta_areas() {
     mirror_core::Mirror::open(params).unwrap();
 }
 
-/// A meta area whose superblock carries configuration `k` of some lineage.
+/// Returns a metadata area whose superblock has configuration number `k` in `lineage`.
 fn carries(name: &str, k: u64, lineage: &str) -> Arc<[u8]> {
     let mut superblock = Superblock::decode(&area(name, 5, &[])[..META_BLOCK_BYTES]).unwrap();
     superblock.record.config_number = ConfigNumber(k);

@@ -1,4 +1,4 @@
-//! Rules about write-intent bits and superblocks, by number.
+//! Tests of the write-intent bitmap and superblocks, by rule.
 
 use crate::common::{Bench, MS, REGION, opened, set, warm, with_bits};
 use mirror_core::{DropReason, Event, HostError, Input, LegError, LegId, Op};
@@ -60,7 +60,7 @@ fn many_cold_regions_share_one_meta_write_per_leg() {
     let mut b = opened(&["a", "b"], &[]);
     let before = b.core.status().meta_writes;
     let writes: Vec<_> = (0..12).map(|region| b.write(region * REGION, 1)).collect();
-    // The first is on its way; all others wait for the next one.
+    // The first bit is in flight, and all others wait for the next write.
     assert_eq!(b.bit_writes(), [(0, vec![0]), (1, vec![0])]);
     b.settle_meta();
     assert_eq!(b.core.status().meta_writes - before, 4, "two for each leg");
@@ -158,7 +158,7 @@ fn the_table_of_live_regions_is_bounded_and_the_oldest_go_first() {
         warm(&mut b, region);
         b.advance(MS);
     }
-    let hot = b.write(1, 1); // Region 0 is the youngest now.
+    let hot = b.write(1, 1); // Region 0 is now the most recently written.
     b.reply_all(hot);
     let w = b.write(9 * REGION, 1);
     assert!(b.bit_writes().is_empty(), "no room");

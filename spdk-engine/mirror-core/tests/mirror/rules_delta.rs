@@ -1,10 +1,10 @@
-//! Rules about stamps and rebuilds that copy only what changed, by number.
+//! Tests of region generations and delta rebuilds, by rule.
 
 use crate::common::{self, Bench, MS, REGION, opened, replica, set, warm, with_bits};
 use mirror_core::format::{RegionBits, Stamp, decode_stamps};
 use mirror_core::{Input, LegError, LegId, Op, OpenParams, Payload, SwapReason};
 
-/// First meta block of the stamps of these volumes.
+/// First metadata block of the region generations in these volumes.
 const STAMPS: usize = 3;
 
 fn stamps_of(disk: &[u8]) -> Vec<Option<Stamp>> {
@@ -13,14 +13,14 @@ fn stamps_of(disk: &[u8]) -> Vec<Option<Stamp>> {
     stamps
 }
 
-/// Lets time pass until no region is live.
+/// Advances time until no region is active.
 fn cool(b: &mut Bench) {
     b.advance(5_000 * MS);
     b.settle();
     assert_eq!(b.core.status().live_regions, 0);
 }
 
-/// Member b is lost and leaves.
+/// Disconnects replica b and lets it be ejected.
 fn without_b(b: &mut Bench) {
     b.lose(1);
     b.advance(1_000 * MS);
@@ -34,7 +34,7 @@ fn add(b: &mut Bench, leg: u32, name: &str, disk: Vec<u8>) {
     b.input(Input::AddLeg { leg: LegId(leg), replica: replica(name), local: false, meta: true });
 }
 
-/// Runs the rebuild of a leg to its end; gives the regions that were copied to it.
+/// Runs the rebuild of a leg to completion and returns the copied regions.
 fn rebuild(b: &mut Bench, leg: u32) -> Vec<u64> {
     let mut copied = Vec::new();
     for _ in 0..1000 {
@@ -59,7 +59,7 @@ fn rebuild(b: &mut Bench, leg: u32) -> Vec<u64> {
     copied
 }
 
-/// What the next engine is given: these members with their meta areas.
+/// Opens the next engine with these replicas and metadata areas.
 fn next_engine(members: &[&str], rebuilding: &[&str], disks: &[Vec<u8>], inherited: &[u32]) -> Bench {
     let mut p: OpenParams = with_bits(members, rebuilding, 1, inherited);
     p.config.epoch.0 = 6;
@@ -130,7 +130,7 @@ fn rule_09_a_replica_without_stamps_gets_everything_and_a_fresh_one_too() {
     let mut b = opened(&["a", "b"], &[]);
     without_b(&mut b);
     let mut disk = b.disks[&LegId(1)].clone();
-    disk[STAMPS * 4096 + 20] ^= 1; // The sector of all of its stamps.
+    disk[STAMPS * 4096 + 20] ^= 1; // Corrupts the sector that holds all its generations.
     add(&mut b, 2, "b", disk);
     assert_eq!(rebuild(&mut b, 2), (0..16).collect::<Vec<_>>());
 }
@@ -145,12 +145,12 @@ fn rule_08_an_interrupted_rebuild_goes_on_where_it_was_and_copies_again_what_was
     add(&mut b, 2, "b", disk);
     b.commit();
     b.settle_meta();
-    // All is copied and flushed, and taken over; the swap that adds it never comes.
+    // Everything is copied, flushed and taken over, but the join never commits.
     b.settle_io();
     b.settle_meta();
     assert_eq!(b.asked().reason, SwapReason::Join);
     let (a, joiner) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
-    // The engine dies; the next one does not reach b at first, and a host writes what was copied.
+    // The engine crashes. The next one cannot reach b at first, and a host overwrites a copied region.
     let mut b = next_engine(&["a"], &[], &[a], &[]);
     b.settle_meta();
     warm(&mut b, 5);
@@ -182,7 +182,7 @@ fn rule_09_what_was_copied_and_not_flushed_is_copied_again() {
 fn rule_09_inherited_regions_and_its_own_bits_count_as_changed() {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 2);
-    // The engine dies with region 2 live; b is not there.
+    // The engine crashes while region 2 is active and b is absent.
     let (a, other) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(1)].clone());
     let mut b = next_engine(&["a"], &[], &[a], &[2]);
     b.settle_meta();
@@ -229,7 +229,7 @@ fn rule_08_a_joiner_that_leaves_makes_new_stamps_before_its_swap_is_committed() 
     if b.swaps.is_empty() {
         b.advance(1_000 * MS);
     }
-    // Whatever becomes of the swap: region 7 was live, and what is written there now b does not get.
+    // Regardless of the update's outcome, b misses further writes to the active region 7.
     while !b.swaps.is_empty() {
         b.commit();
         b.settle_meta();

@@ -1,4 +1,4 @@
-//! Rule 20: a larger size is shown when the record has it and every member carries it.
+//! Rule 20: a new size is published only when the record and every in-sync replica have it.
 
 use crate::common::{BLOCKS, Bench, MS, opened, params, replica, set, warm};
 use mirror_core::{ExpandError, HostError, Input, LegError, LegId, SwapReason};
@@ -62,12 +62,12 @@ fn rule_20_all_or_nothing() {
 #[test]
 fn rule_20_members_are_equal_and_nobody_joins_meanwhile() {
     let mut b = opened(&["a", "b"], &[3]);
-    b.lose(1); // Keeps the region from being made equal.
+    b.lose(1); // Prevents the resync of the region.
     assert_eq!(refused(&mut b, MORE, &["a", "b"]), ExpandError::Unequal { regions: 1 });
     let mut b = Bench::new(params(&["a", "b"], &["c"], 1));
     b.input(Input::AddLeg { leg: LegId(2), replica: replica("c"), local: false, meta: false });
     assert_eq!(refused(&mut b, MORE, &["a", "b"]), ExpandError::Rebuilding);
-    // One that comes meanwhile was made ready for the old size (rule 10).
+    // A replica added in the meantime was prepared for the old size (rule 10).
     let mut b = Bench::of(&["a", "b"]);
     b.write(0, 1);
     expand(&mut b, MORE, &["a", "b"]);

@@ -6,7 +6,7 @@ use crate::common::{BLOCKS, Bench, HashAsked, Io, MS, REGION, opened, replica, s
 use mirror_core::{CopySlot, DropReason, HostId, Input, LegError, LegId, Op, Payload, SwapReason};
 use proptest::prelude::*;
 
-/// Members a and b; b has left.
+/// Starts with replicas a and b, and ejects b.
 fn left_alone(p: mirror_core::OpenParams) -> Bench {
     let mut b = Bench::new(p);
     b.settle_meta();
@@ -17,7 +17,7 @@ fn left_alone(p: mirror_core::OpenParams) -> Bench {
     b
 }
 
-/// Members a and b; b has been away and is back as leg 2. Region 4 was written meanwhile.
+/// Replica b returns as leg 2 after missing a write to region 4.
 fn returned() -> Bench {
     let mut p = with_bits(&["a", "b"], &[], 1, &[]);
     p.options.hash_blocks = 1;
@@ -107,7 +107,7 @@ fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
     b.back(2);
     b.settle_meta();
     b.finish_hashes(source, |_| 1);
-    b.finish_hashes(asked(&b, 0), |_| 1); // The rebuild has started over.
+    b.finish_hashes(asked(&b, 0), |_| 1); // The rebuild has restarted.
     assert!(b.copies().is_empty());
     let again = asked(&b, 2);
     b.finish_hashes(again, |_| 2);
@@ -115,7 +115,7 @@ fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
     join(&mut b);
 }
 
-/// Rule 1: a block that was found to be there is durable only with the next flush.
+/// Rule 1: a block with a matching hash is durable only after the next flush.
 #[test]
 fn rule_01_a_joiner_whose_cache_is_lost_before_its_flush_leaves() {
     for (differs, leaves) in [(false, true), (true, false)] {
@@ -131,7 +131,7 @@ fn rule_01_a_joiner_whose_cache_is_lost_before_its_flush_leaves() {
     }
 }
 
-/// Disks behind a bench, with what each block holds.
+/// Simulated disks that track the content of each block.
 struct Disks {
     b: Bench,
     disks: BTreeMap<LegId, Vec<u8>>,
@@ -156,7 +156,7 @@ impl Disks {
         }
     }
 
-    /// Ends something that waits, whatever it is; false when nothing does.
+    /// Completes one outstanding request. Returns `false` if there is none.
     fn step(&mut self, pick: usize) -> bool {
         let (ios, hashes) = (self.b.ios.len(), self.b.hashes.len());
         let all = ios + hashes + self.b.metas.len();
@@ -185,8 +185,8 @@ impl Disks {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
-    /// Whatever differs in the regions that were written, and whatever hosts write meanwhile: in the end both are equal, and
-    /// no block was copied that was equal and that nobody wrote.
+    /// For any differences and concurrent host writes, both replicas end up identical, and no block is copied that was
+    /// already equal and not written.
     #[test]
     fn after_a_rebuild_by_hashes_the_copies_are_equal(
         away in proptest::collection::vec((0..BLOCKS - 4, 1u32..4), 1..12),
@@ -204,7 +204,7 @@ proptest! {
             let w = b.write(*lba, *blocks);
             b.settle_meta();
             b.reply_all(w);
-            // Some of what was written is what was there before.
+            // Some writes did not change the content.
             (*lba..lba + u64::from(*blocks)).filter(|at| stale[*at as usize]).for_each(|at| target[at as usize] = 0);
         }
         let disk = b.disks[&LegId(1)].clone();
@@ -239,13 +239,13 @@ proptest! {
         }
         prop_assert_eq!(&d.b.core.config().in_sync, &set(&["a", "b"]));
         prop_assert_eq!(&d.disks[&LegId(0)], &d.disks[&LegId(2)]);
-        // A copy that was cut off is done again, of at most the windows that were under way.
+        // An interrupted copy repeats at most the windows that were in progress.
         let copied = d.b.core.status().healed.copied;
         prop_assert!(copied <= differing + written + 12, "{} copied, {} differed, {} written", copied, differing, written);
     }
 }
 
-/// Without the option nobody is asked.
+/// No hashes are requested unless the option is set.
 #[test]
 fn it_is_off_unless_asked_for() {
     let b = opened(&["a", "b"], &[]);

@@ -116,7 +116,7 @@ fn rule_03_a_read_waits_for_an_overlapping_unacknowledged_write() {
 
 #[test]
 fn rule_03_a_write_waits_for_an_overlapping_read() {
-    // Else the read returns new data of a write that is never acknowledged and not on the next source.
+    // Otherwise the read could return data of an unacknowledged write that the next source lacks.
     let mut b = Bench::of(&["a", "b"]);
     let r = b.read(0, 4);
     let w = b.write(0, 1);
@@ -192,7 +192,7 @@ fn no_space_on_a_member_that_may_not_leave_reaches_the_host_after_the_range_is_e
     b.reply(w, 2, Ok(()));
     assert_eq!(b.result_of(w), None);
     let r = b.read(0, 1);
-    // From the member that failed, in two windows of at most 16 blocks.
+    // Copied from the replica that failed, in two windows of at most 16 blocks.
     for (lba, blocks) in [(0, 16), (16, 4)] {
         let read = b.copies();
         assert_eq!(
@@ -224,7 +224,7 @@ fn several_full_members_are_made_equal_from_the_one_that_has_room_for_the_least(
     let first = read[0].leg;
     assert!(read.len() == 1 && read[0].op == Op::Read && first != LegId(0));
     b.finish(read[0], Ok(()));
-    // The other full one has no room for what this one holds: it is the source then.
+    // The other full replica has no space for this one's data, so it becomes the source.
     let other = LegId(3 - first.0);
     for io in b.copies() {
         let result = if io.leg == other { Err(LegError::NoSpace) } else { Ok(()) };
@@ -240,7 +240,7 @@ fn several_full_members_are_made_equal_from_the_one_that_has_room_for_the_least(
     assert!(b.swaps.is_empty(), "lack of space ejects nobody");
 }
 
-/// A swap under way keeps a member that is lost from being taken out; meanwhile a range of 20 blocks is made equal without it.
+/// Repairs a range of 20 blocks without a lost replica, whose removal is delayed by a pending membership update.
 fn repaired_without_b() -> (Bench, HostId) {
     let mut b = Bench::of(&["a", "b"]);
     b.input(Input::AddLeg { leg: LegId(2), replica: common::replica("c"), local: false, meta: false });

@@ -1,11 +1,11 @@
-//! The lease of reads (rule 16).
+//! Tests of the read lease (rule 16).
 
 use crate::common::{Bench, MS, params, set};
 use mirror_core::{HostError, Input, LegError, LegId, Op, StopReason, SwapReason};
 
 const LEASE: u64 = 10_000 * MS;
 
-/// Members that have all just confirmed; probes from now on are answered by the test.
+/// Returns a mirror whose replicas have just confirmed the lease. The test completes later probes itself.
 fn confirmed(members: &[&str]) -> Bench {
     let mut b = Bench::of(members);
     let w = b.write(0, 1);
@@ -128,7 +128,7 @@ fn rule_16_a_lost_member_is_waited_for_until_it_has_left() {
     let mut b = confirmed(&["a", "b"]);
     b.advance(LEASE);
     b.lose(1);
-    answer_probe(&mut b, 0, Ok(())); // The sign of life that rule 12 asks for.
+    answer_probe(&mut b, 0, Ok(())); // The probe that rule 12 requires.
     let r = b.read(0, 1);
     b.reply_all(r);
     assert_eq!((b.result_of(r), probed(&b)), (None, vec![]));
@@ -144,7 +144,7 @@ fn rule_16_a_member_that_is_back_is_asked() {
     let mut b = confirmed(&["a", "b"]);
     b.advance(LEASE);
     b.lose(1);
-    answer_probe(&mut b, 0, Ok(())); // The sign of life that rule 12 asks for.
+    answer_probe(&mut b, 0, Ok(())); // The probe that rule 12 requires.
     let r = b.read(0, 1);
     b.reply_all(r);
     b.back(1);
@@ -190,7 +190,7 @@ fn rule_16_a_joiner_confirms_from_when_its_swap_is_sent() {
     b.advance(LEASE);
     let r = b.read(0, 1);
     b.reply_all(r);
-    // The request may be committed already, and the next engine may have promoted the joiner alone.
+    // The update may already be committed, and the next engine may have activated only the new replica.
     assert_eq!((b.result_of(r), probed(&b)), (None, vec![1]));
     answer_probe(&mut b, 1, Ok(()));
     assert_eq!(b.result_of(r), Some(Ok(())));

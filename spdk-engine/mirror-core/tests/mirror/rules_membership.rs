@@ -94,7 +94,7 @@ fn rule_06_a_copy_under_a_frozen_write_comes_from_a_member_that_has_it() {
     b.commit();
     let first = b.copies().into_iter().find(|io| io.lba == 0).unwrap();
     assert_eq!(first.leg, LegId(0));
-    // a is lost before it answers; b is back, but does not have the write yet.
+    // a is lost before it responds. b has reconnected but does not have the write yet.
     b.lose(0);
     b.back(1);
     assert!(b.copies().iter().all(|io| io.lba != 0), "not from b: {:?}", b.copies());
@@ -104,14 +104,14 @@ fn rule_06_a_copy_under_a_frozen_write_comes_from_a_member_that_has_it() {
 
 #[test]
 fn rule_06_a_lost_member_is_taken_back_until_its_swap_is_sent() {
-    // Two members fail at once in strict mode: only one may leave, the other comes back.
+    // Two replicas fail together in strict mode. Only one may leave, and the other reconnects.
     let mut b = Bench::new(params(&["a", "b", "c"], &[], 2));
     let w = b.write(0, 1);
     b.lose(2);
     b.reply(w, 0, Ok(()));
     b.reply(w, 1, Err(LegError::Media));
     b.advance(1000 * MS);
-    // c's window is over: b and c are marked, one leaves.
+    // c's grace window has expired. b and c are both marked, but only one leaves.
     assert_eq!(b.asked().next.in_sync.len(), 2);
     let left = b.asked().next.in_sync.clone();
     b.commit();
@@ -136,7 +136,7 @@ fn rule_07_unknown_outcome_is_settled_by_the_same_swap_again() {
     let again = b.asked().clone();
     assert_ne!(first.swap, again.swap);
     assert_eq!((&first.expect, &first.next), (&again.expect, &again.next));
-    // A late answer to the first attempt means nothing any more.
+    // A late response to the first attempt is ignored.
     b.input(Input::SwapAnswer { swap: first.swap, outcome: SwapOutcome::Committed });
     assert_eq!(b.result_of(w), None);
     // The first attempt had been committed: the second finds its own proposal.
@@ -163,7 +163,7 @@ fn rule_07_a_joiner_stays_required_while_the_outcome_is_unknown() {
     b.settle_io();
     assert_eq!(b.asked().reason, SwapReason::Join);
     b.answer(SwapOutcome::Unknown);
-    // The joiner fails now. The queued request may still commit {a, b}.
+    // The rebuild target fails now. The queued request may still commit {a, b}.
     b.lose(1);
     let w = b.write(0, 1);
     b.reply_all(w);
@@ -397,7 +397,7 @@ fn rule_12_when_all_members_are_lost_the_engine_is_the_suspect() {
     (0..3).for_each(|leg| b.lose(leg));
     b.advance(100_000 * MS);
     assert!(b.swaps.is_empty() && b.has_event(|e| *e == Event::Suspect));
-    // The first one back does not condemn the others: they get a window from now on.
+    // When the first replica returns, the others get a new grace window.
     b.back(0);
     b.advance(500 * MS);
     assert!(b.swaps.is_empty());
@@ -418,7 +418,7 @@ fn rule_12_when_most_are_lost_they_are_waited_for_longer() {
     assert_eq!(b.asked().next.in_sync, set(&["c"]));
 }
 
-/// Answers the probe of a leg; the others wait.
+/// Completes the probe of one leg and leaves the others outstanding.
 fn sign_of_life(b: &mut Bench, leg: u32) {
     let at = b.probes.iter().position(|io| io.leg == LegId(leg));
     let io = b.probes.remove(at.unwrap_or_else(|| panic!("leg {leg} is not asked")));
@@ -446,7 +446,7 @@ fn rule_12_a_cut_that_is_noticed_of_one_after_the_other_ejects_nobody() {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.hold_probes = true;
     b.lose(1);
-    sign_of_life(&mut b, 0); // The one on this machine.
+    sign_of_life(&mut b, 0); // The local replica.
     b.advance(2000 * MS);
     b.lose(2);
     sign_of_life(&mut b, 0);
@@ -458,7 +458,7 @@ fn rule_12_a_cut_that_is_noticed_of_one_after_the_other_ejects_nobody() {
     assert!(b.swaps.is_empty());
 }
 
-/// `b` was lost alone and has left.
+/// Returns a mirror in which only `b` was lost and has been ejected.
 fn one_left() -> Bench {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.lose(1);
@@ -641,7 +641,7 @@ fn equalising_waits_for_copies_in_flight_before_it_takes_another_source() {
     let mut p = params(&["a", "b", "c"], &[], 2);
     p.resync_from = Some(LegId(0));
     let mut b = Bench::new(p);
-    // The first window is read from a and on its way to both, the one beside it cannot be read.
+    // The first window was read from a and is being written to both targets. The next one cannot be read.
     let reads = b.copies();
     b.finish(reads[0], Ok(()));
     let late: Vec<_> = b.copies().into_iter().filter(|io| io.op != Op::Read).collect();
@@ -676,7 +676,7 @@ fn equalising_goes_on_with_a_member_that_comes_back_late() {
 
 #[test]
 fn a_frozen_volume_is_healed_under_several_writes_that_failed() {
-    // b cannot be written and may not leave; then a has no room for two writes at once.
+    // b fails a write but may not leave. Then a runs out of space for two concurrent writes.
     let mut b = Bench::new(params(&["a", "b"], &[], 2));
     let first = b.write(0, 1);
     b.reply(first, 0, Ok(()));

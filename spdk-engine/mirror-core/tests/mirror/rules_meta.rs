@@ -1,4 +1,4 @@
-//! Superblocks, joiners and meta areas that fail, by number.
+//! Tests of superblocks, rebuild targets and failing metadata areas, by rule.
 
 use crate::common::{Bench, MS, Meta, REGION, opened, params, replica, set, warm, with_bits};
 use mirror_core::format::ReplicaState;
@@ -14,7 +14,7 @@ fn add(b: &mut Bench, leg: u32, name: &str) {
 fn rule_09_a_joiner_has_live_and_inherited_bits_before_the_swap_that_adds_it() {
     let mut b = opened(&["a", "b"], &[7]);
     warm(&mut b, 0);
-    b.lose(1); // Keeps region 7 from being made equal.
+    b.lose(1); // Prevents the resync of region 7.
     add(&mut b, 2, "c");
     b.commit();
     let mine: Vec<Meta> = b.metas.iter().filter(|m| m.leg == LegId(2)).cloned().collect();
@@ -94,7 +94,7 @@ fn rule_06_a_member_that_is_welcome_again_carries_the_record_before_anything_is_
     b.commit();
     b.settle_meta();
     let w = b.write(1, 1);
-    // Another swap is not answered, so that b cannot leave when its window is over.
+    // Another membership update stays pending, so b cannot leave when its grace window expires.
     b.input(Input::AddLeg { leg: LegId(3), replica: replica("d"), local: false, meta: false });
     b.advance(1000 * MS);
     b.back(1);
@@ -139,7 +139,8 @@ fn rule_06_the_first_acknowledgement_waits_for_the_superblocks_of_this_engine() 
     assert_eq!(b.result_of(f), Some(Ok(())));
 }
 
-/// b leaves as its meta area fails; then a's superblock fails, which cannot leave. A write is in flight on a.
+/// Ejects b for a metadata failure, then fails the superblock write of a, which cannot leave. A write is in flight on
+/// a.
 fn survivor_without_superblock() -> (Bench, mirror_core::HostId) {
     let mut b = opened(&["a", "b"], &[]);
     let w = b.write(0, 1);
@@ -152,7 +153,7 @@ fn survivor_without_superblock() -> (Bench, mirror_core::HostId) {
     assert_eq!(b.drops, [(LegId(1), DropReason::MetaFailed(LegError::Media))]);
     assert_eq!(b.legs_of(w), [0]);
     for meta in b.metas.clone() {
-        b.finish_meta(&meta, Err(LegError::Media)); // Superblock and stamps.
+        b.finish_meta(&meta, Err(LegError::Media)); // Superblock and region generations.
     }
     assert!(b.has_event(|e| matches!(e, Event::MetaFailed { leg: LegId(0), .. })));
     b.reply_all(w);
@@ -169,7 +170,7 @@ fn rule_06_a_last_member_that_cannot_carry_the_record_acknowledges_nothing_until
     let read = b.read(60, 1);
     b.reply_all(read);
     assert_eq!(b.result_of(read), Some(Ok(())));
-    // It is tried again by itself, and again.
+    // The write is retried automatically and repeatedly.
     while b.metas.is_empty() {
         b.now = b.wake.unwrap();
         b.input(Input::Tick);
@@ -182,7 +183,7 @@ fn rule_06_a_last_member_that_cannot_carry_the_record_acknowledges_nothing_until
     }
     assert_eq!(b.result_of(w), None);
     b.settle_meta();
-    b.reply_all(cold); // It has waited for its stamp: else b could be taken for equal one day.
+    b.reply_all(cold); // The write has waited for its generation, without which b could later be mistaken for up to date.
     assert_eq!((b.result_of(w), b.result_of(cold)), (Some(Ok(())), Some(Ok(()))));
     assert!(!b.core.status().frozen);
 }

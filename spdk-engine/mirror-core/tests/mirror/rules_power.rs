@@ -10,7 +10,7 @@ use mirror_core::{
     SwapOutcome, VolumeId,
 };
 
-/// An opener that has promoted members; each with the instance it has now.
+/// An opener that has activated replicas with the given boot IDs.
 struct Opening {
     opener: Opener,
     now: u64,
@@ -54,7 +54,7 @@ impl Opening {
         self.input(OpenInput::CasAnswer { cas: cas.unwrap(), outcome: SwapOutcome::Committed });
     }
 
-    /// Connects all legs and gives back what their superblocks name; `None` does not connect.
+    /// Connects all legs and returns superblocks with the given boot IDs. A leg with `None` does not connect.
     fn connect(&mut self, recorded: &[(&str, Option<&str>)]) {
         self.connect_with(recorded, ReplicaState::Member);
     }
@@ -95,7 +95,7 @@ impl Opening {
     }
 }
 
-/// A meta area without a bit set, whose superblock names an instance.
+/// Returns a metadata area with an empty bitmap and the given boot ID.
 fn area(name: &str, instance: &str, state: ReplicaState) -> Arc<[u8]> {
     let mut bytes = vec![0; META_BLOCK_BYTES];
     bytes.extend(Superblock { state, ..superblock(name, 5, instance) }.encode().unwrap());
@@ -115,7 +115,7 @@ fn rule_01_a_member_whose_instance_changed_is_no_source_while_one_is_unchanged()
 
 #[test]
 fn rule_01_a_superblock_of_an_older_engine_is_good_enough() {
-    // The engine of epoch 6 died before it wrote superblocks; power was never lost.
+    // The engine of epoch 6 crashed before it wrote superblocks. Power was never lost.
     let record = Config { epoch: Epoch(6), ..config(&["a", "b"], &[], 1) };
     let mut b = Opening::new(&record, &[("a", "a1"), ("b", "b1")], true);
     b.connect(&[("a", Some("a1")), ("b", Some("b1"))]);
@@ -161,7 +161,7 @@ fn rule_01_after_a_clean_close_everything_was_flushed() {
 
 #[test]
 fn rule_01_what_was_closed_in_order_lost_nothing_though_an_opening_failed_since() {
-    // The failed opening has raised the record, which says "clean" no more.
+    // The failed open has raised the epoch, so the record is no longer clean.
     let record = Config { epoch: Epoch(6), ..config(&["a", "b"], &[], 1) };
     let mut b = Opening::new(&record, &[("a", "a2"), ("b", "b2")], true);
     b.connect_with(&[("a", Some("a1")), ("b", Some("b1"))], ReplicaState::ClosedClean);
@@ -227,7 +227,7 @@ fn rule_01_what_an_older_engine_wrote_is_lost_with_the_cache_too() {
     assert_eq!((back_without_cache(false), back_without_cache(true)), (1, 0));
 }
 
-/// Instances that the superblocks written since name.
+/// Returns the boot IDs in the superblocks written since the last call.
 fn named(b: &mut Bench) -> Vec<(u32, String)> {
     let mut named = Vec::new();
     while let Some(meta) = b.metas.first().cloned() {
@@ -296,7 +296,7 @@ fn rule_01_a_close_while_hosts_must_detach_is_not_clean() {
     assert!(b.closed && b.swaps.is_empty(), "{:?}", b.swaps);
 }
 
-/// `a` was promoted and connected; its session ended before its superblock was read.
+/// `a` was activated and connected, but its session ended before its superblock was read.
 fn read_lost() -> Opening {
     let mut b = Opening::new(&config(&["a"], &[], 1), &[("a", "a1")], true);
     b.input(OpenInput::Connected { leg: LegId(0), up: true });
@@ -306,7 +306,7 @@ fn read_lost() -> Opening {
 }
 
 impl Opening {
-    /// Time for the next attempt to read `a`: whether it was promoted for it.
+    /// Advances to the next attempt to read `a`, and returns whether it was reactivated.
     fn promote_again(&mut self, instance: &str) -> bool {
         self.out.clear();
         self.now += 250 * MS;
@@ -317,7 +317,7 @@ impl Opening {
         asked
     }
 
-    /// Connects `a` again: whether it is read then.
+    /// Reconnects `a`, and returns whether it is read again.
     fn connect_again(&mut self) -> bool {
         self.input(OpenInput::Connected { leg: LegId(0), up: true });
         self.out.iter().any(|a| matches!(a, OpenAction::ReadMeta { .. }))

@@ -1,4 +1,4 @@
-//! The record in doubt, and deletion (rules 11, 21 and 22).
+//! Tests of stale-record recovery and replica deletion (rules 11, 21 and 22).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use mirror_core::opener::recover::{
 };
 use mirror_core::{Checkpoint, Config, ConfigNumber, EngineIncarnation, Epoch, Lineage};
 
-/// A replica that knows configuration `k` with these members, promoted to epoch 5.
+/// Returns a replica at epoch 5 whose record has configuration number `k` and this in-sync set.
 fn knows(k: u64, in_sync: &[&str]) -> Report {
     let record = Config { config_number: ConfigNumber(k), ..config(in_sync, &[], 1) };
     Report::Knows(Box::new(ReplicaKnows { record, promoted: Epoch(5), checkpoint: Default::default() }))
@@ -50,7 +50,7 @@ fn rule_11_a_rebuilt_record_begins_a_new_lineage() {
 
 #[test]
 fn rule_21_one_known_replica_that_was_not_read_holds_everything() {
-    // b alone looks lawful. a was the last member, and the restored record does not know it.
+    // b alone looks valid, but a was the last in-sync replica, which the restored record does not show.
     let restored = config(&["a", "b"], &[], 1);
     let e = evidence(Some(restored.clone()), &[("a", Report::Unread), ("b", knows(10, &["a", "b"]))]);
     assert_eq!(recover(&e), Recovery::Wait(set(&["a"])));
@@ -65,7 +65,7 @@ fn rule_21_a_record_as_new_as_all_replicas_is_kept() {
     let replicas = [("a", knows(10, &["a", "b"])), ("b", knows(9, &["a", "b", "c"])), ("c", knows(8, &["a", "c"]))];
     let record = config(&["a", "b"], &[], 1);
     assert_eq!(recover(&evidence(Some(record.clone()), &replicas)), Recovery::Keep);
-    // A record whose last swap was not carried yet is newer than all of them.
+    // A record whose last update has not reached the replicas is newer than all of them.
     let next = Config { config_number: ConfigNumber(11), in_sync: set(&["a"]), ..record };
     assert_eq!(recover(&evidence(Some(next), &replicas)), Recovery::Keep);
 }

@@ -1,4 +1,4 @@
-//! Reverts (rules 9, 19 and 21): whom the core asks, what it records, what opens afterwards.
+//! Tests of reverts and the open that follows (rules 9, 19 and 21).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use mirror_core::{
 const SECOND: Nanos = 1_000 * MS;
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// The meta area of a leg.
+/// Returns the metadata area of a leg.
 fn image(b: &Bench, leg: u32) -> Vec<u8> {
     b.disks[&LegId(leg)].clone()
 }
@@ -22,7 +22,7 @@ fn checkpoint_of(image: &[u8]) -> Checkpoint {
     Checkpoint::of(newest_superblock(image).as_ref())
 }
 
-/// Lets a second pass, and returns whether the core asked for its checkpoints to be recorded.
+/// Advances one second, and returns whether the mirror requested that its checkpoints be recorded.
 fn tick(b: &mut Bench) -> bool {
     b.events.clear();
     b.advance(SECOND);
@@ -45,7 +45,7 @@ fn close(b: &mut Bench) -> Config {
     b.asked().next.clone()
 }
 
-/// What an opener did.
+/// Outcome of an open.
 struct Opened {
     result: Result<OpenParams, OpenError>,
     reported: Vec<String>,

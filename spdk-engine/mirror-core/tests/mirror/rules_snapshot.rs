@@ -1,4 +1,4 @@
-//! Snapshots (rule 19): what the core holds back, whom it asks, what it records.
+//! Tests of snapshots (rule 19).
 
 use crate::common::{self, Bench, MS, opened, params, replica, set, warm};
 use mirror_core::{
@@ -25,14 +25,14 @@ fn ended(b: &Bench) -> Option<Result<TreeVersion, SnapshotError>> {
     b.snapshots.last().map(|(_, result)| result.clone())
 }
 
-/// Two members, settled, region 0 hot.
+/// Returns a settled mirror with two replicas and region 0 active.
 fn two() -> Bench {
     let mut b = opened(&["a", "b"], &[]);
     warm(&mut b, 0);
     b
 }
 
-/// A snapshot that members are to take now.
+/// Runs a snapshot until the replicas must take it.
 fn held(b: &mut Bench, name: &str) {
     begin(b, name);
     b.settle_io();

@@ -1,9 +1,9 @@
-//! Rule 12: a member whose disk does not answer leaves relative to its peers.
+//! Rule 12: a replica whose disk is unresponsive compared with its peers is ejected.
 
 use crate::common::{Bench, MS, params, set};
 use mirror_core::{Event, HostId, LegId, Op};
 
-/// Time passes as on an engine that runs: in steps far below the look's.
+/// Advances time in steps well below the check interval, as on a running engine.
 fn pass(b: &mut Bench, ms: u64) {
     for _ in 0..ms / 100 {
         b.advance(100 * MS);
@@ -14,7 +14,7 @@ fn hung(b: &Bench) -> usize {
     b.events.iter().filter(|e| matches!(e, Event::LegHung { .. })).count()
 }
 
-/// A write that this leg alone does not answer.
+/// Submits a write that only this leg leaves outstanding.
 fn owed_by(b: &mut Bench, leg: u32) -> HostId {
     let write = b.write(0, 1);
     for other in b.legs_of(write).into_iter().filter(|other| *other != leg) {
@@ -29,7 +29,7 @@ fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
     let write = owed_by(&mut b, 1);
     pass(&mut b, 1900);
     assert!(b.resets.is_empty() && b.swaps.is_empty(), "disks have their time");
-    // Its peers were last heard when they answered the write.
+    // The peers last responded when they completed the write.
     pass(&mut b, 800);
     assert_eq!((b.resets.clone(), hung(&b)), (vec![LegId(1)], 1));
     assert_eq!(b.asked().next.in_sync, set(&["a", "c"]));
@@ -48,7 +48,7 @@ fn rule_12_it_leaves_also_when_only_two_are_left() {
     assert_eq!(b.asked().next.in_sync, set(&["b"]));
     b.commit();
     assert_eq!(b.result_of(write), Some(Ok(())));
-    // The last one never leaves, however long it takes.
+    // The last replica is never ejected, however long it takes.
     b.write(5, 1);
     pass(&mut b, 60_000);
     assert!(b.swaps.is_empty() && hung(&b) == 1);
@@ -61,7 +61,7 @@ fn rule_12_nobody_leaves_for_being_as_slow_as_most() {
     b.reply(write, 2, Ok(()));
     pass(&mut b, 11_000);
     assert!(b.resets.is_empty() && b.swaps.is_empty());
-    // One of the two answers: the other one is alone with it now.
+    // One of the two responds, so the other is now the only straggler.
     b.reply(write, 1, Ok(()));
     pass(&mut b, 3000);
     assert_eq!(b.resets, [LegId(0)]);

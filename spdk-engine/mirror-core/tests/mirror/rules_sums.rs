@@ -1,4 +1,4 @@
-//! Checksums: what rots on a member is found, repaired and told; what is right is never refused.
+//! Checksums: corruption on a replica is detected, repaired and reported, and correct data is never rejected.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use mirror_core::{
 /// A volume whose disks hold numbers.
 struct Volume {
     bench: Bench,
-    /// By leg.
+    /// Data of each leg.
     data: Vec<Vec<u32>>,
     written: BTreeMap<HostId, u32>,
     read: BTreeMap<HostId, Vec<u32>>,
@@ -42,7 +42,7 @@ impl Volume {
         Self::open(params(members, &[]), vec![vec![0; BLOCKS as usize]; members.len()], BTreeMap::new())
     }
 
-    /// The next engine finds what is on the disks.
+    /// Opens a new engine on the same disks.
     fn reopen(self, inherited: &[u32]) -> Self {
         let config = self.bench.core.config().clone();
         let names: Vec<String> = config.in_sync.iter().map(ToString::to_string).collect();
@@ -75,7 +75,7 @@ impl Volume {
         self.bench.input(Input::LegDone { leg, io, result: Ok(()) });
     }
 
-    /// Everything that is asked for is done until nothing is.
+    /// Completes requests until none is outstanding.
     fn settle(&mut self) {
         for _ in 0..10_000 {
             if let Some(meta) = self.bench.metas.first().cloned() {
@@ -121,7 +121,7 @@ impl Volume {
         self.result(id).map(|()| self.read[&id].clone())
     }
 
-    /// Time passes until nothing is live.
+    /// Advances time until no region is active.
     fn cool(&mut self) {
         for _ in 0..20 {
             self.bench.now += 10 * MS;
@@ -151,7 +151,7 @@ impl Volume {
     }
 }
 
-/// Reads until each member was asked.
+/// Repeats a read until every replica has served it.
 fn read_all_ways(volume: &mut Volume, lba: u64, blocks: u32, expected: &Result<Vec<u32>, HostError>) {
     for _ in 0..4 {
         assert_eq!(&volume.read(lba, blocks), expected);
@@ -192,7 +192,7 @@ fn the_next_engine_knows_what_the_disks_say_and_nothing_of_regions_that_were_liv
     let mut volume = Volume::new(&["a", "b"]);
     volume.write(0, 8, 7);
     volume.cool();
-    // The page of the region becomes old; what was written is on the disks, its checksum is not.
+    // The region's page becomes outdated: the new data is on disk, but its checksum is not.
     volume.write(4, 4, 8);
     let mut volume = volume.reopen(&[1]);
     read_all_ways(&mut volume, 0, 8, &Ok([[7; 4], [8; 4]].concat()));
@@ -219,7 +219,7 @@ fn a_closed_volume_has_all_its_pages() {
     for _ in 0..3 {
         assert_eq!(volume.read(4, 4).as_deref(), Ok(&expected[4..8]));
         assert_eq!(volume.read(8, 4).as_deref(), Ok(&expected[8..]));
-        volume.read(0, 1).unwrap(); // The turn of the other member.
+        volume.read(0, 1).unwrap(); // Directs the next read to the other replica.
     }
     assert_eq!(volume.rot().len(), 2);
 }

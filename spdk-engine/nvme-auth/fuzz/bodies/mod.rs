@@ -1,4 +1,5 @@
-//! What the fuzz targets do, shared with the crate's tests. Each panics at a fault, and tells whether its input got beyond the first checks.
+//! The bodies of the fuzz targets, shared with the crate's tests. Each panics on a fault, and returns whether its input
+//! passed the first checks.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +9,7 @@ use nvme_auth::controller::Transaction;
 use nvme_auth::psk::{Psk, TlsKey, names};
 use nvme_auth::{Algorithms, Concatenation, Group, Hash, MESSAGE_BYTES_MAX, Secret, Terms, host};
 
-/// The seeds are recordings of two ends that had these, so that every seed is a replay.
+/// The seeds were recorded between two ends that had these secrets, so every seed is a replay.
 const SECRET: &[u8] = b"DHHC-1:01:YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmLUSf1H:";
 const PSKS: [&[u8]; 2] = [
     b"NVMeTLSkey-1:01:YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmLUSf1H:",
@@ -19,7 +20,7 @@ fn psks() -> [Psk; 2] {
     PSKS.map(|text| Psk::parse(text).expect("a key"))
 }
 
-/// Both kinds of keys, against a reading that goes field by field.
+/// Checks both key parsers against a field-by-field reference parser.
 pub fn keys(text: &[u8]) -> bool {
     let plainly = || {
         let fields: Vec<&str> = std::str::from_utf8(text.trim_ascii_end()).ok()?.split(':').collect();
@@ -35,7 +36,7 @@ pub fn keys(text: &[u8]) -> bool {
     is_secret || is_psk
 }
 
-/// An identity as a stranger sends it.
+/// An identity sent by an unauthenticated peer.
 pub fn identity(bytes: &[u8]) -> bool {
     let found = psks().map(|psk| {
         let keys = psk.candidates(bytes);
@@ -54,7 +55,8 @@ pub fn identity(bytes: &[u8]) -> bool {
     found != [0, 0]
 }
 
-/// With `0xDD` as the first byte both ends allow a DH group too, which takes a thousand times as long; with `0xDE` also a generated key.
+/// If the first byte is `0xDD`, both ends also allow a DH group, which is a thousand times slower. `0xDE` also enables
+/// key generation.
 fn terms(first: u8) -> Terms {
     let secret = Secret::parse(SECRET).expect("a secret");
     let groups = if matches!(first, 0xDD | 0xDE) { vec![Group::Null, Group::Ffdhe2048] } else { vec![Group::Null] };
@@ -64,7 +66,8 @@ fn terms(first: u8) -> Terms {
     Terms { hostnqn, subnqn, host_secret: secret.clone(), controller_secret: Some(secret), algorithms, concatenation }
 }
 
-/// A byte for [`terms`], then messages behind their lengths. Each end hears them in turn; an empty one has the controller speak.
+/// The input is one byte for [`terms`], then length-prefixed messages. Both ends receive each message. An empty one
+/// fetches the controller's next message.
 pub fn chap(bytes: &[u8]) -> bool {
     let Some((&first, mut rest)) = bytes.split_first() else { return false };
     let mut messages = Vec::new();
@@ -100,9 +103,9 @@ fn for_tls(TlsKey { identity, hash, bytes }: TlsKey) -> Key {
 
 /// One end of a TLS connection, as the engine drives it.
 struct End {
-    /// None once it has failed.
+    /// `None` after a failure.
     step: Option<Step>,
-    /// What it has to say, and the data that it has got.
+    /// Its pending output, and the data that it has received.
     output: Vec<u8>,
     data: Vec<u8>,
 }
@@ -112,7 +115,7 @@ impl End {
         Self::new(Handshake::server(&[]))
     }
 
-    /// With either hash, in either dialect.
+    /// A client with either hash and either dialect.
     fn client(which: u8) -> Self {
         let psk = &psks()[usize::from(which & 1)];
         let identity = psk.offer("host", "subsystem").expect("short names").identity;
@@ -144,7 +147,7 @@ impl End {
         self.output.extend(output);
     }
 
-    /// Takes bytes from the wire, at most `chunk` at once.
+    /// Receives bytes from the wire, at most `chunk` at a time.
     fn hear(&mut self, mut bytes: &[u8], chunk: usize) {
         while !bytes.is_empty() {
             let Some(pipes) = self.pipes() else { return };
@@ -170,7 +173,7 @@ impl End {
     }
 }
 
-/// A byte that says how the wire cuts, then all that one end hears of a peer.
+/// The input is one byte that selects the chunk size, then everything that one end receives from a peer.
 pub fn hello(bytes: &[u8]) -> bool {
     let Some((&first, bytes)) = bytes.split_first() else { return false };
     let (mut server, mut client) = (End::server(), End::client(first));
@@ -181,7 +184,8 @@ pub fn hello(bytes: &[u8]) -> bool {
     !server.output.is_empty()
 }
 
-/// A byte for the key and the cuts, then changes of four bytes each: the flight and the kind of change, a place, a value.
+/// The input is one byte for the key and the chunk size, then four-byte mutations: the flight and mutation type, a
+/// position, and a value.
 pub fn records(bytes: &[u8]) -> bool {
     let Some((&first, changes)) = bytes.split_first() else { return false };
     let data: Vec<u8> = (0..20_000_u32).map(|at| (at % 251) as u8).collect();

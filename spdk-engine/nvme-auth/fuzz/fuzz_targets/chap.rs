@@ -1,4 +1,4 @@
-//! Messages of DH-HMAC-CHAP from somebody without the secret: neither end is convinced.
+//! DH-HMAC-CHAP messages from a peer without the secret must not authenticate to either end.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

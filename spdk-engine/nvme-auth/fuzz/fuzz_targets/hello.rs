@@ -1,4 +1,4 @@
-//! Bytes of a TLS handshake from somebody without the key: neither end gets a session.
+//! TLS handshake bytes from a peer without the key must not establish a session at either end.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

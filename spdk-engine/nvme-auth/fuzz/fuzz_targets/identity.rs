@@ -1,4 +1,4 @@
-//! Identities of TLS: keys are derived only for those that the key would make itself.
+//! TLS identities: a key is derived only for identities that the configured key would produce itself.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,4 @@
-//! Texts of keys: exactly those are accepted that a plain reading accepts.
+//! Key texts: the parser accepts exactly what a reference parser accepts.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

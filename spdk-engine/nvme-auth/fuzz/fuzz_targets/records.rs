@@ -1,4 +1,4 @@
-//! A TLS connection with somebody on the wire: what arrives is the beginning of what was sent.
+//! A TLS connection with an active attacker: the received data must be a prefix of the sent data.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,6 +1,7 @@
-//! The fuzz targets without a fuzzer: on their kept seeds, and on changes of these drawn from a fixed sequence.
+//! Runs the fuzz targets without a fuzzer, on their stored seeds and on deterministic mutations of them.
 //!
-//! `ADDAX_FUZZ_INPUTS` is the number of inputs of each parser; handshakes, which cost a hundred times as much, get a hundredth.
+//! `ADDAX_FUZZ_INPUTS` is the number of inputs per parser. Handshakes cost a hundred times as much, and get a hundredth
+//! of that.
 
 use std::path::Path;
 

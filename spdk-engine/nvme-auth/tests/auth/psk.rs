@@ -1,4 +1,4 @@
-//! Keys of TLS against known answers. Identities without a digest are shown with SPDK and with Linux.
+//! Known-answer tests of TLS keys. Identities without a digest are covered by the tests against SPDK and Linux.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,8 @@ const KEYS: [&str; 2] = [
     "NVMeTLSkey-1:02:Y2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2NjY2Nj4kEcRw==:",
 ];
 
-/// Digests of the old dialect are those that nvme-cli 2.13 prints; those and the keys of the other are by OpenSSL's `TLS13-KDF`.
+/// The digests of the old dialect come from nvme-cli 2.13. The digests and keys of the other dialect come from
+/// OpenSSL's `TLS13-KDF`.
 #[test]
 fn identities_with_a_digest_lead_to_known_keys() {
     let known = [

@@ -1,4 +1,4 @@
-//! The data of a Connect and the names in it: an accepted name keeps its text in both directions.
+//! Fuzzes Connect data and its NQNs: an accepted NQN must round-trip.
 
 use nvme_wire::Nqn;
 use nvme_wire::fabrics::ConnectData;

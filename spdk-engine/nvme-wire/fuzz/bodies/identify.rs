@@ -1,4 +1,4 @@
-//! What an initiator reads from a target it does not trust: Identify answers and log pages.
+//! Fuzzes what an initiator reads from an untrusted target: Identify data and log pages.
 
 use nvme_wire::ana::AnaLog;
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog};

@@ -1,5 +1,6 @@
-//! PDU headers, at both ends, before and after initialisation: decoding in one go and in pieces must agree, the parts
-//! of an accepted PDU must add up to its length, and every refusal must be a termination request the peer can read.
+//! Fuzzes PDU headers at both ends, before and after initialization. Whole and incremental decoding must agree, the
+//! parts of an accepted PDU must add up to its length, and every error must yield a termination request that the peer
+//! can parse.
 
 use nvme_wire::link::{Decoded, HeaderDecoder, Link, Role};
 use nvme_wire::pdu::{IcReq, Pdu, TermError};
@@ -29,7 +30,7 @@ pub fn run(input: &[u8]) {
             assert_eq!(pieces, Err(error));
             let quoted = decoder.received();
             let sent = link.encode_term(error, quoted);
-            // A request that quotes nothing is one the other end would refuse for its length.
+            // The peer would reject a request without an offending header because of its length.
             if !quoted.is_empty() {
                 match peer(&link).decode(&sent) {
                     Ok(Decoded::Header(Pdu::C2hTermReq(read) | Pdu::H2cTermReq(read), _)) => assert_eq!(read, error),

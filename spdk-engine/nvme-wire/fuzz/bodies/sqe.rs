@@ -1,4 +1,4 @@
-//! Submission entries: what a parser accepts, the builder must write so that it reads back the same.
+//! Fuzzes submission entries: an accepted entry must round-trip.
 
 use nvme_wire::admin::AdminCommand;
 use nvme_wire::command::{copy_ranges, dsm_ranges};

@@ -1,4 +1,4 @@
-//! Each field of each data structure, alone, against the bytes the specification puts it at.
+//! Checks each field of each data structure against its byte offset in the specification.
 
 use nvme_wire::ana::{AnaGroupHeader, AnaHeader};
 use nvme_wire::command::{CopyRange, DsmRange};

@@ -1,5 +1,5 @@
-//! The fuzz targets without a fuzzer: on changes of valid inputs, drawn from `ADDAX_FUZZ_SEED`. `ADDAX_FUZZ_INPUTS` is their number for
-//! PDUs and for commands; the targets of whole pages get a part of it.
+//! Runs the fuzz targets without a fuzzer, on mutations of valid inputs seeded by `ADDAX_FUZZ_SEED`.
+//! `ADDAX_FUZZ_INPUTS` is the number of inputs for PDUs and commands; the targets for whole pages get a fraction of it.
 
 use fastrand::Rng;
 use nvme_wire::ana::{AnaGroup, AnaLog};
@@ -21,7 +21,7 @@ fn mutate(rng: &mut Rng, bytes: &mut Vec<u8>) {
     if bytes.is_empty() {
         return bytes.push(rng.u8(..));
     }
-    // Lengths and counts lie in front.
+    // Lengths and counts are near the start.
     let reach = if rng.bool() { bytes.len() } else { bytes.len().min(26) };
     let at = rng.usize(..reach);
     match rng.u8(..16) {

@@ -24,7 +24,7 @@ fn header(link: &Link, bytes: &[u8]) -> (Pdu, Layout) {
     }
 }
 
-/// Decodes a common header followed by zeroes and says what the peer is told.
+/// Decodes a common header followed by zeroes and returns the error sent to the peer.
 fn refusal(link: &Link, pdu_type: u8, hlen: u8, pdo: u8, plen: u32) -> Option<(u16, u32)> {
     let common = CommonHeader { pdu_type, flags: 0, hlen, pdo, plen };
     let mut bytes = [0; 152];
@@ -421,7 +421,7 @@ proptest! {
 }
 
 proptest! {
-    /// The short ways give what the general ones give, or nothing.
+    /// The fast paths return the same result as the general ones, or `None`.
     #[test]
     fn short_ways_agree(
         digests in any::<(bool, bool)>(),

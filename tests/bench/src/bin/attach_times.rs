@@ -1,5 +1,6 @@
-//! `make bench SUITE=attach_times`: on an idle local cluster of three nodes, how long from a volume's declaration until a host has written to
-//! it, and from the loss of its node until a host has written to it on another one. Kept in `target/bench/attach.md`.
+//! `make bench SUITE=attach_times`: on an idle three-node local cluster, measures the time to the first host write
+//! after a volume is created, and after its node is lost and it moves to another. The results are saved in
+//! `target/bench/attach.md`.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use e2e::load::Load;
 use e2e::objects::Objects;
 use serde_json::json;
 
-/// Wants the volume on a node, and has a host use it there.
+/// Attaches the volume to a node and writes to it from a host.
 fn use_on(objects: &Objects, volume: &str, node: &str) -> Result<()> {
     let attachment = format!("volumeattachments/{volume}");
     objects.until(&attachment, json!({}));

@@ -1,7 +1,8 @@
-//! `make bench SUITE=attack`: the share of its I/O that a host keeps under each attack. Kept in `target/bench/attack.md`.
+//! `make bench SUITE=attack`: measures the share of its IOPS that a host retains under each attack. The results are
+//! saved in `target/bench/attack.md`.
 //!
-//! One load runs throughout; spans without and with the attacker alternate, and each of the latter is set against its two neighbours.
-//! The attacker runs on the same machine, so what it costs itself counts against the engine too.
+//! One load runs throughout. Intervals with and without the attacker alternate, and each attacked interval is compared
+//! with its two neighbours. The attacker runs on the same machine, so its own CPU use also counts against the engine.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use serde_json::json;
 
 const SPAN: Duration = Duration::from_secs(1);
 const ROUNDS: usize = 11;
-/// For what an attacker has left behind.
+/// Time for the effects of an attack to subside.
 const SETTLE: Duration = Duration::from_millis(300);
 
 /// The host's I/Os per second while `meanwhile` runs.
@@ -36,7 +37,7 @@ fn alone(victim: &Victim) -> Result<f64> {
     })
 }
 
-/// The host's I/Os and the attacker's strikes per second.
+/// The host's IOPS and the attacker's attempts per second.
 fn attacked(victim: &Victim, attack: Attack, per_second: u32) -> Result<(f64, f64)> {
     let mut attacker = Attacker::new(victim, attack)?;
     let began = Instant::now();
@@ -59,7 +60,7 @@ fn main() -> Result<()> {
     for (attack, per_second) in Attack::ALL {
         eprintln!("{attack:?}");
         let victim = Victim::start()?;
-        // That one is after the large buffers.
+        // This attack targets the large buffers.
         let bs = if attack == Attack::R2tAbuse { "128k" } else { "4k" };
         let args = ["--host-nqn", HOST_NQN, "--rw", "randrw", "--bs", bs, "--qd", "32", "--time", "10m"];
         let load = Load::start(victim.address, NQN, &args)?;

@@ -1,5 +1,5 @@
-//! `make bench SUITE=node_loss`: a node of a cluster with many volumes dies (see `e2e::node_loss`). `LOSS_VOLUMES` says how many, 1000
-//! unless given. What was seen is printed and kept in `target/bench/node-loss.md`.
+//! `make bench SUITE=node_loss`: kills a node of a cluster with many volumes (see `e2e::node_loss`). `LOSS_VOLUMES`
+//! sets the number of volumes and defaults to 1000. The results are printed and saved in `target/bench/node-loss.md`.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,6 @@
-//! `make bench SUITE=pauses`: measures pauses of I/O (see `e2e::pauses`), prints them, and keeps them in `target/bench/pauses.md`.
-//! `PAUSE_RUNS` says how often each is measured, 3 times unless given; `PAUSE_SNAPSHOTS=50` measures so many snapshots alone.
+//! `make bench SUITE=pauses`: measures I/O pauses (see `e2e::pauses`), prints them and saves them in
+//! `target/bench/pauses.md`. `PAUSE_RUNS` sets the number of runs and defaults to 3. `PAUSE_SNAPSHOTS=50` measures only
+//! snapshots, 50 times.
 
 use std::path::PathBuf;
 

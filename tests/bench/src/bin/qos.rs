@@ -1,4 +1,5 @@
-//! `make bench SUITE=qos`: what a host gets over ten seconds, beside the limit. Kept in `target/bench/qos.md`.
+//! `make bench SUITE=qos`: compares a host's throughput over ten seconds with its QoS limit. The results are saved in
+//! `target/bench/qos.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! `make bench SUITE=rebuilds`: measures what rebuilds cost and how fast they are (see `e2e::rebuilds`), prints it, and keeps it in
-//! `target/bench/rebuilds.md`. `REBUILD_RUNS` says how often each is measured, 3 times unless given.
+//! `make bench SUITE=rebuilds`: measures the cost and speed of rebuilds (see `e2e::rebuilds`), prints the results and
+//! saves them in `target/bench/rebuilds.md`. `REBUILD_RUNS` sets the number of runs and defaults to 3.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,5 @@
-//! `make soak`: chaos for a while (see `e2e::chaos`). `SOAK_MINUTES` (30), `SOAK_VOLUMES` (10) and `SOAK_SEED` (by the
-//! clock) say how much of which.
+//! `make soak`: runs the chaos test (see `e2e::chaos`). It is configured by `SOAK_MINUTES` (default 30), `SOAK_VOLUMES`
+//! (default 10) and `SOAK_SEED` (default: the current time).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -28,7 +28,7 @@ fn main() -> Result<()> {
             println!("{}", outcome.report());
             Ok(())
         }
-        // The logs of the cluster are printed; a backtrace of this program says nothing.
+        // The cluster's logs are already printed, and a backtrace of this process would not help.
         Err(error) => bail!("{error:#}"),
     }
 }

@@ -1,4 +1,4 @@
-//! What engines do to records.
+//! Simulated engines and their updates of membership records.
 
 use addax_api::{VolumeConfig, nqn};
 use addax_proto::engine_v1 as pb;
@@ -20,7 +20,8 @@ fn put_out(config: &mut VolumeConfig, replica: &str) {
 }
 
 impl Agent {
-    /// Changes a record as the arbiter's client does: by its version, and only as the engine of that epoch, if one is given.
+    /// Updates a membership record by compare-and-swap, like the real client. If `epoch` is set, fails unless the
+    /// record is at that epoch.
     async fn swap(&self, volume: &str, epoch: Option<u64>, change: impl Fn(&mut VolumeConfig)) -> Answer<VolumeConfig> {
         loop {
             let mut object = self.fleet.volumes.get(volume).await.map_err(unavailable)?;
@@ -53,7 +54,7 @@ impl Agent {
         })
     }
 
-    /// The engine of the volume changes its record, and tells what its replicas are then.
+    /// Updates the membership record as the volume's engine, and publishes the resulting replica modes.
     async fn record(&self, volume: &str, change: impl Fn(&mut VolumeConfig)) -> Answer<VolumeConfig> {
         let engine = self.engine(volume, |_| {})?;
         let config = self.swap(volume, Some(engine.epoch), change).await?;
@@ -82,7 +83,7 @@ impl Agent {
         names.into_iter().map(member).collect()
     }
 
-    /// Losses, returns and the ends of rebuilds, whenever anything has changed.
+    /// Handles lost replicas, returning replicas and completed rebuilds whenever the fleet changes.
     pub(super) async fn run_engines(self) {
         let mut changed = self.fleet.changed.subscribe();
         while changed.changed().await.is_ok() {
@@ -123,7 +124,7 @@ impl Agent {
         if known.is_some() {
             return self.engine(&volume, |engine| engine.image_state = program);
         }
-        // The API refuses a record without a member.
+        // The API server rejects a record without an in-sync replica.
         let open = |config: &mut VolumeConfig| {
             config.epoch += 1;
             (config.engine_incarnation, config.clean) = (format!("{}-{}", self.node, config.epoch), false);
@@ -151,7 +152,7 @@ impl Agent {
         self,
         pb::StopEngineRequest { volume }: pb::StopEngineRequest,
     ) -> Answer<pb::Engine> {
-        // One that is absent or was superseded records nothing.
+        // An absent or superseded engine does not update the record.
         let _ = self.record(&volume, |config| config.clean = true).await;
         self.change(|machine| machine.engines.remove(&volume));
         Ok(pb::Engine { volume, state: pb::State::Stopped.into(), ..pb::Engine::default() })
@@ -255,7 +256,8 @@ impl Agent {
         Ok(pb::SetRebuildLimitResponse {})
     }
 
-    /// By force alone: whoever is named becomes the only one in sync, under a lineage named by the request.
+    /// Simulates only a forced open: the named replica becomes the only in-sync replica, and the request ID becomes the
+    /// new lineage.
     pub(super) async fn recover_volume(self, request: pb::RecoverVolumeRequest) -> Answer<pb::RecoverVolumeResponse> {
         let pb::RecoverVolumeRequest { volume, id, replica, replicas, requested_by, .. } = request;
         let (config, now) = (self.swap(&volume, None, |_| {}).await?, jiff::Timestamp::now());

@@ -1,10 +1,11 @@
-//! Agents that speak the real protocol over a model: disks, replicas and engines as plain state.
+//! Simulated agents that serve the real gRPC protocol. Disks, replicas and engines are plain in-memory state.
 //!
-//! The model knows the record's rules and no more. An engine raises the epoch and keeps the members that it reaches, puts those
-//! out that it loses, and takes in what it was given to rebuild; all by compare-and-swap at the API. Tests change a [`Machine`]
-//! as they like; whoever watches is told what differs then, and engines draw their conclusions.
+//! The model implements only the rules of the membership record. An engine raises the epoch, keeps the in-sync replicas
+//! that it can reach, ejects those that it loses, and adds its rebuild targets, always by compare-and-swap at the API
+//! server. Tests may change a [`Machine`] freely: watchers receive the differences, and engines react to them.
 //!
-//! *What it checks.* Data that a record names must not be deleted (rule 22): that is kept among the [`Machine::violations`].
+//! *Checks.* A replica that is listed in a membership record must not be deleted (deletion, rule 22). Such deletions
+//! are recorded in [`Machine::violations`].
 
 mod engines;
 mod services;
@@ -23,38 +24,39 @@ use tokio::sync::watch;
 
 use crate::lock;
 
-/// What a node has. Everything but engines is there again after it was down.
+/// State of a simulated node. Everything except engines survives a restart of the node.
 #[derive(Clone, Debug, Default)]
 pub struct Machine {
-    /// Its agent does not answer.
+    /// The agent does not respond.
     pub silent: bool,
-    /// Its replicas cannot be reached, and its engines do nothing.
+    /// The node's replicas are unreachable, and its engines make no progress.
     pub cut_off: bool,
-    /// Its engines' rebuilds do not end.
+    /// Rebuilds on this node's engines never complete.
     pub slow_rebuilds: bool,
-    /// The agent.
+    /// Information that the agent reports about itself.
     pub info: pb::Info,
-    /// By name.
+    /// Disks by name.
     pub disks: BTreeMap<String, pb::Disk>,
-    /// By name.
+    /// Replicas by name.
     pub replicas: BTreeMap<String, pb::Replica>,
-    /// By volume.
+    /// Engines by volume name.
     pub engines: BTreeMap<String, pb::Engine>,
-    /// What a trim comes to.
+    /// Result that a trim reports.
     pub trim: pb::Trim,
-    /// What a comparison of all copies comes to.
+    /// Result that a scrub reports.
     pub integrity: pb::Integrity,
-    /// Images that do not come up.
+    /// Images that fail to start.
     pub broken_images: BTreeSet<String>,
-    /// Methods that are refused, and how.
+    /// RPC methods that fail, with their status codes.
     pub refused: BTreeMap<&'static str, tonic::Code>,
-    /// The methods that were called.
+    /// Log of the RPC methods that were called.
     pub calls: Vec<&'static str>,
-    /// What no manager may ask for, and one did.
+    /// Forbidden requests that a manager has made.
     pub violations: Vec<String>,
 }
 
-/// All machines of a cluster; clones are the same ones. Replicas of other agents than these are always reached.
+/// All simulated nodes of a cluster. Clones share their state. Replicas on agents outside the fleet are always
+/// reachable.
 #[derive(Clone)]
 pub struct Fleet {
     machines: Arc<Mutex<BTreeMap<String, Machine>>>,
@@ -66,17 +68,17 @@ pub struct Fleet {
 struct Agent {
     fleet: Fleet,
     node: String,
-    /// Engines of a node do one thing at a time.
+    /// Serializes the operations of the node's engines.
     turn: Arc<tokio::sync::Semaphore>,
 }
 
 impl Fleet {
-    /// No machines yet, with that arbiter.
+    /// Creates an empty fleet that keeps membership records in the API server behind `client`.
     pub fn new(client: Client) -> Self {
         Self { machines: Arc::default(), changed: watch::Sender::new(()), volumes: Api::namespaced(client, NAMESPACE) }
     }
 
-    /// Starts the agent of a node, for as long as the runtime lives; where it listens.
+    /// Starts a node's agent and returns its listen address. The agent runs until the runtime shuts down.
     pub async fn add(&self, node: &str, tls: &TlsFiles) -> anyhow::Result<SocketAddr> {
         self.change(node, |machine| {
             machine.info = pb::Info {
@@ -98,12 +100,12 @@ impl Fleet {
         Ok(address)
     }
 
-    /// Looks at a machine.
+    /// Reads the state of a node.
     pub fn look<T>(&self, node: &str, look: impl FnOnce(&Machine) -> T) -> T {
         look(lock(&self.machines).entry(node.to_owned()).or_default())
     }
 
-    /// Changes a machine.
+    /// Changes the state of a node and notifies watchers.
     pub fn change<T>(&self, node: &str, change: impl FnOnce(&mut Machine) -> T) -> T {
         let result = change(lock(&self.machines).entry(node.to_owned()).or_default());
         self.changed.send_replace(());
@@ -130,7 +132,7 @@ impl Agent {
 }
 
 impl Machine {
-    /// A process becomes another image, if that comes up.
+    /// Switches a process to another image, unless that image fails to start.
     fn replace(&self, program: Option<pb::ImageState>, wanted: String) -> pb::ImageState {
         match self.broken_images.contains(&wanted) {
             true => pb::ImageState {
@@ -148,7 +150,7 @@ impl Machine {
     }
 }
 
-/// Where a modelled subsystem is said to be.
+/// Returns the address that is reported for a simulated subsystem.
 pub fn address(nqn: String) -> Option<pb::Address> {
     Some(pb::Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn })
 }

@@ -1,4 +1,5 @@
-//! The gRPC side: every call is noted, may be refused, and goes to the model's method of the same name.
+//! The gRPC services. Each call is logged, may fail by injection, and is dispatched to the model's method of the same
+//! name.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ pub(super) fn serve(agent: Agent, listener: TcpListener, tls: &TlsFiles) -> anyh
 }
 
 impl Agent {
-    /// As with a real agent, what was begun is done, also when the caller goes.
+    /// As in a real agent, an operation that has started runs to completion even if the caller disconnects.
     async fn call<T: Send + 'static>(
         &self,
         method: &'static str,
@@ -122,7 +123,7 @@ service! {
     }
 }
 
-/// What differs between two tables, which makes `told` equal to `now`.
+/// Returns the events that describe the differences between two tables, and updates `told` to match `now`.
 fn news<T: Clone + PartialEq>(
     told: &mut BTreeMap<String, T>,
     now: &BTreeMap<String, T>,

@@ -1,4 +1,4 @@
-//! What a machine keeps: disks, replicas with their snapshots, images.
+//! Simulated storage of a node: disks, replicas with their snapshots, and images.
 
 use addax_api::nqn;
 use addax_api::volume::VolumeState;

@@ -1,7 +1,8 @@
-//! Does what a script says to a local cluster, and undoes it.
+//! Injects the faults of a script into a local cluster, and reverts them.
 //!
-//! *Invariants.* What has begun is undone by [`Faults::end`] of the same kind; [`Faults::end_all`] undoes what is left and
-//! starts what does not run. A process that ended meanwhile is no error: others may have killed it.
+//! *Invariants.* [`Faults::end`] reverts the fault of the same kind. [`Faults::end_all`] reverts all remaining faults
+//! and starts missing processes. A process that has already exited is not an error, because something else may have
+//! killed it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +18,14 @@ use serde_json::{Value, json};
 use super::script::Kind;
 use crate::cluster::{LocalCluster, PATIENCE, arguments};
 
-/// A data plane that is slow: it is stopped for the first and runs for the second time, in turns.
+/// Duty cycle of a slow data plane: time stopped, and time running.
 const SLOW: (Duration, Duration) = (Duration::from_millis(40), Duration::from_millis(10));
-/// What a slow network carries, in Mbit/s.
+/// Bandwidth of a slow network, in Mbit/s.
 const NARROW_MBIT: u32 = 40;
-/// Name of what fills a disk.
+/// Name of the lvol that fills a disk.
 const FILLER: &str = "filler";
 
-/// What is wrong with a cluster; see the module.
+/// The active faults of a cluster; see the module documentation.
 #[derive(Debug)]
 pub struct Faults<'a> {
     cluster: &'a LocalCluster,
@@ -34,16 +35,16 @@ pub struct Faults<'a> {
 }
 
 impl<'a> Faults<'a> {
-    /// For a cluster with a network of its own.
+    /// Creates the fault injector for a cluster with an isolated network.
     #[must_use]
     pub const fn new(cluster: &'a LocalCluster) -> Self {
         Self { cluster, stopped: BTreeMap::new(), slow: BTreeMap::new(), now: Vec::new() }
     }
 
-    /// Lets something go wrong.
+    /// Injects a fault.
     ///
     /// # Errors
-    /// When it cannot be done.
+    /// The fault cannot be injected.
     pub fn begin(&mut self, kind: Kind) -> Result<()> {
         self.now.push(kind);
         let cluster = self.cluster;
@@ -62,7 +63,7 @@ impl<'a> Faults<'a> {
             Kind::Narrow(number) => cluster.net()?.narrow(&node(number), NARROW_MBIT)?,
             Kind::Fill(number) => match fill(cluster, &node(number)) {
                 Ok(mib) => println!("            {mib} MiB are taken"),
-                // A data plane that is just being started has no room to take.
+                // A data plane that is still starting has no lvstore to fill.
                 Err(error) => println!("            no room is taken: {error:#}"),
             },
             Kind::PowerCut => cluster.kill_all(|_| {})?,
@@ -70,10 +71,10 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Undoes it.
+    /// Reverts a fault.
     ///
     /// # Errors
-    /// When it cannot be undone.
+    /// The fault cannot be reverted.
     pub fn end(&mut self, kind: Kind) -> Result<()> {
         self.now.retain(|other| *other != kind);
         let cluster = self.cluster;
@@ -103,7 +104,7 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Undoes all, and starts what does not run.
+    /// Reverts all faults and starts missing processes.
     ///
     /// # Errors
     /// As [`Self::end`].
@@ -133,14 +134,14 @@ pub fn node(number: u32) -> String {
     format!("node-{number}")
 }
 
-/// None while it is being started again.
+/// The node's data plane. Empty while it is restarting.
 fn engine(cluster: &LocalCluster, number: u32) -> Vec<Pid> {
     cluster.engine(&node(number)).into_iter().collect()
 }
 
 pub(super) fn send(pids: &[Pid], signal: Signal) {
     for pid in pids {
-        // It may have ended.
+        // The process may have exited.
         let _ = kill(*pid, signal);
     }
 }
@@ -157,14 +158,14 @@ fn start_api(cluster: &LocalCluster) -> Result<()> {
     cluster.wait_api()
 }
 
-/// The store of a node's first disk, as its data plane shows it.
+/// The lvstore of a node's first disk, as its data plane reports it.
 fn store(cluster: &LocalCluster, node: &str) -> Result<Value> {
     let mut all = cluster.rpc(node, "bdev_lvol_get_lvstores", Value::Null)?;
     let first = all.get_mut(0).map(Value::take);
     first.with_context(|| format!("{node} has no disk"))
 }
 
-/// Takes all room of a disk; how much, in MiB.
+/// Allocates all free space of a disk and returns the amount in MiB.
 fn fill(cluster: &LocalCluster, node: &str) -> Result<u64> {
     let store = store(cluster, node)?;
     let number = |name: &str| store[name].as_u64().with_context(|| format!("no {name} in {store}"));
@@ -175,11 +176,11 @@ fn fill(cluster: &LocalCluster, node: &str) -> Result<u64> {
     Ok(mib)
 }
 
-/// Gives it back, if it was taken.
+/// Frees the space that was allocated to fill the disk, if any.
 fn empty(cluster: &LocalCluster, node: &str) -> Result<()> {
     let until = Instant::now() + PATIENCE;
     loop {
-        // Its data plane may be on its way back.
+        // The data plane may be restarting.
         let done = store(cluster, node).and_then(|store| {
             let name = format!("{}/{FILLER}", store["name"].as_str().context("a store without a name")?);
             let found = cluster.rpc(node, "bdev_get_bdevs", Value::Null)?;
@@ -197,7 +198,7 @@ fn empty(cluster: &LocalCluster, node: &str) -> Result<()> {
     }
 }
 
-/// Processes that run a part of the time only, until this is dropped.
+/// Slows processes by stopping and resuming them repeatedly, until it is dropped.
 #[derive(Debug)]
 struct Slow {
     over: Arc<AtomicBool>,

@@ -1,15 +1,16 @@
-//! A soak: a cluster with volumes under a load that judges, to which a seeded script does everything that can happen to
-//! processes, networks and disks.
+//! A soak test: a cluster runs volumes under a verifying load while a seeded script injects process, network and disk
+//! faults.
 //!
-//! *Course.* Each round starts with an operator mishap ([`mishaps`]). The script of the seed and the round's number
-//! ([`script`]) follows ([`faults`]); then all is undone, the volumes must become healthy, and memory is looked at. At the end the hosts must have seen no error and
-//! nothing wrong, all that was written is read back, and the copies of each volume are equal on their disks.
+//! *Flow.* Each round starts with an operator mishap ([`mishaps`]). A script derived from the seed and the round number
+//! ([`script`]) then injects faults ([`faults`]). Afterwards all faults are reverted, the volumes must become healthy,
+//! and memory use is recorded. At the end, the hosts must have seen no errors or mismatches, all written data is read
+//! back, and the replicas of each volume must be identical on disk.
 //!
-//! *Disks are filled* only after every block of the volumes was written once, so that a full disk takes nothing from a host
-//! that it was promised.
+//! *Disks are filled* only after every block of the volumes has been written once, so that a full disk does not fail
+//! host writes.
 //!
-//! *When things fail.* The error says the seed, the round and what was the matter; what was done is on standard output, one
-//! line each, with the time.
+//! *Failures.* The error includes the seed, the round and the cause. Each action is logged to standard output with its
+//! time.
 
 pub mod faults;
 pub mod mishaps;
@@ -33,42 +34,42 @@ use crate::disks::Tmpfs;
 
 const NODES: u32 = 3;
 const COPIES: usize = 3;
-/// What copies are compared by.
+/// Block size for comparing replicas.
 const BLOCK: usize = 4096;
 /// How long the volumes may take to become healthy after a round.
 const HEALING: Duration = Duration::from_secs(240);
-/// Memory that all processes together may have gained at the end, beyond a quarter of what they had after the first round.
+/// Total memory growth that is allowed in addition to 25% of the use after the first round.
 const MEMORY_SLACK: u64 = 64 << 20;
 
-/// How much chaos.
+/// Parameters of a soak test.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Of the scripts.
+    /// Seed of the scripts.
     pub seed: u64,
-    /// Volumes with three copies each, spread over the nodes.
+    /// Number of volumes, each with three replicas, spread over the nodes.
     pub volumes: u32,
-    /// Size of each.
+    /// Size of each volume in MiB.
     pub mib: u32,
-    /// I/Os per second on each.
+    /// IOPS per volume.
     pub rate: u32,
-    /// How long a round's script is.
+    /// Duration of a round's script.
     pub round: Duration,
-    /// How long to begin new rounds, after the two that every run has.
+    /// Time during which new rounds start. At least two rounds always run.
     pub time: Duration,
 }
 
-/// What was done and seen.
+/// Results of a soak test.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
-    /// Rounds that were done.
+    /// Number of completed rounds.
     pub rounds: u32,
     /// Faults by name.
     pub faults: BTreeMap<&'static str, u32>,
-    /// I/Os of all hosts that have succeeded.
+    /// Successful I/Os of all hosts.
     pub ios: u64,
-    /// Connections of hosts that were lost and came back.
+    /// Number of successful host reconnects.
     pub reconnects: u64,
-    /// The longest time in which a host with I/O outstanding got no answer, in seconds.
+    /// The longest time, in seconds, in which a host had outstanding I/O and no completion.
     pub longest_pause_s: f64,
     /// The longest time from the end of a script until all volumes were healthy.
     pub longest_healing: Duration,
@@ -77,7 +78,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// As a few lines of text.
+    /// Formats the results as text.
     #[must_use]
     pub fn report(&self) -> String {
         let mib = |bytes: Option<&u64>| bytes.copied().unwrap_or(0) >> 20;
@@ -100,10 +101,10 @@ impl Outcome {
     }
 }
 
-/// Runs a soak. Needs root.
+/// Runs a soak test. Needs root.
 ///
 /// # Errors
-/// Whatever is not as it must be, with the seed.
+/// A check fails. The error includes the seed.
 pub fn run(config: &Config) -> Result<Outcome> {
     println!("seed {}: {} volumes of {} MiB, rounds of {:?}", config.seed, config.volumes, config.mib, config.round);
     let cluster = LocalCluster::apart(NODES)?;
@@ -138,7 +139,7 @@ struct Soak<'a> {
 }
 
 impl<'a> Soak<'a> {
-    /// Volumes that were written once, each with a load.
+    /// Creates the volumes, writes each in full, and starts a load on each.
     fn begin(config: &'a Config, cluster: &'a LocalCluster) -> Result<Self> {
         let (began, logs) = (Instant::now(), tempfile::tempdir()?);
         let small = mount_small_file_system(cluster)?;
@@ -149,9 +150,9 @@ impl<'a> Soak<'a> {
             let choices = [&["--checksums"][..], &[], &["--checksums", "--write-through"], &[]];
             let create =
                 [&["volume", "create", &name, "--size", &size], choices[volumes.len() % choices.len()]].concat();
-            // Nodes that have just come say only after a moment that they and their disks are ready.
+            // Newly started nodes take a moment to report that they and their disks are ready.
             while let Err(error) = cluster.cli(&create) {
-                ensure!(error.to_string().contains("has no room") && began.elapsed() < PATIENCE, "{error:#}");
+                ensure!(error.to_string().contains("cannot be scheduled") && began.elapsed() < PATIENCE, "{error:#}");
                 std::thread::sleep(Duration::from_millis(100));
             }
             let node = node(1 + number % NODES);
@@ -207,7 +208,7 @@ impl<'a> Soak<'a> {
 
     fn act(&mut self, script: &[Fault]) -> Result<()> {
         let began = Instant::now();
-        // Ends come before begins of the same moment, which may be of the same node.
+        // At equal times, end faults before starting new ones, which may affect the same node.
         let mut steps: Vec<(Duration, bool, Fault)> = Vec::new();
         for fault in script {
             steps.extend([(fault.begin, true, *fault), (fault.end, false, *fault)]);
@@ -234,7 +235,7 @@ impl<'a> Soak<'a> {
         Ok(())
     }
 
-    /// A host ends only when something is wrong.
+    /// Fails if a host has exited, which happens only on an error.
     fn hosts_run(&mut self) -> Result<()> {
         for volume in &mut self.volumes {
             let Some(load) = &mut volume.load else { continue };
@@ -270,7 +271,7 @@ impl<'a> Soak<'a> {
         }
     }
 
-    /// Waits until no region is left in which members may differ.
+    /// Waits until no dirty region needs a resync.
     fn equal(&self, volume: &Volume) -> Result<()> {
         let (until, name) = (Instant::now() + HEALING, json!({"name": format!("v.{}", volume.target.volume)}));
         loop {
@@ -295,7 +296,7 @@ impl<'a> Soak<'a> {
         self.outcome.memory.push(total);
     }
 
-    /// What the hosts have seen, what is on the volumes, what is on the disks.
+    /// Checks the hosts' results, the volumes' data and the replicas on disk.
     fn finish(&mut self) -> Result<()> {
         for volume in &mut self.volumes {
             let name = &volume.target.volume;

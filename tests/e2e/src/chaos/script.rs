@@ -1,21 +1,22 @@
-//! What a round of chaos does and when: a pure function of a seed.
+//! The fault schedule of one round, as a pure function of a seed.
 //!
-//! *Invariants.* Faults come in the order of their begin, and all have ended when the round does. Two at most are in effect
-//! at once, never two on one node; a power cut is alone. So every fault can be undone by itself.
+//! *Invariants.* Faults are ordered by start time, and all end within the round. At most two are active at a time,
+//! never on the same node, and a power cut overlaps with no other fault. Each fault can therefore be reverted
+//! independently.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::cluster::Random;
 
-/// Faults in effect at once, at most.
+/// Maximum number of concurrent faults.
 const AT_ONCE: usize = 2;
-/// Shortest and longest time between the begins of two faults, in milliseconds.
+/// Minimum and maximum time between the starts of two faults, in milliseconds.
 const GAP_MS: (u64, u64) = (200, 4000);
-/// Tries to find a fault that fits beside those in effect, before the next moment is looked at.
+/// Number of attempts to find a fault that is compatible with the active ones.
 const TRIES: usize = 8;
 
-/// What goes wrong. Nodes have numbers from 1.
+/// A kind of fault. Nodes are numbered from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// The data plane is killed; its agent starts it again.
@@ -26,19 +27,19 @@ pub enum Kind {
     KillManager(u32),
     /// All processes of a node are killed.
     KillNode(u32),
-    /// The data plane is stopped and goes on.
+    /// The data plane is stopped and later resumed.
     StopEngine(u32),
-    /// All processes of a node are stopped and go on.
+    /// All processes of a node are stopped and later resumed.
     StopNode(u32),
     /// The API server is killed.
     KillApi,
-    /// What a node sends to the API server waits, and the answers too.
+    /// Traffic between a node and the API server is delayed.
     HoldApi(u32),
-    /// Two nodes do not reach each other.
+    /// Two nodes are partitioned from each other.
     Part(u32, u32),
-    /// What one node sends to another vanishes.
+    /// Packets from one node to another are dropped.
     Cut(u32, u32),
-    /// The data plane has a fifth of its time only.
+    /// The data plane runs only a fifth of the time.
     Slow(u32),
     /// The network of a node is slow.
     Narrow(u32),
@@ -52,7 +53,7 @@ impl Kind {
     /// Number of kinds.
     pub const COUNT: u64 = 14;
 
-    /// The kind of a number, on a node and where two are concerned another one.
+    /// The kind with this number, on `node`. Faults between two nodes also use `other`.
     fn of(number: u64, node: u32, other: u32) -> Self {
         match number {
             0 => Self::KillEngine(node),
@@ -110,14 +111,14 @@ impl Kind {
         }
     }
 
-    /// Whether both can be in effect at once.
+    /// Whether both faults can be active concurrently.
     fn fits(self, other: Self) -> bool {
         let alone = |kind: Self| kind == Self::PowerCut;
         let shared = self.nodes().into_iter().flatten().any(|node| other.nodes().contains(&Some(node)));
         !(alone(self) || alone(other) || shared || self == other)
     }
 
-    /// Longest time that it is in effect, in milliseconds. Some are over in a second, some outlast every time limit.
+    /// Maximum duration in milliseconds. Some faults end within a second, and some outlast every timeout.
     const fn longest_ms(self) -> u64 {
         match self {
             Self::PowerCut => 2_000,
@@ -138,18 +139,18 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Something that goes wrong for a while.
+/// A scheduled fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    /// After the begin of the round.
+    /// Start time, relative to the start of the round.
     pub begin: Duration,
-    /// When it is undone.
+    /// Time at which it is reverted.
     pub end: Duration,
-    /// What it is.
+    /// Kind of the fault.
     pub kind: Kind,
 }
 
-/// The faults of a round of some length on so many nodes.
+/// Generates the faults of a round of the given length for `nodes` nodes.
 #[must_use]
 pub fn script(random: &mut Random, nodes: u32, length: Duration) -> Vec<Fault> {
     let mut faults: Vec<Fault> = Vec::new();

@@ -1,8 +1,8 @@
-//! A tar archive of some thousand files for file system tests, the same bytes on every machine.
+//! A deterministic tar archive of several thousand files for file system tests.
 //!
-//! Sizes run from empty to about a megabyte, most of them small, as in a source tree; most content is noise,
-//! some is zeros, so that a target that detects either is exercised. The last member, [`SUMS`], lists the
-//! SHA-256 digest of every other file for `sha256sum -c`. The archive is made once and kept in the cache.
+//! Sizes range from zero to about a megabyte, and most are small, as in a source tree. Most content is random and some
+//! is zeros, to exercise targets that detect either. The last member, [`SUMS`], lists the SHA-256 digest of every other
+//! file for `sha256sum -c`. The archive is built once and cached.
 
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -23,13 +23,14 @@ pub const SUMS: &str = "SHA256SUMS";
 const FOLDERS: usize = 40;
 const BLOCK: usize = 512;
 
-/// The archive's path, after making it if it is not cached. Its length is about 60 MiB, a multiple of 512 bytes.
+/// Builds the archive unless it is cached, and returns its path. Its length is about 60 MiB and a multiple of 512
+/// bytes.
 ///
 /// # Errors
-/// When the cache folder cannot be written.
+/// The cache directory cannot be written.
 pub fn build() -> Result<PathBuf> {
     let mut hasher = DefaultHasher::new();
-    // The code below decides every byte.
+    // This source file determines the content, so it is the cache key.
     include_str!("archive.rs").hash(&mut hasher);
     image::cached(&format!("archive-{:016x}.tar", hasher.finish()), |path| Ok(write(path)?))
 }

@@ -1,10 +1,10 @@
-//! The host's end of the two sockets to the guest's first process (`rootfs/init` has the protocol).
+//! The host side of the two sockets to the guest's init process (`rootfs/init` describes the protocol).
 //!
-//! One thread reads the control socket and files what it says; callers wait on a condition variable with a
-//! deadline. Commands may run at the same time. Bulk output passes one transfer at a time, guarded by a lock
-//! that is held for that transfer only and bounded by its deadline. When either socket ends or answers nonsense
-//! the channel is broken for good: every waiting and later call says so. Dropping the channel hangs up, and the
-//! guest then powers itself off, even if the test process was killed.
+//! One thread reads the control socket and records its messages. Callers wait on a condition variable with a deadline.
+//! Commands may run concurrently. Output is transferred for one command at a time, under a lock that is held only for
+//! that transfer and bounded by its deadline. If either socket closes or sends invalid data, the channel is permanently
+//! broken and all pending and later calls fail. Dropping the channel closes the sockets. The guest then powers off,
+//! which also happens if the test process is killed.
 
 use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-/// Most bytes taken of one command's output, and as many of its errors.
+/// Maximum number of bytes retrieved from each of a command's standard output and standard error.
 pub const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
-/// Bounds every transfer of finished output.
+/// Timeout for transferring the output of a finished command.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How one command ended, as the guest reported it.
@@ -49,7 +49,7 @@ struct Shared {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Every update is a single store, so a panicking holder leaves the state whole.
+        // Every update is a single store, so a panic cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -80,7 +80,7 @@ impl Channel {
         Ok(Self { control: Mutex::new(control), data: Mutex::new(data), shared })
     }
 
-    /// Waits until the guest takes commands.
+    /// Waits until the guest accepts commands.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
         self.wait_until(deadline, |state| state.ready.then_some(()))?.context("the guest did not get ready in time")
     }
@@ -92,17 +92,18 @@ impl Channel {
             state.next_id += 1;
             state.next_id
         };
-        // One word of one line, whatever the script holds.
+        // Base64 makes any script a single word on one line.
         self.send(&format!("run {id} {}\n", BASE64_STANDARD.encode(script)))?;
         Ok(id)
     }
 
-    /// Waits for the end of `id`; none if it still runs at the deadline.
+    /// Waits for `id` to exit. Returns `None` if it is still running at the deadline.
     pub fn wait(&self, id: u64, deadline: Instant) -> Result<Option<Ended>> {
         self.wait_until(deadline, |state| state.ended.get(&id).copied())
     }
 
-    /// Brings over the output and errors of `id` (each cut at [`OUTPUT_BYTES_MAX`]) and forgets it.
+    /// Retrieves the standard output and standard error of `id`, each truncated to [`OUTPUT_BYTES_MAX`], and releases
+    /// the command.
     pub fn take_output(&self, id: u64, ended: Ended) -> Result<(Vec<u8>, Vec<u8>)> {
         let out_bytes = ended.out_bytes.min(OUTPUT_BYTES_MAX);
         let err_bytes = ended.err_bytes.min(OUTPUT_BYTES_MAX);
@@ -124,7 +125,7 @@ impl Channel {
         }
     }
 
-    /// Ends every process of `id` and forgets it.
+    /// Kills all processes of `id` and releases the command.
     pub fn kill(&self, id: u64) -> Result<()> {
         self.send(&format!("kill {id}\n"))?;
         self.forget(id)
@@ -162,13 +163,13 @@ impl Drop for Channel {
     fn drop(&mut self) {
         for socket in [&self.control, &self.data] {
             let socket = socket.lock().unwrap_or_else(PoisonError::into_inner);
-            // Already closed is as good.
+            // The socket may already be closed.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }
 }
 
-/// Files every line until the socket ends; returns why it did.
+/// Records each control line until the socket closes, and returns the reason.
 fn read_control(reader: impl BufRead, shared: &Shared) -> String {
     for line in reader.lines() {
         let line = match line {

@@ -44,7 +44,7 @@ impl<W: Write> Writer<W> {
         self.entry(path, CHARACTER_DEVICE | 0o600, (major, minor), &[])
     }
 
-    /// Ends the archive and hands `out` back.
+    /// Finishes the archive and returns `out`.
     pub fn finish(mut self) -> io::Result<W> {
         self.entry("TRAILER!!!", 0, (0, 0), &[])?;
         self.out.flush()?;

@@ -1,8 +1,9 @@
-//! A TCP relay on 127.0.0.1, for targets that listen elsewhere on the loopback network, and for cutting them off.
+//! A TCP relay on 127.0.0.1. It lets the guest reach targets on other loopback addresses, and lets tests disconnect
+//! them.
 //!
-//! Each accepted connection is relayed by two threads until either side closes. [`Forwarder::cut`] closes every
-//! connection and refuses new ones, as a broken network would look to the guest; [`Forwarder::mend`] accepts
-//! again. Dropping the forwarder closes everything.
+//! Two threads relay each connection until either side closes. [`Forwarder::cut`] simulates a network failure by
+//! closing all connections and rejecting new ones. [`Forwarder::mend`] accepts connections again. Dropping the
+//! forwarder closes everything.
 
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// Bounds the connection to the target, which is on this machine.
+/// Timeout for connecting to the target, which is on this machine.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -33,7 +34,7 @@ impl Forwarder {
     /// Listens on a free port of 127.0.0.1 and relays to `target`.
     ///
     /// # Errors
-    /// When no port or thread can be had.
+    /// No port is available, or the thread cannot be started.
     pub fn start(target: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot listen on 127.0.0.1")?;
         let address = listener.local_addr()?;
@@ -48,7 +49,7 @@ impl Forwarder {
         self.address.port()
     }
 
-    /// Closes every connection and closes new ones at once, until [`Forwarder::mend`].
+    /// Closes all connections, and closes new ones immediately until [`Forwarder::mend`].
     pub fn cut(&self) {
         let mut state = lock(&self.state);
         state.cut = true;
@@ -67,7 +68,7 @@ impl Drop for Forwarder {
         state.closed = true;
         close_all(&mut state);
         drop(state);
-        // Wakes the accepting thread, which then sees that it is over.
+        // Wake the accepting thread, so that it sees the flag and exits.
         let _ = TcpStream::connect_timeout(&self.address, CONNECT_TIMEOUT);
     }
 }
@@ -87,7 +88,7 @@ fn serve(listener: &TcpListener, target: SocketAddr, state: &Arc<Mutex<State>>) 
         if lock(state).closed {
             return;
         }
-        // A target that is down looks to the guest like one that closes at once.
+        // If the target is down, the guest sees its connection close immediately.
         if let Ok(server) = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT) {
             let _ = relay(client, server, state);
         }
@@ -108,7 +109,7 @@ fn relay(client: TcpStream, server: TcpStream, state: &Mutex<State>) -> io::Resu
     pump(server, client)
 }
 
-/// Copies one direction on a thread of its own, and passes the end on.
+/// Copies one direction on its own thread and propagates the close.
 fn pump(mut from: TcpStream, mut to: TcpStream) -> io::Result<()> {
     std::thread::Builder::new().name("forward-pump".into()).spawn(move || {
         // Either way the connection is over; the shutdowns end the other direction too.

@@ -1,11 +1,10 @@
-//! The guest's kernel and first root file system, made from the machine's own distribution packages.
+//! The guest's kernel and initramfs, built from this machine's distribution packages.
 //!
-//! Nothing is installed or kept in the repository: the kernel package is downloaded and unpacked under the
-//! cache folder, the modules that tests need are picked from it with their dependencies, and the machine's own
-//! tools are copied with their shared libraries. Both steps happen once; later calls find the result. The cache
-//! folder is `$ADDAX_CACHE`, or `target/guest-cache` of this workspace. Entries are made beside their final
-//! name and renamed, under a file lock, so test programs that start together build each of them once and never
-//! see half of one.
+//! Nothing is installed or stored in the repository. The kernel package is downloaded and unpacked into the cache
+//! directory, the modules that the tests need are selected with their dependencies, and this machine's tools are copied
+//! with their shared libraries. The results are cached in `$ADDAX_CACHE`, or in `target/guest-cache` of this workspace.
+//! Each entry is built under a temporary name and renamed, under a file lock, so concurrent test binaries build it once
+//! and never see a partial entry.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -40,17 +39,17 @@ const MODULES: &[&str] = &[
     "nbd",
 ];
 
-/// Host programs in every image.
+/// Host binaries included in every image.
 const TOOLS: &[&str] = &["nvme", "mke2fs", "e2fsck"];
 
-/// Where host programs are looked for; `PATH` of a plain user lacks the `sbin` folders.
+/// Directories searched for host binaries. An unprivileged user's `PATH` lacks the `sbin` directories.
 const TOOL_FOLDERS: &[&str] = &["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 const INIT: &str = include_str!("rootfs/init");
 const JOB: &str = include_str!("rootfs/job");
 const NVME_DEVICE: &str = include_str!("rootfs/nvme-device");
 
-/// Names `nvme-cli` gives when a command names no host.
+/// The default host identity for `nvme-cli`.
 const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:5c8a3f6e-0d4b-4f0e-9a43-6b1f0f2f7a01\n";
 const HOST_ID: &str = "5c8a3f6e-0d4b-4f0e-9a43-6b1f0f2f7a01\n";
 
@@ -59,16 +58,16 @@ const HOST_ID: &str = "5c8a3f6e-0d4b-4f0e-9a43-6b1f0f2f7a01\n";
 pub struct Image {
     /// Kernel, for `-kernel`.
     pub kernel: PathBuf,
-    /// First root file system, for `-initrd`.
+    /// Initramfs, for `-initrd`.
     pub initrd: PathBuf,
     /// The kernel's release name, such as `6.1.0-57-amd64`.
     pub release: String,
 }
 
-/// The cache folder, created if missing.
+/// The cache directory, created if missing.
 ///
 /// # Errors
-/// When the folder cannot be created.
+/// The directory cannot be created.
 pub fn cache_dir() -> Result<PathBuf> {
     let dir = match std::env::var_os("ADDAX_CACHE") {
         Some(dir) => PathBuf::from(dir),
@@ -78,10 +77,11 @@ pub fn cache_dir() -> Result<PathBuf> {
     dir.canonicalize().with_context(|| format!("cannot resolve {}", dir.display()))
 }
 
-/// Makes cache entry `name` with `build`, unless it is there. `build` gets a path to fill, file or folder.
+/// Creates the cache entry `name` with `build`, unless it exists. `build` receives a path at which to create a file or
+/// directory.
 ///
 /// # Errors
-/// Those of `build`, and of the file system.
+/// `build` or a file system operation fails.
 pub fn cached(name: &str, build: impl FnOnce(&Path) -> Result<()> + Send) -> Result<PathBuf> {
     let dir = cache_dir()?;
     let entry = dir.join(name);
@@ -108,10 +108,10 @@ fn on_host_network(download: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     std::thread::scope(|scope| scope.spawn(enter).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// The image with `extra_tools` (host program names) beside the usual ones.
+/// Builds the image with the host binaries `extra_tools` in addition to the default ones.
 ///
 /// # Errors
-/// When a tool is not installed (`tests/setup.sh` installs them), or the kernel package cannot be had.
+/// A tool is not installed (`tests/setup.sh` installs them), or the kernel package is unavailable.
 pub fn build(extra_tools: &[String]) -> Result<Image> {
     let kernel = kernel::build()?;
     let tools = find_tools(extra_tools)?;
@@ -149,11 +149,11 @@ fn find_tools(extra: &[String]) -> Result<Vec<PathBuf>> {
         .collect()
 }
 
-/// Names the content of an image: whatever changes what it holds must change this.
+/// The cache key of an image. It must cover everything that affects the content.
 fn image_key(release: &str, tools: &[PathBuf]) -> Result<u64> {
     let mut hasher = DefaultHasher::new();
     (release, MODULES, INIT, JOB, NVME_DEVICE, HOST_NQN, HOST_ID).hash(&mut hasher);
-    // The code below is part of what makes the image.
+    // This source file also affects the content.
     include_str!("image.rs").hash(&mut hasher);
     for tool in tools {
         let meta = fs::metadata(tool)?;
@@ -201,8 +201,8 @@ fn write_initrd(package: &Path, release: &str, tools: &[PathBuf], out: impl Writ
     Ok(())
 }
 
-/// Adds each program as `/sbin/NAME`, its libraries under their own paths, and BusyBox's names in `/bin`
-/// for everything else.
+/// Adds each binary as `/sbin/NAME`, its libraries under their original paths, and BusyBox applets in `/bin` for all
+/// other commands.
 fn add_tools<W: Write>(image: &mut cpio::Writer<W>, tools: &[PathBuf]) -> Result<()> {
     let mut libraries = BTreeSet::new();
     let mut taken = BTreeSet::from(["busybox".to_owned()]);
@@ -232,7 +232,7 @@ fn add_tools<W: Write>(image: &mut cpio::Writer<W>, tools: &[PathBuf]) -> Result
     Ok(())
 }
 
-/// Adds the folders of an absolute path below the first one, which the image has already.
+/// Adds the parent directories of an absolute path, except the top-level one, which the image already has.
 fn add_parents<W: Write>(image: &mut cpio::Writer<W>, known: &mut BTreeSet<String>, path: &str) -> Result<()> {
     let parts: Vec<&str> = path.split('/').collect();
     for depth in 3..parts.len() {
@@ -254,7 +254,7 @@ fn shared_libraries(program: &Path) -> Result<BTreeSet<String>> {
 fn add_modules<W: Write>(image: &mut cpio::Writer<W>, package: &Path, release: &str) -> Result<()> {
     let root = format!("lib/modules/{release}");
     let source = package.join(&root);
-    // A small tree of its own, so that the guest's module index lists what the image has.
+    // Use a separate tree, so that the guest's module index lists only the modules in the image.
     let staging = tempfile::tempdir()?;
     let staged = staging.path().join(&root);
     let index = fs::read_to_string(source.join("modules.dep"))?;
@@ -314,7 +314,7 @@ fn file_name(path: &Path) -> Result<String> {
         .with_context(|| format!("{} has no plain file name", path.display()))
 }
 
-/// Runs a host command to its end and returns what it printed.
+/// Runs a host command to completion and returns its output.
 pub(super) fn output(command: &mut Command) -> Result<String> {
     let done = command.output().with_context(|| format!("cannot start {command:?}"))?;
     if !done.status.success() {

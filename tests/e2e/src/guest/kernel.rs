@@ -1,8 +1,8 @@
-//! The guest's kernel, 6.12 or later, since 6.1 is built without NVMe's authentication: Debian 12 has it beside its own. With
-//! `$ADDAX_LATEST_KERNEL` it is the latest of Debian 13's backports.
+//! The guest's kernel. It must be 6.12 or later, because Debian 12's default 6.1 is built without NVMe authentication;
+//! Debian 12 also packages 6.12. With `$ADDAX_LATEST_KERNEL`, the latest kernel from Debian 13's backports is used.
 //!
-//! The package is downloaded and unpacked into the cache, never installed. A kernel already there is used without
-//! asking the package registry again, so tests run offline and the kernel changes only when the cache is emptied.
+//! The package is downloaded and unpacked into the cache, never installed. A cached kernel is used without querying the
+//! package repository, so tests run offline and the kernel changes only when the cache is cleared.
 
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -50,7 +50,7 @@ fn unpack_package(target: &Path) -> Result<()> {
         .context("linux-image-amd64 names no kernel package; run `apt-get update`")?
         .to_owned();
     let download = tempfile::tempdir()?;
-    // Without this the downloader, which gives up its rights, warns that it cannot write into the folder.
+    // The downloader drops its privileges and would otherwise warn that it cannot write to the directory.
     fs::set_permissions(download.path(), fs::Permissions::from_mode(0o777))?;
     output(Command::new("apt-get").args(["download", "-qq", &package]).current_dir(download.path()))?;
     let archive = fs::read_dir(download.path())?
@@ -75,8 +75,8 @@ fn release(package: &Path) -> Result<String> {
         .with_context(|| format!("no kernel in {}", package.display()))
 }
 
-/// Writes the kernel proper to `target`, so that no emulated processor spends seconds on unpacking it. QEMU starts
-/// either kind; a kernel compressed in another way than the one known here is left to unpack itself.
+/// Writes the decompressed kernel to `target`, which saves seconds under emulation. QEMU boots either form, so a kernel
+/// with an unknown compression is left to decompress itself.
 fn unpack_elf(vmlinuz: &Path, target: &Path) -> Result<()> {
     let image = fs::read(vmlinuz)?;
     match zstd_payload(&image) {

@@ -1,13 +1,13 @@
 //! A real Linux kernel in a virtual machine, as the host that uses Addax's volumes.
 //!
-//! [`Guest::boot`] starts QEMU with the kernel and root file system of [`image`] and returns when the guest
-//! takes commands, which [`Guest::run`] and [`Guest::spawn`] send through [`channel`]. The guest sees one
-//! network, where [`HOST_ADDRESS`] is this machine's 127.0.0.1 and nothing else is reachable; targets on other
-//! loopback addresses are reached through a [`forward::Forwarder`].
+//! [`Guest::boot`] starts QEMU with the kernel and root file system of [`image`] and returns when the guest accepts
+//! commands, which [`Guest::run`] and [`Guest::spawn`] send through [`channel`]. The guest has one network, in which
+//! [`HOST_ADDRESS`] is this machine's 127.0.0.1 and nothing else is reachable. Targets on other loopback addresses are
+//! reached through a [`forward::Forwarder`].
 //!
-//! All calls block, each with a deadline: from async code use `tokio::task::spawn_blocking`. A guest can be
-//! used from several threads at once. Dropping it kills QEMU; if the whole test process dies, the guest notices
-//! that the channel closed and powers off. Errors about a guest that is gone carry the end of its console.
+//! All calls block and have a deadline; from async code, use `tokio::task::spawn_blocking`. A guest can be used from
+//! several threads concurrently. Dropping it kills QEMU. If the test process crashes, the guest sees the channel close
+//! and powers off. Errors about a lost guest include the end of its console output.
 
 pub mod archive;
 pub mod channel;
@@ -34,32 +34,33 @@ use image::Image;
 /// The address at which the guest finds this machine's 127.0.0.1.
 pub const HOST_ADDRESS: &str = "10.0.2.2";
 
-/// Begins a script that does I/O while its target is killed. Linux's nvme-tcp sends from the process that submits, and without
-/// `MSG_NOSIGNAL`: one that meets the broken connection first gets SIGPIPE, although its I/O is repeated and succeeds.
+/// Prefix for a script that does I/O while its target is killed. Linux's nvme-tcp sends from the submitting process
+/// without `MSG_NOSIGNAL`, so the first process to hit the broken connection gets SIGPIPE, although its I/O is retried
+/// and succeeds.
 pub const NO_SIGPIPE: &str = "trap '' PIPE\n";
 
-/// How often a wait for the start of QEMU looks again.
+/// Poll interval while waiting for QEMU to start.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Lines of the guest's console shown with an error.
 const CONSOLE_LINES_SHOWN: usize = 40;
 
-/// What a guest is made of.
+/// Configuration of a guest.
 #[derive(Debug, Clone)]
 pub struct GuestConfig {
     /// Memory in MiB. The root file system and everything under `/tmp` live in it.
     pub memory_mib: u32,
-    /// Virtual processors.
+    /// Number of virtual CPUs.
     pub cpus: u32,
     /// Files the guest sees as read-only disks, `/dev/vda` first.
     pub drives: Vec<PathBuf>,
-    /// Host programs to have in the guest's `/sbin` beside `nvme`, `mke2fs`, `e2fsck` and BusyBox.
+    /// Host binaries to add to the guest's `/sbin`, in addition to `nvme`, `mke2fs`, `e2fsck` and BusyBox.
     pub extra_tools: Vec<String>,
     /// More options for QEMU; disks among them come after [`Self::drives`].
     pub qemu_options: Vec<String>,
     /// The disk with the ext4 file system from which the guest runs, instead of from its memory.
     pub root: Option<String>,
-    /// Bounds the time from the start of QEMU until commands are taken.
+    /// Timeout from the start of QEMU until the guest accepts commands.
     pub boot_timeout: Duration,
 }
 
@@ -86,7 +87,7 @@ impl GuestConfig {
     }
 }
 
-/// What a finished command left.
+/// The result of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
     /// Exit code; 128 plus the signal's number for a killed command.
@@ -113,18 +114,17 @@ impl Output {
 /// A running virtual machine; see the module's contract.
 #[derive(Debug)]
 pub struct Guest {
-    // Dropped first: hanging up lets the guest begin to leave before it is killed.
+    // Dropped first: closing the channel lets the guest start shutting down before it is killed.
     channel: Channel,
     machine: Machine,
     release: String,
 }
 
 impl Guest {
-    /// Builds the image if it is not cached, starts QEMU and waits until the guest takes commands.
+    /// Builds the image unless it is cached, starts QEMU and waits until the guest accepts commands.
     ///
     /// # Errors
-    /// When something is not installed, or the guest does not come up within the configured time; then with
-    /// the end of its console.
+    /// A tool is not installed, or the guest does not boot in time. The error includes the end of the console output.
     pub fn boot(config: GuestConfig) -> Result<Self> {
         let image = image::build(&config.extra_tools)?;
         let deadline = Instant::now() + config.boot_timeout;
@@ -157,10 +157,10 @@ impl Guest {
         self.spawn(script)?.wait(timeout)
     }
 
-    /// Runs a shell script that has to exit with 0 and returns its standard output.
+    /// Runs a shell script that must exit with 0 and returns its standard output.
     ///
     /// # Errors
-    /// As [`Guest::run`], and when the exit code is another.
+    /// As [`Guest::run`], or the exit code is not 0.
     pub fn check(&self, script: &str, timeout: Duration) -> Result<String> {
         self.run(script, timeout)?.success().with_context(|| format!("in the guest: {}", script.trim()))
     }
@@ -220,16 +220,16 @@ impl Job<'_> {
         })
     }
 
-    /// Ends every process of the script.
+    /// Kills all processes of the script.
     ///
     /// # Errors
-    /// When the guest is gone.
+    /// The guest is no longer running.
     pub fn kill(self) -> Result<()> {
         self.guest.explain(self.guest.channel.kill(self.id))
     }
 }
 
-/// The QEMU process with the folder for its sockets and logs.
+/// The QEMU process and the directory for its sockets and logs.
 #[derive(Debug)]
 struct Machine {
     qemu: Child,

@@ -1,8 +1,8 @@
-//! Programs of Debian 13 for the guest, because Debian 12 has no `tlshd` and an `nvme-cli` that knows no keys of TLS.
+//! Debian 13 binaries for the guest, because Debian 12 has no `tlshd` and its `nvme-cli` does not support TLS keys.
 //!
-//! Their packages come from the mirror that this machine has its own from, checked against Debian's keyring, by an `apt` whose lists
-//! and state are in a temporary folder. They are unpacked, never installed. The programs, their libraries and their loader become one
-//! archive in the cache, which a guest gets as a disk.
+//! The packages come from this machine's Debian mirror and are verified against Debian's keyring, by an `apt` whose
+//! lists and state are in a temporary directory. They are unpacked, never installed. The binaries, their libraries and
+//! their loader are cached as one archive, which is attached to the guest as a disk.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -17,13 +17,14 @@ const SUITE: &str = "trixie";
 const BACKPORTS: &str = "trixie-backports";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 const LOADER: &str = "ld-linux-x86-64.so.2";
-/// Packages, and their programs.
+/// Packages and their binaries.
 const PROGRAMS: [(&str, &str); 2] = [("ktls-utils", "tlshd"), ("nvme-cli", "nvme")];
 
-/// The archive, after making it if it is not cached. Unpacked at `/`, it has the programs in `/newer/bin`.
+/// Builds the archive unless it is cached, and returns its path. Unpacked at `/`, it provides the binaries in
+/// `/newer/bin`.
 ///
 /// # Errors
-/// When the packages cannot be had.
+/// The packages are unavailable.
 pub fn archive() -> Result<PathBuf> {
     cached(&format!("{SUITE}-{}.tar", PROGRAMS.map(|(_, program)| program).join("-")), |target| {
         let folder = tempfile::tempdir()?;
@@ -49,12 +50,12 @@ pub(super) fn unpack_latest_kernel(target: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The files of the packages and of all that they depend on.
+/// Downloads the packages and all their dependencies, and returns the files.
 fn download(folder: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<PathBuf>> {
     let own = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"];
     let mirrors = output(Command::new("apt-get").args(own))?;
     let mirror = mirrors.lines().next().context("no mirror of Debian is known; run `apt-get update`")?;
-    // The downloader gives up its rights.
+    // The downloader drops its privileges.
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
     for partial in ["lists/partial", "archives/partial"] {
         fs::create_dir_all(folder.join(partial))?;
@@ -80,7 +81,7 @@ fn download(folder: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<Pat
     Ok(files.filter(|path| path.extension().is_some_and(|suffix| suffix == "deb")).collect())
 }
 
-/// Copies a program with what its loader would map, and writes the script that starts it so.
+/// Copies a binary with its libraries and loader, and writes a wrapper script that runs it with them.
 fn stage(root: &Path, program: &str, staged: &Path) -> Result<()> {
     let (libraries, file) = (root.join("usr/lib/x86_64-linux-gnu"), root.join("usr/sbin").join(program));
     let loader = libraries.join(LOADER);

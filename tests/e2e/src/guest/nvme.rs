@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 
 use super::{Guest, HOST_ADDRESS};
 
-/// Bounds each short command in the guest; emulation on a busy machine is slow, so it is generous.
+/// Timeout of each short command in the guest. It is generous because emulation on a busy machine is slow.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where a subsystem listens, as the guest sees it.
@@ -33,11 +33,11 @@ impl Target {
 /// How a connection behaves. The default is what the CSI node uses: short keep-alives, quick reconnects.
 #[derive(Debug, Clone)]
 pub struct ConnectOptions {
-    /// Seconds without a connection after which the kernel gives the controller up; -1 for never.
+    /// Seconds without a connection after which the kernel removes the controller; -1 means never.
     pub ctrl_loss_tmo_s: i32,
     /// Seconds between attempts to reconnect.
     pub reconnect_delay_s: u32,
-    /// Seconds without an answer after which the connection counts as lost.
+    /// Keep-alive timeout in seconds.
     pub keep_alive_tmo_s: u32,
     /// Further options of `nvme connect`, such as `--hdr-digest`.
     pub extra: Vec<String>,
@@ -77,7 +77,7 @@ pub fn load_modules(guest: &Guest) -> Result<()> {
 /// Connects to `target`.
 ///
 /// # Errors
-/// When the kernel refuses; the error has `nvme-cli`'s message and the kernel's.
+/// The connection fails. The error includes the messages of `nvme-cli` and the kernel.
 pub fn connect<'guest>(guest: &'guest Guest, target: &Target, options: &ConnectOptions) -> Result<Connection<'guest>> {
     load_modules(guest)?;
     let command = connect_command(target, options);
@@ -151,10 +151,10 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Ends one path to the subsystem, by its controller's name.
+    /// Disconnects one path to the subsystem, by its controller's name.
     ///
     /// # Errors
-    /// When the kernel does not let go of it.
+    /// The kernel does not remove the path.
     pub fn drop_path(&self, controller: &str) -> Result<()> {
         self.guest.check(&format!("nvme disconnect -d {controller}"), COMMAND_TIMEOUT)?;
         if let Some(left) = self.controllers()?.into_iter().find(|path| path.name == controller) {
@@ -163,10 +163,10 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Ends every path to the subsystem.
+    /// Disconnects all paths to the subsystem.
     ///
     /// # Errors
-    /// When the kernel does not let go of it.
+    /// The kernel does not remove them.
     pub fn disconnect(self) -> Result<()> {
         let nqn = &self.nqn;
         self.guest.check(&format!("nvme disconnect -n '{nqn}'"), COMMAND_TIMEOUT)?;

@@ -1,7 +1,6 @@
-//! What a person does with a volume, from a real kernel: file systems that survive, and writes that survive an
-//! outage. Each scenario takes any NVMe/TCP subsystem with one namespace of at least [`VOLUME_MIB_MIN`] MiB,
-//! destroys what is on it and leaves the guest disconnected. The guest must come from [`config`], whose first
-//! disk is the [`archive`].
+//! User scenarios from a real kernel: a file system survives a reconnect, and writes survive an outage. Each scenario
+//! accepts any NVMe/TCP subsystem with one namespace of at least [`VOLUME_MIB_MIN`] MiB, destroys its content and
+//! leaves the guest disconnected. The guest must use [`config`], whose first disk is the [`archive`].
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use super::nvme::{self, ConnectOptions, Connection, Target};
 use super::{Guest, GuestConfig, Job, archive};
 
-/// The smallest namespace that has room for the archive, the journal and metadata.
+/// The smallest namespace that can hold the archive, the journal and metadata.
 pub const VOLUME_MIB_MIN: u64 = 128;
 
 /// The archive as the guest sees it.
@@ -19,13 +18,13 @@ const ARCHIVE_DEVICE: &str = "/dev/vda";
 /// Where the volume is mounted.
 const MOUNT: &str = "/mnt";
 
-/// Bounds every wait for the kernel to show or regain a device.
+/// Timeout for a device to appear or reconnect.
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Bounds every step that moves data; a step takes seconds even under emulation.
+/// Timeout of each step that transfers data. A step takes only seconds, even under emulation.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How often the writer's progress is looked at.
+/// Interval at which the writer's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Writes acknowledged before an outage starts, and again after it ends.
@@ -39,11 +38,11 @@ pub fn config() -> Result<GuestConfig> {
     Ok(GuestConfig::default().drive(archive::build()?))
 }
 
-/// Connects, makes an ext4 file system, unpacks the archive, disconnects, connects again and compares the digest
-/// of every file, so that what is compared came over the wire and not from the page cache.
+/// Connects, creates an ext4 file system, unpacks the archive, reconnects and verifies the digest of every file. The
+/// reconnect ensures that the data comes from the target and not from the page cache.
 ///
 /// # Errors
-/// When a step fails or a file differs; the error names the step.
+/// A step fails or a file differs. The error names the step.
 pub fn scenario_ext4(guest: &Guest, traddr: &str, port: u16, nqn: &str) -> Result<()> {
     let target = Target { traddr: traddr.to_owned(), port, nqn: nqn.to_owned() };
     let (connection, device) = attach(guest, &target)?;
@@ -60,15 +59,14 @@ pub fn scenario_ext4(guest: &Guest, traddr: &str, port: u16, nqn: &str) -> Resul
     connection.disconnect()
 }
 
-/// Writes to a file system without pause while `outage` happens, for example while the engine is killed and
-/// started again on the same port, and checks that writing goes on afterwards and that every write whose
-/// `fsync` returned, before or after, is there.
+/// Writes continuously to a file system during `outage`, for example while the engine is killed and restarted on the
+/// same port. Checks that writes resume and that every write whose `fsync` returned is present.
 ///
-/// `outage` runs once, with writes in flight, and must return with the target reachable again, before the
-/// kernel gives up (60 seconds). Gives the longest time between two acknowledged writes.
+/// `outage` runs once, with writes in flight. It must return with the target reachable again, within the kernel's
+/// controller loss timeout (60 seconds). Returns the longest time between two acknowledged writes.
 ///
 /// # Errors
-/// When `outage` fails, the guest sees an I/O error, writing does not go on, or an acknowledged write is lost.
+/// `outage` fails, the guest sees an I/O error, writes do not resume, or an acknowledged write is lost.
 pub fn scenario_reconnect(
     guest: &Guest,
     traddr: &str,
@@ -81,8 +79,8 @@ pub fn scenario_reconnect(
     Ok(pauses.into_iter().max().unwrap_or_default())
 }
 
-/// Something that happens to a volume while it is written, and after which it is served again: at the same place, or, if
-/// `then` gives one, by a path that the guest does not know yet.
+/// A disruption of a volume during writes. Afterwards the volume is served at the same address or, if `then` returns a
+/// target, on a new path.
 pub struct Outage<'a> {
     name: &'a str,
     then: Option<Box<dyn FnOnce() -> Result<Option<Target>> + 'a>>,
@@ -95,19 +93,19 @@ impl std::fmt::Debug for Outage<'_> {
 }
 
 impl<'a> Outage<'a> {
-    /// One after which the volume is where it was.
+    /// An outage after which the volume has the same address.
     pub fn new(name: &'a str, happen: impl FnOnce() -> Result<()> + 'a) -> Self {
         Self { name, then: Some(Box::new(move || happen().map(|()| None))) }
     }
 
-    /// One after which the volume is elsewhere.
+    /// An outage after which the volume has a new address.
     pub fn moved(name: &'a str, happen: impl FnOnce() -> Result<Target> + 'a) -> Self {
         Self { name, then: Some(Box::new(move || happen().map(Some))) }
     }
 }
 
-/// As [`scenario_reconnect`], for several outages in a row under one mounted file system; gives the longest pause of each.
-/// After a move the new path is connected before the old one is let go.
+/// As [`scenario_reconnect`], for several consecutive outages under one mounted file system. Returns the longest pause
+/// of each. After a move, the new path is connected before the old one is disconnected.
 ///
 /// # Errors
 /// As [`scenario_reconnect`].
@@ -148,7 +146,8 @@ pub fn scenario_outages(guest: &Guest, first: &Target, outages: &mut [Outage<'_>
     Ok(pauses)
 }
 
-/// What the kernel logs when a user of a device or a file system met an error; that a path has gone is none.
+/// Kernel log patterns for I/O errors that reached a user of a device or file system. The loss of a path does not
+/// count.
 const IO_ERRORS: &str = "I/O error, dev nvme|Buffer I/O error|EXT4-fs error|EXT4-fs .*[Rr]emount|Aborting journal";
 
 fn no_io_errors(guest: &Guest) -> Result<()> {
@@ -163,12 +162,12 @@ fn attach<'guest>(guest: &'guest Guest, target: &Target) -> Result<(Connection<'
     Ok((connection, device))
 }
 
-/// Makes and mounts an ext4 file system on `device`.
+/// Creates and mounts an ext4 file system on `device`.
 ///
 /// # Errors
-/// When either fails.
+/// Either step fails.
 pub fn make_file_system(guest: &Guest, device: &str) -> Result<()> {
-    // Everything is written now and nothing left to a kernel thread, so that runs are alike.
+    // Disable lazy initialization, so that runs are reproducible.
     guest
         .check(
             &format!(
@@ -215,8 +214,8 @@ fn verify_archive(guest: &Guest) -> Result<()> {
     Ok(())
 }
 
-/// Pieces of the archive written over and over into a fixed number of files, each write followed by `fsync`. The
-/// piece differs from round to round, so a lost overwrite shows.
+/// Repeatedly writes chunks of the archive into a fixed set of files, with `fsync` after each write. The chunk changes
+/// in every round, so that a lost overwrite is detected.
 const WRITER: &str = "\
 rm -rf /tmp/writer; mkdir /tmp/writer; cd /tmp/writer
 write=0
@@ -229,7 +228,7 @@ while [ ! -e stop ]; do
 done
 ";
 
-/// Compares each file of the writer with the piece whose write was acknowledged last.
+/// Compares each of the writer's files with its last acknowledged chunk.
 const VERIFY_WRITES: &str = "\
 cd /tmp/writer
 for slot in piece.*; do
@@ -256,7 +255,7 @@ impl<'guest> Writer<'guest> {
         text.trim().parse().with_context(|| format!("not a count of writes: {text:?}"))
     }
 
-    /// Begins to look for pauses, from the last write on.
+    /// Restarts the pause measurement from the last write.
     fn forget_times(&self) -> Result<()> {
         // Renamed, not emptied: the writer opens it for every line.
         let script = "cd /tmp/writer && mv times old && tail -n 1 old >first";

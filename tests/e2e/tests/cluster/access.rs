@@ -1,4 +1,4 @@
-//! Volumes of a local cluster and the terms on which they are served: keys from Secrets, limits, frontends, encrypted legs.
+//! Access policies of volumes in a local cluster: keys from Secrets, limits, frontends and encrypted replica traffic.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,7 +24,7 @@ struct Host {
 }
 
 impl Host {
-    /// Takes the present keys of the Secret `s` into its keyring, as `<generation>.<entry>`; their texts.
+    /// Adds the current keys of the Secret `s` to its keyring as `<generation>.<entry>`, and returns them.
     fn fetch(&self, cluster: &LocalCluster, generation: &str) -> Vec<String> {
         let folder = self.engine.folder().join(generation);
         std::fs::create_dir(&folder).unwrap();
@@ -38,7 +38,7 @@ impl Host {
         files.as_array().unwrap().iter().map(add).collect()
     }
 
-    /// Whether a controller of that name gets in, with the keys for DH-HMAC-CHAP and for TLS of these generations.
+    /// Whether a controller with this name can connect with the DH-HMAC-CHAP and TLS keys of these generations.
     fn connects(&self, name: &str, dhchap: Option<&str>, tls: Option<&str>) -> bool {
         let mut params = json!({"name": name, "trtype": "tcp", "adrfam": "ipv4", "traddr": self.endpoint["traddr"],
             "trsvcid": self.endpoint["trsvcid"].to_string(), "subnqn": NQN, "hostnqn": HOST});
@@ -83,7 +83,7 @@ fn a_host_needs_the_keys_of_its_secret_through_rotation_and_crashes() {
     assert_eq!(controllers()[0]["cntlid"], stays["cntlid"], "the host was dropped");
     ["stays", "b"].into_iter().for_each(|name| host.leave(name));
 
-    // The agent has the keys by itself.
+    // The agent has its own copy of the keys.
     let processes = cluster.node_processes("node-1");
     let is_manager = |pid: &&nix::unistd::Pid| {
         std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap().contains("\0manager\0")
@@ -151,12 +151,12 @@ fn replicas_let_nobody_in_by_a_name_alone_and_their_traffic_can_be_encrypted() {
             "subnqn": replica["nqn"], "hostnqn": engine["host"]});
         assert!(thief.rpc("bdev_nvme_attach_controller", params).is_err());
     }
-    // The same keys hold for a replica that comes back, and for the next engine.
+    // The same keys apply to a replica that returns, and to the next engine.
     LocalCluster::signal(&[cluster.engine("node-2").unwrap()], Signal::SIGKILL).unwrap();
     kill_engine(&cluster, "node-1");
     cluster.wait_healthy("v", 3).unwrap();
     load.end().unwrap();
-    // Copies of snapshots go the same way.
+    // Snapshots are copied over the same transport.
     cluster.cli(&["volume", "clone", "v", "w", "--full", "--timeout", "180"]).unwrap();
     cluster.cli(&["volume", "detach", "v"]).unwrap();
     let copies = cluster.images("v", &[]).unwrap();
@@ -171,7 +171,7 @@ fn limits_follow_the_volume_and_frontends_of_the_node_follow_its_attachment() {
         .cli(&[&create[..], &["--frontend", "nbd", "--iops", "7000", "--write-mib-per-second", "50"]].concat())
         .unwrap();
     let attach = ["volume", "attach", "v", "--node", "node-1"];
-    assert!(cluster.attach("v", "node-1", 60).unwrap_err().to_string().contains("for its node alone"));
+    assert!(cluster.attach("v", "node-1", 60).unwrap_err().to_string().contains("has a node-local frontend"));
     let path = || cluster.json(&attach).unwrap()[0]["path"].as_str().unwrap().to_owned();
     let uri = path();
     let io = |command: &str| {

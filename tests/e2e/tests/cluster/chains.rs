@@ -1,7 +1,9 @@
-//! Snapshots that a copy missed, by the command line on a cluster of real processes: it gets them from the others while hosts
-//! write, whoever dies meanwhile, and from then on has them like any (rule 19). Full clones are made in the same way.
+//! Snapshots that a replica missed, tested through the CLI on a cluster of real processes. The replica copies them from
+//! the others while hosts write, even if processes crash meanwhile, and then holds them like any other replica (rule
+//! 19). Full clones use the same mechanism.
 //!
-//! The load generator keeps a log of what a volume holds; a copy of it from the moment of a snapshot is what that must hold.
+//! The load generator logs the volume's content. A copy of the log from the time of a snapshot describes the snapshot's
+//! expected content.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,7 +44,7 @@ fn take(cluster: &LocalCluster, name: &str) -> usize {
     taken[0]["status"]["replicas"].as_object().unwrap().len()
 }
 
-/// Waits until every snapshot is on all copies in sync.
+/// Waits until every snapshot is on all in-sync replicas.
 fn wait_complete(cluster: &LocalCluster) {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -58,7 +60,7 @@ fn wait_complete(cluster: &LocalCluster) {
     }
 }
 
-/// What the disks have of each snapshot, by its name.
+/// The on-disk images of each snapshot, by name.
 fn images(cluster: &LocalCluster, snapshots: &[Value]) -> BTreeMap<String, Vec<Vec<u8>>> {
     let lvols: Vec<(String, Vec<u8>)> =
         NODES.iter().flat_map(|node| disk_image::lvols(&cluster.disk_file(node)).unwrap()).collect();
@@ -70,7 +72,7 @@ fn images(cluster: &LocalCluster, snapshots: &[Value]) -> BTreeMap<String, Vec<V
     snapshots.iter().map(of).collect()
 }
 
-/// Removes a copy with its data, as if its disk had been lost.
+/// Removes a replica and its data, as if its disk had been lost.
 fn lose(cluster: &LocalCluster, replica: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -93,7 +95,7 @@ fn rule_19_a_copy_gets_the_snapshots_that_it_missed_whoever_dies_meanwhile() {
     assert_eq!(take(&cluster, "base"), 3);
     write(&target, &log, "1s");
 
-    // One copy is away for two snapshots, and back for the next.
+    // One replica misses two snapshots and returns for the next.
     cluster.kill_node("node-3").unwrap();
     write(&target, &log, "1s");
     assert_eq!(take(&cluster, "missed"), 2);
@@ -107,7 +109,7 @@ fn rule_19_a_copy_gets_the_snapshots_that_it_missed_whoever_dies_meanwhile() {
     take(&cluster, "after");
     wait_complete(&cluster);
 
-    // Another copy is lost, and the new one gets all of them, while whoever gives or takes dies.
+    // Another replica is lost. Its replacement receives all snapshots, while the source or the target crashes.
     let found = cluster.volume(VOLUME).unwrap();
     let lost = found["status"]["config"]["inSync"][1].as_str().unwrap().to_owned();
     lose(&cluster, &lost);
@@ -123,14 +125,14 @@ fn rule_19_a_copy_gets_the_snapshots_that_it_missed_whoever_dies_meanwhile() {
     cluster.wait_healthy(VOLUME, 3).unwrap();
     wait_complete(&cluster);
 
-    // Each can be deleted, as on a copy that missed none: also the one that most things grew out of.
+    // Every snapshot can be deleted as on a replica that missed none, including the one with the most descendants.
     cluster.cli(&["snapshot", "delete", "base", "--yes"]).unwrap();
     load.signal(Signal::SIGTERM).unwrap();
     let done = load.finish().unwrap();
     assert_eq!(done.code, Some(0), "{done:#?}");
     target.check(&log, &[]).unwrap();
 
-    // What was copied is as good as what was taken.
+    // A copied snapshot is equivalent to one taken locally.
     cluster.cli(&["volume", "detach", VOLUME]).unwrap();
     for (name, images) in images(&cluster, &snapshots(&cluster)) {
         assert_eq!(images.len(), 3, "{name}");
@@ -179,7 +181,7 @@ fn a_full_clone_is_a_volume_of_its_own() {
     cluster.cli(&["volume", "detach", VOLUME]).unwrap();
     cluster.cli(&["volume", "rm", VOLUME, "--yes"]).unwrap();
     for (volume, log) in [("apart", &held), ("whole", &log)] {
-        // Its blocks say that they are of the volume that they were written to.
+        // The clone's blocks carry the name of the volume that they were written to.
         let target = Target { volume: VOLUME.to_owned(), ..cluster.attach(volume, "node-3", 60).unwrap() };
         cluster.wait_healthy(volume, 3).unwrap();
         target.check(log, &[]).unwrap();

@@ -1,4 +1,4 @@
-//! The command line as people and programs use it: a cluster that comes and goes, tables, JSON, YAML, completions.
+//! The command line as users and scripts use it: cluster startup and shutdown, tables, JSON, YAML and completions.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -14,7 +14,7 @@ fn yaml(cluster: &LocalCluster, args: &[&str]) -> Value {
     serde_saphyr::from_str(&text).unwrap_or_else(|e| panic!("{args:?}: {e}\n{text}"))
 }
 
-/// A table's cells by its header.
+/// A table cell, by row name and column header.
 fn cell(table: &str, row: &str, column: &str) -> String {
     let mut lines = table.lines();
     let at = lines.next().unwrap().find(column).unwrap_or_else(|| panic!("no {column} in\n{table}"));
@@ -59,7 +59,7 @@ fn verbs_print_tables_json_and_yaml() {
     }
     let attached = yaml(&cluster, &["volume", "attach", "two", "--node", "node-1"]);
     assert_eq!(attached[0]["nqn"], "nqn.2026-11.io.addax:volume:two");
-    // Once more is no error.
+    // Attaching again is not an error.
     let told = cluster.cli(&["volume", "attach", "two", "--node", "node-1", "--host-nqn", "nqn.2026-11.io.example:me"]);
     let told = told.unwrap();
     assert!(
@@ -80,11 +80,11 @@ fn a_cluster_comes_again_as_it_was() {
     let before = running(&cluster);
     assert_eq!(before.len(), 4, "API server, manager, agent, data plane");
 
-    // What runs is left alone, and the number of nodes need not be said again.
+    // Running processes are left alone, and the node count need not be repeated.
     cluster.cli(&["-q", "up"]).unwrap();
     assert_eq!(running(&cluster), before);
 
-    // What is missing is started.
+    // Missing processes are started.
     let is_manager = |pid: &nix::unistd::Pid| e2e::cluster::program_name(*pid).contains(" manager ");
     let manager = before.iter().copied().find(is_manager).unwrap();
     LocalCluster::signal(&[manager], Signal::SIGKILL).unwrap();
@@ -96,7 +96,7 @@ fn a_cluster_comes_again_as_it_was() {
     assert_eq!(running(&cluster), BTreeSet::new());
     let gone = cluster.command(&["volume", "ls"]).unwrap().output().unwrap();
     let message = String::from_utf8_lossy(&gone.stderr).into_owned();
-    assert!(!gone.status.success() && message.contains("is not up: `addax up --dir "), "{message}");
+    assert!(!gone.status.success() && message.contains("is not up; start it with `addax up --dir "), "{message}");
     cluster.cli(&["down"]).unwrap();
 
     cluster.cli(&["-q", "up"]).unwrap();
@@ -119,7 +119,7 @@ fn completions_are_scripts_of_their_shells() {
         }
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), &script).unwrap();
-        // Shells that are not installed cannot judge it.
+        // Skip shells that are not installed.
         if let Ok(judged) = Command::new(shell).arg("-n").arg(file.path()).stdin(Stdio::null()).output() {
             assert!(judged.status.success(), "{shell}: {}", String::from_utf8_lossy(&judged.stderr));
         }

@@ -1,9 +1,9 @@
-//! Clones by the command line on a cluster of real processes: a new volume holds exactly what the snapshot held while
-//! its source is written on, neither sees the other's writes, a copy that is lost is made again in full, and either may
-//! go first.
+//! Clones, tested through the CLI on a cluster of real processes. A clone has exactly the snapshot's content while its
+//! source is written, neither volume sees the other's writes, a lost replica is rebuilt in full, and either volume may
+//! be deleted first.
 //!
-//! The load generator keeps a log of what a volume holds; a copy of it from the moment of the snapshot is what the
-//! clone must hold.
+//! The load generator logs the volume's content. A copy of the log from the time of the snapshot describes the clone's
+//! expected content.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,13 +24,13 @@ const CLONE: &str = "copy";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Writes for a while; the log goes on from what it knows.
+/// Writes for a while, continuing the existing log.
 fn write(target: &Target, log: &Path, time: &str) {
     let done = target.verify(log, &[&WRITE[..], &["--time", time]].concat()).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(0), "{done:#?}");
 }
 
-/// Attaches a volume that began as another one: its blocks say that they are of that.
+/// Attaches a clone. Its blocks carry the name of the source volume.
 fn attach(cluster: &LocalCluster, clone: &str, node: &str) -> Target {
     Target { volume: VOLUME.to_owned(), ..cluster.attach(clone, node, 60).unwrap() }
 }
@@ -47,7 +47,7 @@ fn in_sync(cluster: &LocalCluster, volume: &str) -> BTreeSet<String> {
     names.iter().map(|name| name.as_str().unwrap().to_owned()).collect()
 }
 
-/// What all disks have of a snapshot.
+/// The images of a snapshot on all disks.
 fn snapshot_images(cluster: &LocalCluster, uuid: &str) -> Vec<Vec<u8>> {
     let suffix = format!("-snap-{}", uuid.replace('-', ""));
     let disks = ["node-1", "node-2", "node-3"].map(|node| cluster.disk_file(node));
@@ -67,7 +67,7 @@ fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Removes a copy with its data, as if its disk had been lost.
+/// Removes a replica and its data, as if its disk had been lost.
 fn lose(cluster: &LocalCluster, replica: &str) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -93,7 +93,7 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
 
     for (args, why) in [
         (&["--from-snapshot", "other"][..], "no such snapshot"),
-        (&["--from-snapshot", "base", "--size", "1MiB"], "at least the 64 MiB of snapshot base are required"),
+        (&["--from-snapshot", "base", "--size", "1MiB"], "must be at least 64 MiB, the size of snapshot base"),
         (&[], "--size"),
     ] {
         let refused = cluster.cli(&[&["volume", "create", CLONE], args].concat()).unwrap_err().to_string();
@@ -128,7 +128,7 @@ fn a_clone_holds_what_the_snapshot_held_whatever_becomes_of_its_source_and_of_it
     assert_eq!(done.code, Some(0), "{done:#?}");
     target.check(&log, &[]).unwrap();
 
-    // The snapshot stays until nothing rests on it.
+    // The snapshot remains as long as a clone is backed by it.
     assert!(cluster.cli(&["snapshot", "tree", VOLUME]).unwrap().contains("(volume copy)"));
     let blocked = cluster.cli(&["snapshot", "delete", "base", "--yes", "--timeout", "3"]).unwrap_err().to_string();
     assert!(blocked.contains("`addax volume rm copy`"), "{blocked}");

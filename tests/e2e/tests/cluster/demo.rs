@@ -7,10 +7,10 @@ use e2e::programs::program;
 use e2e::spdk;
 
 const LINES: [&str; 5] =
-    ["degraded", "open again with a new epoch", "healthy", "equal, byte for byte", "the demo has passed"];
+    ["degraded", "reopened with a new epoch", "healthy", "identical, byte for byte", "the demo has passed"];
 const BEST_EFFORT: &str = "consistency: bestEffort";
 
-/// Runs it with more arguments; what it told. Its ports are fixed: one at a time.
+/// Runs the demo with additional arguments and returns its output. Its ports are fixed, so only one runs at a time.
 fn demo(args: &[&str]) -> String {
     let _turn = cluster::turn().unwrap();
     let output = Command::new(program("addax").unwrap()).arg("demo").args(args).output().unwrap();
@@ -29,17 +29,17 @@ fn the_demo_passes_and_says_so() {
     assert!(!text.contains(BEST_EFFORT), "{text}");
 }
 
-/// The same life of a volume with a stock data plane under one replica, whose disk file gets no flushes (rule 28).
+/// The same volume lifecycle with upstream SPDK under one replica, whose disk file gets no flushes (rule 28).
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn the_demo_passes_with_a_stock_node_for_a_replica() {
     let tree = spdk::tree();
     let choice = format!("node-3={}", tree.join("build/bin/spdk_tgt").display());
     let text = demo(&["--size", "256MiB", "--write", "256MiB", "--data-plane", &choice]);
-    assert!(text.contains("node-3 runs a stock data plane") && text.contains("does not pass flushes"), "{text}");
+    assert!(text.contains("node-3 runs upstream SPDK as its data plane") && text.contains("does not pass flushes"), "{text}");
 }
 
-/// And with stock data planes everywhere: the volume's status says what is lost.
+/// With upstream SPDK on all nodes, the volume's status reports which features are unavailable.
 #[test]
 #[ignore = "needs SPDK_DIR"]
 fn the_demo_passes_with_stock_data_planes_on_all_nodes() {
@@ -47,7 +47,7 @@ fn the_demo_passes_with_stock_data_planes_on_all_nodes() {
     let choice = tree.join("build/bin/spdk_tgt").display().to_string();
     let text = demo(&["--size", "128MiB", "--write", "128MiB", "--data-plane", &choice]);
     for node in ["node-1", "node-2", "node-3"] {
-        assert!(text.contains(&format!("{node} runs a stock data plane")), "{text}");
+        assert!(text.contains(&format!("{node} runs upstream SPDK as its data plane")), "{text}");
     }
     assert!(text.contains(BEST_EFFORT), "{text}");
 }

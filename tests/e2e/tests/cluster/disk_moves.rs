@@ -106,7 +106,7 @@ fn rule_25_a_replica_follows_its_disk() {
     assert!(refused(&cluster, &["disk", "show", "node-2", "a"]).contains("has no disk"));
     is_served_from("node-2", "c");
 
-    // Its node dies, and it moves to the other node.
+    // Its node crashes, and the disk moves to the other node.
     cluster.kill_node("node-2").unwrap();
     fs::rename(&third, &first).unwrap();
     let claimed = refused(&cluster, &["disk", "import", "node-1", "d", "--file", &first]);

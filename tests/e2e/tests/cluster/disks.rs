@@ -1,5 +1,5 @@
-//! Disks as an administrator lives with them: added, refused, filled with volumes, emptied, exchanged, removed; by verbs
-//! and by the Node object.
+//! Disk administration through subcommands and through the Node object: disks are added, rejected, filled with volumes,
+//! evicted, replaced and removed.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -23,7 +23,7 @@ pub fn condition<'a>(disk: &'a Value, type_: &str) -> &'a Value {
     conditions.iter().find(|condition| condition["type"] == type_).unwrap()
 }
 
-/// What a verb says when it is refused.
+/// The error output of a subcommand that must be rejected.
 pub fn refused(cluster: &LocalCluster, args: &[&str]) -> String {
     let output = cluster.command(args).unwrap().output().unwrap();
     assert!(!output.status.success(), "{args:?} was not refused");
@@ -49,7 +49,7 @@ fn a_disk_from_its_creation_to_its_removal() {
     let path = |name: &str| folder.path().join(name);
     let spare = path("spare").to_str().unwrap().to_owned();
 
-    // Made, formatted, listed.
+    // The disk is created, formatted and listed.
     cluster.cli(&["disk", "create", "node-1", "spare", "--file", &spare, "--size", "1GiB", "--tag", "slow"]).unwrap();
     let made = show(&cluster, "node-1", "spare");
     let uuid = made["status"]["diskUUID"].as_str().unwrap().to_owned();
@@ -58,11 +58,11 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert_eq!(table.lines().count(), 4, "{table}");
     assert!(table.contains(&spare), "{table}");
     let twice = refused(&cluster, &["disk", "create", "node-1", "again", "--file", &spare, "--size", "1GiB"]);
-    assert!(twice.contains("a device can be one disk only"), "{twice}");
+    assert!(twice.contains("a device can back only one disk"), "{twice}");
 
     never_formatted(&cluster, &path("full"));
 
-    // A volume on it moves to the node's other disk, under writes of which none is lost.
+    // A volume on it moves to the node's other disk without losing writes.
     let says = |verb: &str| {
         let printed = cluster.json(&["disk", verb, "node-1", "disk-1"]).unwrap();
         condition(&printed[0], "Schedulable")["reason"].clone()
@@ -78,7 +78,7 @@ fn a_disk_from_its_creation_to_its_removal() {
     let held = refused(&cluster, &["disk", "remove", "node-1", "spare"]);
     assert!(held.contains("1 replicas are on node-1/spare"), "{held}");
     let stuck = refused(&cluster, &["disk", "evict", "node-1", "spare", "--timeout", "3"]);
-    assert!(stuck.contains("no place for a copy"), "{stuck}");
+    assert!(stuck.contains("no eligible disk for a replica"), "{stuck}");
     assert_eq!(says("enable"), "Schedulable");
     cluster.cli(&["disk", "evict", "node-1", "spare"]).unwrap();
     assert_eq!(replicas(&show(&cluster, "node-1", "disk-1")), 1);
@@ -91,14 +91,14 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert!(cluster.equal_images(2).unwrap(), "the copies differ");
     assert!(disk_image::lvols(Path::new(&spare)).unwrap().is_empty(), "data is left on the disk");
 
-    // Back again, without anybody who has it attached.
+    // The volume moves back while it is detached.
     cluster.cli(&["disk", "enable", "node-1", "spare"]).unwrap();
     cluster.cli(&["disk", "evict", "node-1", "disk-1"]).unwrap();
     assert_eq!(replicas(&show(&cluster, "node-1", "spare")), 1);
     cluster.wait("moved", "detached again", |found| found["status"]["state"] == "detached").unwrap();
     cluster.cli(&["volume", "rm", "moved", "--yes"]).unwrap();
 
-    // Forgotten, and what it holds stays.
+    // Removing the disk leaves its content intact.
     cluster.cli(&["disk", "remove", "node-1", "spare"]).unwrap();
     assert!(refused(&cluster, &["disk", "show", "node-1", "spare"]).contains("has no disk"));
     let again = refused(&cluster, &["disk", "create", "node-1", "spare", "--file", &spare]);
@@ -108,11 +108,11 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert_eq!(show(&cluster, "node-1", "spare")["status"]["diskUUID"], uuid.as_str());
 }
 
-/// A file that holds anything is refused; erased only by the fingerprint of just that.
+/// A file with any content is rejected. Erasing it requires the fingerprint of exactly that content.
 fn never_formatted(cluster: &LocalCluster, path: &Path) {
     let full = file(path, 128, &[((128 << 20) - 8, b"precious")]);
     let create = ["disk", "create", "node-2", "full", "--file", &full];
-    assert!(refused(cluster, &create).contains("NotEmpty: it holds data of an unknown kind"));
+    assert!(refused(cluster, &create).contains("NotEmpty: the device holds data of an unknown kind"));
     let fingerprint = show(cluster, "node-2", "full")["status"]["fingerprint"].as_str().unwrap().to_owned();
     let force = [&create[..], &["--force"]].concat();
     let wrong = refused(cluster, &[&force[..], &["--confirm", "0123456789ab"]].concat());
@@ -125,7 +125,7 @@ fn never_formatted(cluster: &LocalCluster, path: &Path) {
     let mut tail = [0; 8];
     File::open(path).unwrap().read_exact_at(&mut tail, (128 << 20) - 8).unwrap();
     assert_eq!(&tail, b"precious");
-    // Changed since: the fingerprint that was seen permits nothing any more.
+    // After the content changes, the earlier fingerprint is no longer accepted.
     let table = file(path, 128, &[(510, b"\x55\xaa")]);
     cluster.cli(&["disk", "show", "node-2", "full"]).unwrap();
     let changed = refused(cluster, &[&force[..], &["--confirm", &fingerprint]].concat());
@@ -256,7 +256,7 @@ fn a_remote_namespace_is_a_disk() {
     let cluster = LocalCluster::up(1).unwrap();
     let place = format!("{address}/{NQN}");
     let create = ["disk", "create", "node-1", "far", "--nvme", &place];
-    // Nobody here can see that it is empty.
+    // The node cannot verify that the remote namespace is empty.
     assert!(refused(&cluster, &create).contains("ContentUnknown"));
     let seen = show(&cluster, "node-1", "far");
     let fingerprint = seen["status"]["fingerprint"].as_str().unwrap();
@@ -272,18 +272,18 @@ fn a_remote_namespace_is_a_disk() {
     let log = logs.path().join("writes.wlog");
     let write = ["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--size", "32M"];
     assert_eq!(target.verify(&log, &write).unwrap().finish().unwrap().code, Some(0));
-    // The node's data plane finds it again. What a far cache held may be gone, so hosts that were attached are refused
-    // (rule 1).
+    // The node's data plane reconnects to it. The remote cache may have lost writes, so previously attached hosts are
+    // rejected (rule 1).
     let before = cluster.epoch("there").unwrap();
     LocalCluster::signal(&[cluster.engine("node-1").unwrap()], Signal::SIGKILL).unwrap();
     cluster.wait("there", "open again", |found| found["status"]["config"]["epoch"].as_u64() > Some(before)).unwrap();
     let said = cluster.dir().join("log").join("node-1-agent.log");
     let end = Instant::now() + Duration::from_secs(60);
-    while !std::fs::read_to_string(&said).unwrap().contains("refused until they have detached") {
+    while !std::fs::read_to_string(&said).unwrap().contains("denied until they have detached") {
         assert!(Instant::now() < end, "its hosts were not refused");
         std::thread::sleep(Duration::from_millis(50));
     }
-    // Detached, they remember nothing any more that no copy has.
+    // After a detach, hosts no longer cache data that the replicas lack.
     cluster.cli(&["volume", "detach", "there"]).unwrap();
     let target = cluster.attach("there", "node-1", 60).unwrap();
     let check = ["--phase", "check", "--written-only", "--bs", "16k"];

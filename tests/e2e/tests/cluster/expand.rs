@@ -1,5 +1,5 @@
-//! A volume grows by the command line on a cluster of real processes, under a load that judges every read: hosts see one size or
-//! the other, and all copies end in the same one, whoever dies meanwhile (rule 20).
+//! Volume expansion through the CLI on a cluster of real processes, under a verifying load. Hosts see either the old or
+//! the new size, and all replicas end up with the same size, even if processes crash meanwhile (rule 20).
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const VOLUME: &str = "data";
-/// The background load; it ends by a signal.
+/// The background load, which is stopped by a signal.
 const LOAD: [&str; 12] =
     ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M", "--time", "1h"];
 
@@ -32,7 +32,7 @@ fn is_held(found: &Value, reason: &str) -> bool {
     conditions.iter().any(|condition| condition["type"] == "Expanded" && condition["reason"] == reason)
 }
 
-/// Past the command line, which would refuse it.
+/// Sets the desired size directly, bypassing the CLI's validation.
 fn want(cluster: &LocalCluster, size: u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -44,8 +44,8 @@ fn want(cluster: &LocalCluster, size: u64) {
     });
 }
 
-/// Writes and reads the last MiB of a volume of that size; a host that is shown less cannot. While nobody serves it, it is tried
-/// again.
+/// Writes and reads the last MiB of a volume of that size, which fails if the host sees a smaller one. Retries while
+/// the volume is unavailable.
 fn use_the_end(cluster: &LocalCluster, target: &Target, size: u64) {
     let log = cluster.dir().join(format!("end-{size}.log"));
     let offset = format!("{}M", size - 1);
@@ -72,12 +72,12 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     let log = cluster.dir().join("writes.log");
     let mut load = target.verify(&log, &LOAD).unwrap();
 
-    // What cannot be is refused, and changes nothing.
+    // Invalid requests are rejected and change nothing.
     for (volume, size, said) in [
         ("none", "64MiB", "does not exist"),
-        (VOLUME, "48MiB", "has that already"),
+        (VOLUME, "48MiB", "already has this size"),
         (VOLUME, "47MiB", "cannot shrink"),
-        (VOLUME, "60TiB", "has no room for"),
+        (VOLUME, "60TiB", "has no space for"),
         (VOLUME, "1", "a multiple of 1 MiB"),
     ] {
         let refused = cluster.cli(&["volume", "expand", volume, size]).unwrap_err().to_string();
@@ -90,11 +90,11 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
     use_the_end(&cluster, &target, 48);
     assert!(load.is_running());
 
-    // Taken back, and larger; hosts that are connected go on.
+    // The request is withdrawn and the volume is expanded. Connected hosts continue.
     expand(&cluster, 64);
     use_the_end(&cluster, &target, 64);
 
-    // Whoever dies at some moment, it has one size everywhere in the end.
+    // Whichever process crashes and whenever, all replicas end up with the same size.
     let mut size = 64;
     for (node, role) in [("node-1", "engine"), ("node-1", "agent"), ("node-2", "agent"), ("node-3", "engine")] {
         cluster.wait_healthy(VOLUME, 3).unwrap();

@@ -1,7 +1,7 @@
-//! What an idle cluster costs: three nodes and one attached volume that nobody uses, as the share of one processor that
-//! all processes together take.
+//! The CPU cost of an idle cluster with three nodes and one attached, unused volume, as the share of one CPU that all
+//! processes use together.
 //!
-//! The bound is generous, since other programs share the machine; the figure is what matters, and it is printed.
+//! The limit is generous because other processes share the machine. The measured value is printed.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -19,7 +19,7 @@ fn an_idle_cluster_with_an_attached_volume_hardly_uses_a_processor() {
     cluster.create("idle", 64).unwrap();
     cluster.attach("idle", "node-1", 60).unwrap();
     cluster.wait_healthy("idle", 3).unwrap();
-    // What the attachment has set going comes to rest.
+    // Wait for the activity after the attachment to settle.
     std::thread::sleep(Duration::from_secs(3));
 
     let ticks = || -> BTreeMap<_, _> { cluster.processes().into_iter().map(|pid| (pid, cpu_ticks(pid))).collect() };
@@ -35,7 +35,7 @@ fn an_idle_cluster_with_an_attached_volume_hardly_uses_a_processor() {
         println!("{:5.1} %  {}", percent(ticks - before[pid]), program_name(*pid));
     }
     let all = percent(after.values().sum::<u64>() - before.values().sum::<u64>());
-    // Past the capture of the test harness: the figure is the point.
+    // Bypass the test harness's output capture, so that the result is always visible.
     let _ = writeln!(std::io::stderr(), "an idle cluster takes {all:.1} % of one processor");
     assert!(all < BOUND_PERCENT, "{all:.1} % of one processor, at most {BOUND_PERCENT} % are allowed");
 }

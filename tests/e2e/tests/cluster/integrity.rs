@@ -1,6 +1,6 @@
-//! Bit rot on the disks of a real cluster: what changes in the file under one copy is never read, is found by a read
-//! and by `addax volume verify`, repaired from another copy, and told with its place. What changes under all copies is
-//! a media error until it is written again.
+//! Data corruption on the disks of a real cluster. Corrupt data in one replica is never returned to the host: it is
+//! detected by a read or by `addax volume verify`, repaired from another replica, and reported with its location.
+//! Corruption in all replicas is a media error until the block is rewritten.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -17,7 +17,7 @@ const BLOCK: u64 = 4096;
 const BLOCKS: u64 = 512;
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A copy: its name, and the node whose disk has it.
+/// A replica: its name and its node.
 struct Copy {
     name: String,
     node: String,
@@ -30,7 +30,7 @@ struct Bench {
     nqn: String,
 }
 
-/// What a block holds: nothing that another one does.
+/// The content of a block, which is unique to it.
 fn block(number: u64) -> Vec<u8> {
     (0..BLOCK / 8).flat_map(|word| (number << 20 | word).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes()).collect()
 }
@@ -65,7 +65,7 @@ impl Bench {
         }
     }
 
-    /// One bit of a copy's block changes on its disk.
+    /// Flips one bit of a replica's block on its disk.
     fn rot(&self, copy: &Copy, number: u64) {
         let path = self.cluster.disk_file(&copy.node);
         let at = disk_image::place(&path, &copy.name, number * BLOCK + 77).unwrap().unwrap();
@@ -104,8 +104,8 @@ impl Bench {
     }
 }
 
-/// The file system may answer the data plane's direct reads from before only while nothing was synced, so each copy is
-/// asked.
+/// Until the file is synced, the file system may serve the data plane's direct reads with the old data, so every
+/// replica is read.
 fn read_each_way(host: &mut Namespace, number: u64) {
     for _ in 0..6 {
         assert!(host.read(number, 1).unwrap() == block(number), "block {number}");
@@ -120,14 +120,14 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     host.write(0, &data).unwrap();
     host.flush().unwrap();
 
-    // While the region is live: found by reads. Whichever copy is read from, one is beside the engine.
+    // While the region is active, reads detect the corruption. One replica is always local to the engine.
     let near = bench.copies.iter().find(|copy| copy.node == "node-1").unwrap_or(&bench.copies[0]);
     bench.rot(near, 5);
     read_each_way(&mut host, 5);
     bench.wait_held(near, 5);
     bench.wait_damage(near, 5, "repaired");
 
-    // Where nobody reads: found by verifying, on any copy.
+    // In blocks that no host reads, verification detects it on any replica.
     for (copy, number) in bench.copies.iter().zip([100, 200, 300]) {
         bench.rot(copy, number);
     }
@@ -138,7 +138,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
         bench.wait_damage(copy, number, "repaired");
     }
 
-    // The next engine knows what the disks say.
+    // The next engine uses the checksums on disk.
     drop(host);
     bench.cluster.cli(&["volume", "detach", VOLUME]).unwrap();
     let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
@@ -148,7 +148,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     read_each_way(&mut host, 6);
     bench.wait_held(near, 6);
 
-    // Under all copies: never a lie.
+    // If all replicas are corrupt, the read fails instead of returning wrong data.
     bench.copies.iter().for_each(|copy| bench.rot(copy, 400));
     for _ in 0..3 {
         let error = host.read(400, 1).unwrap_err();
@@ -158,7 +158,7 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     assert!(host.read(401, 1).unwrap() == block(401));
     bench.wait_damage(&bench.copies[0], 400, "lost");
     let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
-    assert!(refused.contains("no copy has 4 KiB as they were written"), "{refused}");
+    assert!(refused.contains("4 KiB of data is corrupted on all replicas"), "{refused}");
     host.write(400, &block(400)).unwrap();
     assert!(host.read(400, 1).unwrap() == block(400));
     bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();

@@ -1,5 +1,5 @@
-//! Plain `kubectl` with the kubeconfig that `addax up` writes: looks at everything, declares a volume, waits for it and
-//! removes it. Without `kubectl` it says so and passes.
+//! Plain `kubectl` with the kubeconfig that `addax up` writes: lists all objects, creates a volume, waits for it and
+//! deletes it. Without `kubectl`, the test prints a note and passes.
 
 use e2e::cluster::LocalCluster;
 use e2e::kubectl::Kubectl;
@@ -88,7 +88,7 @@ fn declare(kubectl: &Kubectl) {
     assert!(message.contains("size cannot shrink"), "{message}");
 }
 
-/// `delete` returns when the volume is gone, and its copies with their data are gone with it.
+/// `delete` returns after the volume, its replicas and their data have been removed.
 fn remove(kubectl: &Kubectl, cluster: &LocalCluster) {
     let deleted = kubectl.run(&["delete", "volume", "declared", "--timeout=60s"], "").unwrap();
     assert!(deleted.contains("\"declared\" deleted"), "{deleted}");

@@ -1,6 +1,6 @@
-//! A long chain of snapshots on a cluster of real processes under a load that judges every read: the volume is read and written,
-//! snapshots go from the middle, and the volume is reverted to one in the middle. `ADDAX_SNAPSHOT_CHAIN=250` makes it as long as it
-//! may be, which takes a debug build some ten minutes.
+//! A long snapshot chain on a cluster of real processes, under a verifying load. Snapshots are deleted from the middle,
+//! and the volume is reverted to one in the middle. `ADDAX_SNAPSHOT_CHAIN=250` selects the maximum length, which takes
+//! about ten minutes in a debug build.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 const VOLUME: &str = "data";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "4", "--range", "16M"];
-/// The setting `snapshot-max-count`, unless changed.
+/// The default of the setting `snapshot-max-count`.
 const MOST: usize = 250;
 const PATIENCE: Duration = Duration::from_secs(900);
 
@@ -51,7 +51,7 @@ fn a_volume_has_many_snapshots_and_goes_back_to_one_in_the_middle() {
     let middle = count / 2;
     let mut held = None;
     for (first, end) in [(0, middle), (middle, middle + 1), (middle + 1, count)] {
-        // What the one in the middle holds is known exactly.
+        // The exact content of the middle snapshot is known.
         let mut load = target.verify(&log, &[&WRITE[..], &["--time", "1h"]].concat()).unwrap();
         std::thread::sleep(Duration::from_millis(300));
         let settled = end - first == 1;

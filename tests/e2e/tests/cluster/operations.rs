@@ -1,4 +1,4 @@
-//! What operators look at, on a cluster of real processes: settings, events, metrics, traces, orphans and support bundles.
+//! Observability on a cluster of real processes: settings, events, metrics, traces, orphans and support bundles.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the manager of a node says under `/metrics`.
+/// The `/metrics` output of a node's manager.
 fn metrics(cluster: &LocalCluster, node: u8) -> String {
     let layout = std::fs::read_to_string(cluster.dir().join("cluster.json")).unwrap();
     let layout: Value = serde_json::from_str(&layout).unwrap();
@@ -45,7 +45,7 @@ fn settings_hold_events_tell_and_metrics_count() {
     let refused = cluster.cli(&["setting", "set", "default-replica-count", "many"]).unwrap_err().to_string();
     assert!(refused.contains("a whole number from 1 to 20"), "{refused}");
     let refused = cluster.cli(&["setting", "get", "default-replicas"]).unwrap_err().to_string();
-    assert!(refused.contains("known are") && refused.contains("default-replica-count"), "{refused}");
+    assert!(refused.contains("valid settings are") && refused.contains("default-replica-count"), "{refused}");
     let set = cluster.json(&["setting", "set", "default-replica-count", "2"]).unwrap();
     assert_eq!((&set[0]["status"]["value"], &set[0]["status"]["applied"]), (&"2".into(), &true.into()), "{set:#}");
     // Leases are renewed one after the other; the command waits for all.
@@ -74,7 +74,7 @@ fn settings_hold_events_tell_and_metrics_count() {
     assert!(table.contains("volume/data") && !table.contains(" Normal "), "{table}");
 }
 
-/// Makes a bundle: what is missing in it, and all that it holds.
+/// Creates a support bundle and returns its missing items and its whole content.
 fn bundle(cluster: &LocalCluster, name: &str) -> (Vec<String>, String) {
     let file = cluster.dir().join(name).display().to_string();
     let made = cluster.json(&["support-bundle", "--file", &file]).unwrap();
@@ -151,7 +151,7 @@ fn io_is_counted_passes_are_traced_and_an_orphan_is_found() {
             .contains("no file system of the volume is mounted")
     );
 
-    // A collector that only listens: what is sent first needs no answer.
+    // A collector that only listens is enough, because the first export needs no response.
     let collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     LocalCluster::signal(&cluster.processes_of_role("node-2", "manager"), nix::sys::signal::SIGTERM).unwrap();
     wait(|| cluster.processes_of_role("node-2", "manager"), Vec::is_empty);

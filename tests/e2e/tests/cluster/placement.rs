@@ -1,5 +1,5 @@
-//! Copies move on a cluster of real processes, under a load that judges every read: to the node that serves the volume, into
-//! another zone, off a node; and the limits on rebuilds reach the data planes.
+//! Replica placement on a cluster of real processes, under a verifying load. Replicas move to the node that serves the
+//! volume, into another zone, and off a node. Rebuild limits reach the data planes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ fn run(cluster: &LocalCluster, line: &str) {
     cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
 }
 
-/// Waits until just these nodes have copies, all in sync.
+/// Waits until exactly these nodes have replicas, all in sync.
 fn wait_on(cluster: &LocalCluster, nodes: &[&str]) {
     let holders = || -> Vec<Value> {
         let holds = |node: &&Value| {

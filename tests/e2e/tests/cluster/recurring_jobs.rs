@@ -1,5 +1,4 @@
-//! Recurring jobs on a cluster of real processes: by a schedule in seconds, through the death of managers, and on
-//! request.
+//! Recurring jobs on a cluster of real processes: on a schedule in seconds, across manager crashes, and on request.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -28,21 +27,21 @@ fn wait_run(cluster: &LocalCluster, job: &str, number: u64) {
     }
 }
 
-/// What became of the latest run on a volume.
+/// The phase of the latest run on a volume.
 fn phase(cluster: &LocalCluster, job: &str, volume: &str) -> Value {
     let shown = cluster.json(&["recurring-job", "show", job]).unwrap();
     let of = shown[0]["volumes"].as_array().unwrap().iter().find(|of| of["volume"] == volume);
     of.unwrap_or_else(|| panic!("{job} is not for {volume}: {shown:#}"))["run"]["phase"].clone()
 }
 
-/// Whether the volume is over with the job's latest run.
+/// Whether the job's latest run has finished on the volume.
 fn is_over(cluster: &LocalCluster, job: &str, volume: &str) -> bool {
     let shown = cluster.json(&["recurring-job", "show", job]).unwrap();
     let of = shown[0]["volumes"].as_array().unwrap().iter().find(|of| of["volume"] == volume).unwrap().clone();
     of["run"]["phase"] == "done" && of["run"]["run"] == shown[0]["job"]["status"]["run"]
 }
 
-/// By which runs of the job the volume's snapshots were taken.
+/// The runs of the job that took the volume's snapshots.
 fn runs_of(cluster: &LocalCluster, volume: &str) -> Vec<String> {
     let word = |snapshot: &Value| {
         let text = snapshot["spec"]["description"].as_str().unwrap().to_owned();
@@ -68,7 +67,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     let every_two_seconds = ["--schedule", "*/2 * * * * *", "--group", "default", "--retain", "3"];
     cluster.cli(&[&["recurring-job", "create", "often"][..], &every_two_seconds].concat()).unwrap();
     wait_run(&cluster, "often", 5);
-    // Whoever owns the job dies, and then the one of a volume.
+    // Kill the owner of the job, and then the owner of a volume.
     let owner = cluster.json(&["recurring-job", "show", "often"]).unwrap()[0]["job"]["status"]["ownerID"].clone();
     let owner = owner.as_str().unwrap();
     for node in [owner, "node-2"] {
@@ -81,7 +80,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
         wait_run(&cluster, "often", next);
     }
     cluster.cli(&["recurring-job", "suspend", "often"]).unwrap();
-    // The run that is under way ends.
+    // Wait for the current run to finish.
     let until = Instant::now() + PATIENCE;
     while !["one", "two"].iter().all(|volume| is_over(&cluster, "often", volume)) {
         assert!(Instant::now() < until, "{}", cluster.cli(&["recurring-job", "show", "often"]).unwrap());
@@ -97,7 +96,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     std::thread::sleep(Duration::from_secs(3));
     assert_eq!(run(&cluster, "often"), stopped, "it is suspended");
 
-    // On request, on the volume that has the job by name; the others stay with theirs.
+    // A requested run affects only the volume that selects the job by name. The other volumes keep their jobs.
     cluster.cli(&["recurring-job", "create", "own", "--schedule", "@yearly", "--retain", "1"]).unwrap();
     cluster.cli(&["recurring-job", "assign", "one", "--job", "own"]).unwrap();
     let shown = cluster.json(&["recurring-job", "run-now", "own"]).unwrap();
@@ -105,7 +104,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     assert_eq!((volumes.len(), &volumes[0]["run"]["phase"]), (1, &Value::from("done")), "{shown:#}");
     assert_eq!((list(&cluster, "one").len(), list(&cluster, "two").len()), (4, 3));
 
-    // What a job that is gone has taken is nobody's.
+    // Snapshots of a deleted job no longer belong to any job.
     cluster.cli(&["recurring-job", "delete", "often"]).unwrap();
     let cleanup = ["--task", "snapshot-cleanup", "--schedule", "@weekly", "--group", "default"];
     cluster.cli(&[&["recurring-job", "create", "tidy"][..], &cleanup].concat()).unwrap();

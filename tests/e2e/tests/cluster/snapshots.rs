@@ -1,5 +1,5 @@
-//! Snapshots by the command line on a cluster of real processes, under a load that judges every read: copies are equal on all
-//! disks, and no half snapshot is listed, whoever dies meanwhile (rule 19).
+//! Snapshots through the CLI on a cluster of real processes, under a verifying load. A snapshot is identical on all
+//! replicas and no incomplete snapshot is listed, even if processes crash meanwhile (rule 19).
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 const VOLUME: &str = "data";
-/// The background load; it ends by a signal.
+/// The background load, which is stopped by a signal.
 const LOAD: [&str; 12] =
     ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M", "--time", "1h"];
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -40,7 +40,7 @@ fn wait_ready(cluster: &LocalCluster, name: &str) -> Value {
     }
 }
 
-/// What each disk that has a snapshot has of it.
+/// The images of a snapshot on all disks that have it.
 fn images(cluster: &LocalCluster, uuid: &str) -> Vec<Vec<u8>> {
     let suffix = format!("-snap-{}", uuid.replace('-', ""));
     let disks = ["node-1", "node-2", "node-3"].map(|node| cluster.disk_file(node));
@@ -79,7 +79,7 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
     }
     assert_eq!(named(&cluster, "third")["status"]["parent"], "second");
     let tree = cluster.cli(&["snapshot", "tree", VOLUME]).unwrap();
-    let places: Vec<Option<usize>> = ["first", "second", "third", "as it is now"].map(|name| tree.find(name)).into();
+    let places: Vec<Option<usize>> = ["first", "second", "third", "(volume head)"].map(|name| tree.find(name)).into();
     assert!(places.iter().all(Option::is_some) && places.is_sorted(), "{tree}");
 
     cluster.cli(&["snapshot", "delete", "second", "--yes"]).unwrap();
@@ -90,7 +90,7 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
         std::thread::sleep(Duration::from_millis(50));
     }
 
-    // A copy, then the engine, dies at some moment of a snapshot: it is taken in the end, and is whole.
+    // A replica, then the engine, crashes during a snapshot. The snapshot is eventually taken and is complete.
     for (name, node) in [("copy-dies", "node-3"), ("engine-dies", "node-1")] {
         cluster.wait_healthy(VOLUME, 3).unwrap();
         cluster.cli(&["snapshot", "create", VOLUME, "--name", name, "--no-wait"]).unwrap();
@@ -99,7 +99,7 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
         let taken = wait_ready(&cluster, name);
         assert!(!taken["status"]["replicas"].as_object().unwrap().is_empty(), "{taken:#}");
     }
-    // Limits: by count, and by what the snapshots hold while the volume is written.
+    // Limits on the number of snapshots, and on their size while the volume is written.
     for (field, value, what) in [
         ("snapshotMaxCount", list(&cluster).len(), "are allowed (spec.snapshotMaxCount)"),
         ("snapshotMaxSize", 1, "1 are allowed (spec.snapshotMaxSize)"),

@@ -1,5 +1,5 @@
-//! Other engine images, processes for single volumes, and restarts of agents and managers, on real processes while hosts write and
-//! verify: no host sees an error.
+//! Engine image upgrades, per-volume processes, and restarts of agents and managers, on real processes while hosts
+//! write and verify. No host sees an error.
 
 use std::fs;
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ fn engine() -> Vec<u8> {
     fs::read(e2e::programs::program("addax-engine").unwrap()).unwrap()
 }
 
-/// The data planes whose program's path has these words.
+/// The data planes whose executable path contains `words`.
 fn running(cluster: &LocalCluster, words: &str) -> Vec<Pid> {
     cluster
         .processes()
@@ -54,7 +54,7 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
     let loads = volumes.each_ref().map(|(target, log)| target.keep_busy(log).unwrap());
 
     assert!(
-        add_image(&cluster, "other", b"#!/bin/sh\n").unwrap_err().contains("does not say that it is an addax-engine")
+        add_image(&cluster, "other", b"#!/bin/sh\n").unwrap_err().contains("does not identify it as addax-engine")
     );
     let forged = format!(
         "engine-image add forged --sha256 {} --binary {}/addax-engine-other",
@@ -70,7 +70,7 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
     add_image(&cluster, "broken", b"#!/bin/sh\necho addax-engine 9.0.0\n").unwrap();
     let untouched = cluster.engine("node-2").unwrap();
     assert!(
-        cli(&cluster, "engine-image use broken --timeout 120").unwrap_err().contains("node-1 runs what it ran before")
+        cli(&cluster, "engine-image use broken --timeout 120").unwrap_err().contains("node-1 rolled back to its previous image")
     );
     cli(&cluster, "engine-image use new --timeout 120").unwrap();
     cli(&cluster, "engine-image remove broken").unwrap();
@@ -82,7 +82,7 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
         target.check(log, &[]).unwrap();
     }
     cluster.wait_healthy("three", 3).unwrap();
-    // The choice outlives the machine.
+    // The selected image survives a restart of the whole cluster.
     cli(&cluster, "down").unwrap();
     assert_eq!(running(&cluster, "addax-engine"), []);
     cluster.up_again().unwrap();
@@ -125,7 +125,7 @@ fn hosts_do_not_notice_restarts_of_agents_and_managers() {
     for (node, role) in NODES.into_iter().flat_map(|node| [(node, "agent"), (node, "manager")]) {
         restart(&cluster, node, role, Signal::SIGTERM);
     }
-    // There is no call of a manager on the way of I/O: a whole run of it ends while all of them are stopped.
+    // Managers are not on the I/O path: a whole load completes while all of them are stopped.
     let managers = NODES.map(|node| cluster.processes_of_role(node, "manager")).concat();
     LocalCluster::signal(&managers, Signal::SIGSTOP).unwrap();
     let first = load.end().unwrap();

@@ -1,6 +1,7 @@
-//! Four nodes with real managers and modelled agents on one API server, and the words in which scenarios speak of them.
+//! Four nodes with real managers and modelled agents on one API server, and the helpers that scenarios use.
 //!
-//! Nodes are named by digits: "123" is n1, n2 and n3. No webhook and no admission hook is installed: controllers must not need any.
+//! Nodes are named by digits: "123" is n1, n2 and n3. No webhook or admission hook is installed, because controllers
+//! must not depend on one.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -46,7 +47,7 @@ impl Deref for Cluster {
     }
 }
 
-/// The embedded API, with open definitions in the place of those kinds of Kubernetes that a single machine has no use for.
+/// The embedded API server, with schemaless CRDs in place of the Kubernetes kinds that a local cluster does not need.
 fn embedded() -> Objects {
     let stand_in = |[_, version, kind, plural, namespace]: &[&str; 5]| {
         let group = version.trim_end_matches("v1").trim_end_matches('/');
@@ -87,7 +88,7 @@ impl Cluster {
         cluster
     }
 
-    /// Whether Kubernetes' own controllers and its eviction are there.
+    /// Whether Kubernetes' own controllers and the eviction API are available.
     pub fn is_real(&self) -> bool {
         self.real.is_some()
     }
@@ -106,7 +107,7 @@ impl Cluster {
         RunningManager::start(self.config.clone(), &self.link, config).unwrap()
     }
 
-    /// The node loses power. Its lease is deleted, which spares the wait for its end.
+    /// The node loses power. Its lease is deleted, which avoids waiting for it to expire.
     pub fn lose(&mut self, node: &'static str) {
         self.power_off(node);
         self.forget(node);
@@ -120,7 +121,7 @@ impl Cluster {
         });
     }
 
-    /// The manager alone dies.
+    /// Kills only the manager.
     pub fn forget(&mut self, node: &str) {
         self.managers.remove(node);
         self.delete(&format!("leases/{node}"));
@@ -136,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until the managers have written nothing for a while: they have seen all there is.
+    /// Waits until the managers have written nothing for a while, which means that they have processed all changes.
     pub fn rest(&self) {
         let writes = || {
             self.link.take_writes();
@@ -146,7 +147,7 @@ impl Cluster {
         wait(writes, Vec::is_empty);
     }
 
-    /// It matches, and stays so.
+    /// Checks that the object matches and keeps matching.
     #[track_caller]
     pub fn stays(&self, path: &str, pattern: Value) {
         self.until(path, pattern.clone());
@@ -160,7 +161,7 @@ impl Cluster {
         self.stays(&format!("settings/{setting}"), json!({"status": {"value": value}}));
     }
 
-    /// Changes a node's spec, and lets all managers see that.
+    /// Changes a node's spec and waits for all managers to see it.
     pub fn node(&self, node: &str, spec: Value) {
         self.edit(&format!("nodes/{node}"), spec);
         self.rest();
@@ -179,7 +180,7 @@ impl Cluster {
         self.create(&format!("volumes/{volume}"), json!({ "spec": spec }));
     }
 
-    /// A detached volume with a copy on each of these nodes.
+    /// Creates a detached volume with a replica on each of these nodes.
     #[track_caller]
     pub fn make(&self, volume: &str, nodes: &str, mut spec: Value) {
         (spec["numberOfReplicas"], spec["nodeSelector"]) = (nodes.len().into(), json!([nodes]));
@@ -214,19 +215,19 @@ impl Cluster {
         self.status(V, json!({"state": "detached"}))
     }
 
-    /// The volume `v` with copies on these nodes, attached to n1.
+    /// Creates the volume `v` with replicas on these nodes and attaches it to n1.
     #[track_caller]
     pub fn serve(&self, nodes: &str) {
         self.make("v", nodes, json!({}));
         self.attach("v", "n1");
     }
 
-    /// The name of the copy of `v` on a node.
+    /// The name of the replica of `v` on a node.
     pub fn copy(&self, node: &str) -> String {
         name(&self.list("replicas", &json!({"spec": {"volumeName": "v", "nodeID": node}}))[0])
     }
 
-    /// The nodes that have such data, each once for every replica.
+    /// The nodes with matching replicas, listed once per replica.
     fn holding(&self, wanted: impl Fn(&pb::Replica) -> bool) -> String {
         NODES
             .map(|node| {
@@ -242,19 +243,19 @@ impl Cluster {
         self.holding(|replica| names.contains(&json!(replica.name)))
     }
 
-    /// Waits until the copies of `v` that are in sync are on just these nodes.
+    /// Waits until the in-sync replicas of `v` are on exactly these nodes.
     #[track_caller]
     pub fn in_sync(&self, nodes: &str) {
         wait(|| self.members(), |found| found == nodes);
     }
 
-    /// Waits until there is data on just these nodes.
+    /// Waits until exactly these nodes have replica data.
     #[track_caller]
     pub fn data(&self, nodes: &str) {
         wait(|| self.holding(|_| true), |found| found == nodes);
     }
 
-    /// Waits until just these nodes have something of snapshots.
+    /// Waits until exactly these nodes have snapshot data.
     #[track_caller]
     pub fn snapshots_on(&self, nodes: &str) {
         wait(
@@ -284,7 +285,7 @@ impl Cluster {
         NODES.iter().for_each(|node| self.fleet.change(node, |machine| machine.refused.clear()));
     }
 
-    /// Waits for an event about the object as it is now.
+    /// Waits for an event about the current instance of the object.
     #[track_caller]
     pub fn told(&self, path: &str, reason: &str) {
         let uid = self.get(path)["metadata"]["uid"].take();
@@ -292,8 +293,8 @@ impl Cluster {
         wait(|| self.list(&events, &json!({})).len(), |count| *count > 0);
     }
 
-    /// Brings the cluster back to how it began, by the controllers' own means. So every scenario also shows that from where it
-    /// ends all can be deleted, that no data is left then, and that no agent was asked for what is forbidden.
+    /// Returns the cluster to its initial state through the controllers. Every scenario thereby also checks that its
+    /// objects can be deleted, that no data remains, and that no agent received a forbidden request.
     pub fn tidy(&mut self) {
         self.link.set(Weather::Fine);
         for node in NODES {
@@ -361,7 +362,7 @@ impl Cluster {
             self.edit(&path, json!({"disks": {"e": {"allowScheduling": false}}}));
             self.status(&path, json!({"diskStatus": {"e": {"storageScheduled": 0}}}));
         }
-        // A tag for every set of nodes that it is in.
+        // Add a tag for every set of nodes that includes this node.
         let sets = (1..16)
             .map(|set| (0..4).filter(|bit| set >> bit & 1 == 1).map(|bit| (bit + 1).to_string()).collect::<String>());
         let tags: Vec<String> = sets.filter(|set| set.contains(&node[1..])).collect();

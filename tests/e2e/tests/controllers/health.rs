@@ -1,4 +1,4 @@
-//! Truthful health, the last copy of a snapshot, space, and operations that wait (rules 26 and 27).
+//! Accurate health reporting, the last replica of a snapshot, space, and pending operations (rules 26 and 27).
 
 use crate::cluster::*;
 
@@ -14,7 +14,7 @@ fn a_detached_volume_leaves_an_unlinked_disk_with_its_snapshot(c: &mut Cluster) 
     c.edit(V, json!({"nodeSelector": ["12"]}));
     change_disk(c, "n2", |disk| disk.reason = "DeviceUnlinked".to_owned());
     c.says(V, "Redundant", "Degraded", "DeviceUnlinked");
-    c.says(V, "ReplicaRemovalPending", "NotRedundant", "no place");
+    c.says(V, "ReplicaRemovalPending", "NotRedundant", "no eligible disk");
     c.edit(V, json!({"nodeSelector": ["123"]}));
     c.data("13");
     c.snapshots_on("13");

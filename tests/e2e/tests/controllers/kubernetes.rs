@@ -28,7 +28,7 @@ fn cordon(c: &Cluster, node: &str) {
 }
 
 fn pod(c: &Cluster, name: &str, controller: Option<&str>, claim: &str) {
-    // Of a group that the garbage collector does not know, so that it leaves the pod alone.
+    // Use an API group that the garbage collector does not know, so that it leaves the pod alone.
     let owners = controller.map(|kind| {
         [json!({"apiVersion": "example.org/v1", "kind": kind, "name": "o", "uid": "o", "controller": true})]
     });

@@ -1,4 +1,4 @@
-//! Replicas, disks, engines, agents and nodes that are lost, and what is rebuilt then.
+//! Loss of replicas, disks, engines, agents and nodes, and the resulting rebuilds.
 
 use crate::cluster::*;
 
@@ -27,7 +27,7 @@ fn a_lost_copy_degrades_the_volume_and_is_waited_for(c: &mut Cluster) {
 fn a_copy_that_comes_back_is_used_again(c: &mut Cluster) {
     c.serve("123");
     let copy = c.copy("n3");
-    // Times in objects are whole seconds, and the loss must be later than the copy's health.
+    // Timestamps have a resolution of one second, and the loss must be later than the replica's last healthy time.
     wait(|| c.get(&format!("replicas/{copy}")), |found| found["spec"]["lastHealthyAt"].is_string());
     std::thread::sleep(std::time::Duration::from_secs(1));
     c.lose("n3");

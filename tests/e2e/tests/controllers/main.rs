@@ -1,9 +1,10 @@
-//! The controller suite: every scenario runs on the embedded API server and on a real kube-apiserver with its controller manager,
-//! with real managers and modelled agents (`tests/control-sim`).
+//! The controller suite: every scenario runs on the embedded API server and on a real kube-apiserver with its
+//! controller manager, with real managers and modelled agents (`control/sim`).
 //!
-//! A server takes long to start, so scenarios of each take turns on one cluster, which is [tidied](Cluster::tidy) after each and
-//! recreated after a failure. The scenarios on the real server need Go, so they are
-//! ignored by default and belong to the `kubernetes` tier. `RUST_LOG=addax_manager=debug` shows what managers do.
+//! A server is slow to start, so the scenarios of each server run sequentially on one cluster, which is
+//! [reset](Cluster::tidy) after each scenario and recreated after a failure. The scenarios on the real server need Go,
+//! so they are ignored by default and belong to the `kubernetes` tier. `RUST_LOG=addax_manager=debug` shows what the
+//! managers do.
 #![allow(clippy::unwrap_used)]
 
 /// Lists the scenarios of a module; one that is not listed is dead code.
@@ -36,7 +37,7 @@ fn run(is_real: bool, scenario: fn(&mut Cluster)) {
     let mut place = CLUSTERS[usize::from(is_real)].lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = place.take().unwrap_or_else(|| Cluster::start(is_real));
     if let Err(failure) = catch_unwind(AssertUnwindSafe(|| scenario(&mut cluster))) {
-        // A scenario that fails once in many runs has to be understood from this.
+        // This output must be enough to diagnose a rare failure.
         for kind in ["volumes", "engines", "replicas", "nodes"] {
             cluster.list(kind, &serde_json::json!({})).iter().for_each(|object| {
                 eprintln!("{kind}/{}: {} {}", cluster::name(object), object["spec"], object["status"]);

@@ -1,4 +1,4 @@
-//! Who owns what; managers that end, die or sleep; an API server that fails them.
+//! Object ownership; managers that exit, crash or stall; API server failures.
 
 use crate::cluster::*;
 use control_sim::link::Weather;
@@ -8,7 +8,7 @@ fn short_leases(c: &Cluster) {
     c.count("leases", json!({"spec": {"leaseDurationSeconds": 5}}), 4);
 }
 
-/// A volume is made, attached and has a snapshot taken, each of them once.
+/// Checks that creating, attaching and snapshotting a volume each happen exactly once.
 fn all_is_done_once(c: &Cluster, weather: Weather) {
     c.link.take_faults();
     c.link.set(weather);
@@ -120,7 +120,7 @@ fn a_second_manager_of_a_node_waits_for_the_first(c: &mut Cluster) {
 fn at_rest_nothing_is_written_but_leases(c: &mut Cluster) {
     c.serve("123");
     c.snapshot("s");
-    // What an earlier scenario has set back may still be on its way to all nodes.
+    // Settings that an earlier scenario reset may still be propagating to the nodes.
     c.count("settings", json!({"status": {"applied": true}}), addax_api::setting::SETTINGS.len());
     let renewal = || {
         let before = c.get("leases/n1");

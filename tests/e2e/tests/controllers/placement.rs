@@ -1,4 +1,4 @@
-//! Where copies go, and when they move.
+//! Replica placement and rebalancing.
 
 use crate::cluster::*;
 

@@ -36,7 +36,7 @@ fn a_deleted_setting_is_its_default_again(c: &mut Cluster) {
 fn a_setting_says_what_it_waits_for(c: &mut Cluster) {
     c.set("node-lease-renew-seconds", "9");
     let status = c.status("settings/node-lease-renew-seconds", json!({"applied": false}));
-    assert!(status["message"].to_string().contains("raise that first"));
+    assert!(status["message"].to_string().contains("raise that setting first"));
 }
 
 fn an_unknown_setting_is_not_applied(c: &mut Cluster) {
@@ -151,7 +151,7 @@ fn nodes_change_over_in_turn_and_those_that_are_down_afterwards(c: &mut Cluster)
     c.lose("n3");
     c.refuse("use_image", Code::Unavailable);
     c.set("default-engine-image", "new");
-    c.says("instancemanagers/n4", "Current", "Waiting", "n2 comes first");
+    c.says("instancemanagers/n4", "Current", "Waiting", "n2 must be upgraded first");
     c.refuse_nothing();
     c.status("settings/default-engine-image", json!({"applied": true}));
     c.bring("n3");
@@ -163,7 +163,7 @@ fn an_image_that_does_not_come_up_stops_at_the_first_node(c: &mut Cluster) {
     c.fleet.change("n1", |machine| machine.broken_images.insert("new".to_owned()));
     c.set("default-engine-image", "new");
     c.says("instancemanagers/n1", "Current", "Failed", "given up");
-    c.says("instancemanagers/n2", "Current", "Waiting", "n1 comes first");
+    c.says("instancemanagers/n2", "Current", "Waiting", "n1 must be upgraded first");
     c.stays("settings/default-engine-image", json!({"status": {"applied": false}}));
 }
 

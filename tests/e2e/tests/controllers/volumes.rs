@@ -1,4 +1,4 @@
-//! A volume's life: made, attached by tickets, changed, detached, deleted.
+//! The volume lifecycle: creation, attachment by tickets, modification, detachment and deletion.
 
 use crate::cluster::*;
 
@@ -261,7 +261,7 @@ fn a_detached_volume_is_not_trimmed(c: &mut Cluster) {
     c.status(V, json!({"trim": {"skipped": "the volume is not attached"}}));
 }
 
-/// What the engine of n1 was given.
+/// The access policy that the engine on n1 received.
 fn access_policy(c: &Cluster) -> pb::AccessPolicy {
     c.fleet.change("n1", |machine| {
         machine.engines.get("v").and_then(|engine| engine.access_policy.clone()).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The orchestrator's part: calls to the plugins, which block; and the controller as a process.
+//! The orchestrator's side: blocking calls to the plugins, and the controller plugin as a process.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -51,7 +51,7 @@ fn range(mib: i64) -> Option<pb::CapacityRange> {
     Some(pb::CapacityRange { required_bytes: mib * MIB, limit_bytes: 0 })
 }
 
-/// A volume as a pod wants it.
+/// A volume as a pod requests it.
 #[derive(Clone)]
 pub struct Claim {
     pub id: String,
@@ -261,7 +261,7 @@ impl Kubelet<'_> {
         self.of.answer(self.client.clone().node_unstage_volume(request)).map(drop)
     }
 
-    /// At the controller, and here.
+    /// Expands the volume at the controller and then on this node.
     pub fn expand(&self, claim: &Claim, mib: i64) {
         assert_eq!(self.of.expand(claim, mib).unwrap(), mib * MIB);
         let (volume_id, volume_path) = (claim.id.clone(), self.target(claim));
@@ -270,7 +270,7 @@ impl Kubelet<'_> {
         assert_eq!(self.of.answer(self.client.clone().node_expand_volume(request)).unwrap().capacity_bytes, mib * MIB);
     }
 
-    /// The bytes that it has.
+    /// The total capacity in bytes.
     pub fn total(&self, claim: &Claim) -> i64 {
         let request = pb::NodeGetVolumeStatsRequest {
             volume_id: claim.id.clone(),
@@ -280,7 +280,7 @@ impl Kubelet<'_> {
         self.of.answer(self.client.clone().node_get_volume_stats(request)).unwrap().usage[0].total
     }
 
-    /// All that a pod's start takes; where it finds the volume.
+    /// Makes all calls needed to start a pod, and returns the volume's path.
     pub fn start(&self, claim: &Claim) -> String {
         self.of.attach(claim, &self.node).unwrap();
         self.stage(claim).unwrap();
@@ -295,7 +295,7 @@ impl Kubelet<'_> {
     }
 }
 
-/// An inline volume of so many MiB.
+/// An inline volume of `mib` MiB.
 pub fn inline(mib: u32) -> Claim {
     let context = map(&[("csi.storage.k8s.io/ephemeral", "true"), ("size", &format!("{mib}Mi"))]);
     Claim {

@@ -1,5 +1,5 @@
-//! The node plugin in a guest with a real Linux kernel: NVMe/TCP with keys, mkfs, mounts, dm-crypt. The cluster runs outside, and
-//! the guest finds it at the same loopback addresses, by relays.
+//! The node plugin in a guest with a real Linux kernel: NVMe/TCP with keys, mkfs, mounts and dm-crypt. The cluster runs
+//! outside the guest, which reaches it at the same loopback addresses through relays.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -23,13 +23,13 @@ use crate::sanity;
 const TOOLS: &str = "mount umount blockdev fsfreeze resize2fs dumpe2fs mkfs.xfs xfs_growfs mkfs.btrfs btrfs cryptsetup nbd-client socat";
 const TIMEOUT: Duration = Duration::from_secs(1800);
 const ENCRYPTED: &[(&str, &str)] = &[("encrypted", "true")];
-/// The guest's port at which the plugins of its nodes are reached: one more for each.
+/// Guest port of the first node plugin. Each further plugin uses the next port.
 const FIRST_PORT: usize = 9000;
 
 struct Linux<'a> {
     of: &'a Orchestrator,
     guest: Guest,
-    /// Of this machine, by node.
+    /// The corresponding ports on this machine, by node.
     ports: [u16; 2],
     _ways: Vec<Forwarder>,
 }
@@ -75,7 +75,7 @@ impl<'a> Linux<'a> {
         let places: Vec<SocketAddr> =
             places.chain([format!("127.0.0.1:{}", layout["apiPort"])]).map(|at| at.parse().unwrap()).collect();
         let ways: Vec<Forwarder> = places.iter().map(|at| Forwarder::start(*at).unwrap()).collect();
-        // Emulated, the kernel's test of itself before its first key exchange takes longer than a connection may.
+        // Under emulation, the kernel's self-test before its first key exchange exceeds the connection timeout.
         let mut script = "tar -C / -xf /dev/vda; ip addr add 10.0.3.15/24 dev eth1; ip link set eth1 up; mkdir /kubelet
             echo 1 >/sys/module/cryptomgr/parameters/notests
             for module in crc32c_generic ext4 xfs btrfs dm-crypt xts aesni-intel; do modprobe $module; done\n"
@@ -99,7 +99,7 @@ impl<'a> Linux<'a> {
         self.guest.check(&format!("set -e\n{script}"), TIMEOUT).unwrap().trim().to_owned()
     }
 
-    /// Starts a plugin at the socket of this name, in place of the one that was there.
+    /// Starts a plugin on the named socket, replacing any previous one.
     fn start(&self, socket: &str, environment: &str, arguments: &str) {
         self.run(&format!(
             "cd /csi; if [ -e {socket}.pid ]; then kill -9 $(cat {socket}.pid) 2>/dev/null || true; fi; rm -f {socket}
@@ -108,14 +108,14 @@ impl<'a> Linux<'a> {
         ));
     }
 
-    /// The plugin of node 1 or 2. Both have the one kernel, so they share no volume at a time.
+    /// The plugin of node 1 or 2. They share one kernel, so they cannot use the same volume concurrently.
     fn plugin(&self, node: usize, environment: &str, arguments: &str) -> Kubelet<'a> {
         let arguments = format!("node --node-id node-{node} --state-dir /csi/state-{node} {arguments}");
         self.start(["node", "second"][node - 1], environment, &arguments);
         self.of.kubelet(&format!("http://127.0.0.1:{}", self.ports[node - 1]), Path::new("/kubelet"))
     }
 
-    /// What the kernel has of volumes.
+    /// The volume resources that remain in the kernel.
     fn left(&self) -> String {
         self.run("grep /kubelet /proc/mounts || true; ls /sys/class/nvme 2>/dev/null || true; ls /sys/block | grep dm- || true")
     }
@@ -203,7 +203,7 @@ fn each_file_system_is_frozen_restored_cloned_and_grown() {
     node.stop(&raw);
     raw.capability = writer("");
     of.attach(&raw, "node-1").unwrap();
-    assert!(node.stage(&raw).unwrap_err().message().contains("data of no known format"));
+    assert!(node.stage(&raw).unwrap_err().message().contains("data in an unknown format"));
     node.stop(&raw);
     of.delete("raw").unwrap();
 
@@ -263,7 +263,8 @@ fn a_plugin_that_is_killed_at_every_fault_point_converges() {
         of.attach(&claim, "node-1").unwrap();
         let (at, staging, mut points) = (node.target(&claim), node.staging(&claim), Vec::new());
         let file = if kind == "block" { at.clone() } else { format!("{at}/file") };
-        // In its first life the volume is formatted. In its second it has data, gets another passphrase, and is only read.
+        // In the first pass the volume is formatted. In the second it has data, gets a new passphrase, and is only
+        // read.
         for (index, call) in calls.iter().enumerate().chain(calls.iter().enumerate()) {
             let (mut deaths, mounts) =
                 (0, format!("grep -c ' {staging}' /proc/mounts || true; grep -c ' {at} ' /proc/mounts || true"));
@@ -325,7 +326,7 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
     linux.run("touch /stop");
     writing.wait(TIMEOUT).unwrap().success().unwrap();
 
-    // Taken away without a word, as from a node that is thought dead.
+    // Detach the volume without notifying the node, as if the node were presumed down.
     let sum = linux.write(&format!("{at}/last"));
     linux.run("sync");
     of.detach(&claim, "node-1");
@@ -340,7 +341,7 @@ fn a_mount_outlasts_its_plugin_new_keys_and_the_death_and_move_of_its_engine() {
 fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
     let of = Orchestrator::start();
     let linux = Linux::boot(&of);
-    // These frontends need the engine beside the plugin: the whole cluster is in the guest.
+    // These frontends need the engine on the plugin's node, so the whole cluster runs in the guest.
     linux.run(
         "killall socat # The relays have its ports.
         addax --dir /c -q up --nodes 1 --disk-size 1GiB; cp /c/kubeconfig /csi
@@ -348,7 +349,7 @@ fn without_nvme_tcp_ublk_is_chosen_and_without_that_nbd() {
         addax --dir /c setting set node-lease-duration-seconds 120",
     );
     linux.start("controller", "", "controller");
-    // In this order, since the engine keeps hold of ublk's module once it has used it.
+    // The order matters, because the engine keeps ublk's module in use once it has used it.
     let hide = "for module in nvme-tcp ublk_drv; do
         rmmod $module 2>/dev/null || true; find /lib/modules -name $module.ko\\* -exec mv {} {}.hidden ';'; done";
     let restore = "hidden=$(find /lib/modules -name 'ublk_drv.*hidden'); mv $hidden ${hidden%.hidden}";

@@ -1,4 +1,4 @@
-//! The metadata of snapshots against what a host has written.
+//! Compares snapshot metadata with what a host has written.
 
 use addax_proto::csi_v1 as pb;
 use e2e::nvme_tcp::{HOST_NQN, Namespace};
@@ -97,7 +97,7 @@ fn what_was_written_is_told_by_any_replica_that_is_left() {
         assert_eq!(ask(&of, base, target, offset, most).unwrap_err().code(), code);
     }
 
-    // The replicas are asked in the order of their names.
+    // The replicas are queried in the order of their names.
     let holders = of.objects.get("snapshots/second")["status"]["replicas"].take();
     let node = |replica| of.objects.get(&format!("replicas/{replica}"))["spec"]["nodeID"].as_str().unwrap().to_owned();
     let nodes: Vec<String> = holders.as_object().unwrap().keys().map(node).collect();

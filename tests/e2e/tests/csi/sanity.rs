@@ -1,4 +1,4 @@
-//! `csi-sanity` as it is published, built from its Go module (`sanity/` beside this crate's sources) on first use.
+//! The unmodified `csi-sanity`, built from its Go module (`sanity/` in this crate) on first use.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +8,7 @@ use e2e::guest::image::cached;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-/// The volumes that a node of these runs takes, so that the test of that limit is not skipped.
+/// The volume limit per node. It is set so that the test of that limit is not skipped.
 pub const MAX_VOLUMES: u32 = 2;
 
 pub fn program() -> PathBuf {
@@ -32,7 +32,8 @@ pub fn program() -> PathBuf {
     cached(&format!("csi-sanity-{key}"), build).unwrap()
 }
 
-/// A script that runs it on the sockets `node` and `controller` of a folder, and prints its report. What it says goes to stderr.
+/// A script that runs `csi-sanity` on the sockets `node` and `controller` in a directory and prints its report. Its log
+/// goes to stderr.
 pub fn script(program: &Path, folder: &Path, access: &str, encrypted: bool) -> String {
     let (program, folder) = (program.display(), folder.display());
     format!(
@@ -47,12 +48,12 @@ pub fn script(program: &Path, folder: &Path, access: &str, encrypted: bool) -> S
     )
 }
 
-/// Nothing has failed, and nothing was skipped but the one thing that the driver does not claim.
+/// Asserts that nothing failed, and that only the one feature that the driver does not advertise was skipped.
 pub fn judge(report: &str) {
     let report: Value = serde_json::from_str(report).unwrap();
     let specs = report[0]["SpecReports"].as_array().unwrap().iter().filter(|spec| spec["LeafNodeType"] == "It");
     let (passed, others): (Vec<_>, Vec<_>) = specs.partition(|spec| spec["State"] == "passed");
-    // What is pending its authors have turned off.
+    // Pending specs are disabled upstream.
     let others = others.iter().filter(|spec| spec["State"] != "pending");
     let why: Vec<_> = others.map(|spec| spec["Failure"]["Message"].as_str().unwrap()).collect();
     println!("csi-sanity: {} passed; skipped: {why:?}", passed.len());

@@ -1,4 +1,5 @@
-//! The controller as a process, and node plugins in this one, on simulated machines. Cluster, engines and copies are real.
+//! The controller plugin as a process, and node plugins in this process on simulated machines. The cluster, engines and
+//! replicas are real.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::sanity;
 /// Starts a node's plugin, at the socket of this name.
 fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, Arc<Machine>) {
     let (kubeconfig, socket) = (of.cluster.dir().join("kubeconfig"), of.folder.path().join(socket));
-    // Its runtime must not end inside another one.
+    // Leaked, because its runtime must not be dropped inside another runtime.
     let objects: &Objects = Box::leak(Box::new(Objects::of(&kubeconfig).unwrap()));
     let machine = Arc::new(Machine::new(move |nqn| {
         let volume = objects.get(&format!("volumes/{}", &nqn[volume_nqn("").len()..]));
@@ -82,7 +83,7 @@ fn snapshots_outlive_their_volume_and_what_cannot_be_leaves_nothing() {
     );
     assert_eq!(of.expand(&source, 32).unwrap(), 32 * MIB);
 
-    // As a controller leaves it that dies before it knows whether the file system stayed frozen.
+    // The state left by a controller that crashed before it knew whether the file system stayed frozen.
     let labels = json!({"addax.io/csi-purpose": "snapshot"});
     let left =
         of.objects.create("snapshots/kept", json!({"metadata": {"labels": labels}, "spec": {"volume": "source"}}));

@@ -1,4 +1,5 @@
-//! Every attack is refused or bounded, leaves nothing behind, and lets a host do its I/O meanwhile. How much of it: `make bench SUITE=attack`.
+//! Every attack is rejected or bounded, leaks nothing, and lets a host continue its I/O. `make bench SUITE=attack`
+//! measures the effect on throughput.
 
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ fn writes_and_reads(host: &mut Namespace, seed: usize) {
     assert!(host.read(64, 32).unwrap() == data);
 }
 
-/// Runs `strikes` beside a host, lets `then` look at the attacker, and sees to it that nothing stays.
+/// Makes `strikes` attempts alongside a host, lets `then` inspect the attacker, and checks that nothing leaks.
 fn attack(attack: Attack, strikes: usize, then: impl FnOnce(&Victim, &mut Attacker<'_>)) {
     let victim = Victim::start().unwrap();
     let proc = format!("/proc/{}", victim.engine.pid().unwrap());
@@ -83,7 +84,7 @@ fn oversized_lengths_are_refused() {
 
 #[test]
 fn r2t_abuse_gets_a_quarter_of_the_buffers_and_not_for_long() {
-    // Of 279 large ones; a machine that is slow lets it lose some and ask for others.
+    // There are 279 large buffers. On a slow machine, the attacker may lose some and request others.
     let began = Instant::now();
     attack(Attack::R2tAbuse, 40, |victim, attacker| {
         let most = 70 * (1 + began.elapsed().as_secs() as usize / 5);

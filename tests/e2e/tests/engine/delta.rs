@@ -1,5 +1,6 @@
-//! A replica that was away gets what changed, and only that: by the engine that it left, and by the next one (rules 8, 9).
-//! What was copied is counted by the mirror itself. What of a region is copied, see `delta_blocks`.
+//! Delta rebuild: a replica that was unavailable receives only the changed regions, from the same engine or from the
+//! next one (rules 8, 9). The mirror itself counts the copied data. `delta_blocks` covers what is copied within a
+//! region.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ fn config(epoch: u64, number: u64, in_sync: &[&str]) -> Value {
         "in_sync": in_sync, "rebuilding": [], "min_in_sync": 1, "size": SIZE})
 }
 
-/// A mirror on devices in memory, each with a meta area beside it, and what its agent has to do.
+/// A mirror on in-memory devices, each with a metadata area, and a stand-in for its agent.
 struct Bench {
     engine: Engine,
     seen: u64,
@@ -41,7 +42,7 @@ impl Bench {
         Self { engine, seen: 0, exports: 0 }
     }
 
-    /// Opens the volume with these members; the first `dirty` regions may differ.
+    /// Opens the volume with these in-sync replicas. The first `dirty` regions need a resync.
     fn open(&self, config: &Value, served: u64, dirty: u64) {
         let leg = |name: &Value| {
             let name = name.as_str().unwrap();
@@ -68,7 +69,7 @@ impl Bench {
         }
     }
 
-    /// Commits the next swap, which is to lead to these members.
+    /// Commits the next membership update, which must result in these in-sync replicas.
     fn commit(&mut self, in_sync: &[&str]) {
         for _ in 0..50 {
             let wait = json!({"after": self.seen, "timeout_ms": 2000});
@@ -100,7 +101,7 @@ impl Bench {
         self.wait("without b", |mirror| mirror["legs"].as_array().unwrap().len() == 1);
     }
 
-    /// Rebuilds b; gives the bytes that were copied.
+    /// Rebuilds b and returns the number of bytes copied.
     fn rebuild_b(&mut self) -> u64 {
         let before = self.mirror()["copied_blocks"].as_u64().unwrap();
         let leg = json!({"name": "V", "replica": "b", "bdev_name": "Mb", "meta_bdev_name": "Tb"});
@@ -112,7 +113,7 @@ impl Bench {
     }
 }
 
-/// Writes whole regions with bytes of their own.
+/// Fills whole regions with a given byte.
 fn write(namespace: &mut Namespace, first: u64, regions: u64, byte: u8) {
     for region in first..first + regions {
         let mut data = vec![byte; 1 << 20];
@@ -141,13 +142,13 @@ fn a_replica_that_was_away_gets_what_changed_from_its_engine_and_from_the_next_o
     bench.wait("idle", |mirror| mirror["live_regions"] == 0);
     write(&mut volume, 20, 2, 4);
     drop(volume);
-    // The engine goes without a close; the next one finds the bits of what was written last, or of more.
+    // The engine stops uncleanly. The next one finds write-intent bits for at least the last writes.
     let number = bench.mirror()["config"]["config_number"].as_u64().unwrap();
     bench.engine.rpc("addax_mirror_delete", json!({"name": "V"})).unwrap();
     bench.open(&config(2, number, &["a"]), 1, 0);
     let mut volume = bench.namespace("V");
     write(&mut volume, 10, 1, 5);
-    // Regions 20 and 21 were stamped when they were written, whatever their bits say.
+    // The generations of regions 20 and 21 were updated when they were written, regardless of their write-intent bits.
     let copied = bench.rebuild_b();
     println!("6 MiB changed under two engines, {copied} bytes were copied");
     assert!((6 << 20..=12 << 20).contains(&copied), "{copied}");
@@ -164,7 +165,8 @@ fn a_replica_that_was_away_gets_what_changed_from_its_engine_and_from_the_next_o
 #[test]
 fn rule_11_stamps_of_another_lineage_say_nothing_and_everything_is_copied() {
     let mut bench = Bench::new();
-    // Each copy by itself, under the same numbers: their stamps are equal, and what they hold is not.
+    // Write each replica separately with the same numbers, so that their region generations are equal but their data
+    // differs.
     for (lineage, replica, byte) in [("old", "b", 1), ("new", "a", 2)] {
         let mut record = config(1, 1, &[replica]);
         record["lineage"] = json!(lineage);

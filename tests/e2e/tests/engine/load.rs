@@ -1,9 +1,10 @@
-//! What an engine does under hosts that behave badly, and what it costs when they do nothing: memory stays bounded, the
-//! other volumes go on, idle volumes are nearly free.
+//! An engine under misbehaving and idle hosts: memory stays bounded, other volumes keep working, and idle volumes cost
+//! almost nothing.
 //!
-//! Shares are counts of completed I/O under the same load, with and without the disturbance in turns. What a volume's share
-//! is, is what is left of the engine when the other one has got what it asks for, and at least half (max-min fairness). The
-//! best of [`ATTEMPTS`] counts, since other programs share the machine and a volume that is starved is starved in each.
+//! Throughput is the number of I/Os completed under the same load, alternately with and without the disturbance. A
+//! volume's fair share is the engine capacity that the other volume does not use, and at least half (max-min fairness).
+//! The best of [`ATTEMPTS`] counts, because other processes share the machine and a starved volume is starved in every
+//! attempt.
 //!
 //! `LOAD_TESTS=full` spreads the connects and disconnects over ten minutes of load.
 
@@ -24,12 +25,12 @@ const MIB: u64 = 1 << 20;
 /// The part of its share that a volume must keep.
 const FAIR_SHARE: f64 = 0.8;
 const ATTEMPTS: usize = 5;
-/// How long each count is taken.
+/// Duration of each measurement.
 const COUNT_TIME: &str = "1500ms";
-/// Bounds all that a test waits for.
+/// Timeout for anything that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// What the engine may hold for hosts that do not take their answers, or for a device that does not give any: its pool of
-/// buffers, and the same again for everything else.
+/// Memory limit of the engine with hosts that do not read responses or a device that does not respond: its buffer pool,
+/// and the same amount again for everything else.
 const DISTURBED_RSS: u64 = 96 * MIB;
 
 fn nqn(volume: &str) -> String {
@@ -40,7 +41,7 @@ fn names(volume: &str, host: &str) -> Names {
     Names::new(&nqn(volume), &format!("nqn.2026-11.io.addax:host:{host}"))
 }
 
-/// Says a figure past the capture of the test harness: the figure is the point.
+/// Prints a result, bypassing the test harness's output capture.
 fn say(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
@@ -67,7 +68,7 @@ fn slow_volume(engine: &Engine, volume: &str, port: u16, us: u64) -> SocketAddr 
     engine.export(volume, &nqn(volume), port).unwrap()
 }
 
-/// I/Os that a volume completes in [`COUNT_TIME`]; none when it cannot even end what it has begun.
+/// I/Os that a volume completes in [`COUNT_TIME`], or zero if its in-flight I/O never completes.
 fn count(target: SocketAddr, volume: &str, block: &str, rw: &str) -> u64 {
     let shape = ["--rw", rw, "--bs", block, "--qd", "32", "--time", COUNT_TIME];
     let bounds = ["--io-timeout", "20s", "--ctrl-loss-timeout", "1s"];
@@ -75,20 +76,20 @@ fn count(target: SocketAddr, volume: &str, block: &str, rw: &str) -> u64 {
     if (done.errors, done.reconnects) == (0, 0) { done.ios } else { 0 }
 }
 
-/// I/Os that a device has completed since it was made.
+/// I/Os that a device has completed since it was created.
 fn completed(engine: &Engine, device: &str) -> u64 {
     let statistics = engine.rpc("bdev_get_iostat", json!({"names": [device]})).unwrap();
     let of = |kind: &str| statistics["bdevs"][0][kind].as_u64().unwrap();
     of("num_read_ops") + of("num_write_ops")
 }
 
-/// What a volume may have that did `alone` I/Os when nobody disturbed, beside one that did `others` of the same size.
+/// The fair share of a volume that did `alone` I/Os undisturbed, alongside one that did `others` I/Os of the same size.
 fn fair_share(alone: u64, others: u64) -> u64 {
     alone.saturating_sub(others).max(alone / 2)
 }
 
-/// Checks that a volume keeps its share of I/O while a load on the volume `slow` disturbs the engine: in one attempt, or
-/// over all.
+/// Checks that a volume keeps its share of I/O while a load on the volume `slow` disturbs the engine, either in one
+/// attempt or over all attempts.
 fn keeps_its_share<D>(what: &str, engine: &Engine, count: impl Fn() -> u64, disturb: impl Fn() -> D) {
     let (mut all_shares, mut all_disturbed) = (0, 0);
     for _ in 0..ATTEMPTS {
@@ -110,7 +111,7 @@ fn keeps_its_share<D>(what: &str, engine: &Engine, count: impl Fn() -> u64, dist
     panic!("{what}: the volume does {all_disturbed} I/Os: {FAIR_SHARE} of {all_shares} are its share");
 }
 
-/// Connections that ask for `reads` reads of 128 KiB each and take no answer.
+/// Connections that each issue `reads` reads of 128 KiB and never read the responses.
 fn slow_readers(target: SocketAddr, volume: &str, connections: u16, reads: u16) -> (Host, Vec<Queue>) {
     let host = Host::connect(target, names(volume, "slow"), 0).unwrap();
     let open = |qid| {
@@ -124,8 +125,8 @@ fn slow_readers(target: SocketAddr, volume: &str, connections: u16, reads: u16) 
     (host, queues)
 }
 
-/// Checks kinds of load beside hosts that do not read. Each of eight connections wants 127 answers of 128 KiB: together
-/// more than the engine has buffers for.
+/// Checks workloads alongside hosts that do not read. Each of eight connections requests 127 reads of 128 KiB, which in
+/// total exceeds the engine's buffers.
 fn beside_slow_readers(kinds: &[(&str, &str)]) {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let port = free_port().unwrap();
@@ -136,9 +137,9 @@ fn beside_slow_readers(kinds: &[(&str, &str)]) {
         keeps_its_share(&what, &engine, || count(other, "other", block, rw), || slow_readers(slow, "slow", 8, 127));
         assert!(rss(&engine) < DISTURBED_RSS, "{what}: {} MiB are resident", rss(&engine) / MIB);
     }
-    // What waited is given in full when it is read at last.
+    // The pending responses arrive in full when they are finally read.
     let (_host, mut queues) = slow_readers(slow, "slow", 8, 127);
-    // On all connections at once, since one may wait for buffers that another's answers are in.
+    // Read all connections concurrently, because one may be waiting for buffers that hold another's responses.
     thread::scope(|scope| {
         for queue in &mut queues {
             scope.spawn(|| (0..127).for_each(|_| assert!(queue.wait().unwrap().status().is_success())));
@@ -157,7 +158,7 @@ fn a_host_that_does_not_read_its_answers_holds_no_large_io_up() {
     beside_slow_readers(&[("128k", "randread"), ("128k", "randwrite")]);
 }
 
-/// A host that keeps its queues full and hardly costs a processor: its threads wait in the kernel.
+/// A host that keeps its queues full with little CPU use, because its threads block in the kernel.
 struct FullQueues {
     _host: Host,
     sockets: Vec<TcpStream>,
@@ -189,14 +190,13 @@ impl FullQueues {
 
 impl Drop for FullQueues {
     fn drop(&mut self) {
-        // One that has ended already has nothing to shut down.
+        // A socket that is already closed cannot be shut down.
         self.sockets.iter().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
         self.threads.drain(..).for_each(|thread| thread.join().unwrap());
     }
 }
 
-/// Checks one kind of load beside a device that takes a second for each I/O and has as much to do as four queues of the
-/// usual depth can have in flight.
+/// Checks one workload alongside a device that takes a second per I/O and has four full queues of the usual depth.
 fn beside_a_slow_device(block: &str, rw: &str) {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let port = free_port().unwrap();
@@ -206,7 +206,7 @@ fn beside_a_slow_device(block: &str, rw: &str) {
     let bytes = addax_perf::units::parse_size(block).unwrap();
     let turn = Cell::new(0);
     let disturb = || {
-        // Another host each time: one that comes back while its I/O is still on its way is told to wait.
+        // Use a new host each time: a host that reconnects while its I/O is still in flight must wait.
         let host = format!("full-{}", turn.replace(turn.get() + 1));
         let full = FullQueues::start(slow, "slow", &host, (bytes / 4096) as u32, rw == "randwrite");
         thread::sleep(Duration::from_millis(500));
@@ -215,7 +215,8 @@ fn beside_a_slow_device(block: &str, rw: &str) {
     keeps_its_share(&what, &engine, || count(other, "other", block, rw), disturb);
     say(&format!("{what}: {} MiB resident", rss(&engine) / MIB));
     assert!(rss(&engine) < DISTURBED_RSS, "{what}: {} MiB are resident", rss(&engine) / MIB);
-    // What it was given it does, in its own time; for another host, since the last one's I/O may still be on its way.
+    // The slow device eventually completes its I/O. Use a new host, because the previous one's I/O may still be in
+    // flight.
     let shape = ["--rw", rw, "--bs", block, "--qd", "127", "--connections", "4", "--size", &(2048 * bytes).to_string()];
     let host = ["--host-nqn", "nqn.2026-11.io.addax:host:second"];
     let load = Load::start(slow, &nqn("slow"), &[&shape[..], &host].concat()).unwrap();
@@ -235,19 +236,19 @@ fn a_slow_device_holds_no_large_io_up() {
     beside_a_slow_device("128k", "randread");
 }
 
-/// One of the ways in which hosts come and go.
+/// Connects and disconnects in one of several ways.
 fn come_and_go(target: SocketAddr, turn: usize) {
-    // Another host each time: one that comes back while its I/O is still on its way is told to wait.
+    // Use a new host each time: a host that reconnects while its I/O is still in flight must wait.
     let names = names("busy", &format!("storm-{turn}"));
     match turn % 4 {
-        // A whole association with an I/O, closed without a word.
+        // A complete association with one I/O, closed abruptly.
         0 => {
             let host = Host::connect(target, names, 0).unwrap();
             host.io_queue(1, 32).unwrap().read(0, 1, 4096).unwrap();
         }
-        // Only the connection, initialised.
+        // Only an initialized connection.
         1 => drop(Queue::open(target).unwrap()),
-        // Away while reads and writes are in flight.
+        // A disconnect with reads and writes in flight.
         2 => {
             let host = Host::connect(target, names, 10_000).unwrap();
             let mut queue = host.io_queue(1, 32).unwrap();
@@ -282,7 +283,7 @@ fn a_thousand_connects_and_disconnects_leave_nothing() {
         thread::sleep(pause);
     }
     let connections = || engine.rpc("nvmf_subsystem_get_qpairs", json!({"nqn": nqn("busy")})).unwrap();
-    // The load's own: an admin queue and an I/O queue.
+    // Only the load's admin queue and I/O queue remain.
     let began = Instant::now();
     while connections().as_array().unwrap().len() > 2 {
         assert!(began.elapsed() < PATIENCE, "connections are left: {}", connections());
@@ -302,7 +303,7 @@ fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_processor() {
     const VOLUMES: usize = 100;
     const PERIOD: Duration = Duration::from_secs(10);
     const CPU_PERCENT: f64 = 1.0;
-    // Without the program's own text, of which a debug build has more: 64 MiB with that of a release build.
+    // Excludes the binary's text, which is larger in a debug build. With the text of a release build, this is 64 MiB.
     const ONE_RSS: u64 = 56 * MIB;
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let port = free_port().unwrap();
@@ -328,7 +329,7 @@ fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_processor() {
     let ticks = || procfs::cpu_ticks(engine.pid().unwrap()).unwrap();
     hosts.iter_mut().for_each(|(host, _)| host.keep_alive().unwrap());
     let (began, before) = (Instant::now(), ticks());
-    // Each host tells of itself once in the time, as real ones do.
+    // Each host sends one keep-alive in the interval, as real hosts do.
     for (host, _) in &mut hosts {
         thread::sleep(PERIOD / VOLUMES as u32);
         host.keep_alive().unwrap();

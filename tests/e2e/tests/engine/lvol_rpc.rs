@@ -1,5 +1,5 @@
-//! SPDK's own Python client drives the whole lvol family, calls that succeed and calls that are refused; the same script
-//! runs against a stock `spdk_tgt` where there is one, and gives the same answers.
+//! SPDK's Python client exercises all lvol RPCs, with both valid and invalid calls. If upstream `spdk_tgt` is
+//! available, the same script runs against it and must get the same responses.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -18,7 +18,7 @@ fn disks(folder: &Path) {
     }
 }
 
-/// Runs the part of the script; gives the answers it printed.
+/// Runs a part of the script and returns the responses that it printed.
 fn run(part: &str, socket: &Path, folder: &Path) -> Value {
     let printed = python::run(SCRIPT, &[part, socket.to_str().unwrap(), folder.to_str().unwrap()]).unwrap();
     serde_json::from_str(&printed).unwrap_or_else(|e| panic!("{e}: {printed}"))
@@ -58,7 +58,7 @@ fn the_lvol_family_answers_as_spdk_does() {
         compare(ours, theirs);
     }
     target.stop();
-    // What one has made the other opens: a disk moves freely.
+    // Each data plane opens the disks that the other created.
     let mut engine = Engine::start(&["-m", "0x3"]).unwrap();
     compare(&run("reopened", &engine.socket(), folder.path()), &theirs[1]);
     assert!(engine.terminate().unwrap(), "{}", engine.log());
@@ -84,7 +84,7 @@ impl Target {
     fn start(tree: &Path, folder: &Path) -> Self {
         let socket = folder.join("spdk.sock");
         let config = folder.join("spdk.json");
-        // Unused here, but its default pools alone are larger than the memory given.
+        // iSCSI is unused, but its default pools exceed the configured memory.
         let iscsi = json!({"subsystem": "iscsi", "config": [{"method": "iscsi_set_options", "params": {
             "max_sessions": 2, "max_connections_per_session": 2, "pdu_pool_size": 64,
             "immediate_data_pool_size": 32, "data_out_pool_size": 32 }}]});
@@ -109,7 +109,7 @@ impl Target {
         Self { process, socket }
     }
 
-    /// Ends it in order, so that its stores are clean.
+    /// Stops it gracefully, so that its lvstores are clean.
     fn stop(&mut self) {
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.process.id()).unwrap());
         nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).unwrap();

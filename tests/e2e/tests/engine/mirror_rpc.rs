@@ -1,4 +1,4 @@
-//! The mirror device as its agent sees it: swaps asked for by events, rebuilds that join, an orderly close.
+//! The mirror device as its agent sees it: membership updates requested by events, rebuilds and a clean close.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -26,7 +26,7 @@ fn open(engine: &Engine, in_sync: &[&str], rebuilding: &[&str]) {
     assert_eq!(engine.rpc("addax_mirror_create", request).unwrap(), json!("V"));
 }
 
-/// Waits for the next event of a type after `after`; gives it and its number.
+/// Waits for the next event of a type after `after`, returns it, and advances `after`.
 fn next(engine: &Engine, after: &mut u64, kind: &str) -> Value {
     for _ in 0..50 {
         let answer = engine.rpc("addax_wait_events", json!({"after": *after, "timeout_ms": 2000})).unwrap();
@@ -85,7 +85,7 @@ fn commands_for_which_a_mirror_has_no_room_wait_until_it_has() {
     const NQN: &str = "nqn.2026-11.io.addax:volume:full";
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.rpc("bdev_malloc_create", json!({"name": "Mx", "num_blocks": SIZE / 4096, "block_size": 4096})).unwrap();
-    // Longer than a host goes on to repeat what it is told to repeat.
+    // Longer than a host keeps retrying a retryable error.
     let slow = json!({"name": "Ma", "base_bdev_name": "Mx", "avg_read_latency": 0, "p99_read_latency": 0,
         "avg_write_latency": 3_000_000, "p99_write_latency": 3_000_000});
     engine.rpc("bdev_delay_create", slow).unwrap();
@@ -190,7 +190,7 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
         assert!(std::time::Instant::now() < end, "never equal: {}", mirror());
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    // The one region that was inherited, to the one other member.
+    // The one dirty region is copied to the one other in-sync replica.
     assert_eq!(mirror()["copied_blocks"], json!((1 << 20) / 4096));
     let metas: Vec<Value> =
         mirror()["legs"].as_array().unwrap().iter().map(|leg| leg["meta_bdev_name"].clone()).collect();
@@ -211,14 +211,15 @@ fn legs_with_meta_areas_keep_bits_and_superblocks_that_can_be_read() {
     assert!(bases.as_array().unwrap().iter().all(|b| b["claimed"] == json!(false)), "claims are left");
 }
 
-/// Rule 20: all members have the room, a swap records the size, and only then hosts see it; what they do meanwhile goes on.
+/// Rule 20: hosts see the new size only after all in-sync replicas have the space and a membership update records it.
+/// Host I/O continues meanwhile.
 #[test]
 fn a_volume_grows_under_load_when_its_members_have_and_a_swap_records_it() {
     const NQN: &str = "nqn.2026-11.io.addax:volume:grows";
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let large = 2 * SIZE;
     for name in ["a", "b", "c"] {
-        // The last has no room.
+        // The last replica is too small.
         let room = if name == "c" { SIZE } else { large };
         for (device, blocks) in [(format!("M{name}"), room / 4096), (format!("T{name}"), 64)] {
             let device = json!({"name": device, "num_blocks": blocks, "block_size": 4096});
@@ -273,7 +274,7 @@ fn a_volume_grows_under_load_when_its_members_have_and_a_swap_records_it() {
     assert_eq!((done.errors, done.ios), (0, large / 65536), "{:#}", done.report);
     let mirror = engine.rpc("addax_mirror_get", json!({"name": "V"})).unwrap()[0].clone();
     assert_eq!((&mirror["config"]["size"], &mirror["config"]["in_sync"]), (&json!(large), &json!(["a", "b"])));
-    // A replica without room for the new size has no place in the mirror.
+    // A replica that is smaller than the new size cannot be added.
     let mut add = leg("c");
     add["name"] = json!("V");
     let error = engine.rpc("addax_mirror_add_leg", add).unwrap_err().to_string();

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 const MIB: u32 = 1 << 20;
 
-/// An engine that exports a thin volume of 64 MiB, and where.
+/// An engine that exports a thin volume of 64 MiB, and its address.
 fn served() -> (Engine, String) {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     engine.thin_volume(64).unwrap();
@@ -78,7 +78,7 @@ fn images_come_back_equal_and_holes_are_told() {
     assert!(!engine.folder().join("socket").exists() && TcpStream::connect(address).is_err());
 }
 
-/// A client of the oldest kind: the export by its name, simple replies.
+/// A minimal legacy client: it selects the export by name and uses simple replies.
 fn connect(address: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -145,7 +145,7 @@ fn a_new_connection_waits_for_the_writes_of_a_lost_one() {
     for block in 0..100 {
         lost.write_all(&[request(1, block * 4096, 4096), vec![7; 4096]].concat()).unwrap();
     }
-    // The refusal of this shows that all before it were taken.
+    // The rejection of this request shows that all earlier ones were received.
     lost.write_all(&request(9, 0, 0)).unwrap();
     let mut reply = [0; 16 + 4096];
     while reply[7] == 0 {
@@ -182,7 +182,7 @@ fn devices_grow_under_connections_and_by_them_within_a_limit() {
         assert_eq!(error_of(&mut one, &request(8, size, 0)), error, "{size}");
     }
     assert_eq!(error_of(&mut other, &write(80 * MIB)), 0);
-    // At once, and the smaller one cuts nothing off.
+    // Resize concurrently. The smaller size must not truncate the device.
     one.write_all(&request(8, 100 * MIB, 0)).unwrap();
     assert_eq!([error_of(&mut other, &request(8, 90 * MIB, 0)), error_of(&mut one, &[])], [0, 0]);
     let script = format!(
@@ -202,7 +202,8 @@ fn devices_grow_under_connections_and_by_them_within_a_limit() {
 fn tls_by_keys_and_certificates_with_libnbd_and_qemu() {
     let (engine, plain) = served();
     engine.rpc("addax_nbd_remove_export", json!({"address": plain})).unwrap();
-    // Folders as the clients want them: with a certificate of the authority, of another one, and without any.
+    // Credential directories as the clients expect them: with a certificate from the CA, with one from another CA, and
+    // without any.
     shell(
         &engine,
         "umask 077; mkdir good foreign anonymous

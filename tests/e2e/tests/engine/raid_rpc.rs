@@ -1,6 +1,6 @@
-//! SPDK's own Python client drives the raid, passthru, crypto and keyring families, calls that succeed and calls that are
-//! refused; the same script runs against a stock `spdk_tgt` where there is one, and gives the same answers. Disks then
-//! move from one to the other and back.
+//! SPDK's Python client exercises the raid, passthru, crypto and keyring RPCs, with both valid and invalid calls. If
+//! upstream `spdk_tgt` is available, the same script runs against it and must get the same responses. Disks then move
+//! between the two in both directions.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -28,7 +28,7 @@ fn disks(folder: &Path) {
     }
 }
 
-/// Runs a part of the script; gives the answers it printed.
+/// Runs a part of the script and returns the responses that it printed.
 fn run(part: &str, socket: &Path, folder: &Path, order: &str) -> Vec<Value> {
     let args = [part, socket.to_str().unwrap(), folder.to_str().unwrap(), order];
     let printed = python::run(SCRIPT, &args).unwrap();
@@ -113,7 +113,7 @@ fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
     plane.verify("write", "first.wlog");
     plane.end();
 
-    // What was written without d1 is on d2 alone, and d1 is rebuilt from it, whoever is found first.
+    // Writes made without d1 are only on d2, and d1 is rebuilt from it, whichever disk is found first.
     let plane = Plane::ours(folder.path());
     plane.disks(&["d1", "d2"]);
     plane.export("R");
@@ -168,7 +168,8 @@ fn assert_same_data(folder: &Path, one: &str, other: &str) {
     assert!(data(one) == data(other), "{one} and {other} differ");
 }
 
-/// One call. The writing side stays open until the answer is there: SPDK drops late answers to half-closed connections.
+/// Sends one call. The write side stays open until the response arrives, because SPDK drops late responses on
+/// half-closed connections.
 fn call(socket: &Path, method: &str, params: Value) -> Result<Value, String> {
     let mut request = json!({"jsonrpc": "2.0", "id": 1, "method": method});
     if !params.is_null() {
@@ -187,7 +188,7 @@ enum Process {
     Stock(Stock),
 }
 
-/// A data plane with disks in a folder and one exported device.
+/// A data plane with disks in a directory and one exported device.
 struct Plane {
     process: Process,
     folder: PathBuf,
@@ -227,7 +228,7 @@ impl Plane {
         self.rpc("rpc_get_methods", Value::Null).as_array().unwrap().contains(&json!(method))
     }
 
-    /// Adds disks, each under the same UUID wherever it is.
+    /// Adds disks. Each has the same UUID on both data planes.
     fn disks(&self, names: &[&str]) {
         for name in names {
             let uuid = format!("6a0d1c5e-0000-4000-8000-00000000000{}", &name[1..]);
@@ -303,7 +304,7 @@ impl Drop for Load {
     }
 }
 
-/// A stock `spdk_tgt` without devices; killed when dropped.
+/// An upstream `spdk_tgt` without devices. It is killed when dropped.
 struct Stock {
     process: Child,
     folder: tempfile::TempDir,
@@ -312,14 +313,14 @@ struct Stock {
 impl Stock {
     fn start(tree: &Path) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        // Unused here, but its default pools alone are larger than the memory given.
+        // iSCSI is unused, but its default pools exceed the configured memory.
         let iscsi = json!({"subsystem": "iscsi", "config": [{"method": "iscsi_set_options", "params": {
             "max_sessions": 2, "max_connections_per_session": 2, "pdu_pool_size": 64,
             "immediate_data_pool_size": 32, "data_out_pool_size": 32 }}]});
         fs::write(folder.path().join("config.json"), json!({ "subsystems": [iscsi] }).to_string()).unwrap();
         let log = File::create(folder.path().join("log")).unwrap();
         let process = Command::new(tree.join("build/bin/spdk_tgt"))
-            // Other targets may run beside it.
+            // Other targets may run concurrently.
             .args(["--no-huge", "--disable-cpumask-locks", "-m", "0x1", "-s", "512", "-r"])
             .arg(folder.path().join("rpc.sock"))
             .arg("-c")

@@ -1,5 +1,5 @@
-//! A short soak: everything that can happen to processes, networks and disks, by a seed, to volumes under a load that judges.
-//! `make soak` is the long one.
+//! A short soak test: seeded process, network and disk faults on volumes under a verifying load. `make soak` runs the
+//! long version.
 
 use std::time::Duration;
 

@@ -1,10 +1,11 @@
-//! A replica on another node that was away gets the blocks that differ, however they are scattered, and little else crosses
-//! the wire: after a failover of the engine meanwhile, and however often the rebuild is interrupted (rules 9 and 10).
+//! A remote replica that was unavailable receives the blocks that differ, however scattered, and little else crosses
+//! the network. This also holds after an engine failover and when the rebuild is interrupted repeatedly (rules 9 and
+//! 10).
 //!
-//! Both replicas are thin logical volumes on files. Bytes are counted by the mirror itself: blocks that it wrote to the
-//! replica that was away, and hashes that came from there; the source is beside the engine. `ADDAX_DELTA_MIB` is the size of
-//! the volume; 1/160 of it changes while the replica is away, which is for
-//! `ADDAX_DELTA_AWAY_SECONDS` at least.
+//! Both replicas are thin logical volumes on files. The mirror itself counts the bytes: the blocks that it wrote to the
+//! returning replica and the hashes that it read from there. The source is local to the engine. `ADDAX_DELTA_MIB` is
+//! the volume size. 1/160 of the volume changes while the replica is unavailable, which lasts at least
+//! `ADDAX_DELTA_AWAY_SECONDS`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,7 +22,7 @@ use serde_json::{Value, json};
 const BLOCK: u64 = 4096;
 const REGION_BYTES: u64 = 1 << 20;
 const META_MIB: u64 = 16;
-/// Blocks of one write of a stretch.
+/// Blocks per write within a contiguous range.
 const PIECE: u64 = 32;
 const PATIENCE: Duration = Duration::from_secs(300);
 const TARGET: &str = "nqn.2026-11.io.addax:replica:b";
@@ -32,12 +33,12 @@ fn size() -> u64 {
     mib.unwrap_or(320) << 20
 }
 
-/// The least time for which it is away.
+/// Minimum time for which the replica is unavailable.
 fn away() -> Duration {
     Duration::from_secs(std::env::var("ADDAX_DELTA_AWAY_SECONDS").ok().and_then(|text| text.parse().ok()).unwrap_or(0))
 }
 
-/// Blocks that change while the replica is away.
+/// Number of blocks that change while the replica is unavailable.
 fn changed() -> u64 {
     size() / 160 / BLOCK
 }
@@ -70,7 +71,7 @@ impl Node {
         self.engine.rpc("bdev_uring_create", disk).unwrap();
     }
 
-    /// Kills the process and starts it anew.
+    /// Kills and restarts the process.
     fn restart(&mut self) {
         self.engine.restart().unwrap();
         self.open_disk();
@@ -96,7 +97,7 @@ fn connect(port: u16) -> Namespace {
     Namespace::connect(port, &nqn(port), 1).unwrap()
 }
 
-/// A volume with a replica on the engine's node and one on another, and what their agents have to do.
+/// A volume with one local and one remote replica, and a stand-in for their agents.
 struct Bench {
     a: Node,
     b: Node,
@@ -131,7 +132,7 @@ impl Bench {
         self.a.engine.rpc("bdev_nvme_attach_controller", params).unwrap();
     }
 
-    /// An engine opens the volume, with these members.
+    /// Opens the volume with these in-sync replicas.
     fn open(&mut self, in_sync: &[&str]) {
         let leg = |name: &&str| match *name {
             "a" => json!({"replica": "a", "bdev_name": "a/data", "meta_bdev_name": "a/meta", "local": true}),
@@ -144,7 +145,7 @@ impl Bench {
         let config = json!({"lineage": "l", "epoch": self.epoch, "engine_incarnation": format!("e{}", self.epoch),
             "config_number": self.number, "in_sync": in_sync, "rebuilding": [], "min_in_sync": 1, "size": size()});
         let legs: Vec<Value> = in_sync.iter().map(leg).collect();
-        // Nothing: those that may differ are not opened together.
+        // No region needs a resync, because replicas that may differ are never opened together here.
         let inherited = vec![0u8; usize::try_from(size().div_ceil(REGION_BYTES).div_ceil(8)).unwrap()];
         let request = json!({"name": "V", "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c08", "volume": "v",
             "block_size": BLOCK, "size_bytes": size(), "config": config, "legs": legs,
@@ -157,7 +158,7 @@ impl Bench {
         connect(self.served)
     }
 
-    /// The engine dies; another one serves the volume from the replica beside it.
+    /// Kills the engine. A new one serves the volume from its local replica.
     fn fail_over(&mut self) {
         self.a.restart();
         self.open(&["a"]);
@@ -167,7 +168,7 @@ impl Bench {
         self.a.engine.rpc("addax_mirror_get", json!({"name": "V"})).unwrap()[0].take()
     }
 
-    /// Commits every swap until this holds.
+    /// Commits every membership update until the condition is true.
     fn until(&mut self, what: &str, holds: impl Fn(&Value) -> bool) {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -197,12 +198,12 @@ impl Bench {
         });
     }
 
-    /// Every write has ended, on both.
+    /// Waits until all writes have completed on both replicas.
     fn until_idle(&mut self) {
         self.until("idle", |mirror| mirror["live_regions"] == 0);
     }
 
-    /// The other node dies; the volume goes on without it.
+    /// Kills the other node. The volume continues without it.
     fn lose_b(&mut self) {
         self.b.engine.kill().unwrap();
         self.until_alone();
@@ -243,13 +244,13 @@ impl Bench {
     }
 }
 
-/// Data that nothing else holds: a block's place and a number of its own.
+/// Unique data: each block contains its position and a random number.
 fn fresh(random: &mut Random, first: u64, blocks: u64) -> Vec<u8> {
     let words = |block: u64, random: &mut Random| [block, random.below(u64::MAX)].map(u64::to_le_bytes).concat();
     (first..first + blocks).flat_map(|block| words(block, random).repeat(BLOCK as usize / 16)).collect()
 }
 
-/// Writes one stretch of blocks.
+/// Writes one contiguous range of blocks.
 fn stretch(random: &mut Random, volume: &mut Namespace, first: u64, blocks: u64) {
     for at in (first..first + blocks).step_by(PIECE as usize) {
         let blocks = PIECE.min(first + blocks - at);
@@ -257,7 +258,7 @@ fn stretch(random: &mut Random, volume: &mut Namespace, first: u64, blocks: u64)
     }
 }
 
-/// Writes so many blocks anywhere; gives their places.
+/// Writes `count` blocks at random positions and returns the positions.
 fn scatter(random: &mut Random, volume: &mut Namespace, count: u64) -> BTreeSet<u64> {
     let mut places = BTreeSet::new();
     while (places.len() as u64) < count {
@@ -317,7 +318,7 @@ fn what_crosses_the_wire_is_little_more_than_what_changed() {
 #[test]
 fn rebuilds_that_are_interrupted_in_any_order_end_equal() {
     let mut random = Random::seeded();
-    // So slow that a rebuild is interrupted, and not just ended.
+    // Throttle the rebuild, so that it is still running when it is interrupted.
     let limit = ((size() >> 20) / 4).to_string();
     let mut bench = Bench::new(&["--rebuild-mib-per-s", &limit]);
     bench.open(&["a", "b"]);
@@ -353,7 +354,7 @@ fn rebuilds_that_are_interrupted_in_any_order_end_equal() {
                 bench.lose_b();
                 bench.bring_b();
             }
-            // The engine dies with what it copies to b; another one knows b as one that is not in sync.
+            // The engine crashes, possibly while copying to b. The next engine treats b as out of sync.
             _ if whole => {
                 bench.lose_b();
                 bench.fail_over();

@@ -1,4 +1,5 @@
-//! Who must not serve: a copy that missed acknowledged writes, and an engine that slept through its replacement.
+//! Fencing: neither a replica that missed acknowledged writes nor an engine that was suspended during its replacement
+//! may serve I/O.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ fn in_sync(volume: &Value) -> usize {
     record(volume)["inSync"].as_array().map_or(0, Vec::len)
 }
 
-/// Says when what was reached.
+/// Prints each milestone with its time.
 struct Timeline(Instant);
 
 impl Timeline {
@@ -31,7 +32,7 @@ impl Timeline {
     }
 }
 
-/// Writes so much and wants it to go well.
+/// Writes `size` bytes and asserts success.
 fn write(target: &Target, log: &Path, size: &str, more: &[&str]) {
     let args = [&["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--size", size], more].concat();
     let done = target.verify(log, &args).unwrap().finish().unwrap();
@@ -90,7 +91,7 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
 /// Queue depth of the host that stays with the old engine.
 const DEPTH: u64 = 16;
 
-/// Starts writes that nothing but a lost connection ends.
+/// Starts writes that continue until the connection is lost.
 fn write_on(target: &Target, log: &Path, region: [&str; 2]) -> Load {
     let depth = DEPTH.to_string();
     let load = ["--phase", "write", "--rw", "randwrite", "--bs", "4k", "--time", "10m", "--qd", &depth];
@@ -99,9 +100,9 @@ fn write_on(target: &Target, log: &Path, region: [&str; 2]) -> Load {
     target.verify(log, &[&load[..], &patience, &region].concat()).unwrap()
 }
 
-/// Three hosts: A writes through the old engine all the time, B through the new one, C to the old one after it has woken.
-/// A has the first 32 MiB, B everything from 16 MiB on, C the last 16 MiB. So A alone accounts for the first 16 MiB, and
-/// anything of A or C that came through late would show in what B wrote.
+/// Three hosts: A writes through the old engine throughout, B through the new one, and C to the old one after it
+/// resumes. A uses the first 32 MiB, B everything from 16 MiB on, and C the last 16 MiB. Only A writes the first 16
+/// MiB, and any late write from A or C would show up in B's data.
 #[test]
 fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     let cluster = LocalCluster::up(3).unwrap();
@@ -140,9 +141,10 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     println!("a host that comes to the old engine: {:?} {}{}", c.code, c.errors, c.report["write"]);
     assert_eq!(c.code, Some(3), "the old engine serves: {c:#?}");
     assert_eq!(c.report["write"]["write"]["bytes"].as_u64().unwrap_or(0), 0, "the old engine acknowledges: {c:#?}");
-    // Every acknowledgement is a record, and lets one more write be issued, which is another one. If the engine was stopped
-    // between taking its members' answers and passing them on, it passes them on now: these writes are on every copy since
-    // before the takeover (and are read back below), and there is at most one for each that was in flight.
+    // Each acknowledgement adds a log record and allows one more write, which adds another. If the engine was stopped
+    // after its replicas completed a write but before it acknowledged it, it acknowledges that write now. Such writes
+    // were on every replica before the takeover (and are read back below), and there is at most one per write that was
+    // in flight.
     let woken = length();
     assert!(
         woken <= written + 2 * DEPTH * RECORD_BYTES as u64,

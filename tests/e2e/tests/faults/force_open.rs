@@ -1,5 +1,5 @@
-//! What an operator does by hand when copies or the record are lost: forces a stale copy, recovers a record that was removed,
-//! and gets a cluster back whose objects were restored from a backup.
+//! Manual recovery after replicas or the membership record are lost: force-opening a stale replica, recovering a
+//! deleted record, and recovering a cluster whose objects were restored from a backup.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use e2e::disk_image;
 use e2e::kubectl::Kubectl;
 use serde_json::Value;
 
-/// Says when what was reached.
+/// Prints each milestone with its time.
 struct Timeline(Instant);
 
 impl Timeline {
@@ -18,7 +18,7 @@ impl Timeline {
     }
 }
 
-/// Writes a region and wants it to go well.
+/// Writes a region and asserts success.
 fn write(target: &Target, log: &Path, offset: &str) {
     let args = ["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--size", "16M", "--offset", offset];
     let done = target.verify(log, &[&args[..], &["--range", "16M"]].concat()).unwrap().finish().unwrap();
@@ -29,7 +29,7 @@ fn check(target: &Target, log: &Path, offset: &str) {
     target.check(log, &["--offset", offset, "--range", "16M"]).unwrap();
 }
 
-/// What a verb says when it is refused.
+/// The error output of a subcommand that must be rejected.
 fn refused(cluster: &LocalCluster, args: &[&str]) -> String {
     let output = cluster.command(args).unwrap().output().unwrap();
     assert!(!output.status.success(), "{args:?} was not refused: {}", String::from_utf8_lossy(&output.stdout));
@@ -66,7 +66,7 @@ fn lvols(cluster: &LocalCluster, node: &str) -> Vec<String> {
     disk_image::lvols(&cluster.disk_file(node)).unwrap().into_keys().collect()
 }
 
-/// Waits until something holds.
+/// Waits until a condition is true.
 fn wait(what: &str, mut holds: impl FnMut() -> bool) {
     let until = Instant::now() + Duration::from_secs(90);
     while !holds() {
@@ -100,7 +100,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     assert_eq!(cluster.volume("forced").unwrap()["status"]["robustness"], "faulted");
     timeline.tell("node-3 is alone, and refused");
 
-    // Typed, or given by name: nothing else will do.
+    // The volume name must be typed or passed as an argument. No other confirmation is accepted.
     let force = ["volume", "force-open", "forced", "--replica"];
     let unconfirmed = refused(&cluster, &[&force[..], &[&stale]].concat());
     assert!(unconfirmed.contains("nothing was done"), "{unconfirmed}");
@@ -152,7 +152,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     kubectl.run(&["delete", "replicas.addax.io", &second, "-n", "addax-system", "--wait=false"], "").unwrap();
     let purge = ["volume", "purge-quarantined", "forced", "--replica"];
     let member = refused(&cluster, &[&purge[..], &[&stale, "--yes-i-lose-data", "forced"]].concat());
-    assert!(member.contains("set aside") && member.contains(&first), "{member}");
+    assert!(member.contains("quarantined") && member.contains(&first), "{member}");
     cluster.cli(&[&purge[..], &[&first, "--yes-i-lose-data", "forced"]].concat()).unwrap();
     wait("the purged copy's data is gone", || !lvols(&cluster, "node-1").contains(&first));
     cluster.wait("forced", "rid of it", |found| discarded(found) == [second.clone()]).unwrap();
@@ -177,7 +177,7 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     let before = cluster.volume("bare").unwrap();
     timeline.tell("written and detached");
 
-    // The Volume is deleted without what belongs to it, while no manager looks, and made again from its spec.
+    // While no manager runs, the Volume is deleted without its dependents and recreated from its spec.
     let is_manager = |args: &[String]| args.iter().any(|arg| arg == "manager");
     let managers: Vec<_> = ["node-1", "node-2", "node-3"]
         .into_iter()
@@ -206,17 +206,17 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     cluster.up_again().unwrap();
     timeline.tell("made again without its record");
 
-    let held = cluster.wait("bare", "held", |found| hold(found).is_some()).unwrap();
+    let held = cluster.wait("bare", "on hold", |found| hold(found).is_some()).unwrap();
     let why = hold(&held).unwrap();
     assert_eq!(why["reason"], "RecordMissing", "{why:#}");
     assert!(why["message"].as_str().unwrap().contains("addax volume recover bare"), "{why:#}");
     let refusal = cluster.attach("bare", "node-2", 10).unwrap_err().to_string();
-    assert!(refusal.contains("held") && refusal.contains("addax volume recover bare"), "{refusal}");
+    assert!(refusal.contains("on hold") && refusal.contains("addax volume recover bare"), "{refusal}");
     assert!(record(&cluster.volume("bare").unwrap()).is_null(), "it was initialised");
 
     cluster.kill_node("node-3").unwrap();
     let unread = refused(&cluster, &["volume", "recover", "bare"]);
-    assert!(unread.contains("cannot be reached") && unread.contains("named as lost"), "{unread}");
+    assert!(unread.contains("cannot be reached") && unread.contains("declared lost"), "{unread}");
     timeline.tell("held; not recovered while node-3 is away");
     cluster.up_again().unwrap();
     wait("recovered", || cluster.cli(&["volume", "recover", "bare"]).is_ok());
@@ -260,7 +260,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     cluster.restore_store(&backup).unwrap();
     timeline.tell("written without node-3, and restored");
 
-    // Only the copy that missed it is there.
+    // Only the replica that missed the writes is available.
     cluster.start("apiserver", None).unwrap();
     cluster.wait_api().unwrap();
     let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
@@ -272,7 +272,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     cluster.start("manager", Some("node-3")).unwrap();
     let refusal = cluster.attach("restored", "node-3", 20).unwrap_err().to_string();
     assert!(refusal.contains("restored from a backup"), "{refusal}");
-    let held = cluster.wait("restored", "held", |found| hold(found).is_some()).unwrap();
+    let held = cluster.wait("restored", "on hold", |found| hold(found).is_some()).unwrap();
     assert_eq!(hold(&held).unwrap()["reason"], "ClusterRestored");
     assert_eq!(in_sync(&held).len(), 3, "the record that was restored: {held:#}");
     timeline.tell("held while only a stale copy is there");

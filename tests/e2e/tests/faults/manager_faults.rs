@@ -1,7 +1,8 @@
-//! Managers that are killed, stopped or have wrong clocks, and an API server that is away or refuses, on real processes while a host
-//! writes and verifies. A snapshot is asked for during each fault: it is taken in the end, and once. The host notices nothing.
+//! Managers that are killed, stopped or have wrong clocks, and an API server that is unavailable or rejects requests,
+//! on real processes while a host writes and verifies. A snapshot requested during each fault is eventually taken
+//! exactly once. The host is not affected.
 //!
-//! `ADDAX_FAULT_SECONDS` says how long stops last: 14 unless given, which is longer than a lease.
+//! `ADDAX_FAULT_SECONDS` sets the duration of a stop. It defaults to 14, which is longer than a lease.
 
 use std::process::Stdio;
 use std::time::Duration;

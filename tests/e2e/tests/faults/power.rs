@@ -1,7 +1,7 @@
-//! Every process of a local cluster is killed at once, again and again, under writes: after `addax up` the volume comes
-//! back by itself with every acknowledged write.
+//! All processes of a local cluster are killed simultaneously and repeatedly during writes. After `addax up`, the
+//! volume recovers automatically with every acknowledged write.
 //!
-//! In even rounds the host is killed as well. In odd rounds it stays: it must see a pause and no error.
+//! In even rounds the host is killed too. In odd rounds it keeps running and must see a pause but no error.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +45,7 @@ fn a_volume_comes_back_with_every_acknowledged_write_after_each_power_cut() {
             assert_eq!(done.code, Some(0), "round {round}: {done:#?}");
             assert_eq!(done.report["write"]["errors"], 0, "round {round}: {done:#?}");
         }
-        // Else nearly every cut would find only one copy in sync.
+        // Otherwise only one replica would be in sync at nearly every power cut.
         if round % 3 == 2 {
             cluster.wait_healthy(VOLUME, 3).unwrap();
         }

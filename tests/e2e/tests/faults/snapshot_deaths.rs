@@ -1,11 +1,12 @@
-//! Reverts, deletions and clones by the command line on a cluster of real processes, while an engine or an agent dies at any step of
-//! them: a volume holds one state or the other in the end, and all copies are equal (rule 19).
+//! Reverts, deletions and clones through the CLI on a cluster of real processes, while an engine or an agent crashes at
+//! any step. The volume ends up in either the old or the new state, and all replicas are identical (rule 19).
 //!
-//! Each verb runs once undisturbed, which lists its [steps](e2e::steps). Then it runs again for each step and each of three deaths right
-//! before it: of the volume's engine, of a replica's data plane, of the agent that takes the step. `ADDAX_DEATHS_FROM=1` runs
-//! all these cases, from that one on; without it [`SHARE`] of each verb run.
+//! Each subcommand first runs undisturbed, which records its [steps](e2e::steps). It then runs again for each step and
+//! each of three crashes just before that step: of the volume's engine, of a replica's data plane, and of the agent
+//! that takes the step. `ADDAX_DEATHS_FROM=1` runs all cases, starting with that one. Without it, [`SHARE`] of each
+//! subcommand's cases run.
 //!
-//! The load generator keeps a log of what a volume holds; copies of it say what may be there.
+//! The load generator logs the volume's content. Copies of the log describe the allowed states.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +27,7 @@ fn write(target: &Target, log: &Path) {
     assert_eq!(done.code, Some(0), "{done:#?}");
 }
 
-/// A load that runs until it is ended, and writes: one that cannot even connect would give up.
+/// Starts a load and waits until it writes, because a load does not retry its first connection.
 fn begin(target: &Target, log: &Path) -> Load {
     let length = || fs::metadata(log).map_or(0, |data| data.len());
     let before = length();
@@ -51,7 +52,7 @@ enum Victim {
     Agent,
 }
 
-/// A volume that is attached to node-1, with a snapshot `base` that holds what the log `held` says.
+/// A volume attached to node-1, with a snapshot `base` whose content the log `held` describes.
 struct Scene {
     cluster: LocalCluster,
     steps: Steps,
@@ -73,7 +74,7 @@ impl Scene {
         Self { cluster, steps, target, log, held }
     }
 
-    /// Runs a verb, during which somebody dies and is started again.
+    /// Runs a subcommand, during which a process is killed and restarted.
     fn run(&self, args: &[&str], death: Option<&(Step, Victim)>) -> (Output, Vec<Step>) {
         self.steps.begin(death.map(|(step, victim)| {
             let pid = match victim {
@@ -85,7 +86,7 @@ impl Scene {
         }));
         let mut command = self.cluster.command(args).unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        // What is left of a verb is cleared away after its answer.
+        // Cleanup continues after the subcommand has returned.
         let (mut taken, mut busy_at) = (Vec::new(), Instant::now());
         while death.is_none_or(|(step, _)| !taken.contains(step)) && busy_at.elapsed() < Duration::from_secs(2) {
             let before = std::mem::replace(&mut taken, self.steps.taken());
@@ -99,9 +100,9 @@ impl Scene {
         (child.wait_with_output().unwrap(), taken)
     }
 
-    /// Plays `round`, which gives back the steps that its verb reached, once for each case.
+    /// Runs `round` once for each case. `round` returns the steps that its subcommand reached.
     fn at_every_step(&self, round: impl Fn(usize, Option<&(Step, Victim)>) -> Vec<Step>) {
-        // The first time has steps of its own. Node-3 does what node-2 does.
+        // The first run has additional steps. Node-3 takes the same steps as node-2.
         let first = round(0, None);
         let mut steps = round(1, None);
         steps.retain(|step| step.node != "node-3" && first.contains(step));
@@ -110,7 +111,7 @@ impl Scene {
         let victims = [Victim::Engine, Victim::Replica, Victim::Agent];
         let mut cases: Vec<_> =
             victims.iter().flat_map(|victim| steps.iter().map(|step| (step.clone(), *victim))).collect();
-        // Exports and connections are made anew by the next agent, wherever the last one was.
+        // The next agent recreates exports and connections, wherever the previous one stopped.
         cases.retain(|(step, victim)| !matches!(victim, Victim::Agent) || !step.name.contains("nvm"));
         let from = std::env::var("ADDAX_DEATHS_FROM").map(|number| number.parse::<usize>().unwrap() - 1);
         let stride = if from.is_ok() { 1 } else { cases.len().div_ceil(SHARE) };
@@ -120,12 +121,12 @@ impl Scene {
             let reached = rounds.by_ref().take(3).any(|number| round(number, Some(case)).contains(&case.0));
             if reached { shown += 1 } else { missed.push(case) }
         }
-        // A call is made twice now and then, by a manager that had not seen its outcome yet.
+        // A manager occasionally repeats a call whose outcome it has not seen yet.
         println!("{shown} deaths at {} steps; steps that did not come again: {missed:?}", steps.len());
         assert!(shown > missed.len());
     }
 
-    /// Does something while a host writes and reads, who must meet no error and nothing wrong.
+    /// Runs `work` while a host reads and writes. The host must see no error or mismatch.
     fn under_load<T>(&self, work: impl FnOnce() -> T) -> T {
         let mut load = begin(&self.target, &self.log);
         let result = work();
@@ -137,9 +138,9 @@ impl Scene {
         result
     }
 
-    /// Detaches the volume, and compares its copies on the disks.
+    /// Detaches the volume and compares its replicas on disk.
     fn detach(&self) {
-        // Heads of before may still be there, and a copy that missed a revert is rebuilt into the one that it had.
+        // Earlier heads may still exist, and a replica that missed a revert is rebuilt into its previous head.
         let served = ["node-1", "node-2", "node-3"].map(|node| {
             let subsystems = self.cluster.rpc(node, "nvmf_get_subsystems", Value::Null).unwrap();
             let is_copy = |one: &&Value| one["nqn"].to_string().contains(&format!(":replica:{VOLUME}-"));
@@ -190,7 +191,7 @@ fn rule_19_a_deletion_loses_nothing_whoever_dies_at_any_step() {
     scene.detach();
 }
 
-/// Hosts cannot stay through a revert: they write up to it.
+/// Hosts cannot stay attached through a revert, so they write until it starts.
 #[test]
 fn rule_19_a_revert_is_all_or_nothing_as_its_answer_says_whoever_dies_at_any_step() {
     let scene = Scene::new();

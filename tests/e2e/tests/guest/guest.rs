@@ -17,7 +17,7 @@ fn guest_boots_and_has_nvme_tcp() {
     let version = guest.check("nvme version", COMMAND_TIMEOUT).unwrap();
     assert!(version.contains("nvme version"), "{version}");
 
-    // Codes, both streams and large output come over whole.
+    // Exit codes, both streams and large output are transferred completely.
     let output = guest.run("echo out; echo 'it''s err' >&2; exit 7", COMMAND_TIMEOUT).unwrap();
     assert_eq!(output.code, 7);
     assert_eq!(output.stdout, "out\n");
@@ -26,7 +26,7 @@ fn guest_boots_and_has_nvme_tcp() {
     assert_eq!(large.lines().count(), 100_000);
     assert_eq!(large.lines().last(), Some("100000"));
 
-    // A command that hangs is killed and leaves the channel usable, beside one that goes on.
+    // A hanging command is killed without affecting the channel or another running command.
     let background = guest.spawn("until [ -e /tmp/go ]; do sleep 0.1; done; echo went").unwrap();
     let hung = guest.run("sleep 1000", Duration::from_millis(200));
     assert!(hung.unwrap_err().to_string().contains("console"));

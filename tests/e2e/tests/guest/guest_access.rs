@@ -1,5 +1,5 @@
-//! Linux reaches a volume by the commands that `addax volume attach` prints, with the keys of a Secret; and the host that it has fenced
-//! stays so when the engine dies, and when it moves.
+//! Linux connects to a volume with the commands that `addax volume attach` prints and the keys of a Secret. A host that
+//! it has fenced stays fenced when the engine crashes or moves.
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use serde_json::json;
 const NQN: &str = "nqn.2026-11.io.addax:volume:guest";
 const UUID: &str = "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c01";
 
-/// Time without a target: longer than a reconnect delay, far shorter than the loss time-out.
+/// Duration of the outage: longer than the reconnect delay, and far shorter than the controller loss timeout.
 const OUTAGE: Duration = Duration::from_secs(3);
 
 fn export_file(engine: &Engine, port: u16) {

@@ -1,5 +1,5 @@
-//! A real Linux kernel on the frontends that are not NVMe: booted from a volume by NBD and by vhost-user-blk, and with an engine of its own
-//! behind ublk. Engines are killed, and devices go and come, under writes that are verified.
+//! A real Linux kernel on the frontends other than NVMe: booted from a volume over NBD and vhost-user-blk, and with an
+//! in-guest engine behind ublk. Engines are killed and devices are removed and recreated during verified writes.
 
 use std::cell::RefCell;
 use std::io::{Read, Write};
@@ -39,15 +39,15 @@ fn assert_refused(answer: Result<Value>, says: &str) {
     assert!(error.contains(says), "{error}");
 }
 
-/// An engine whose device `data` of at least 64 MiB, never written, is a disk of a guest.
+/// An engine that serves a guest the unwritten device `data`, of at least 64 MiB.
 trait Served {
     fn rpc(&self, method: &str, params: Value) -> Result<Value>;
-    /// Ends the engine and starts another, which has nothing.
+    /// Stops the engine and starts a new one without any configuration.
     fn restart(&self, in_order: bool);
     fn remove_devices(&self);
     fn make_devices(&self);
     fn attach(&self);
-    /// Runs a script where the engine is, with its process in `$engine`.
+    /// Runs a script on the engine's machine, with its PID in `$engine`.
     fn beside(&self, script: &str) -> String;
 
     fn limit(&self, writes_per_second: u64) {
@@ -61,7 +61,8 @@ trait Served {
     }
 }
 
-/// A limit of writes keeps fio from ending early, and has reads overtake writes, so that what is open is not the end of a queue.
+/// A write limit keeps fio from finishing early and makes reads overtake writes, so that the outstanding requests are
+/// not just the tail of a queue.
 fn verify_through_outages(guest: &Guest, disk: &str, served: &impl Served) {
     const RATE: u64 = 50;
     served.limit(RATE);
@@ -106,7 +107,7 @@ fn verify_through_outages(guest: &Guest, disk: &str, served: &impl Served) {
     assert_eq!(guest.check("dmesg | grep -i -E 'I/O error|not a head|WARNING:' || true", STEP).unwrap(), "");
 }
 
-/// Zeroes and discards arrive, and an engine whose disks are idle is not even woken.
+/// Checks that write-zeroes and discards reach the engine, and that an engine with idle disks is never woken.
 fn clear_and_rest(guest: &Guest, disk: &str, served: &impl Served) {
     let clusters = || {
         let told = served.rpc("bdev_get_bdevs", json!({"name": "s/data"})).unwrap();
@@ -238,7 +239,7 @@ fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() 
     guest.check("echo 3 >/proc/sys/vm/drop_caches && md5sum -c /root/sums", STEP).unwrap();
     clear_and_rest(&guest, "/dev/vdb", &served);
 
-    // While it is served, and while it is not.
+    // Once while the device is served, and once while it is not.
     for mib in [96, 128] {
         if mib == 128 {
             assert_eq!(
@@ -285,7 +286,8 @@ fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
         peer.write_all(&words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>()).unwrap();
         peer
     };
-    // Unknown, of another version, too long, a ring too many, memory without its file, a kick without its descriptor.
+    // An unknown request, a wrong version, an oversized message, one ring too many, memory without its file, and a kick
+    // without its descriptor.
     let wrong: [&[u32]; 6] =
         [&[99, 1, 0], &[1, 2, 0], &[2, 1, u32::MAX], &[8, 1, 8, 256, 8], &[5, 1, 8, 1, 0], &[12, 1, 8, 0, 0]];
     for words in wrong {
@@ -347,7 +349,7 @@ impl Served for Ublk<'_> {
         open_disk(self, "/tmp/disk".as_ref());
     }
 
-    /// In another order than that of their numbers.
+    /// Attaches the disks out of numerical order.
     fn attach(&self) {
         for (name, device) in [("s/data", "/dev/ublkb1"), ("s/files", "/dev/ublkb0")] {
             let params = json!({"bdev_name": name, "num_queues": 2, "queue_depth": 16});
@@ -400,14 +402,14 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
         .unwrap();
     clear_and_rest(&guest, "/dev/ublkb1", &served);
 
-    // What a living engine serves is not another's to remove.
+    // One engine cannot remove the disks of another running engine.
     served.start("second");
     assert_refused(
         served.rpc_of("second", "addax_ublk_detach_disk", json!({"uuid": disks[0]["uuid"]})),
         "is served by process",
     );
 
-    // What a dead one has left goes to its own device only, or away with what waits there.
+    // A disk left by a crashed engine can only be recovered by its own device, or be removed with its pending I/O.
     served.restart(false);
     served.make_devices();
     served.rpc("ublk_create_target", json!({})).unwrap();

@@ -1,5 +1,5 @@
-//! A real Linux kernel with native multipath keeps a file system mounted and written while the volume's engine dies, and
-//! while another node takes the engine over: it sees pauses, and no error.
+//! A real Linux kernel with native multipath keeps writing to a mounted file system while the volume's engine crashes
+//! and while another node takes over. It sees pauses but no error.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ fn a_mounted_file_system_sees_the_death_and_the_move_of_its_engine_as_pauses() {
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
 }
 
-/// A way from the guest to an engine; it lasts as long as this lives.
+/// A path from the guest to an engine. It exists until this value is dropped.
 struct Path {
     target: Target,
     _forwarder: Forwarder,

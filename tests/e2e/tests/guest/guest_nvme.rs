@@ -1,4 +1,4 @@
-//! Linux and nvme-cli, with all that they can ask of the engine's target.
+//! Linux and nvme-cli exercise all the features that they can use on the engine's target.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -83,7 +83,8 @@ fn commands_file_systems_and_changes_on_eight_queues_with_digests() {
 #[test]
 fn dhchap_with_right_wrong_and_rotated_keys_in_every_group() {
     let host = Host::boot(1);
-    // Emulated, the kernel's test of itself before its first exchange in a large group can take longer than a connection may.
+    // Under emulation, the kernel's self-test before its first exchange in a large DH group can exceed the connection
+    // timeout.
     host.run("echo 1 >/sys/module/cryptomgr/parameters/notests");
     let keys = host.run(&format!("for hash in 0 1 2 3; do nvme gen-dhchap-key -m $hash -n {HOST} | tee k$hash; done"));
     let start = |hash: &str, group: &str| {

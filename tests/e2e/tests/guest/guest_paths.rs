@@ -1,4 +1,5 @@
-//! Linux finds a subsystem that two engines serve, fails over between them under verification, and comes and goes a hundred times.
+//! Linux discovers a subsystem that two engines serve, fails over between them under verification, and reconnects a
+//! hundred times.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:guest";
 const PATIENCE: Duration = Duration::from_secs(900);
-/// What tells why a host does not go on.
+/// Diagnostics for a stalled host.
 const HOST_STATE: &str = "grep . /sys/class/nvme/*/state /sys/block/nvme*/ana_state /sys/block/nvme*/inflight
     for pid in $(pidof fio); do cat /proc/$pid/stack; done; cat /tmp/fio.log; dmesg | tail -n 30";
 
@@ -60,7 +61,7 @@ impl Side {
         }
     }
 
-    /// Waits until it has been written some more.
+    /// Waits until this engine has served more writes.
     fn serves(&self, guest: &Guest) {
         let before = self.writes();
         self.until(guest, || self.writes() > before + 300);
@@ -85,7 +86,7 @@ fn discovery_failover_both_ways_and_a_hundred_connects() {
         Guest::boot(GuestConfig { cpus: 1, extra_tools: vec!["fio".into()], ..GuestConfig::default() }).unwrap();
     let run = |lines: &str| guest.check(&script(lines), PATIENCE).unwrap();
     let at = format!("-t tcp -a 127.0.0.1 -s {}", one.port);
-    // Discovery names the engines by 127.0.0.1, so the guest gives that address to this machine.
+    // Discovery reports the engines at 127.0.0.1, so the guest routes that address to this machine.
     run(&format!(
         "set -x; modprobe nvme-tcp; ip addr del 127.0.0.1/8 dev lo; echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
         nvme discover {at} >log; grep volume:guest log; grep 'trsvcid: {}' log

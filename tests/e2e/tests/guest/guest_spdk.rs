@@ -1,4 +1,4 @@
-//! The guest's scenarios against a stock SPDK target: the yardstick for the same scenarios on Addax's engine.
+//! The guest scenarios against upstream SPDK, as the reference for the same scenarios on `addax-engine`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use e2e::spdk::{self, SpdkTarget};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:guest";
 
-/// Time without a target: longer than a reconnect delay, far shorter than the loss time-out.
+/// Duration of the outage: longer than the reconnect delay, and far shorter than the controller loss timeout.
 const OUTAGE: Duration = Duration::from_secs(3);
 
 #[test]

@@ -1,4 +1,5 @@
-//! Linux, `tlshd` and nvme-cli against the engine's target, with TLS. This `tlshd` cannot use keys for SHA-384, which SPDK is asked for.
+//! Linux, `tlshd` and nvme-cli against the engine's target, with TLS. This `tlshd` does not support SHA-384 keys, so
+//! those are tested with SPDK.
 
 use std::time::Duration;
 

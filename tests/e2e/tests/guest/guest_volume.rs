@@ -1,6 +1,6 @@
-//! A real Linux kernel on a replicated volume of a local cluster: a file system with some thousand files, and the death
-//! of the engine that serves it, under writes. The agent starts the engine again, the volume opens with a new epoch, and
-//! nobody sees an error.
+//! A real Linux kernel on a replicated volume of a local cluster: a file system with several thousand files, and an
+//! engine crash during writes. The agent restarts the engine, the volume opens with a new epoch, and the host sees no
+//! error.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ fn attach(cluster: &LocalCluster, guest_nqn: &str) -> Target {
     }
 }
 
-/// Writes to and reads from the raw volume under verification, then compares its copies.
+/// Writes to and reads from the raw volume under verification, then compares its replicas.
 fn verify_raw(cluster: &LocalCluster, target: &Target) {
     let log = cluster.dir().join("writes.log");
     let load = ["--rw", "randrw", "--mix", "30", "--bs", "16k", "--size", "64M"];

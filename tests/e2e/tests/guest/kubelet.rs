@@ -1,11 +1,14 @@
-//! A cluster of one real node: API server, controllers, scheduler and snapshot controller here; kubelet, containerd and every pod of
-//! the chart in the guest. It runs the script `$ADDAX_KUBELET_RUN` against that cluster, then removes Addax.
+//! A cluster with one real node. The API server, controllers, scheduler and snapshot controller run on this machine;
+//! the kubelet, containerd and all pods of the chart run in the guest. The test runs the script `$ADDAX_KUBELET_RUN`
+//! against that cluster and then uninstalls Addax.
 //!
-//! All of it has a network of its own, with a tap device to the guest, so nothing in there asks who calls. The script finds
-//! `$KUBECONFIG`, `$SIDECARS` (what was built of `tests/sidecars`), the programs in its `$PATH`, and a shell of the node at port 23.
+//! Everything runs in an isolated network with a tap device to the guest, so its services need no authentication. The
+//! script gets `$KUBECONFIG`, `$SIDECARS` (the build of `tests/sidecars`), the binaries in its `$PATH`, and a shell on
+//! the node at port 23.
 //!
-//! `$CSI_PROGRAMS` must name a directory with what cannot be had as a Go module: the programs `csi-attacher`,
-//! `csi-snapshot-metadata` and `snapshot-metadata-lister`, and `cbt.storage.k8s.io_snapshotmetadataservices.yaml`.
+//! `$CSI_PROGRAMS` must name a directory with the files that are not available as Go modules: the binaries
+//! `csi-attacher`, `csi-snapshot-metadata` and `snapshot-metadata-lister`, and
+//! `cbt.storage.k8s.io_snapshotmetadataservices.yaml`.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +19,7 @@ use e2e::helm::ROOT;
 use e2e::kube::{self, RealApi};
 use nix::sched::{CloneFlags, unshare};
 
-/// Where pods look for the API server: the first address of its range of services.
+/// The API server's address for pods: the first address of the service range.
 const API: &str = "10.0.0.1:443";
 const NETWORK: &str = "ip link set lo up; ip address add 10.0.0.1 dev lo
     ip tuntap add tap0 mode tap; ip address add 192.0.2.1/24 dev tap0; ip link set tap0 up; ip route add 10.88.0.0/24 via 192.0.2.2";
@@ -42,7 +45,7 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     assert!(shell("tests/kubelet/disk.sh", &places));
     kube::programs().unwrap();
 
-    // Of this thread, and so of all that it starts.
+    // This applies to the current thread and everything that it starts.
     unshare(CloneFlags::CLONE_NEWNET).unwrap();
     assert!(shell(NETWORK, &[]));
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -64,9 +67,10 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
          -device virtio-net-pci,netdev=tap",
         folder.path().display()
     );
-    // These come after the usual ones, and hold. Programs in Go ask for the time all the time, which is cheap only with the TSC, and
-    // that is sound only on one processor. Wide vectors are slow to emulate, and a program at a new address is translated anew.
-    // QEMU 7.2 can leave a pointer's bits in the flags after CMPXCHG16B, of which the kernel then dies.
+    // These options follow the default ones and override them. Go binaries read the clock constantly, which is cheap
+    // only with the TSC, and the TSC is reliable only with one CPU. Wide vector instructions are slow to emulate, and a
+    // binary at a new address must be translated again. QEMU 7.2 can leave pointer bits in the flags after CMPXCHG16B,
+    // which crashes the kernel.
     let faster = [
         "-cpu",
         "Westmere,-cx16",
@@ -84,7 +88,7 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
         assert!(passed, "{}", guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", PATIENCE).unwrap());
     };
     passes("kubectl wait --for=create --timeout=10m node/node-1 && ${ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}");
-    // Before the removal, in which pods outlast their rights.
+    // Check before the uninstall, during which pods outlive their permissions.
     let refused = api.refusals().unwrap();
     assert_eq!(Vec::from_iter(refused.iter().filter(|what| what.contains("addax-system:"))), Vec::<&String>::new());
     passes("tests/kubelet/flow.sh removal");

@@ -1,4 +1,5 @@
-//! Files that are made from the programs, the schemas and the chart are as these would make them now. `make generated` writes them.
+//! Checks that the files generated from the binaries, the schemas and the chart are up to date. `make generated`
+//! rewrites them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -101,7 +102,7 @@ fn values_of_the_chart() {
     page("chart", "Values of the chart", "its schema and its defaults", &body);
 }
 
-/// The help of a command and of all beneath it; without the options that its parent has shown.
+/// The help of a command and all its subcommands, without the options that its parent has already shown.
 fn verbs(words: &[&str], shown: &[String], body: &mut String) {
     let mut command = Command::new(e2e::programs::program(words[0]).unwrap());
     let output = command.args(&words[1..]).arg("--help").env_clear().output().unwrap();
@@ -182,7 +183,7 @@ fn calls() {
 #[test]
 fn manifests() {
     let made = helm(None, "template addax ./deploy --set csi.snapshots=true").unwrap();
-    // Releases of Helm differ in these.
+    // Helm releases differ in blank lines and trailing whitespace.
     let lines = made.lines().map(str::trim_end).filter(|line| !line.is_empty());
     let head =
         "# Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).";

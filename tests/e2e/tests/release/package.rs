@@ -1,10 +1,11 @@
-//! The Debian package, made from the programs as the tests build them, and unpacked beside the machine's own files.
+//! The Debian package, built from the test binaries and unpacked without installing it.
 
 use std::process::Command;
 
 use e2e::helm::ROOT;
 
-/// What the units start is there and takes their arguments, with the defaults and with what the comments suggest.
+/// Checks that the units' binaries exist and accept their arguments, both the defaults and those that the comments
+/// suggest.
 const CHECK: &str = r#"
 DPKG_DEB_COMPRESSOR_TYPE=none deploy/debian/package.sh "$1" "$2"
 cd "$2"

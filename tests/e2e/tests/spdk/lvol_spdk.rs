@@ -1,8 +1,9 @@
-//! Disks move freely between Addax's engine and a stock SPDK: random programs begin on one and go on on the other.
+//! Disks are portable between `addax-engine` and upstream SPDK: random operation sequences start on one and continue on
+//! the other.
 //!
-//! Needs a built SPDK tree at `$SPDK_DIR`. By default a few programs run; `LVOL_TESTS=full` runs 50,
-//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..9` chooses. `LVOL_PLANES=spdk` runs them on SPDK alone: what fails then is a mistake
-//! of the model.
+//! Needs a built SPDK tree at `$SPDK_DIR`. A few sequences run by default. `LVOL_TESTS=full` runs 50, and
+//! `LVOL_SEEDS=17` or `LVOL_SEEDS=0..9` selects seeds. `LVOL_PLANES=spdk` runs them on SPDK alone, where a failure
+//! indicates an error in the model.
 
 use std::fs::File;
 use std::ops::Range;
@@ -23,9 +24,9 @@ const EXTERNAL_CLUSTERS: u64 = 5;
 const SIZE_MIB: u64 = 320;
 /// Operations between two hand-overs.
 const LEG: usize = 12;
-/// Operations of a program.
+/// Operations per sequence.
 const OPERATIONS: usize = 60;
-/// So many are drawn: many find nothing to work on, such as an lvol when there is none.
+/// Number of operations generated. Many are skipped because they have no object to act on.
 const DRAWN: usize = 600;
 
 fn seeds() -> Range<u64> {
@@ -38,7 +39,7 @@ fn seeds() -> Range<u64> {
     }
 }
 
-/// The two data planes, in the order of their turns.
+/// The two data planes, in the order in which they run.
 fn planes(seed: u64) -> (Kind, Kind) {
     match std::env::var("LVOL_PLANES").as_deref() {
         Ok("spdk") => (Kind::Spdk, Kind::Spdk),
@@ -58,7 +59,7 @@ struct Run {
     uuids: Uuids,
     shape: Shape,
     rng: Rng,
-    /// What was done so far, with the data plane that did it.
+    /// The calls so far, each with the data plane that executed it.
     calls: Vec<String>,
 }
 
@@ -81,7 +82,7 @@ impl Run {
         self.plane.as_ref().context("no data plane runs")
     }
 
-    /// Does one operation; false when there is nothing that it could be done to.
+    /// Executes one operation. Returns false if it has no object to act on.
     fn step(&mut self, op: &Op) -> Result<bool> {
         match op.kind {
             OpKind::ReopenClean => return self.reopen(self.kind, true).map(|()| true),
@@ -108,7 +109,7 @@ impl Run {
         }
     }
 
-    /// The store takes a new name that is the old one; the RPC, which adds the alias first, does not.
+    /// The lvstore accepts a rename to the current name, but the RPC does not, because it adds the alias first.
     fn verdict(&self, call: &Call) -> Verdict {
         match call {
             Call::Rename { name, .. } if self.model.by_name(name).is_some() => Verdict::Refused(Refusal::Exists),
@@ -116,11 +117,15 @@ impl Run {
         }
     }
 
-    /// Attributes have no RPC. SPDK makes a cycle of parents when asked to, and cannot open it again; it fails reads of an
-    /// external clone beyond its device; and a clone that is smaller than the snapshot it takes over when that is deleted
-    /// gets all of the snapshot's clusters in its extent page, of which it has freed those that are too many: it cannot open
-    /// that either. It does not decouple an lvol from a snapshot that is itself an external clone, whose parent it looks
-    /// for among the blobs.
+    /// Whether a call must be skipped because SPDK cannot handle it:
+    ///
+    /// - Attributes have no RPC.
+    /// - SPDK creates a parent cycle on request and then cannot reopen the lvstore.
+    /// - It fails reads of an external clone beyond the end of its device.
+    /// - When a snapshot is deleted, a smaller clone gets all of the snapshot's clusters in its extent page, including
+    ///   those that SPDK has freed. SPDK cannot reopen that either.
+    /// - It cannot decouple an lvol from a snapshot that is itself an external clone, because it looks for that parent
+    ///   among the blobs.
     fn is_beyond_spdk(&self, call: &Call) -> bool {
         let clusters = |vol: &VolId| self.model.volumes.get(vol).map_or(0, |v| v.clusters);
         match call {
@@ -186,8 +191,8 @@ impl Run {
     }
 }
 
-/// What the checker, which shares no code with either data plane, says of the image: nothing is at risk, and every lvol
-/// can be opened. SPDK leaks, so that warnings are no failure.
+/// Runs the checker, which shares no code with either data plane: no data may be at risk, and every lvol must open.
+/// Warnings are allowed because SPDK leaks.
 fn check_image(disk: &Disk) -> Result<()> {
     let file = File::open(disk.image())?;
     let size = file.metadata()?.len();

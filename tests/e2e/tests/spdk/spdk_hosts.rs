@@ -1,5 +1,5 @@
-//! SPDK's hosts make the same of Addax's target as of SPDK's own: each tool runs against both, set up by the same calls, and what it
-//! reports is compared. `discover` and `arbitration` need hugepages.
+//! SPDK's host tools behave the same with Addax's target as with SPDK's own. Each tool runs against both targets,
+//! configured by the same calls, and the reports are compared. `discover` and `arbitration` need hugepages.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -17,8 +17,8 @@ use tempfile::NamedTempFile;
 const NQN: &str = "nqn.2026-11.io.addax:volume:tools";
 const SMALL: &str = "--no-huge -s 256";
 
-/// What `spdk_nvme_identify` shows otherwise, by how its lines begin: Verify, Copy of many ranges, a health page that counts; and
-/// that a Flush changes no block.
+/// Prefixes of the `spdk_nvme_identify` lines that are expected to differ: Verify, Copy with multiple ranges, health
+/// log counters, and Flush not changing any block.
 const DIFFERENCES: [&str; 6] = [
     "Verify (0Ch)",
     "Maximum Source Range Count",
@@ -36,7 +36,7 @@ fn until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// A program of SPDK; killed when dropped.
+/// An SPDK tool process. It is killed when dropped.
 struct Tool {
     child: Child,
     log: NamedTempFile,
@@ -134,7 +134,7 @@ impl Target<'_> {
         self.start(name, &args.split_whitespace().chain(["-r", &trid]).collect::<Vec<_>>())
     }
 
-    /// Its lines, without what names this target and no other.
+    /// The lines of the output, without target-specific identifiers.
     fn lines(&self, text: &str) -> Vec<String> {
         let text = self.ports.iter().fold(text.to_owned(), |text, port| text.replace(&port.to_string(), "PORT"));
         let lines = text.lines().filter(|line| !line.starts_with('[') && !line.starts_with("EAL"));
@@ -175,18 +175,18 @@ impl Target<'_> {
     }
 
     fn reconnect(&self) -> Vec<String> {
-        // That of an earlier tool stays until its delayed I/O has ended.
+        // An earlier tool's controller remains until its delayed I/O has completed.
         until("no host is left", || self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN})) == json!([]));
-        // Its thread that resets competes for a lock with one that spins, and takes seconds to get it.
+        // The tool's reset thread competes for a lock with a spinning thread, and takes seconds to acquire it.
         let mut tool = self.tool("reconnect", NQN, &format!("{SMALL} -q 32 -o 4096 -w randrw -M 50 -t 20 -c 0x1"));
         self.is_written();
         let controllers = self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN}));
         let host = json!({"nqn": NQN, "host": controllers[0]["hostnqn"]});
-        // Ends its connections; any host may come back.
+        // This closes the host's connections, but any host may reconnect.
         for method in ["nvmf_subsystem_add_host", "nvmf_subsystem_remove_host"] {
             self.rpc(method, host.clone());
         }
-        // It connects its queues again, but has dropped the I/Os that would keep them busy.
+        // The tool reconnects its queues, but has dropped the I/Os that would keep them busy.
         until("it is back", || {
             assert!(!tool.has_ended(), "it never came back to {}: {}", self.socket.display(), tool.text());
             let now = self.rpc("nvmf_subsystem_get_controllers", json!({"nqn": NQN}));
@@ -217,7 +217,7 @@ impl Target<'_> {
         lines
     }
 
-    /// Verified I/O over two paths while their states change and one goes; which were current.
+    /// Runs verified I/O over two paths while their states change and one is removed. Returns which paths were current.
     fn bdevperf(&self) -> Vec<String> {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("rpc.sock");

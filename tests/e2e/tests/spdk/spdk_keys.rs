@@ -49,7 +49,7 @@ impl Pair {
         }
     }
 
-    /// Has `target` serve `bdev` to a host with `keys`; gives what attaches it, without the keys.
+    /// Makes `target` serve `bdev` to a host with `keys`. Returns the attach parameters, without the keys.
     fn serve(&self, target: End, bdev: &str, keys: &Value) -> Value {
         let address = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": "127.0.0.1", "trsvcid": free_port().unwrap().to_string()});
         let uuid = uuid::Uuid::new_v4();
@@ -67,7 +67,7 @@ impl Pair {
         self.ok(host, "bdev_nvme_attach_controller", with(self.serve(target, bdev, keys), keys));
     }
 
-    /// Apart from any link: a handshake that fails in SPDK breaks the other connections with TLS of its thread.
+    /// Runs while no link exists, because a failed handshake in SPDK breaks the other TLS connections of its thread.
     fn refuses(&self, (target, host): (End, End), keys: &Value, wrong: &[Value]) {
         let attach = self.serve(target, "spare", keys);
         for (number, wrong) in wrong.iter().enumerate() {
@@ -85,7 +85,7 @@ impl Pair {
         assert!(done.as_ref().unwrap().status.success(), "{done:?}\n{}\n{}", self.engine.log(), self.spdk.log());
     }
 
-    /// Builds the way of the data, uses it before and after `change`, and takes it down.
+    /// Sets up the data path, uses it before and after `change`, and tears it down.
     fn chain(&self, keys: &Value, wrong: &[Value], change: impl FnOnce()) {
         let (there, back) = ((End::Engine, End::Spdk), (End::Spdk, End::Engine));
         [there, back].into_iter().for_each(|way| self.refuses(way, keys, wrong));
@@ -101,7 +101,7 @@ impl Pair {
         self.ok(End::Engine, "bdev_nvme_detach_controller", json!({"name": "N"}));
         self.ok(End::Spdk, "nvmf_delete_subsystem", json!({"nqn": NQN}));
         self.ok(End::Spdk, "bdev_nvme_detach_controller", json!({"name": "N"}));
-        // SPDK answers before it has let go.
+        // SPDK responds before it has finished detaching.
         while self.call(End::Spdk, "bdev_nvme_get_controllers", json!({})).unwrap() != json!([]) {
             std::thread::sleep(std::time::Duration::from_millis(10));
         }

@@ -66,7 +66,7 @@ fn the_tools_use_a_replicated_volume_and_nobody_else_may() {
     let (port, nqn) = (endpoint["trsvcid"].as_u64().unwrap(), endpoint["nqn"].as_str().unwrap());
     let address = format!("trtype:TCP adrfam:IPv4 traddr:127.0.0.1 trsvcid:{port} subnqn:{nqn} hostnqn:{host}");
 
-    // This tool draws a host name of its own at every run: for it alone the engine is told to let anybody in.
+    // This tool generates a new host NQN on every run, so the engine temporarily allows any host.
     let anybody = |yes: bool| {
         let socket = cluster.dir().join("run/node-1.sock");
         rpc_at(&socket, "nvmf_subsystem_allow_any_host", json!({"nqn": nqn, "allow_any_host": yes})).unwrap();

@@ -3,7 +3,7 @@
 use io_cost::host::Workload;
 use io_cost::{Device, Step};
 
-/// Batches until every table, queue and buffer has the room it needs.
+/// Number of batches after which every table, queue and buffer has reached its final capacity.
 const WARM_UP: u32 = 50;
 const BATCHES: u32 = 100;
 

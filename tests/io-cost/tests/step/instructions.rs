@@ -1,8 +1,8 @@
-//! What one I/O costs, held against the record in `instructions.json`.
+//! Compares the cost of one I/O with the baseline in `instructions.json`.
 //!
-//! Instructions are counted under valgrind on the release build of `io-cost`. Block copies and fills are excluded, because
-//! their count depends on the CPU. A change of more than [`TOLERANCE_PERCENT`] in either direction requires a new record:
-//! `make test TIER=simulation FILTER=instructions ADDAX_RECORD=1`.
+//! Instructions are counted under valgrind on the release build of `step`. Block copies and fills are excluded, because
+//! their count depends on the CPU. A change of more than [`TOLERANCE_PERCENT`] in either direction requires a new
+//! baseline: `make test TIER=simulation FILTER=instructions ADDAX_RECORD=1`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 const TOLERANCE_PERCENT: f64 = 5.0;
 const DEPTH: u64 = 32;
 
-/// What one I/O costs.
+/// The cost of one I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 struct Cost {
-    /// Instructions of the engine and of the wire in memory that it is turned on, without block copies.
+    /// Instructions of the engine and the in-memory network, excluding block copies.
     instructions: u64,
     /// Receives and sends per 1000 I/Os.
     calls_per_1000: u64,

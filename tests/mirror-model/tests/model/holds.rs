@@ -1,4 +1,4 @@
-//! The rules hold in every state of the quick scenarios, and what must happen in them does.
+//! The rules hold in every state of the quick scenarios, and each scenario has its expected coverage.
 
 use mirror_model::{Mirror, SCENARIOS, Scenario, check};
 

@@ -1,4 +1,4 @@
-//! Each rule that is broken on purpose is noticed. A checker that cannot fail proves nothing.
+//! Every injected bug must be detected. A checker that cannot fail proves nothing.
 
 use mirror_model::{Bounds, Bug, Mirror, Set, check};
 
@@ -9,7 +9,7 @@ const SOURCES: &str = "sources are members";
 
 const THREE: Bounds = Bounds { number: 3, ..Bounds::new() };
 const TWO: Bounds = Bounds { in_sync: Set::from_bits(0b011), ..THREE };
-/// One member and one joiner that is connected and not copied yet.
+/// One in-sync replica and one rebuild target that is connected but not yet copied to.
 const JOINER: Bounds = Bounds { in_sync: Set::from_bits(0b001), rebuilding: Set::from_bits(0b010), ..THREE };
 
 fn is_found(bug: Bug, bounds: Bounds, by: &[&str]) {

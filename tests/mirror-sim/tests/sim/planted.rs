@@ -1,11 +1,11 @@
-//! Each rule that is broken on purpose is noticed within 20 000 seeds. A simulator that cannot fail proves nothing.
+//! Every injected bug must be detected within 20 000 seeds. A simulator that cannot fail proves nothing.
 
 use mirror_core::PlantedBug;
 use mirror_sim::{ModelBug, Scenario, run, shrink};
 
 const SEEDS: u64 = 20_000;
 
-/// A switch of the core or of what is around it.
+/// A bug that can be injected into the mirror or its simulated environment.
 trait Switch: std::fmt::Debug + Copy {
     fn plant(self, scenario: Scenario) -> Scenario;
 }
@@ -22,9 +22,11 @@ impl Switch for ModelBug {
     }
 }
 
-/// The first run whose violation contains one of the texts in `by`. A bug can also trip other checks, which prove less about it.
+/// Returns the first run whose violation contains one of the strings in `by`. A bug can also trip other checks, which
+/// prove less about it.
 ///
-/// With `check_bits` the disks are looked at too; without, only what hosts see and what a clean close leaves.
+/// With `check_bits`, the on-disk metadata is checked too. Otherwise only host observations and the state after a clean
+/// close are checked.
 fn first_failure(bug: impl Switch, check_bits: bool, by: &[&str]) -> Option<(u64, Scenario, mirror_sim::Outcome)> {
     (0..SEEDS).find_map(|seed| {
         let scenario = bug.plant(Scenario { check_bits, ..Scenario::new(seed) });
@@ -51,9 +53,9 @@ fn finds(bug: impl Switch, check_bits: bool, by: &[&str]) {
 }
 
 const HISTORY: &[&str] = &["a write was lost", "nobody wrote", "differ after a clean close", "copies of snapshot"];
-/// Copies of a snapshot that differ, or that mix moments.
+/// Violations in which a snapshot differs between replicas or mixes different points in time.
 const SNAPSHOT: &[&str] = &["copies of snapshot", "has lost what it held", "a write was lost"];
-/// Acknowledging what it must not can also be seen on an engine that was replaced.
+/// A premature acknowledgement can also be detected on a superseded engine.
 const HISTORY_OR_OLD: &[&str] =
     &["a write was lost", "nobody wrote", "differ after a clean close", "was replaced and acknowledged"];
 
@@ -188,7 +190,7 @@ fn rule_13_going_on_when_fenced_is_found() {
 
 #[test]
 fn rule_13_a_ghost_write_of_a_session_that_was_not_drained_is_found() {
-    // What lands late may be data, or an old superblock.
+    // The late write may be data or an old superblock.
     is_found(ModelBug::Rule13NoDrain, &[HISTORY, &["does not carry"]].concat());
 }
 
@@ -199,7 +201,7 @@ fn rule_14_an_epoch_that_a_restart_forgets_is_found() {
 
 #[test]
 fn rule_15_keeping_members_that_were_not_promoted_is_found() {
-    // Who was not promoted does not carry the record either.
+    // A replica that was not fenced also lacks the record in its superblock.
     let seen = ["a write was lost", "differ after a clean close", "unlawful", "does not carry"];
     is_found(PlantedBug::Rule15OpenKeepsUnpromoted, &seen);
 }
@@ -231,7 +233,7 @@ fn rule_17_late_commands_of_a_connection_that_was_replaced_are_found() {
 
 #[test]
 fn rule_18_data_before_bits_is_found() {
-    // A bit that is late for its data may also be cleared in time for the wrong flush.
+    // A bit that is set after its data was sent may also be cleared after the wrong flush.
     finds(PlantedBug::Rule18DataBeforeBits, true, &["its bit is not set", "was cleared on"]);
 }
 
@@ -287,13 +289,13 @@ fn rule_20_a_member_without_room_is_found() {
 
 #[test]
 fn rule_21_an_old_copy_of_the_record_without_hold_is_found() {
-    // Mostly replicas know better and nothing opens any more; else what is stale is served.
+    // Usually the replicas have a newer epoch and the volume no longer opens. Otherwise stale data is served.
     is_found(ModelBug::Rule21NoHold, &["not everything went on", "a write was lost", "differ after a clean close"]);
 }
 
 #[test]
 fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
-    // A record that is older than what a replica knows may also open nothing any more.
+    // A record that is older than a replica's metadata may also prevent the volume from opening.
     let seen = [
         "a write was lost",
         "differ after a clean close",
@@ -307,7 +309,7 @@ fn rule_21_recovering_from_replicas_that_were_not_fenced_is_found() {
 
 #[test]
 fn rule_22_deleting_what_is_still_needed_is_found() {
-    // What was deleted does not carry the record either.
+    // A deleted replica also lacks the record in its superblock.
     let seen = [HISTORY, &["does not carry"]].concat();
     is_found(ModelBug::Rule22DeleteAtOnce, &seen);
 }
@@ -317,7 +319,7 @@ fn rule_23_swaps_by_a_manager_are_found() {
     is_found(ModelBug::Rule23ManagerSwaps, &["waited for somebody else"]);
 }
 
-/// Whoever adds a switch adds a test that finds it.
+/// Every injected bug must have a test that detects it.
 #[test]
 fn every_bug_is_planted() {
     let source: String = include_str!("planted.rs").split_whitespace().collect();

@@ -28,8 +28,9 @@ fn seeds_pass_and_really_fail_over_rebuild_and_lose_answers() {
     assert!(acked > 50_000, "only {acked} commands acknowledged");
 }
 
-/// Found among a million seeds: hosts read a write that was never acknowledged from the last member, before that one's superblock
-/// said that it is the last (rule 6); engine, member and record were lost then, and a copy without the write was taken for good.
+/// Regression found in a million seeds: hosts read an unacknowledged write from the last in-sync replica before its
+/// superblock recorded that it was the last (rule 6). The engine, that replica and the record were then lost, and a
+/// replica without the write was considered in sync.
 #[test]
 fn rule_06_what_the_last_member_showed_is_not_undone_by_its_superblock() {
     for seed in [886_210, 923_967, 925_159, 959_623] {
@@ -37,8 +38,8 @@ fn rule_06_what_the_last_member_showed_is_not_undone_by_its_superblock() {
     }
 }
 
-/// Found among a million seeds: regions were made equal after the members' last flush, and the record called it a clean close, or
-/// one that was rebuilt from superblocks did.
+/// Regression found in a million seeds: regions were resynchronized after the last flush, yet the membership record, or
+/// one reconstructed from superblocks, indicated a clean close.
 #[test]
 fn rule_18_a_clean_record_means_that_everything_was_flushed() {
     for seed in [572_940, 953_513] {
@@ -46,15 +47,16 @@ fn rule_18_a_clean_record_means_that_everything_was_flushed() {
     }
 }
 
-/// Found among a million seeds: a page of checksums was on its way when its region was written again; then the whole region became
-/// unknown, which was thought not worth a page. The old one counted, and good data was refused.
+/// Regression found in a million seeds: a region was rewritten while its checksum page was in flight. All checksums of
+/// the region then became unknown, so no new page was written. The old page remained valid, and correct data was
+/// rejected.
 #[test]
 fn a_page_of_checksums_that_was_given_up_is_replaced() {
     assert_eq!(run(&Scenario::new(38_514)).violation, None);
 }
 
-/// Rule 18: an engine that dies with writes in flight leaves members unequal. The next one makes just those regions
-/// equal whose bit is set (each run checks that), and copies nobody in full.
+/// Rule 18: an engine that crashes with writes in flight leaves the in-sync replicas different. The next engine
+/// resynchronizes only the dirty regions, which every run checks, and copies no replica in full.
 #[test]
 fn rule_18_after_a_crash_only_regions_with_bits_are_made_equal() {
     let crash = Fault { at: 700_000_000, for_ns: 0, kind: FaultKind::EngineCrash };
@@ -102,7 +104,7 @@ fn faults_given_by_hand_replace_those_of_the_seed() {
     assert_eq!((drawn.events, drawn.acked), (given.events, given.acked));
     let undisturbed = |seed: u64| run(&Scenario { faults: Some(Vec::new()), ..Scenario::new(seed) });
     let none = (31..).map(undisturbed).find(|outcome| outcome.reverts == 0).unwrap();
-    // Open, close in order, open again.
+    // The volume is opened, closed cleanly, and opened again.
     assert_eq!((none.violation, none.opens), (None, 2));
 }
 

@@ -1,8 +1,9 @@
-//! Frontends for the node itself. Their sockets lie beside the data plane's own: whoever may enter that folder may use them.
+//! Node-local frontends. Their sockets are next to the data plane's socket, so any process that can enter that
+//! directory can use them.
 //!
-//! *Invariants.* A ublk device and a vhost-user socket outlive a mirror and its process: their users wait until the volume is open
-//! again. So they are withdrawn when the volume is closed for good, and never on the way to another opening. An NBD export goes
-//! with its mirror, and its clients connect again.
+//! *Invariants.* A ublk device and a vhost-user socket outlive the mirror and its process, and their clients wait until
+//! the volume is reopened. They are therefore removed only when the volume is closed permanently, never before a
+//! reopen. An NBD export is removed with its mirror, and its clients reconnect.
 
 use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
@@ -18,14 +19,14 @@ fn socket(plane: &Plane, wish: &EngineWish) -> String {
     own.with_extension(format!("{}.{kind}", wish.volume)).display().to_string()
 }
 
-/// Makes the frontend, or takes it away, by whether its user is let in; where it is.
+/// Creates the frontend if the local host is allowed, and removes it otherwise. Returns its path.
 pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, AgentError> {
     if !wish.admitted_hosts().contains_key(LOCAL_HOST) {
         return withdraw(Some(plane), wish).await.map(|()| String::new());
     }
     if !plane.is_own() {
         return Err(AgentError::Forbidden(format!(
-            "the data plane ({}) serves volumes by frontend nvmf alone",
+            "the data plane ({}) supports only the nvmf frontend",
             plane.version
         )));
     }
@@ -41,12 +42,13 @@ pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, Ag
     })
 }
 
-/// Takes a frontend for the node itself away, if the volume has one. `plane` is `None` while it is down.
+/// Removes the volume's node-local frontend, if any. `plane` is `None` while the data plane is down.
 pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, wish: &EngineWish) -> Result<(), AgentError> {
     match (wish.frontend, plane) {
-        // The kernel keeps it, with what its user has cached: a later attachment would take it up as if nothing had been written.
+        // The kernel keeps the device and its cache. A later attachment would reuse the cache and miss writes made
+        // since.
         (Frontend::Ublk, None) => {
-            Err(AgentError::Unavailable("its ublk device goes when the data plane is back".to_owned()))
+            Err(AgentError::Unavailable("the volume's ublk device cannot be removed until the data plane is back".to_owned()))
         }
         (_, None) | (Frontend::Nvmf | Frontend::None, _) => Ok(()),
         (_, Some(plane)) if !plane.is_own() => Ok(()),

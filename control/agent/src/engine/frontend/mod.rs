@@ -1,9 +1,10 @@
-//! What hosts reach of an open volume: an NVMe/TCP subsystem, or for the node itself NBD, ublk or vhost-user-blk; and its limits.
+//! Host access to an open volume: an NVMe/TCP subsystem or a node-local frontend (NBD, ublk or vhost-user-blk), and QoS
+//! limits.
 //!
-//! *Invariants.* Limits hold before anybody is let in. A frontend for the node itself is there while
-//! [`addax_api::nqn::LOCAL_HOST`] is let in, so that whatever keeps hosts out (a revert, rule 1) keeps its user out too.
+//! *Invariants.* Limits apply before any host is admitted. A node-local frontend exists only while
+//! [`addax_api::nqn::LOCAL_HOST`] is admitted, so anything that denies hosts (a revert, rule 1) also denies its client.
 //!
-//! *When things fail.* All steps can be repeated.
+//! *Failures.* All steps are idempotent.
 
 mod local;
 mod nvmf;
@@ -17,7 +18,7 @@ use crate::error::AgentError;
 use crate::state::EngineWish;
 use crate::supervise::Plane;
 
-/// Makes the frontend of a mirror that was opened. Gives the path of one for the node itself, else nothing.
+/// Creates the frontend of an open mirror. Returns the path of a node-local frontend, or an empty string.
 pub(super) async fn export(
     plane: &Plane,
     wish: &EngineWish,
@@ -31,7 +32,7 @@ pub(super) async fn export(
     nvmf::export(plane, wish, epoch, context).await.map(|()| String::new())
 }
 
-/// Gives a frontend that is there its hosts and their terms. Answers as [`export`].
+/// Applies the allow-list and access policy to an existing frontend. Returns the same as [`export`].
 pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, AgentError> {
     limit(plane, wish).await?;
     match wish.frontend.is_local() {
@@ -40,7 +41,7 @@ pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, Ag
     }
 }
 
-/// Before a mirror is closed: hosts that may find it on another node are told to keep their commands.
+/// Makes hosts queue their commands before a mirror is closed, because the volume may reappear on another node.
 pub(super) async fn leave(plane: &Plane, wish: &EngineWish, address: SocketAddr) {
     if !wish.frontend.is_local() {
         nvmf::leave(&plane.client, &wish.volume, address).await;
@@ -49,16 +50,16 @@ pub(super) async fn leave(plane: &Plane, wish: &EngineWish, address: SocketAddr)
 
 pub(super) use local::withdraw;
 
-/// What of the terms this data plane cannot keep, for people.
+/// Describes the parts of the access policy that this data plane cannot enforce.
 pub(super) fn problems(plane: &Plane, wish: &EngineWish) -> Vec<String> {
-    let refused = |(host, keys)| Some(format!("{}; refused is {host}", plane.check_can_demand(&keys).err()?));
+    let refused = |(host, keys)| Some(format!("{}; host {host} is denied", plane.check_can_demand(&keys).err()?));
     let mut problems: Vec<String> = wish.admitted_hosts().into_iter().filter_map(refused).collect();
     let limits = &wish.access_policy.limits;
     if !plane.is_own() && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
-        problems.push(format!("the data plane ({}) keeps no readIops, writeIops and burstSeconds", plane.version));
+        problems.push(format!("the data plane ({}) does not enforce readIops, writeIops and burstSeconds", plane.version));
     }
     if !plane.is_own() && wish.reservations {
-        problems.push(format!("the data plane ({}) forgets reservations when the engine moves", plane.version));
+        problems.push(format!("the data plane ({}) loses reservations when the engine moves", plane.version));
     }
     problems
 }

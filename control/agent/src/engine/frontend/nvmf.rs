@@ -1,11 +1,11 @@
 //! A volume's NVMe/TCP subsystem.
 //!
-//! *Paths.* An engine is one path of its volume's hosts, which know it for the same volume as its predecessors on whatever
-//! node: one NQN, serial number and namespace. Successive engines number their controllers apart, since a host that still
-//! keeps a path to one refuses the next one's controllers otherwise. A path that is about to be closed is inaccessible first:
-//! then hosts keep their commands, where an answer or a namespace that goes could fail them.
+//! *Paths.* To a host, an engine is one path to the volume. All engines of a volume use the same NQN, serial number and
+//! namespace, on any node. Successive engines use disjoint controller ID ranges, because a host that still has a path
+//! to the old engine would reject duplicate IDs. A path is marked inaccessible before it is closed, so that hosts queue
+//! commands that would otherwise fail with an error or a removed namespace.
 //!
-//! *Invariant.* A host is on the allow-list only together with its keys.
+//! *Invariants.* A host is on the allow-list only together with its keys.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,20 +22,20 @@ use crate::rpc::{Client, Listener, NewSubsystem, PathUse, Subsystem};
 use crate::state::EngineWish;
 use crate::supervise::Plane;
 
-/// Controllers that one engine's subsystem may have.
+/// Maximum number of controllers in one engine's subsystem.
 const CONTROLLERS_MAX: u16 = 1024;
-/// Engines in a row whose controllers have different numbers.
+/// Number of consecutive engines whose controller ID ranges are disjoint.
 const ENGINES_APART: u64 = 63;
 
-/// Numbers of the controllers of a volume's engine in that epoch.
+/// Returns the controller ID range of the engine with this epoch.
 fn controller_numbers(epoch: u64) -> RangeInclusive<u16> {
-    // Less than ENGINES_APART, which fits.
+    // The remainder is less than `ENGINES_APART`, so it fits.
     let turn = u16::try_from(epoch % ENGINES_APART).unwrap_or(0);
     let first = 1 + turn * CONTROLLERS_MAX;
     first..=first + CONTROLLERS_MAX - 1
 }
 
-/// Exports the mirror to the allowed hosts, who are to use it.
+/// Exports the mirror to the allowed hosts as an optimized path.
 pub(super) async fn export(
     plane: &Plane,
     wish: &EngineWish,
@@ -50,19 +50,19 @@ pub(super) async fn export(
     }
     let found = client.find_subsystem(&nqn).await?;
     let found =
-        found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} is not there after its creation")))?;
+        found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))?;
     if found.namespaces.is_empty() {
         let kept = match wish.reservations && plane.is_own() {
             true => Some(context.arbiter.reservations(&wish.volume).await),
             false => None,
         };
-        let kept = kept.transpose().map_err(|error| AgentError::Unavailable(format!("its reservations: {error}")))?;
+        let kept = kept.transpose().map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))?;
         client.add_namespace(&nqn, 1, &mirror_name(&wish.volume), wish.uuid, kept).await?;
     }
     set_hosts(plane, &found, wish.admitted_hosts()).await?;
     let listener = Listener::tcp(context.data_address);
     if found.listens(&listener) {
-        // What a closing that failed has left.
+        // A failed close may have left the path inaccessible.
         client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Optimized).await?;
     } else {
         client.nvmf_subsystem_add_listener(&nqn, &listener).await?;
@@ -70,16 +70,16 @@ pub(super) async fn export(
     Ok(())
 }
 
-/// Tells hosts to use this path no more, and to keep their commands. That they do not hear it costs them nothing but an
-/// error by which they find it out.
+/// Marks this path inaccessible, so that hosts queue their commands. On failure, hosts find out through an I/O error
+/// instead.
 pub(super) async fn leave(client: &Client, volume: &str, address: SocketAddr) {
     let (nqn, listener) = (volume_nqn(volume), Listener::tcp(address));
     if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Inaccessible).await {
-        tracing::warn!(volume, %error, "hosts are not told that this path is closed");
+        tracing::warn!(volume, %error, "cannot mark the path as inaccessible");
     }
 }
 
-/// Makes the allow-list of the volume what is wanted. Sessions of hosts that go are ended and drained.
+/// Reconciles the volume's allow-list. Sessions of removed hosts are closed and drained.
 pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<(), AgentError> {
     let found = plane.client.find_subsystem(&volume_nqn(&wish.volume)).await?;
     let found =
@@ -95,7 +95,7 @@ async fn set_hosts(plane: &Plane, subsystem: &Subsystem, mut wanted: BTreeMap<&s
     }
     for (host, keys) in wanted {
         match has.contains(host) {
-            // Which keys it has there cannot be asked.
+            // The current keys cannot be queried, so always set them.
             true => plane.set_keys(nqn, host, &keys).await?,
             false => plane.add_host(nqn, host, &keys).await?,
         }

@@ -1,12 +1,15 @@
-//! Keeps a volume's reservations beside its record, so that hosts which were fenced stay so under the next engine.
+//! Persists a volume's reservations alongside its membership record, so that fenced hosts stay fenced under the next
+//! engine.
 //!
-//! *What it is.* One task per open mirror that offers reservations. Events only wake it; what counts is what the namespace proposes.
+//! One task runs per open mirror that offers reservations. Events only wake the task; the namespace's proposal is
+//! authoritative.
 //!
-//! *Invariants.* A change holds only after it was written, and it is written only while the record names this engine. The next engine
-//! reads them after it has raised the epoch in the same object: it finds all that any host was ever promised.
+//! *Invariants.* A change takes effect only after it is written, and it is written only while the record names this
+//! engine. The next engine reads the reservations after raising the epoch in the same object, so it sees every change
+//! that a host saw succeed.
 //!
-//! *When things fail.* The same change is written again until that is known to be done. Hosts are told after 10 s that their
-//! command was interrupted; their I/O goes on under the reservations of before.
+//! *Failures.* The write is retried until it is confirmed. After 10 s, the host's command fails as interrupted, and I/O
+//! continues under the previous reservations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,15 +37,15 @@ pub(in crate::engine) async fn keep(
         let Some(next) = client.proposed_reservations(&nqn).await? else { return Ok(()) };
         match arbiter.put_reservations(volume, &identity.instance, &next).await {
             Concluded::Done => Ok(client.addax_nvmf_confirm_reservations(&nqn, &next).await?),
-            Concluded::Refused => Err(AgentError::Superseded("the record names another engine".to_owned())),
-            Concluded::Unknown => Err(AgentError::Unavailable("the arbiter does not answer".to_owned())),
+            Concluded::Refused => Err(AgentError::Superseded("the membership record names another engine".to_owned())),
+            Concluded::Unknown => Err(AgentError::Unavailable("the API server does not respond".to_owned())),
         }
     };
     while !client.is_closed() {
         match settle().await {
             Ok(()) => signals.reservations.notified().await,
             Err(error) => {
-                tracing::warn!(volume, %error, "a change of reservations is not kept");
+                tracing::warn!(volume, %error, "cannot persist a reservation change");
                 if matches!(error, AgentError::Superseded(_)) {
                     return;
                 }

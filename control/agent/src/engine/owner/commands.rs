@@ -1,13 +1,14 @@
-//! What a manager asks of an engine: start, replicas in and out, hosts, stop.
+//! Handles a manager's requests to an engine: start, stop, and changes to replicas and hosts.
 //!
-//! *What it is.* The owner's answers to calls, one at a time.
+//! The owner task handles one call at a time.
 //!
 //! *Invariants.*
-//! - A changed wish is durable before anything is done for it.
-//! - A replica that has a leg or a place in the record stays known, whatever a manager leaves out.
-//! - Hosts are told to keep their commands before a mirror is closed, and a wish is forgotten only after it is closed.
+//! - A change to the desired state is durable before the owner acts on it.
+//! - A replica that has a leg or is in the membership record stays known, even if a manager omits it.
+//! - Hosts are made to queue their commands before a mirror is closed, and the desired state is deleted only after the
+//!   close.
 //!
-//! *When things fail.* [`AgentError`] to the caller; what was made durable is gone on with by itself.
+//! *Failures.* The caller gets an [`AgentError`]. The owner keeps reconciling any state that was already persisted.
 
 use std::time::Duration;
 
@@ -66,7 +67,7 @@ impl Owner {
         }
     }
 
-    /// Makes a changed wish durable and known to an opening under way.
+    /// Persists a new desired state and passes it to an open in progress.
     async fn keep(&mut self, wish: EngineWish) -> Result<(), AgentError> {
         self.wishes.put(&wish).await?;
         self.wish = wish;
@@ -83,15 +84,16 @@ impl Owner {
         let access_policy = asked.access_policy.clone().after(&self.wish.access_policy);
         let mut wish = EngineWish { instances, served, must_detach, own_port, access_policy, ..asked };
         if matches!(self.phase, Phase::Lost(_)) {
-            // The volume has been elsewhere: who waits at the old frontend must not go on with what it remembers.
+            // The volume has been served elsewhere, so a client waiting at the old frontend must not resume with its
+            // stale cache.
             let plane = self.context.plane.borrow().plane.clone();
             frontend::withdraw(plane.as_deref(), &self.wish).await?;
         } else {
-            // A mirror that runs, or is found running, connects again with the keys that it has, and keeps its frontend.
+            // A running or adoptable mirror reconnects with its existing keys and keeps its frontend.
             (wish.leg_keys, wish.frontend) = (self.wish.leg_keys.clone(), self.wish.frontend);
         }
         wish.forget_detached();
-        // A replica that still has a leg or a place in the record stays known even if the manager leaves it out.
+        // Keep replicas that still have a leg, even if the manager omits them.
         if let Phase::Open(open) = &self.phase {
             for replica in open.legs.iter().map(|leg| &leg.replica) {
                 if let Some(member) = self.wish.members.get(replica) {
@@ -107,7 +109,7 @@ impl Owner {
             self.allow_hosts().await?;
         }
         if self.image.send_replace(self.wish.image.clone()) != self.wish.image && !hosts_changed {
-            // Another image is no reason to take the volume from an engine that has opened it since.
+            // An image change alone must not take the volume from an engine that has opened it since.
             return Ok(());
         }
         match &mut self.phase {
@@ -143,12 +145,12 @@ impl Owner {
     }
 
     async fn allow_hosts(&mut self) -> Result<(), AgentError> {
-        // The export will have them.
+        // The allow-list is applied when the volume is exported.
         let Phase::Open(open) = &mut self.phase else { return Ok(()) };
         match frontend::admit(&open.plane, &self.wish).await {
             Ok(path) => open.path = path,
             Err(error) => {
-                // Managers are told the wish, so none would ask again.
+                // The status reports the desired hosts, so no manager would repeat the request. Retry here instead.
                 open.unexported.get_or_insert_with(|| error.to_string());
                 self.mend_soon();
                 return Err(error);
@@ -181,7 +183,7 @@ impl Owner {
         };
         let (client, identity) = (open.plane.client.clone(), open.identity.clone());
         let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
-        // One that is being rebuilt need not come back to leave.
+        // A rebuild target can be removed without reconnecting it.
         let rebuilt = open.plane.has_mirror() && open.config.rebuilding.iter().any(|name| name == replica);
         if has_leg || rebuilt {
             open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
@@ -191,19 +193,20 @@ impl Owner {
                 "replica '{replica}' is in the record but not connected; it leaves when its rebuild is abandoned"
             )));
         }
+        // Disconnect only after the replica has left the record, so that the mirror does not see a lost leg.
         build::detach(&client, &identity, replica).await?;
         let mut wish = self.wish.clone();
         wish.members.remove(replica);
         self.keep(wish).await
     }
 
-    /// Has the mirror compare all replicas; one that is asked for already goes on.
+    /// Starts a scrub of all replicas. A scrub with the same ID continues.
     async fn verify(&mut self, request: &pb::VerifyVolumeRequest) -> Result<(), AgentError> {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
         let Some((client, mirror)) = open.device.mirror() else {
-            let text = "a stock data plane serves the volume: it keeps no checksums";
+            let text = "upstream SPDK serves the volume and keeps no checksums";
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let known = open.integrity.as_ref().is_some_and(|integrity| integrity.scrub == request.id);
@@ -215,7 +218,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Waits until the record does not name a replica any more; the swap server does the work meanwhile.
+    /// Waits until the replica has left the membership record. A separate task performs the update.
     async fn wait_out(&mut self, replica: &str) -> Result<(), AgentError> {
         let end = Instant::now() + REMOVE_DEADLINE;
         loop {
@@ -235,7 +238,7 @@ impl Owner {
         }
     }
 
-    /// Closes the volume; its epoch.
+    /// Closes the volume and returns its epoch.
     pub(super) async fn stop(&mut self) -> Result<u64, AgentError> {
         let epoch = self.epoch();
         self.stopping = true;
@@ -250,13 +253,14 @@ impl Owner {
         let superseded = self.is_superseded().await;
         match &mut self.phase {
             Phase::Open(open) if superseded => {
-                // It can acknowledge nothing and swap nothing any more: draining would only make its hosts wait.
+                // A superseded mirror can neither acknowledge writes nor update membership, so draining would only
+                // stall its hosts.
                 open.release();
                 self.phase = closed();
             }
             Phase::Opening(opening) => {
                 opening.task.abort();
-                // What the opening made is removed below, when it has really ended.
+                // Wait for the task to end before removing its objects below.
                 let _ = (&mut opening.task).await;
                 self.phase = closed();
             }
@@ -268,8 +272,8 @@ impl Owner {
                 if let Err(error) = done
                     && !open.device.get().await.is_ok_and(|found| is_closed(&found))
                 {
-                    // The export may be gone, and the closing swap under way: what is so now says the device.
-                    open.unexported = Some(format!("it could not be closed: {error}"));
+                    // The export may be gone and the final membership update in progress, so reread the device's state.
+                    open.unexported = Some(format!("the volume could not be closed: {error}"));
                     self.look(true).await;
                     self.mend_soon();
                     return Err(error);
@@ -286,6 +290,7 @@ impl Owner {
         if let Some(plane) = plane {
             build::sweep(&plane, &self.wish.volume).await?;
         }
+        // Delete the desired state last, so that after a crash the agent still knows the volume and can clean it up.
         self.wishes.remove(&self.wish.volume).await?;
         tracing::info!(volume = %self.wish.volume, "closed");
         Ok(())

@@ -1,12 +1,13 @@
-//! Making the volume larger while it serves (rule 20, ADR 15).
+//! Online expansion of a volume (expansion, rule 20; ADR 15).
 //!
-//! *What it is.* The agent's part: it sees that the replicas in sync have the room, durably, by the word of their own agents, and
-//! that this data plane has noticed; the mirror does the rest, all or nothing.
+//! The agent checks with their agents that all in-sync replicas have been durably resized, and that this data plane
+//! sees the new sizes. The mirror does the rest atomically.
 //!
-//! *Invariants.* The record says how large the volume is, also to whoever asks again.
+//! *Invariants.* The membership record is authoritative for the volume's size, including for repeated requests.
 //!
-//! *When things fail.* [`AgentError::Forbidden`]: the volume has its old size, and why; [`AgentError::Unavailable`] where only the
-//! record knows. Hosts go on after [`HOLD`] unless the record is to change by then.
+//! *Failures.* [`AgentError::Forbidden`] gives the reason why the volume still has its old size. After
+//! [`AgentError::Unavailable`], only the record shows the outcome. Host I/O resumes after [`HOLD`] unless the
+//! membership update has started by then.
 
 use std::time::Duration;
 
@@ -20,17 +21,17 @@ use crate::error::AgentError;
 use crate::rpc::Client;
 use crate::state::{BLOCK_SIZE, MemberWish, MetaArea};
 
-/// Longest time for which hosts are held back before the record is asked to change. A good deal shorter than hosts wait for a
-/// command.
+/// Maximum time for which host I/O is paused before the membership update starts. It is well below the hosts' command
+/// timeout.
 const HOLD: Duration = Duration::from_secs(8);
 /// How long the data plane may take to notice that the replicas have grown.
 const NOTICE_DEADLINE: Duration = Duration::from_secs(5);
 const NOTICE_POLL: Duration = Duration::from_millis(20);
-/// How long the record and the superblocks may take. A swap of unknown outcome is settled within several of its own deadlines.
+/// Deadline for updating the record and the superblocks. It allows several attempts to settle an unknown outcome.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Owner {
-    /// The size of the volume afterwards.
+    /// Expands the volume and returns its new size.
     pub(super) async fn expand(&mut self, size: u64) -> Result<u64, AgentError> {
         if let Some(has) = self.recorded_size().await?.filter(|has| *has >= size) {
             return Ok(has);
@@ -40,7 +41,7 @@ impl Owner {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
         let Some((client, mirror)) = open.device.mirror() else {
-            let text = "a stock data plane serves the volume as best effort: it cannot grow there";
+            let text = "upstream SPDK serves the volume as best effort and cannot expand it";
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let members = open.config.in_sync.clone();
@@ -50,19 +51,19 @@ impl Owner {
         tracing::info!(volume = %self.wish.volume, size, "larger");
         self.look(true).await;
         let recorded = self.recorded_size().await?.filter(|has| *has >= size);
-        recorded.ok_or_else(|| AgentError::Unavailable("the record is of another engine by now".to_owned()))
+        recorded.ok_or_else(|| AgentError::Unavailable("another engine has taken over the membership record".to_owned()))
     }
 
-    /// `None` before there is a record.
+    /// Returns the size in the membership record, or `None` if there is no record yet.
     async fn recorded_size(&self) -> Result<Option<u64>, AgentError> {
         match self.context.arbiter.read(&self.wish.volume).await {
             Ok(record) => Ok(Some(record.size_blocks.saturating_mul(u64::from(BLOCK_SIZE)))),
             Err(mirror_core::RecordError::NotFound) => Ok(None),
-            Err(error) => Err(AgentError::Unavailable(format!("the arbiter: {error}"))),
+            Err(error) => Err(AgentError::Unavailable(format!("cannot read the membership record: {error}"))),
         }
     }
 
-    /// The agents of all members say that they have the room.
+    /// Checks with their agents that all in-sync replicas have been resized.
     async fn require_grown(&self, members: &[String], size: u64) -> Result<(), AgentError> {
         let known = |name: &String| self.wish.members.get(name).cloned();
         let asked = members.iter().map(|name| async move {
@@ -74,16 +75,16 @@ impl Owner {
             match found {
                 Some(replica) if replica.size_bytes >= size => Ok(()),
                 Some(replica) => {
-                    Err(format!("replica '{name}' has room for {} bytes, not for {size}", replica.size_bytes))
+                    Err(format!("replica '{name}' has a size of {} bytes, but needs {size}", replica.size_bytes))
                 }
-                None => Err(format!("replica '{name}' cannot be asked for its size")),
+                None => Err(format!("cannot query the size of replica '{name}'")),
             }
         });
         join_all(asked).await.into_iter().collect::<Result<(), String>>().map_err(AgentError::Forbidden)
     }
 }
 
-/// Waits until the devices by which this data plane reaches the replicas show the room: it is told of it, a moment later.
+/// Waits until this data plane's devices for the replicas show the new size. The resize notification is asynchronous.
 async fn notice(client: &Client, open: &Open, members: &[String], size: u64) -> Result<(), AgentError> {
     let meta = MetaArea::bytes_for(size).map_err(|error| AgentError::Internal(error.to_string()))?;
     let end = Instant::now() + NOTICE_DEADLINE;

@@ -1,29 +1,30 @@
-//! The owner task of one engine: opens its volume, keeps it open, closes it.
+//! The owner task of one engine. It opens the volume, keeps it open, and closes it.
 //!
-//! *What it is.* The task itself, its state, and what wakes it are here; its steps by phase in `opening` and `running`, its
-//! answers to calls in `commands`, `snapshots`, `reverts` and `expansion`, its words to managers in `telling`.
+//! This file holds the task, its state and its wake-up sources. The steps of each phase are in `opening` and `running`.
+//! Calls are handled in `commands`, `snapshots`, `reverts` and `expansion`, and status is reported in `telling`.
 //!
 //! *States.*
 //! ```text
-//!            ┌──────────── pause ◀── attempt failed ──┐
+//!            ┌────────── backoff ◀── attempt failed ──┐
 //!            ▼                                        │
-//! Waiting (data plane down) ──▶ Opening ──────────────┴──▶ Lost (another engine has the volume): a manager must ask
+//! Waiting (data plane down) ──▶ Opening ──────────────┴──▶ Lost (another engine has the volume): needs a new request
 //!            ▲                     │ mirror runs
 //!            └── data plane gone, mirror stopped ── Open
 //!                                  │ StopEngine
-//!                                  ▼ closed, forgotten
+//!                                  ▼ closed, removed
 //! ```
 //! *Invariants.*
-//! - An opening that nobody asked for begins by reading the record; it goes on only if the record is this agent's.
-//! - While `Open`, a task of its own serves swaps, so that no call to this owner delays an acknowledgement.
-//! - A mirror that is closing is exported no more, also when the call to close it has failed meanwhile. Once it is closed
-//!   it is done with: if nobody asks to stop the engine again, the volume is opened anew.
-//! - Hosts that may hold acknowledged writes which no copy has are not let in until they were not wanted for once: a manager
-//!   has seen them detach (rule 1).
+//! - An open that no manager requested first reads the membership record, and continues only if the record is this
+//!   agent's.
+//! - In `Open`, a separate task serves membership updates, so that no call to the owner delays an acknowledgement.
+//! - A closing mirror is not exported again, even if the close call has failed. A closed mirror is never reused: unless
+//!   the stop request is repeated, the volume is reopened.
+//! - Hosts that may have seen acknowledged writes that no replica has are denied until a manager has removed them from
+//!   the allow-list once, which shows that they have detached (acknowledgement, rule 1).
 //!
-//! *When things fail.* A lost leg whose data plane was restarted is promoted again in the same epoch, so that it can come
-//! back within the mirror's grace. A replica of `R` without a leg is connected again and again. Both with growing
-//! pauses, from [`MEND`] to [`MEND_MAX`].
+//! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
+//! within the mirror's grace period. A replica in `R` without a leg is reconnected. Both are retried with a backoff
+//! from [`MEND`] to [`MEND_MAX`].
 
 mod commands;
 mod expansion;
@@ -57,20 +58,20 @@ use crate::state::{AccessPolicy, EngineWish, MemberWish};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
 
-/// Deadline of closing a mirror: drain, flush, and the closing swap.
+/// Deadline of closing a mirror: drain, flush, and the final membership update.
 const CLOSE_DEADLINE: Duration = Duration::from_secs(60);
-/// Deadline of taking a leg out, which needs a swap.
+/// Deadline of removing a leg, which needs a membership update.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(20);
-/// Pauses between attempts to open.
+/// Backoff between attempts to open.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How often lost legs and replicas of `R` without a leg are looked after.
+/// Backoff for reconnecting lost legs and replicas in `R` without a leg.
 const MEND: Duration = Duration::from_millis(250);
 const MEND_MAX: Duration = Duration::from_secs(5);
 
 type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
-/// What an owner is asked for.
+/// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
     Start { wish: Box<EngineWish>, reply: Reply<pb::Engine> },
@@ -87,14 +88,14 @@ pub(super) enum Command {
 }
 
 enum Phase {
-    /// Not open; tried again at that time or when the data plane comes.
+    /// Not open. The owner retries at `until` or when the data plane comes up.
     Waiting {
         reason: String,
         until: Instant,
     },
     Opening(Opening),
     Open(Box<Open>),
-    /// Not open, and not tried until a manager asks.
+    /// Not open, and not retried until a manager requests it.
     Lost(String),
 }
 
@@ -109,35 +110,36 @@ struct Open {
     identity: Identity,
     config: MirrorConfig,
     legs: Vec<MirrorLeg>,
-    /// Data-plane instance of each replica at its last promote.
+    /// Incarnation ID of each replica's data plane when the replica was last fenced.
     planes: BTreeMap<String, String>,
     frozen: bool,
     resyncing: bool,
     /// The mirror waits for hosts to detach.
     hosts_must_detach: bool,
-    /// What the mirror knows of damage.
+    /// Data corruption that the mirror has detected.
     integrity: Option<MirrorIntegrity>,
-    /// The replica count that the mirror has; `None` if it takes none.
+    /// The replica count set in the mirror, or `None` if the device does not support one.
     replica_count: Option<u32>,
-    /// Why replicas without a leg left.
+    /// Why replicas that no longer have a leg were removed.
     departures: Vec<Departure>,
-    /// Why the frontend is not there yet.
+    /// Why the volume is not exported yet.
     unexported: Option<String>,
-    /// Where a frontend for the node itself is.
+    /// Path of a node-local frontend.
     path: String,
-    /// Its closing has begun: no host may write any more.
+    /// Whether the close has started, after which no host may write.
     closing: bool,
     stop_swaps: CancellationToken,
 }
 
 impl Open {
-    /// What a replica has to serve, by the record as the mirror has it: a mirror stops when that changes.
+    /// Returns the head that a replica must serve, according to the mirror's record. A mirror stops when its head
+    /// changes.
     fn head_wish(&self, replica: &str) -> HeadWish {
         let (head, of) = (self.config.snapshots.head.clone(), self.config.snapshots.head_parent.clone());
         HeadWish { head, of, member: self.config.in_sync.iter().any(|name| name == replica) }
     }
 
-    /// Ends what runs beside the device, which stays.
+    /// Stops the background tasks. The device itself keeps running.
     fn release(&self) {
         self.stop_swaps.cancel();
         self.device.let_go();
@@ -146,18 +148,18 @@ impl Open {
 
 pub(super) struct Owner {
     wish: EngineWish,
-    /// What an opening under way reads.
+    /// The desired state, as seen by an open in progress.
     published: watch::Sender<EngineWish>,
-    /// A manager asked, and no epoch was raised since.
+    /// Whether a manager has requested an open and no epoch has been raised since.
     asked: bool,
     phase: Phase,
     pause: Duration,
     in_vain: InVain,
-    /// The last opening found a replica that knows more than the record (rule 21).
+    /// Whether the last open found a replica that is newer than the record (stale record, rule 21).
     stale_record: bool,
     /// The latest rollback that an opening or a mirror has found on each replica (rule 24).
     rollbacks: BTreeMap<String, Rollback>,
-    /// The record of the last mirror that ended by itself, with checkpoints that the arbiter may lack.
+    /// The record of the last mirror that stopped on its own. It may have checkpoints that the membership store lacks.
     previous: Option<Config>,
     /// The process in which `wish.served` ran, if this agent has seen it run.
     served_by: Option<ProcessId>,
@@ -167,7 +169,7 @@ pub(super) struct Owner {
     context: EngineContext,
     wishes: Wishes,
     signals: Arc<Signals>,
-    /// What the supervisor of a process of its own is told.
+    /// The desired engine image, watched by the supervisor of a dedicated process.
     image: watch::Sender<String>,
 }
 
@@ -177,7 +179,7 @@ enum Wake {
     Plane(bool),
     Changes,
     Opened(Box<Result<Opened, OpenFailure>>),
-    /// An opening has come further, which is to be told.
+    /// An open has made progress that must be published.
     Progress,
     Timer,
     Shutdown,
@@ -215,7 +217,7 @@ impl Owner {
         }
     }
 
-    /// True when the volume was closed, false when the agent ends.
+    /// Runs the task. Returns true if the volume was closed, and false if the agent is shutting down.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) -> bool {
         let mut plane = self.context.plane.clone();
         plane.mark_changed();
@@ -258,7 +260,7 @@ impl Owner {
             tokio::select! {
                 biased;
                 ended = task => Wake::Opened(Box::new(ended.unwrap_or_else(|error| {
-                    Err(AgentError::Internal(format!("opening ended: {error}")).into())
+                    Err(AgentError::Internal(format!("the task that opens the volume failed: {error}")).into())
                 }))),
                 Ok(()) = progress.changed() => Wake::Progress,
             }
@@ -279,14 +281,14 @@ impl Owner {
         }
     }
 
-    /// Does what can be done now: begin an opening, mend legs, export.
+    /// Performs the work that is due: starts an open, reconnects legs, or exports the volume.
     async fn advance(&mut self) {
         match &self.phase {
             Phase::Waiting { until, .. } if *until <= Instant::now() => self.begin().await,
             Phase::Open(_) if self.mend_at.is_some_and(|at| at <= Instant::now()) => {
                 let pause = self.mend_pause;
                 self.look(true).await;
-                // Looking says that there is something to mend, not that it is new.
+                // Keep the backoff, which the refresh resets even if the problem is not new.
                 self.mend_pause = pause;
                 self.mend().await;
             }

@@ -1,15 +1,15 @@
-//! Opening a volume, from the first look at the data plane to an exported mirror.
+//! Opens a volume, from checking the data plane to exporting the mirror.
 //!
-//! *What it is.* The owner's steps while its phase is waiting or opening: take over a mirror that runs, or read whose the
-//! record is, begin an opening as a task of its own, take what it made, serve its swaps, export it.
+//! These are the owner's steps in the waiting and opening phases. It adopts a running mirror, or checks who owns the
+//! record and opens the volume in a separate task. It then starts serving membership updates and exports the mirror.
 //!
 //! *Invariants.*
-//! - An opening that nobody asked for goes on only if the record is this agent's.
-//! - The name of an engine's instance is durable before the record can carry it, so that it is known again as ours.
-//! - That an engine serves, and which hosts it refuses, is kept before its swaps are served.
+//! - An open that no manager requested continues only if the record is this agent's.
+//! - An engine's instance name is durable before the record can contain it, so that the agent recognizes it later.
+//! - The serving engine and the hosts that it denies are persisted before its membership updates are served.
 //!
-//! *When things fail.* The volume waits, with growing pauses from [`PAUSE_MIN`] to [`PAUSE_MAX`], and tries again; a new
-//! data plane is tried at once. Another engine's epoch ends that: a manager must ask.
+//! *Failures.* The open is retried with a backoff from [`PAUSE_MIN`] to [`PAUSE_MAX`], and immediately on a new data
+//! plane. If another engine has raised the epoch, retries stop until a manager requests the volume again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,10 +36,10 @@ impl Owner {
         let plane = self.context.plane.borrow().plane.clone();
         let lost = match &self.phase {
             Phase::Open(open) => {
-                // A new connection to the same process changes nothing but the connection: adopt again.
+                // After a reconnect to the same process, adopt the mirror again over the new connection.
                 plane.as_ref().is_none_or(|plane| plane.client.is_closed() || open.plane.client.is_closed())
             }
-            // An opening notices by itself that its data plane has gone.
+            // An open in progress detects the loss of its data plane itself.
             _ => false,
         };
         if lost {
@@ -51,7 +51,7 @@ impl Owner {
         }
     }
 
-    /// Forgets a mirror or an opening without touching the data plane.
+    /// Drops the mirror or the open in progress without changing the data plane.
     pub(super) fn let_go(&mut self) {
         match &self.phase {
             Phase::Open(open) => open.release(),
@@ -78,7 +78,7 @@ impl Owner {
             return;
         };
         if !plane.can_serve() {
-            self.phase = Phase::Lost(format!("the data plane ({}) can serve no volumes", plane.version));
+            self.phase = Phase::Lost(format!("the data plane ({}) cannot serve volumes", plane.version));
             return;
         }
         if self.wish.options.write_through && !plane.has_mirror() {
@@ -98,10 +98,12 @@ impl Owner {
                     self.phase = Phase::Lost("another engine has opened the volume since".to_owned());
                     return;
                 }
-                Err(error) => return self.wait_again(format!("the arbiter: {error}")),
+                Err(error) => return self.wait_again(format!("cannot read the membership record: {error}")),
             }
         }
         let instance = Uuid::new_v4().to_string();
+        // Persist the instance before the record can name it, so that a restarted agent recognizes the record as its
+        // own.
         self.wish.remember(&instance);
         self.published.send_replace(self.wish.clone());
         if let Err(error) = self.wishes.put(&self.wish).await {
@@ -124,8 +126,8 @@ impl Owner {
         self.phase = Phase::Opening(Opening { task, progress });
     }
 
-    /// The engine that served here last, when it can answer nothing any more: its machine was started again since, its
-    /// process has ended, or is the one that the next engine comes into, where it is swept away first.
+    /// Returns the engine that last served here if it can no longer respond: its machine has rebooted, its process has
+    /// exited, or it runs in the process of the next engine, which removes it first.
     fn ended_engine(&self, plane: &Plane) -> Option<String> {
         let served = self.wish.served.as_ref()?;
         let process_ended = self.served_by.is_some_and(|by| by == plane.process || !by.is_alive());
@@ -133,14 +135,14 @@ impl Owner {
         (process_ended || restarted).then(|| served.instance.clone())
     }
 
-    /// From now on this engine serves.
+    /// Persists that this engine is now serving.
     async fn note_served(&mut self, opened: &Opened) {
         let process = opened.plane.process;
         self.served_by = Some(process).filter(ProcessId::is_alive);
         let (instance, machine) = (opened.identity.instance.clone(), &self.context.machine);
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
         let mut wish = EngineWish { served: Some(served), ..self.wish.clone() };
-        // Taken over with a mirror that runs, what is known of its hosts goes on.
+        // An adopted mirror keeps its list of hosts that must detach.
         let goes_on = self.wish.served == wish.served && !wish.must_detach.is_empty();
         match (opened.hosts_must_detach, goes_on) {
             (true, true) => {}
@@ -149,17 +151,18 @@ impl Owner {
         }
         if !wish.must_detach.is_empty() {
             tracing::error!(volume = %wish.volume, hosts = ?wish.must_detach,
-                "all copies may lack acknowledged writes: these hosts are refused until they have detached");
+                "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
         }
         self.wish = wish;
         self.published.send_replace(self.wish.clone());
         if let Err(error) = self.wishes.put(&self.wish).await {
-            // If the agent ends now, the next one refuses all hosts, or waits for a lease that is over.
-            tracing::error!(volume = %self.wish.volume, %error, "cannot keep that the engine serves");
+            // If the agent restarts now, it errs on the safe side: it denies all hosts, or waits for a lease
+            // unnecessarily.
+            tracing::error!(volume = %self.wish.volume, %error, "cannot persist the serving engine");
         }
     }
 
-    /// Tells the mirror once no host is left that was attached before it was made.
+    /// Notifies the mirror once all hosts that were attached before its creation have detached.
     pub(super) async fn settle_hosts(&mut self) {
         let Phase::Open(open) = &mut self.phase else { return };
         if !open.hosts_must_detach || !self.wish.must_detach.is_empty() {
@@ -168,7 +171,7 @@ impl Owner {
         match open.device.hosts_detached().await {
             Ok(()) => open.hosts_must_detach = false,
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, %error, "cannot tell the mirror that all hosts have detached");
+                tracing::warn!(volume = %self.wish.volume, %error, "cannot notify the mirror that all hosts have detached");
                 self.mend_soon();
             }
         }
@@ -179,7 +182,7 @@ impl Owner {
         Ok(self.wish.instances.iter().any(|instance| instance == record.engine_incarnation.as_str()))
     }
 
-    /// Takes over a mirror that runs already, made by an earlier life of this agent.
+    /// Adopts a running mirror that this agent created before it restarted.
     async fn adopt(&mut self, plane: &Arc<Plane>) -> Result<bool, AgentError> {
         let found = Device::find(plane, &self.wish, &*self.context.arbiter, self.signals.clone()).await?;
         let Some((device, mirror)) = found else { return Ok(false) };
@@ -191,7 +194,7 @@ impl Owner {
             lineage: config.lineage.as_str().to_owned(),
             keys: self.wish.leg_keys.clone(),
         };
-        tracing::info!(volume = %self.wish.volume, epoch = identity.epoch, "adopting a mirror that runs");
+        tracing::info!(volume = %self.wish.volume, epoch = identity.epoch, "adopting a running mirror");
         self.asked = false;
         let (closing, hosts_must_detach) = (mirror.state == "closing", mirror.hosts_must_detach);
         let (plane, planes) = (plane.clone(), BTreeMap::new());
@@ -210,7 +213,8 @@ impl Owner {
         match result {
             Ok(opened) => self.hold(opened).await,
             Err(OpenFailure::Rule(OpenError::Superseded)) => {
-                // Engines raise the record before they promote. If it is ours still, a replica has outrun it: it is old.
+                // Engines raise the record's epoch before they fence. If the record is still this agent's, a replica is
+                // ahead of it, so it is stale.
                 self.stale_record = self.is_record_ours().await.unwrap_or(false);
                 self.phase = Phase::Lost(OpenError::Superseded.to_string());
             }
@@ -225,14 +229,14 @@ impl Owner {
                     _ => failure.to_string(),
                 });
                 if !again {
-                    // The next data plane is used as soon as it is there.
+                    // Retry as soon as the next data plane is up.
                     self.pause = PAUSE_MIN;
                 }
             }
         }
     }
 
-    /// From now on the mirror is ours to serve.
+    /// Starts serving an open mirror.
     async fn hold(&mut self, opened: Opened) {
         self.note_served(&opened).await;
         let stop_swaps = self.context.shutdown.child_token();
@@ -254,6 +258,7 @@ impl Owner {
             let keep = checkpoints::keep_recorded(volume, device, server.arbiter.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
+        // Serve membership updates before exporting, because host writes may have to wait for one.
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;
         self.mend_pause = MEND;

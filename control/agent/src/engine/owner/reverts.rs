@@ -1,18 +1,18 @@
-//! Reverting the volume to a snapshot (rules 9 and 19), and deleting snapshots of it.
+//! Reverts a volume to a snapshot (rules 9 and 19), and deletes snapshots.
 //!
-//! *What it is.* The agent's part of a revert: the mirror keeps joiners and hosts out, the agent of each member that holds the
-//! snapshot has its replica prepare the new head, and the mirror has the record name it. The mirror is stopped then, and this
-//! owner opens the volume anew as it does after any stop; replicas change over when they are promoted.
+//! During a revert, the mirror blocks rebuild targets and hosts. Each in-sync replica that has the snapshot prepares
+//! the new head, and the mirror commits that head to the membership record. The mirror then stops, and the owner
+//! reopens the volume as after any stop. Replicas switch to the new head when they are fenced.
 //!
 //! *Invariants.*
-//! - No host is allowed while the volume is reverted: what it remembers would be wrong afterwards.
-//! - An attempt has a name of its own. The record says whether the volume is reverted; asked again, the record is read.
-//! - A member that holds the snapshot and answers, but cannot prepare the head now, ends the attempt: it is not thrown out
-//!   for that. One that does not hold it, or whose connection is lost, is left behind.
-//! - What was prepared is deleted only when the revert has failed for certain.
+//! - No host is allowed during a revert, because its cache would be stale afterwards.
+//! - Each attempt has a unique ID. The record is authoritative for the outcome, and a repeated request reads it.
+//! - If a connected in-sync replica has the snapshot but cannot prepare the head, the attempt fails and the replica is
+//!   not ejected. A replica that lacks the snapshot or is disconnected is left behind.
+//! - A prepared head is deleted only if the revert has definitely failed.
 //!
-//! *When things fail.* [`AgentError::Forbidden`]: the volume is as it was, and why; [`AgentError::Unavailable`] where only the
-//! record knows.
+//! *Failures.* [`AgentError::Forbidden`] gives the reason why the volume is unchanged. After
+//! [`AgentError::Unavailable`], only the record shows the outcome.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,18 +29,18 @@ use crate::error::AgentError;
 use crate::replica::HeadRequest;
 use crate::state::MemberWish;
 
-/// Longest time until the record is to be changed.
+/// Maximum time until the membership update must start.
 const WITHIN: Duration = Duration::from_secs(15);
-/// How long replicas may take.
+/// Deadline for replicas to prepare the head.
 const PREPARE_DEADLINE: Duration = Duration::from_secs(8);
-/// How long the record may take. A swap of unknown outcome is settled within several of its own deadlines.
+/// Deadline for updating the record. It allows several attempts to settle an unknown outcome.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 
 impl Owner {
     pub(super) async fn revert(&mut self, request: &RevertRequest) -> Result<pb::RevertedVolume, AgentError> {
         let volume = self.wish.volume.clone();
         let record = self.context.arbiter.read(&volume).await;
-        let record = record.map_err(|error| AgentError::Unavailable(format!("the arbiter: {error}")))?;
+        let record = record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
         if let Some(found) = reverted(&volume, &record, request) {
             return Ok(found);
         }
@@ -49,11 +49,11 @@ impl Owner {
         };
         if !self.wish.allowed_hosts.is_empty() {
             let hosts = self.wish.allowed_hosts.join(", ");
-            let text = format!("hosts are allowed: {hosts}; a volume is reverted while it is attached nowhere");
+            let text = format!("hosts are allowed: {hosts}; detach the volume before reverting it");
             return Err(AgentError::Forbidden(text));
         }
         let Some((client, mirror)) = open.device.mirror() else {
-            let text = "a stock data plane serves the volume as best effort: there are no snapshots of it";
+            let text = "upstream SPDK serves the volume as best effort and does not support snapshots";
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let (client, mirror, id) = (client.clone(), mirror.to_owned(), request.head.to_string());
@@ -67,7 +67,7 @@ impl Owner {
             Ok(prepared) => prepared,
             Err(reason) => {
                 if let Err(error) = client.addax_mirror_revert_abort(&mirror, &id).await {
-                    tracing::warn!(volume, %error, "no command is taken until the time of the revert is over");
+                    tracing::warn!(volume, %error, "cannot abort the revert; commands are blocked until it times out");
                 }
                 self.discard_on(&holders, request.head).await;
                 return Err(AgentError::Forbidden(reason));
@@ -83,14 +83,14 @@ impl Owner {
                 return Err(error);
             }
         }
-        // It has stopped: the volume is opened anew.
+        // The mirror has stopped. Refreshing its state reopens the volume.
         self.look(true).await;
         let record = self.context.arbiter.read(&volume).await;
         let found = record.ok().and_then(|record| reverted(&volume, &record, request));
-        found.ok_or_else(|| AgentError::Unavailable("it is recorded; the record cannot be read now".to_owned()))
+        found.ok_or_else(|| AgentError::Unavailable("the revert was committed, but the membership record cannot be read now".to_owned()))
     }
 
-    /// Has all holders prepare the head at the same time.
+    /// Prepares the head concurrently on all replicas that have the snapshot.
     async fn prepare_on(&self, holders: &[String], request: &RevertRequest) -> Vec<Answer> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let (epoch, instance) = (open.identity.epoch, &open.identity.instance);
@@ -100,9 +100,9 @@ impl Owner {
             let request = HeadRequest { head, snapshot, epoch, instance };
             async move {
                 let Some(member) = member else {
-                    return (name, Err(AgentError::Internal("its agent is not known".to_owned())));
+                    return (name, Err(AgentError::Internal("the replica's agent is unknown".to_owned())));
                 };
-                let late = || Err(AgentError::Unavailable(format!("no answer within {PREPARE_DEADLINE:?}")));
+                let late = || Err(AgentError::Unavailable(format!("no response within {PREPARE_DEADLINE:?}")));
                 let asked = tokio::time::timeout(PREPARE_DEADLINE, self.context.peers.prepare_head(&member, request));
                 (name, asked.await.unwrap_or_else(|_| late()))
             }
@@ -110,18 +110,18 @@ impl Owner {
         join_all(holders.iter().map(ask)).await
     }
 
-    /// Deletes it again. What cannot be reached deletes it by itself at the next epoch.
+    /// Deletes a prepared head. An unreachable replica deletes it itself in the next epoch.
     async fn discard_on(&self, members: &[String], head: Uuid) {
         let members: Vec<MemberWish> = members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
         let discards = members.iter().map(|member| self.context.peers.discard_head(member, head));
         for (member, discarded) in members.iter().zip(join_all(discards).await) {
             if let Err(error) = discarded {
-                tracing::warn!(replica = %member.replica, %head, %error, "what was prepared stays for now");
+                tracing::warn!(replica = %member.replica, %head, %error, "cannot delete the prepared head yet");
             }
         }
     }
 
-    /// Deletes a snapshot on every replica that is known; those that may have it still, and why.
+    /// Deletes a snapshot on every known replica. Returns the replicas that may still have it, with their errors.
     pub(super) async fn delete_snapshot(&self, snapshot: Uuid) -> Vec<(String, AgentError)> {
         let members: Vec<&MemberWish> = self.wish.members.values().collect();
         let deletions = members.iter().map(|member| self.context.peers.delete_snapshot(member, snapshot));
@@ -133,7 +133,7 @@ impl Owner {
     }
 }
 
-/// The revert, when the record names its head.
+/// Returns the result of the revert if the record names its head.
 fn reverted(volume: &str, record: &Config, request: &RevertRequest) -> Option<pb::RevertedVolume> {
     let head = record.tree.head.as_ref().filter(|head| head.id.as_str() == request.head.to_string())?;
     Some(pb::RevertedVolume {

@@ -1,15 +1,16 @@
-//! An open volume: what the mirror says, and what is mended beside it.
+//! Monitors an open volume and repairs its connections and export.
 //!
-//! *What it is.* The owner's steps while its phase is open: read the mirror when it has changed, promote and connect lost
-//! legs and replicas of `R` without a leg, export again, find out that another engine has the volume.
+//! These are the owner's steps in the open phase. It reads the mirror after changes, fences and reconnects lost legs
+//! and replicas in `R` without a leg, retries the export, and detects a takeover by another engine.
 //!
 //! *Invariants.*
-//! - Before a lost leg's replica is promoted again, the mirror knows what that replica may have lost (rule 1).
-//! - A leg that the mirror let go is detached, so that nothing of it reconnects.
-//! - A mirror that has stopped is removed before the volume is opened anew.
+//! - The mirror learns what a lost leg's replica may have lost before that replica is fenced again (acknowledgement,
+//!   rule 1).
+//! - A leg that the mirror has dropped is detached, so that it cannot reconnect.
+//! - A stopped mirror is deleted before the volume is reopened.
 //!
-//! *When things fail.* What could not be mended is tried again with growing pauses, from [`MEND`] to [`MEND_MAX`]. A
-//! replica that knows a newer epoch has the arbiter asked, whose word counts.
+//! *Failures.* Failed repairs are retried with a backoff from [`MEND`] to [`MEND_MAX`]. If a replica reports a newer
+//! epoch, the owner checks the membership record, which is authoritative.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ use crate::rpc::{LegParams, MirrorState};
 use crate::state::MemberWish;
 
 impl Owner {
-    /// Takes what the events brought, and reads the mirror if anything but progress happened or if told to.
+    /// Applies pending events, and reads the mirror if anything other than progress changed or `anyway` is set.
     pub(super) async fn look(&mut self, anyway: bool) {
         let (stale, progress) = self.signals.take();
         let Phase::Open(open) = &mut self.phase else { return };
@@ -41,7 +42,7 @@ impl Owner {
         }
         match open.device.get().await {
             Ok(Some(mirror)) => self.seen(mirror).await,
-            Ok(None) => self.end("the mirror is not in the data plane any more").await,
+            Ok(None) => self.end("the mirror no longer exists in the data plane").await,
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, %error, "cannot read the mirror");
                 self.mend_soon();
@@ -67,16 +68,16 @@ impl Owner {
             }
         }
         match mirror.state.as_str() {
-            "stopped" => return self.end("the mirror stopped: the record or a replica refuses this engine").await,
+            "stopped" => return self.end("the mirror stopped: the membership store or a replica rejected this engine").await,
             "closed" => return self.end("the mirror was closed, but the engine was not stopped").await,
             "closing" => {
                 open.closing = true;
-                open.unexported.get_or_insert_with(|| "it is being closed".to_owned());
+                open.unexported.get_or_insert_with(|| "the volume is being closed".to_owned());
             }
             _ if open.closing => {
-                // It is open again: what closing took away comes back.
+                // The mirror is open again, so restore the export that the close removed.
                 open.closing = false;
-                open.unexported.get_or_insert_with(|| "it could not be closed".to_owned());
+                open.unexported.get_or_insert_with(|| "the volume could not be closed".to_owned());
             }
             _ => {}
         }
@@ -85,7 +86,7 @@ impl Owner {
             open.legs.iter().filter(|leg| leg.state != "out").map(|leg| leg.replica.as_str()).collect();
         let wanted = |replica: &str, of: u64| of == epoch && legs.contains(replica);
         if let Err(error) = build::detach_others(&open.plane.client, &open.identity.volume, wanted).await {
-            tracing::warn!(volume = %self.wish.volume, %error, "cannot detach what the mirror let go");
+            tracing::warn!(volume = %self.wish.volume, %error, "cannot detach the legs that the mirror has dropped");
         }
         if self.needs_mending() {
             self.mend_pause = MEND;
@@ -115,7 +116,7 @@ impl Owner {
         (count > 0 && open.replica_count.is_some_and(|known| known != count)).then_some(count)
     }
 
-    /// Gives the mirror the requested replica count, unless it has it.
+    /// Sends the requested replica count to the mirror if it differs.
     pub(super) async fn settle_replica_count(&mut self) {
         let (Some(count), Phase::Open(open)) = (self.unsent_replica_count(), &mut self.phase) else { return };
         let Some((client, mirror)) = open.device.mirror() else { return };
@@ -142,8 +143,8 @@ impl Owner {
         orphans.filter_map(|replica| self.wish.members.get(replica).cloned()).collect()
     }
 
-    /// The mirror is of no use any more. If the record is still ours, the volume is opened anew; else another engine has
-    /// it, and `begin` finds that out.
+    /// Deletes a mirror that is no longer usable. The volume is reopened if the record is still this agent's.
+    /// Otherwise, `begin` detects the takeover.
     async fn end(&mut self, reason: &str) {
         let Phase::Open(open) = &self.phase else { return };
         open.release();
@@ -180,10 +181,12 @@ impl Owner {
         }
     }
 
-    /// A lost leg's data plane may have been restarted: then nobody is on its allow-list until a promote. While it is
-    /// the same process, the connection comes back by itself and a promote would only end it again. A stock one gets
-    /// a promote either way, which drains the lost session, and only then a new session. Its machine may have lost power
-    /// (rule 1): the mirror hears of that before anybody may connect.
+    /// Reconnects a lost leg.
+    ///
+    /// A restarted data plane has an empty allow-list until the replica is fenced again. If the process is unchanged,
+    /// the controller reconnects automatically, and fencing would only disconnect it again. Upstream SPDK is always
+    /// fenced, which drains the lost session before a new one starts. The replica's machine may have lost power (rule
+    /// 1), so the mirror learns the boot ID before the leg can connect.
     async fn revive(&mut self, member: &MemberWish) {
         let Phase::Open(open) = &mut self.phase else { return };
         let Ok(Some(found)) = self.context.peers.replica(member).await else { return };
@@ -198,7 +201,7 @@ impl Owner {
         }
         let instance = power_instance(&found);
         if let Err(error) = open.device.set_instance(&member.replica, &instance).await {
-            tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot tell its instance");
+            tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot pass the replica's boot ID to the mirror");
             return;
         }
         let head = Some(open.head_wish(&member.replica));
@@ -208,38 +211,40 @@ impl Owner {
                 open.planes.insert(member.replica.clone(), promoted.data_plane_incarnation);
             }
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot promote again");
+                tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot fence the replica again");
                 return;
             }
         }
         let name = build::controller_name(&open.identity, &member.replica);
-        // Refused until now, it would wait for its whole delay, which is longer than the mirror's grace.
+        // Reset the controller. Having been rejected until now, it would wait for its full retry delay, which exceeds
+        // the mirror's grace period.
         if let Err(error) = open.plane.client.bdev_nvme_reset_controller(&name).await {
-            tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot be connected again yet");
+            tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot reconnect to the replica yet");
         }
     }
 
-    /// A replica knows a newer epoch. The mirror may never notice: with all its legs refused it waits for ever (rule 12).
-    /// The arbiter's word counts.
+    /// Checks the membership record after a replica reported a newer epoch. The mirror may never notice the takeover,
+    /// because it waits indefinitely when all legs are rejected (suspicion, rule 12).
     async fn check_superseded(&mut self) {
         if self.is_superseded().await {
-            self.end("a replica and the arbiter know a newer epoch").await;
+            self.end("a replica and the membership record have a newer epoch").await;
         }
     }
 
-    /// Whether the arbiter knows a newer epoch than that of the mirror which runs here. No, if it cannot be asked.
+    /// Returns whether the membership record has a newer epoch than the local mirror. Returns false if the record
+    /// cannot be read.
     pub(super) async fn is_superseded(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
         match self.context.arbiter.read(&self.wish.volume).await {
             Ok(record) => record.epoch.0 > open.identity.epoch,
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, %error, "cannot ask the arbiter for the epoch");
+                tracing::warn!(volume = %self.wish.volume, %error, "cannot read the epoch from the membership record");
                 false
             }
         }
     }
 
-    /// Promotes and connects a replica, and gives it to the mirror for a rebuild.
+    /// Fences and connects a replica, and adds it to the mirror as a rebuild target.
     pub(super) async fn connect_leg(&mut self, member: &MemberWish) -> Result<(), AgentError> {
         let Phase::Open(open) = &mut self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
@@ -247,7 +252,7 @@ impl Owner {
         let promotion = Promotion { head: Some(open.head_wish(&member.replica)), ..open.identity.promotion() };
         let promoted = self.context.peers.promote(member, promotion).await;
         let promoted = promoted.map_err(|error| {
-            let text = format!("replica '{}' cannot be promoted: {error}", member.replica);
+            let text = format!("replica '{}' cannot be fenced: {error}", member.replica);
             if error == PromoteError::Newer { AgentError::Superseded(text) } else { AgentError::Unavailable(text) }
         })?;
         let client = &open.plane.client;

@@ -1,17 +1,18 @@
-//! A snapshot of the volume, on all its replicas in sync (rule 19).
+//! Takes a snapshot of a volume on all in-sync replicas (snapshots, rule 19).
 //!
-//! *What it is.* The agent's part: the mirror holds hosts back, each member's agent has its replica take the lvol snapshot,
-//! and the mirror has the record name it.
+//! The mirror pauses host I/O, each in-sync replica takes an lvol snapshot, and the mirror commits the snapshot to the
+//! membership record.
 //!
 //! *Invariants.*
-//! - An attempt has a name of its own. The record says whether it counts and who has it; asked again, the record is read.
-//! - Members that did not take it are left behind only when their connection is lost: one that serves hosts is not thrown
-//!   out for what its agent cannot do now. Then there is no snapshot.
-//! - A snapshot that will not be is deleted again wherever it may have been taken, as far as replicas can be reached.
+//! - Each attempt has a unique ID. The record shows whether the snapshot exists and which replicas have it, and a
+//!   repeated request reads it.
+//! - A replica that fails to take the snapshot is left behind only if its connection is lost. A replica that is serving
+//!   I/O is not ejected because its agent failed; the snapshot fails instead.
+//! - A failed snapshot is deleted from every reachable replica that may have taken it.
 //!
-//! *When things fail.* [`AgentError::Forbidden`] and [`AgentError::NoSpace`]: there is no such snapshot, and why;
-//! [`AgentError::Unavailable`] where only
-//! the record knows. Hosts go on after [`HOLD`] whatever becomes of this agent.
+//! *Failures.* [`AgentError::Forbidden`] and [`AgentError::NoSpace`] give the reason why the snapshot does not exist.
+//! After [`AgentError::Unavailable`], only the record shows the outcome. Host I/O resumes after [`HOLD`] even if this
+//! agent crashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,14 +28,14 @@ use crate::replica::SnapshotRequest;
 use crate::rpc::RpcError;
 use crate::state::MemberWish;
 
-/// Longest time for which hosts are held back. A good deal shorter than hosts wait for a command.
+/// Maximum time for which host I/O is paused. It is well below the hosts' command timeout.
 const HOLD: Duration = Duration::from_secs(8);
-/// How long replicas may take; the rest of the hold is for the record.
+/// Deadline for replicas to take the snapshot. The rest of the pause is left for the membership update.
 const TAKE_DEADLINE: Duration = Duration::from_secs(4);
-/// How long the record may take. A swap of unknown outcome is settled within several of its own deadlines.
+/// Deadline for updating the record. It allows several attempts to settle an unknown outcome.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 
-/// A replica that was asked, and what it said.
+/// A replica's name and its response.
 pub(super) type Answer = (String, Result<(), AgentError>);
 
 impl Owner {
@@ -43,18 +44,19 @@ impl Owner {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
         let record = self.context.arbiter.read(&self.wish.volume).await;
-        let record = record.map_err(|error| AgentError::Unavailable(format!("the arbiter: {error}")))?;
+        let record = record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
         if let Some(found) = recorded(&self.wish.volume, &record, snapshot) {
             return Ok(found);
         }
         let Some((client, mirror)) = open.device.mirror() else {
-            let text = "a stock data plane serves the volume as best effort: there are no snapshots of it";
+            let text = "upstream SPDK serves the volume as best effort and does not support snapshots";
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let (client, mirror, id) = (client.clone(), mirror.to_owned(), snapshot.to_string());
         let members = client.addax_mirror_snapshot_begin(&mirror, &id, HOLD).await.map_err(none)?;
         let answers = self.take_on(&members, snapshot).await;
-        // What was there before is of an earlier attempt, which may even have been recorded.
+        // Never delete a snapshot that already existed. It belongs to an earlier attempt, which may have been
+        // committed.
         let mine = |(_, answer): &&Answer| !matches!(answer, Err(AgentError::Exists(_)));
         let mine: Vec<String> = answers.iter().filter(mine).map(|(name, _)| name.clone()).collect();
         let lost =
@@ -66,7 +68,7 @@ impl Owner {
             Ok(taken) => taken,
             Err(reason) => {
                 if let Err(error) = client.addax_mirror_snapshot_abort(&mirror, &id).await {
-                    tracing::warn!(volume = %self.wish.volume, %error, "hosts are held until the hold ends");
+                    tracing::warn!(volume = %self.wish.volume, %error, "cannot abort the snapshot; host I/O stays paused until it times out");
                 }
                 self.delete_on(&mine, snapshot).await;
                 return Err(no_space.unwrap_or(AgentError::Forbidden(reason)));
@@ -85,10 +87,10 @@ impl Owner {
         self.look(true).await;
         let record = self.context.arbiter.read(&self.wish.volume).await;
         let found = record.ok().and_then(|record| recorded(&self.wish.volume, &record, snapshot));
-        found.ok_or_else(|| AgentError::Unavailable("it is recorded; the record cannot be read now".to_owned()))
+        found.ok_or_else(|| AgentError::Unavailable("the snapshot was committed, but the membership record cannot be read now".to_owned()))
     }
 
-    /// Has all members take it at the same time.
+    /// Takes the snapshot concurrently on all in-sync replicas.
     async fn take_on(&self, members: &[String], snapshot: Uuid) -> Vec<Answer> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let (epoch, instance) = (open.identity.epoch, &open.identity.instance);
@@ -97,9 +99,9 @@ impl Owner {
             let request = SnapshotRequest { snapshot, epoch, instance: instance.clone() };
             async move {
                 let Some(member) = member else {
-                    return (name, Err(AgentError::Internal("its agent is not known".to_owned())));
+                    return (name, Err(AgentError::Internal("the replica's agent is unknown".to_owned())));
                 };
-                let late = || Err(AgentError::Unavailable(format!("no answer within {TAKE_DEADLINE:?}")));
+                let late = || Err(AgentError::Unavailable(format!("no response within {TAKE_DEADLINE:?}")));
                 let asked = tokio::time::timeout(TAKE_DEADLINE, self.context.peers.snapshot(&member, request));
                 (name, asked.await.unwrap_or_else(|_| late()))
             }
@@ -107,26 +109,27 @@ impl Owner {
         join_all(members.iter().map(ask)).await
     }
 
-    /// Members whose connection is lost by now.
+    /// Returns the replicas whose legs are not currently in sync.
     pub(super) async fn lost_now(&mut self) -> BTreeSet<String> {
         self.look(true).await;
         let Phase::Open(open) = &self.phase else { return BTreeSet::new() };
         open.legs.iter().filter(|leg| leg.state != "in_sync").map(|leg| leg.replica.clone()).collect()
     }
 
-    /// Deletes it again. What cannot be reached keeps it, and is told of by its agent's list.
+    /// Deletes a failed snapshot. An unreachable replica keeps it, and its agent reports it in the snapshot list.
     async fn delete_on(&self, members: &[String], snapshot: Uuid) {
         let members: Vec<MemberWish> = members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
         let deletions = members.iter().map(|member| self.context.peers.delete_snapshot(member, snapshot));
         for (member, deleted) in members.iter().zip(join_all(deletions).await) {
             if let Err(error) = deleted {
-                tracing::warn!(replica = %member.replica, %snapshot, %error, "a snapshot that failed may be left there");
+                tracing::warn!(replica = %member.replica, %snapshot, %error, "a failed snapshot may remain on the replica");
             }
         }
     }
 }
 
-/// There is no snapshot, or nobody knows.
+/// Maps a mirror error to `Forbidden` if the operation definitely failed, and to `Unavailable` if the outcome is
+/// unknown.
 pub(super) fn none(error: RpcError) -> AgentError {
     match error {
         RpcError::Method { ref message, .. } if !error.is_not_found() => AgentError::Forbidden(message.clone()),
@@ -134,7 +137,7 @@ pub(super) fn none(error: RpcError) -> AgentError {
     }
 }
 
-/// The snapshot, when the record names it.
+/// Returns the snapshot if the record names it.
 fn recorded(volume: &str, record: &Config, snapshot: Uuid) -> Option<pb::Snapshot> {
     let last = record.tree.last.as_ref().filter(|last| last.id.as_str() == snapshot.to_string())?;
     Some(pb::Snapshot {
@@ -145,19 +148,19 @@ fn recorded(volume: &str, record: &Config, snapshot: Uuid) -> Option<pb::Snapsho
     })
 }
 
-/// Who has it, or why there is to be none. Those whose connection is lost may be left behind.
+/// Returns the replicas that succeeded, or the reason to abort. Replicas whose connection is lost may be left behind.
 pub(super) fn judge(answers: Vec<Answer>, lost: &BTreeSet<String>) -> Result<Vec<String>, String> {
     let mut taken = Vec::new();
     for (replica, answer) in answers {
         match answer {
             Ok(()) => taken.push(replica),
             Err(error) if lost.contains(&replica) => {
-                tracing::warn!(%replica, %error, "it is lost, and has not taken the snapshot");
+                tracing::warn!(%replica, %error, "the replica is disconnected and missed the snapshot");
             }
-            Err(error) => return Err(format!("replica '{replica}' has not taken it: {error}")),
+            Err(error) => return Err(format!("the operation failed on replica '{replica}': {error}")),
         }
     }
-    if taken.is_empty() { Err("no replica has taken it".to_owned()) } else { Ok(taken) }
+    if taken.is_empty() { Err("the operation succeeded on no replica".to_owned()) } else { Ok(taken) }
 }
 
 #[cfg(test)]

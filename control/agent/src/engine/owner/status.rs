@@ -1,10 +1,11 @@
-//! What an engine is, told to managers.
+//! Reports an engine's status to managers.
 //!
-//! *What it is.* The owner's phase, mirror and wishes in the words of the protocol.
+//! This module converts the owner's phase, mirror state and desired state to gRPC messages.
 //!
-//! *Invariants.* Telling changes nothing and asks nobody. The record decides what a replica is; its leg says how it is.
+//! *Invariants.* Reporting has no side effects and makes no calls. The membership record determines a replica's role,
+//! and its leg determines its connection state.
 //!
-//! *When things fail.* Nothing here can; an engine that is not well carries the reason in its message.
+//! *Failures.* Nothing here can fail. An unhealthy engine gives the reason in its message.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +21,11 @@ use crate::hub::Key;
 use crate::rpc::{MirrorConfig, MirrorIntegrity, MirrorPlace};
 use crate::state::{BLOCK_SIZE, EngineWish};
 
-/// Problems of hosts that are told at a time.
+/// Maximum number of access problems in one report.
 const PROBLEMS_MAX: usize = 3;
 const FROZEN: &str = "writes wait: the in-sync set may not shrink further";
 const LEASE_WAIT: &str =
-    "a replica cannot be reached: waits until an older engine can answer no reads from it any more";
+    "a replica cannot be reached: waiting for the read lease of an older engine to expire";
 const EQUALISING: &str = "the in-sync replicas are being resynchronized; writes wait until that is complete";
 
 impl Owner {
@@ -82,7 +83,7 @@ impl Owner {
             best_effort: open.is_some_and(|open| open.device.is_best_effort()),
             flushes_ignored: open.is_some_and(|open| {
                 let is_in_sync = |replica: &String| open.config.in_sync.contains(replica);
-                // Until the mirror has been asked for its legs, the data planes of the replicas have to tell.
+                // Until the mirror's legs have been read, infer this from the replicas' data planes.
                 if open.legs.is_empty() {
                     return open.planes.iter().any(|(replica, plane)| is_in_sync(replica) && build::is_stock(plane));
                 }
@@ -122,12 +123,12 @@ impl Owner {
     }
 }
 
-/// For people: who is refused, and why (rule 1).
+/// Returns the message that lists the denied hosts and the reason (acknowledgement, rule 1).
 fn must_detach(wish: &EngineWish) -> String {
     let hosts: Vec<&str> = wish.must_detach.iter().map(String::as_str).collect();
     format!(
-        "all copies lost power with writes that were acknowledged and not flushed; hosts that were attached then may \
-         remember them, and are refused until they have been detached: {}",
+        "all replicas lost power with acknowledged writes that were not flushed; hosts that were attached \
+         then may have cached them, and are denied until they have been detached: {}",
         hosts.join(", ")
     )
 }
@@ -168,7 +169,7 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
     let member = open.config.in_sync.iter().any(|name| name == replica);
     let rebuilding = open.config.rebuilding.iter().any(|name| name == replica);
     let lost = leg.is_some_and(|leg| leg.state == "lost");
-    // The record decides what a replica is; the leg says how it is.
+    // The record determines the replica's role, and the leg determines its connection state.
     let mode = match (member, rebuilding) {
         (true, _) if lost => pb::Mode::Lost,
         (true, _) => pb::Mode::InSync,
@@ -182,7 +183,7 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
         .and_then(|left| pb::FailureCause::from_str_name(&format!("FAILURE_CAUSE_{}", left.cause.to_uppercase())));
     let message = match departure {
         Some(departure) => departure.message.clone(),
-        None if rebuilding && leg.is_none() => "waits to be connected".to_owned(),
+        None if rebuilding && leg.is_none() => "waiting to be connected".to_owned(),
         None => String::new(),
     };
     pb::ReplicaMode {

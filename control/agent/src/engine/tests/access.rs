@@ -1,4 +1,4 @@
-//! Frontends of the node, and reservations.
+//! Node-local frontends and reservations.
 
 use addax_api::nqn::LOCAL_HOST;
 use serde_json::json;

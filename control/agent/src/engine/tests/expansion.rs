@@ -1,4 +1,4 @@
-//! An open volume is made larger, all or nothing (rule 20).
+//! Atomic expansion of an open volume (rule 20).
 
 use super::*;
 
@@ -40,14 +40,14 @@ async fn rule_20_a_volume_grows_only_when_all_replicas_in_sync_have_the_room() {
     cluster.nodes[2].shutdown.cancel();
     let mut error = engines.expand("v", LARGE).await.unwrap_err();
     for _ in 0..1000 {
-        if !error.to_string().contains("has room for") {
+        if !error.to_string().contains("has a size of") {
             break;
         }
         // Its server takes a moment to end.
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         error = engines.expand("v", LARGE).await.unwrap_err();
     }
-    assert!(matches!(&error, AgentError::Forbidden(why) if why.contains("cannot be asked")), "{error}");
+    assert!(matches!(&error, AgentError::Forbidden(why) if why.contains("cannot query the size")), "{error}");
     assert!(cluster.nodes[0].plane.state.lock().unwrap().called("addax_mirror_expand").is_empty());
     assert_eq!(cluster.recorded(), SIZE);
 }
@@ -59,25 +59,25 @@ async fn rule_20_the_record_tells_how_large_it_is_whoever_dies_meanwhile() {
     for node in 0..3 {
         cluster.grow(node, 2 * LARGE).await;
     }
-    // The swap is done, and nobody hears of it at first: it is settled, and the answer is the truth.
+    // The update commits but its response is lost. The outcome is settled and reported correctly.
     cluster.arbiter.fault(Fault::CommittedSilently);
     let engines = cluster.nodes[0].services.engines.clone();
     assert_eq!(engines.expand("v", LARGE).await.unwrap(), LARGE);
     assert_eq!(cluster.recorded(), LARGE);
-    // The next engine opens it in that size; asked again, it says so.
+    // The next engine opens the volume with the new size, and a repeated request returns it.
     cluster.nodes[0].restart_plane().await;
     let reopened = |engine: &pb::Engine| engine.epoch > 1 && engine.state() == pb::State::Running;
     cluster.nodes[0].wait_engine("open again", reopened).await;
     assert_eq!(cluster.nodes[0].created()["size_bytes"], json!(LARGE));
     assert_eq!(engines.expand("v", LARGE).await.unwrap(), LARGE);
-    // A refusal of the mirror leaves it as it is, with the mirror's reason.
+    // If the mirror rejects the expansion, the size is unchanged and the mirror's reason is returned.
     let refusal = (-16, "3 regions are still made equal".to_owned());
     cluster.nodes[0].plane.state.lock().unwrap().failing.insert("addax_mirror_expand".to_owned(), refusal);
     let error = engines.expand("v", 2 * LARGE).await.unwrap_err();
     assert!(matches!(&error, AgentError::Forbidden(why) if why.contains("still made equal")), "{error}");
     assert_eq!(cluster.recorded(), LARGE);
     cluster.nodes[0].plane.state.lock().unwrap().failing.clear();
-    // Another agent on the same data plane goes on with it.
+    // A restarted agent on the same data plane continues the expansion.
     let arbiter = cluster.arbiter.clone();
     cluster.nodes[0].restart_agent(&arbiter).await;
     cluster.nodes[0].running().await;

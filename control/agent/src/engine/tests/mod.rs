@@ -54,12 +54,12 @@ impl Node {
         Self { dir, plane, status, services, agent, server, data, fabric: fabric.clone(), machine, shutdown }
     }
 
-    /// The data plane dies and another one is started.
+    /// Kills the data plane and starts a new one.
     async fn restart_plane(&mut self) {
         self.restart_plane_failing(&[]).await;
     }
 
-    /// The same; the next call of each of these methods fails on the new one.
+    /// Like `restart_plane`, but the next call of each given method fails.
     async fn restart_plane_failing(&mut self, once: &[&str]) {
         self.kill_plane();
         self.plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
@@ -73,7 +73,7 @@ impl Node {
         self.status.send_replace(PlaneStatus { reason: "killed".to_owned(), ..PlaneStatus::default() });
     }
 
-    /// The agent dies and another one is started, on the same data plane.
+    /// Kills the agent and starts a new one on the same data plane.
     async fn restart_agent(&mut self, arbiter: &MemoryArbiter) {
         self.shutdown.cancel();
         self.shutdown = CancellationToken::new();
@@ -83,20 +83,20 @@ impl Node {
         (self.agent, self.server) = serve(&self.agent, &self.services, &self.shutdown).await;
     }
 
-    /// The machine loses power: everything on it ends. Nothing is started again yet.
+    /// Simulates a power failure. Nothing is restarted.
     fn lose_power(&self) {
         self.shutdown.cancel();
         self.kill_plane();
     }
 
-    /// The machine is started again, in that boot.
+    /// Boots the machine with the given boot ID.
     async fn boot(&mut self, boot: &str, arbiter: &MemoryArbiter) {
         self.machine = Machine::named(self.machine.identity(), boot);
         self.plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
         self.plane.listen_at(&self.data.ip().to_string(), self.data.port());
         self.status.send_replace(up(&self.plane).await);
         self.restart_agent(arbiter).await;
-        // Its disk is exported again.
+        // Wait until its disk is exported again.
         let wait = async {
             while self.services.replicas.list().iter().any(|replica| replica.state() != pb::State::Running) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -105,13 +105,13 @@ impl Node {
         tokio::time::timeout(Duration::from_secs(30), wait).await.unwrap();
     }
 
-    /// Hosts that the volume's subsystem lets in.
+    /// Hosts that the volume's subsystem allows.
     fn admitted(&self) -> Vec<String> {
         let state = self.plane.state.lock().unwrap();
         state.subsystems["nqn.2026-11.io.addax:volume:v"].hosts.iter().cloned().collect()
     }
 
-    /// What the last mirror here was made of.
+    /// Parameters with which the last mirror on this node was created.
     fn created(&self) -> serde_json::Value {
         let state = self.plane.state.lock().unwrap();
         let made = state.calls.iter().rev().find(|(method, _)| method == "addax_mirror_create");
@@ -161,7 +161,7 @@ impl Node {
     }
 }
 
-/// The agent for other agents: its address and the task.
+/// Serves gRPC for other agents. Returns the address and the task.
 async fn serve(
     address: &str,
     services: &Services,
@@ -172,7 +172,7 @@ async fn serve(
     let incoming = tonic::transport::server::TcpIncoming::from(listener);
     let service = pb::replicas_server::ReplicasServer::new(services.clone());
     let server = tonic::transport::Server::builder().add_service(service);
-    // Connections end with it, as with an agent that dies.
+    // Connections close with the server, as when an agent crashes.
     let server = server.serve_with_incoming_shutdown(incoming, shutdown.clone().cancelled_owned());
     (agent, tokio::spawn(async move { server.await.unwrap() }))
 }
@@ -248,12 +248,12 @@ struct Cluster {
 
 const NAMES: [&str; 3] = ["v-r-0", "v-r-1", "v-r-2"];
 
-/// Nodes with a replica of volume `v` each; the record is there and clean.
+/// Creates nodes that each have a replica of volume `v`, and a clean record.
 async fn cluster(nodes: u8) -> Cluster {
     cluster_with(nodes, |_| false).await
 }
 
-/// As [`cluster`], with stock data planes on some nodes.
+/// Like [`cluster`], with upstream SPDK on some nodes.
 async fn cluster_with(nodes: u8, stock: fn(u8) -> bool) -> Cluster {
     let (fabric, arbiter) = (Fabric::default(), MemoryArbiter::default());
     let mut made = Vec::new();
@@ -317,7 +317,7 @@ async fn a_volume_opens_with_all_members_promoted_and_is_closed_cleanly() {
         let made = state.calls.iter().rfind(|(method, _)| method == "nvmf_create_subsystem").unwrap();
         assert_eq!((&made.1["ana_reporting"], &made.1["min_cntlid"]), (&json!(true), &json!(1025)), "{made:?}");
     }
-    // Asking again changes nothing.
+    // A repeated request changes nothing.
     assert_eq!(cluster.nodes[0].services.engines.start(cluster.request()).await.unwrap().epoch, 1);
     let stopped = cluster.nodes[0].services.engines.stop("v").await.unwrap();
     assert_eq!(stopped.state(), pb::State::Stopped);
@@ -386,7 +386,7 @@ async fn a_swap_against_a_newer_epoch_ends_the_engine_and_it_stays_ended() {
     cluster.nodes[0].restart_agent(&arbiter).await;
     cluster.nodes[0].wait_engine("lost", |engine| engine.state() == pb::State::Error).await;
     assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 2);
-    // But a manager may ask for it.
+    // A manager's request does reopen it.
     cluster.open(0).await;
     assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 3);
 }
@@ -412,7 +412,8 @@ async fn a_restarted_data_plane_reopens_by_itself_with_a_new_epoch() {
     cluster.nodes[0].restart_plane().await;
     let second = cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
     assert_ne!(first.engine_incarnation, second.engine_incarnation);
-    // Unclean: all stay members. Their meta areas hold nothing of the last engine, so every region may differ.
+    // After an unclean shutdown, all replicas stay in sync. The last engine wrote no metadata, so every region may
+    // differ.
     let record = cluster.arbiter.get("v").unwrap();
     assert_eq!((record.in_sync.len(), record.rebuilding.len()), (3, 0));
     let created = cluster.nodes[0].created();
@@ -432,7 +433,7 @@ async fn members_without_a_meta_area_are_copied_from_one_that_has_one() {
     }
     cluster.open(0).await;
     assert!(cluster.nodes[0].created().get("dirty_regions").is_none(), "there was nothing to keep bits in");
-    // The new data plane exports what the record says: the local replica with its meta area.
+    // The new data plane exports the local replica with its metadata area, as recorded.
     cluster.nodes[0].restart_plane().await;
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
     let record = cluster.arbiter.get("v").unwrap();
@@ -442,7 +443,7 @@ async fn members_without_a_meta_area_are_copied_from_one_that_has_one() {
 
 const HOST: &str = "nqn.2014-08.org.example:host-1";
 
-/// Rule 1: a member whose machine lost power is no source while another one is unchanged. The death of a process alone
+/// Rule 1: a replica whose machine lost power is not a source while an unaffected one exists. A process crash alone
 /// loses nothing.
 #[tokio::test]
 async fn rule_01_a_replica_whose_machine_lost_power_is_copied_from_one_that_did_not() {
@@ -463,7 +464,8 @@ async fn rule_01_a_replica_whose_machine_lost_power_is_copied_from_one_that_did_
     assert_eq!(cluster.nodes[0].admitted(), [HOST]);
 }
 
-/// Rule 1: when every copy may lack acknowledged writes, hosts that were attached are refused until they have detached.
+/// Rule 1: if every replica may lack acknowledged writes, previously attached hosts are denied until they have
+/// detached.
 #[tokio::test]
 async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_detached() {
     let mut cluster = cluster(2).await;
@@ -476,12 +478,12 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     let served = |e: &pb::Engine| e.epoch == 2 && e.state() == pb::State::Running;
     let engine = cluster.nodes[0].wait_engine("epoch 2", served).await;
     assert_eq!(cluster.nodes[0].created()["hosts_must_detach"], json!(true));
-    assert!(engine.message.contains("refused") && engine.message.contains(HOST), "{}", engine.message);
+    assert!(engine.message.contains("denied") && engine.message.contains(HOST), "{}", engine.message);
     assert!(cluster.nodes[0].admitted().is_empty());
-    // The next agent knows it too.
+    // The denial survives an agent restart.
     cluster.nodes[0].restart_agent(&arbiter).await;
     cluster.nodes[0].wait_engine("adopted", |e| served(e) && e.message.contains(HOST)).await;
-    // Being wanted goes on: that is no detaching. Another host was never attached.
+    // A host that stays on the allow-list has not detached. The other host was never attached.
     let other = "nqn.2014-08.org.example:host-2";
     let engines = cluster.nodes[0].services.engines.clone();
     engines.set_hosts(allow(vec![HOST.to_owned(), other.to_owned()])).await.unwrap();
@@ -495,7 +497,7 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     assert!(engine.message.is_empty(), "{}", engine.message);
 }
 
-/// Rule 1: what was acknowledged of a volume that writes through is not lost with power, so its hosts go on.
+/// Rule 1: a write-through volume loses no acknowledged writes on power failure, so its hosts continue.
 #[tokio::test]
 async fn rule_01_hosts_of_a_volume_that_writes_through_are_served_after_all_machines_lost_power() {
     let mut cluster = cluster(2).await;
@@ -511,7 +513,7 @@ async fn rule_01_hosts_of_a_volume_that_writes_through_are_served_after_all_mach
     assert_eq!(cluster.nodes[0].admitted(), [HOST]);
 }
 
-/// Rule 1: a session that ends while a superblock is read costs nothing: the replica is promoted and read once more.
+/// Rule 1: if a session ends while a superblock is read, the replica is fenced and read again.
 #[tokio::test]
 async fn rule_01_a_superblock_that_could_not_be_read_at_first_is_read_over_a_new_promote() {
     let mut cluster = cluster(1).await;
@@ -525,7 +527,7 @@ async fn rule_01_a_superblock_that_could_not_be_read_at_first_is_read_over_a_new
     assert_eq!((calls("addax_mirror_read_metadata"), calls("bdev_nvme_attach_controller")), (2, 2));
 }
 
-/// Rule 1: what a member that comes back may have lost is known to the mirror before it can come back.
+/// Rule 1: the mirror learns what a returning replica may have lost before the replica can reconnect.
 #[tokio::test]
 async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_again() {
     let mut cluster = cluster(2).await;
@@ -547,7 +549,7 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
     assert!(!promoted(), "it may come back as one that lost nothing");
     cluster.nodes[0].plane.state.lock().unwrap().failing.clear();
     cluster.nodes[1].plane.wait_until("promoted", |state| !state.called("add_host").is_empty()).await;
-    // Not after the delay for hosts that were refused: its member would have left by then.
+    // The reconnect must not wait for the retry delay, or the replica would be ejected first.
     let connects = |state: &crate::testing::data_plane::FakeState| !state.called("reset_controller").is_empty();
     cluster.nodes[0].plane.wait_until("connected at once", connects).await;
     let state = cluster.nodes[0].plane.state.lock().unwrap();
@@ -555,7 +557,7 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
     assert_eq!(told.1, json!({"name": "v.v", "replica": "v-r-1", "boot_id": "b2"}));
 }
 
-/// Rule 15: an opener that died after its epoch was raised leaves an engine behind that can rebuild nothing any more.
+/// Rule 15: if an opener crashes after raising the epoch, the old engine can no longer rebuild replicas.
 #[tokio::test]
 async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_cannot_rebuild() {
     let cluster = cluster(2).await;
@@ -606,14 +608,15 @@ async fn rule_01_a_promote_that_expects_another_instance_changes_nothing() {
     assert_eq!((promoted.activated_epoch, promoted.volatile, promoted.boot_id.as_str()), (1, true, "b1"));
 }
 
-/// Whether an engine that opens says that it waits for an older engine's lease, or has begun to serve.
+/// Returns whether an opening engine waits for an older engine's lease, as opposed to serving.
 async fn waits_for_lease(node: &Node, epoch: u64) -> bool {
     let waits = |e: &pb::Engine| e.message.contains("older engine");
     let serves = |e: &pb::Engine| e.epoch == epoch && e.state() == pb::State::Running;
     waits(&node.wait_engine("waits or serves", |e| waits(e) || serves(e)).await)
 }
 
-/// Rule 16: a node knows that the engine which ran on it is dead, and need not wait for its lease when a member is away.
+/// Rule 16: a node knows that its own previous engine is dead, and need not wait for its lease when a replica is
+/// unavailable.
 #[tokio::test]
 async fn rule_16_a_node_does_not_wait_for_the_lease_of_its_own_dead_engine() {
     let mut cluster = cluster(2).await;
@@ -638,7 +641,7 @@ async fn rule_16_a_machine_that_was_started_again_runs_no_engine_of_before() {
 async fn rule_16_another_nodes_engine_may_live_whatever_became_of_ones_own() {
     let mut cluster = cluster(3).await;
     cluster.open(0).await;
-    // Node 1 takes over; nobody tells node 0, and node 2 is away when node 0 takes it back.
+    // Node 1 takes over without node 0 noticing, and node 2 is unavailable when node 0 takes the volume back.
     cluster.open(1).await;
     cluster.nodes[2].kill_plane();
     cluster.nodes[0].restart_plane().await;
@@ -653,7 +656,7 @@ async fn rule_16_an_attempt_that_failed_on_top_of_ones_own_dead_engine_changes_n
     cluster.open(0).await;
     cluster.nodes[0].kill_plane();
     cluster.nodes[1].kill_plane();
-    // Its epoch is raised in vain: the mirror cannot be made.
+    // The epoch is raised but not used, because the mirror cannot be created.
     cluster.nodes[0].plane = FakePlane::serve(cluster.nodes[0].dir.path(), false, cluster.nodes[0].fabric.clone());
     let node = &cluster.nodes[0];
     node.plane.listen_at(&node.data.ip().to_string(), node.data.port());
@@ -668,7 +671,7 @@ async fn rule_16_an_attempt_that_failed_on_top_of_ones_own_dead_engine_changes_n
     assert!(!waits_for_lease(&cluster.nodes[0], 3).await);
 }
 
-/// No session begins at a stock data plane before the old one was drained there.
+/// On upstream SPDK, no new session starts before the old one is drained.
 #[tokio::test]
 async fn a_lost_leg_of_a_stock_data_plane_gets_a_promote_and_then_a_session() {
     let cluster = cluster_with(2, |number| number == 1).await;
@@ -699,7 +702,7 @@ async fn a_new_agent_adopts_the_mirror_that_runs() {
     let adopted = cluster.nodes[0].running().await;
     assert_eq!((adopted.epoch, adopted.engine_incarnation), (engine.epoch, engine.engine_incarnation));
     assert_eq!(cluster.nodes[0].plane.state.lock().unwrap().called("mirror_create").len(), 1);
-    // And serves its swaps.
+    // The new agent also serves the mirror's membership updates.
     cluster.nodes[0].plane.ask_swap("v.v", |next| {
         next["in_sync"] = json!(["v-r-0"]);
         next["config_number"] = json!(2);
@@ -741,7 +744,7 @@ async fn a_volume_that_could_not_be_closed_is_served_again_or_opened_anew() {
     assert!(told.state() == pb::State::Running || told.message.contains("could not be closed"), "{told:?}");
     node.plane.wait_until("exported again", |state| state.subsystems.contains_key(NQN)).await;
     node.running().await;
-    // It goes on closing after the call has failed: it is not exported, whatever is there.
+    // The mirror keeps closing after the call has failed, and is not exported again.
     let set = |mirror_state: &str| {
         let mut state = node.plane.state.lock().unwrap();
         state.mirrors.get_mut("v.v").unwrap().state = mirror_state.to_owned();
@@ -753,7 +756,7 @@ async fn a_volume_that_could_not_be_closed_is_served_again_or_opened_anew() {
     set("closed");
     let again = node.wait_engine("open anew", |engine| engine.epoch == 2 && engine.state() == pb::State::Running).await;
     assert_eq!(in_sync(&cluster.arbiter).len(), 2, "{again:?}");
-    // What is exported still is to be used again.
+    // The remaining export must become usable again.
     node.services.engines.stop("v").await.unwrap_err();
     let last_state = |state: &crate::testing::data_plane::FakeState| {
         let set = |(method, _): &&(String, serde_json::Value)| method == "nvmf_subsystem_listener_set_ana_state";
@@ -816,7 +819,7 @@ async fn a_member_whose_disk_was_emptied_is_no_source() {
     let cluster = cluster(2).await;
     cluster.open(0).await;
     cluster.nodes[0].services.engines.stop("v").await.unwrap();
-    // Node 0 loses its data and gets an empty replica of the same name; node 1 is away at first.
+    // Node 0 loses its data and gets an empty replica of the same name. Node 1 is initially unavailable.
     cluster.nodes[0].services.replicas.delete(NAMES[0], "d").await.unwrap();
     cluster.nodes[0].add_replica(NAMES[0]).await;
     let engine = cluster.open(0).await;

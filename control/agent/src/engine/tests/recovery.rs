@@ -1,4 +1,4 @@
-//! Recovery over fake data planes: what is asked of whom, in which order, and what is refused.
+//! Recovery on fake data planes: which calls are made, in which order, and which requests are rejected.
 use addax_api::recovery::RecoveryOutcome;
 use mirror_core::format::{ReplicaState, Superblock};
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId, VolumeId};
@@ -10,7 +10,7 @@ fn ids(names: &[&str]) -> std::collections::BTreeSet<ReplicaId> {
     names.iter().map(|name| ReplicaId::new(name).unwrap()).collect()
 }
 
-/// What a replica remembers: it was promoted to epoch 1 by an engine of lineage `l`.
+/// Returns the superblock of a replica that was fenced at epoch 1 by an engine of lineage `l`.
 fn superblock(replica: &str, number: u64, in_sync: &[&str], state: ReplicaState) -> Superblock {
     Superblock {
         volume: VolumeId::new("v").unwrap(),
@@ -90,7 +90,7 @@ async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_
     cluster.nodes[0].kill_plane();
     cluster.nodes[1].kill_plane();
     let message = cluster.ask(2, cluster.force("f1", "v-r-2")).await.unwrap();
-    assert!(message.contains("v-r-2 is the volume now") && message.contains("configuration 2"), "{message}");
+    assert!(message.contains("recovered from replica v-r-2") && message.contains("configuration 2"), "{message}");
     let record = cluster.arbiter.get("v").unwrap();
     assert_eq!((record.in_sync.clone(), record.config_number), (ids(&["v-r-2"]), ConfigNumber(5)));
     assert!(record.lineage != old.lineage && record.epoch > old.epoch && !record.clean);
@@ -106,7 +106,7 @@ async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_
     let aside: Vec<&str> = history.quarantined.iter().map(|aside| aside.replica.as_str()).collect();
     assert_eq!(aside, ["v-r-0", "v-r-1"]);
     assert!(cluster.nodes[2].plane.state.lock().unwrap().controllers.is_empty(), "a connection is left");
-    // Once is enough.
+    // A repeated request is not executed again.
     assert_eq!(cluster.ask(2, cluster.force("f1", "v-r-2")).await.unwrap(), message);
     assert_eq!(cluster.arbiter.get("v").unwrap(), record);
     let only = pb::StartEngineRequest { replicas: vec![cluster.nodes[2].member("v-r-2")], ..cluster.request() };
@@ -114,8 +114,9 @@ async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_
     assert_eq!(modes(&cluster.nodes[2].running().await), [("v-r-2", pb::Mode::InSync)]);
 }
 
-/// Rule 16: strict mode, `v-r-0` is out of reach with an engine that did not close. That one still answers reads from it for
-/// as long as `v-r-1` confirmed: until then the record that makes `v-r-1` the volume does not stand.
+/// Rule 16, strict mode: `v-r-0` and an engine that did not close are unreachable. That engine can serve reads until
+/// the lease that `v-r-1` confirmed expires, so the record that recovers the volume from `v-r-1` is not committed
+/// before then.
 #[tokio::test]
 async fn rule_16_a_forced_record_stands_only_when_the_lease_of_an_old_engine_is_over() {
     let cluster = Cluster::used(2).await;
@@ -147,10 +148,10 @@ async fn what_force_is_refused_for_changes_nothing() {
     record.in_sync = ids(&["v-r-0"]);
     cluster.arbiter.put("v", record.clone());
     let mut refuse = Vec::new();
-    // A member can be reached, from another node.
+    // An in-sync replica is reachable from another node.
     refuse.push((cluster.force("a", "v-r-2"), "replica v-r-0 is in sync and can be reached: no force is needed"));
     let late = pb::RecoverVolumeRequest { not_after_unix_ms: 1000, ..cluster.force("b", "v-r-2") };
-    refuse.push((late, "was meant until"));
+    refuse.push((late, "the request expired at"));
     for (request, why) in refuse {
         let error = cluster.ask(2, request).await.unwrap_err();
         assert!(matches!(error, AgentError::Forbidden(_)) && error.to_string().contains(why), "{error}");
@@ -161,12 +162,12 @@ async fn what_force_is_refused_for_changes_nothing() {
     stranger.lost = vec!["v-r-9".to_owned()];
     assert!(matches!(cluster.ask(2, stranger).await, Err(AgentError::Invalid { field: "lost", .. })));
     assert_eq!(cluster.arbiter.get("v").unwrap(), record, "a refusal changed the record");
-    // Of a copy that was under way it is known only when it was read.
+    // An incomplete rebuild is detected only once the superblock is read.
     cluster.remember(&superblock("v-r-2", 1, &NAMES[..2], ReplicaState::Rebuilding));
     let mixed = cluster.ask(2, cluster.force("d", "v-r-2")).await.unwrap_err();
     assert!(mixed.to_string().contains("holds a mixture"), "{mixed}");
     assert_eq!(cluster.arbiter.get("v").unwrap().in_sync, record.in_sync);
-    // An engine is on the node that is asked.
+    // The node that receives the request runs an engine.
     cluster.nodes[1].services.engines.start(cluster.request()).await.unwrap();
     let busy = cluster.ask(1, cluster.force("e", "v-r-2")).await.unwrap_err();
     assert!(busy.to_string().contains("detach the volume first"), "{busy}");
@@ -178,7 +179,7 @@ async fn a_record_that_is_gone_is_rebuilt_from_what_all_replicas_know() {
     cluster.arbiter.lose("v");
     cluster.remember(&superblock("v-r-0", 4, &NAMES[..2], ReplicaState::ClosedClean));
     cluster.remember(&superblock("v-r-1", 4, &NAMES[..2], ReplicaState::ClosedClean));
-    // No superblock on the third: it was not read.
+    // The third replica has no superblock, so it counts as unread.
     let unread = cluster.ask(0, cluster.recovery("r1", pb::RecoverAction::Recover)).await.unwrap_err();
     assert!(unread.to_string().contains("v-r-2: it has no superblock"), "{unread}");
     assert_eq!(cluster.arbiter.get("v"), None);
@@ -227,7 +228,7 @@ async fn an_old_record_is_replaced_and_a_right_one_stays() {
         (right.lineage, right.config_number, right.in_sync)
     );
     assert!(kept.epoch > right.epoch && kept.clean, "{kept:?}");
-    // Two of them carried a later one, which the arbiter has forgotten.
+    // Two replicas have a newer record, which the membership store has lost.
     for name in &NAMES[..2] {
         cluster.remember(&superblock(name, 7, &NAMES[..2], ReplicaState::Member));
     }
@@ -235,13 +236,13 @@ async fn an_old_record_is_replaced_and_a_right_one_stays() {
     let rebuilt = cluster.arbiter.get("v").unwrap();
     assert_eq!((rebuilt.in_sync.clone(), rebuilt.config_number.0), (ids(&NAMES[..2]), 8));
     assert!(rebuilt.lineage != kept.lineage && !rebuilt.clean);
-    // Nothing has been written since: what all of them know is of before.
+    // Nothing has been written since, so all superblocks are older than the record.
     let message = cluster.ask(0, cluster.recovery("r3", pb::RecoverAction::Recover)).await.unwrap();
-    assert!(message.contains("no copy that was read contradicts it"), "{message}");
+    assert!(message.contains("no replica that was read contradicts it"), "{message}");
     assert_eq!(cluster.arbiter.get("v").unwrap().in_sync, rebuilt.in_sync);
 }
 
-/// As a stock engine leaves them, and replicas from before there were meta areas.
+/// Upstream SPDK engines, and versions that predate metadata areas, leave replicas without superblocks.
 #[tokio::test]
 async fn copies_without_superblocks_keep_their_record_when_an_operator_does_without_their_word() {
     let cluster = Cluster::used(2).await;
@@ -265,7 +266,7 @@ async fn copies_without_superblocks_keep_their_record_when_an_operator_does_with
 async fn a_volume_that_was_never_opened_has_nothing_to_contradict_its_record() {
     let cluster = cluster(2).await;
     let message = cluster.ask(0, cluster.recovery("r1", pb::RecoverAction::Recover)).await.unwrap();
-    assert!(message.contains("no copy was ever used"), "{message}");
+    assert!(message.contains("no replica was ever used"), "{message}");
     assert_eq!(cluster.promoted(0), 0, "what is fresh stays fresh");
     assert_eq!(cluster.arbiter.get("v").unwrap(), record(&NAMES[..2]));
 }

@@ -13,7 +13,7 @@ async fn holder() -> Node {
     node
 }
 
-/// A replica of volume `c` that is to begin as a snapshot.
+/// A request for a replica of volume `c` that is cloned from a snapshot.
 fn clone_of(snapshot: Uuid) -> pb::StartReplicaRequest {
     let source = pb::ReplicaSource { replica: "v-r-1".to_owned(), snapshot: snapshot.to_string() };
     let (name, volume) = ("c-r-1".to_owned(), "c".to_owned());
@@ -67,7 +67,7 @@ async fn without_the_snapshot_nothing_is_made_least_of_all_an_empty_replica() {
     assert!(matches!(refused, AgentError::Invalid { field: "source.snapshot", .. }), "{refused:?}");
     assert_eq!(node.lvols(), before);
 
-    // It is lost after the record was made, and before the clone.
+    // The snapshot disappears after the record is written but before the clone.
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_clone".to_owned(), failure);
     assert_eq!(node.replicas.start(clone_of(SNAPSHOT)).await.unwrap().state(), pb::State::Starting);
@@ -89,7 +89,7 @@ async fn what_a_call_that_did_not_end_has_left_is_made_again() {
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_clone".to_owned(), failure);
     node.replicas.start(clone_of(SNAPSHOT)).await.unwrap();
-    // As if the lvol had been made and the agent had died before it noted that.
+    // Simulate a crash after the lvol was created but before it was recorded.
     let left = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("c-r-1".to_owned(), left.clone()));
     node.plane.state.lock().unwrap().failing.clear();

@@ -25,7 +25,7 @@ async fn copy(node: &Node, name: &str) -> Result<(), AgentError> {
     node.replicas.copy_snapshot(name, request, Peers::new(node.replicas.clone(), None)).await
 }
 
-/// Waits until the agent tells so of a replica.
+/// Waits until the replica's published state satisfies a condition.
 async fn wait(hub: &Hub, name: &str, holds: impl Fn(&pb::Replica) -> bool) {
     for _ in 0..600 {
         if hub.replica(name).is_some_and(|replica| holds(&replica)) {
@@ -60,7 +60,7 @@ async fn rule_19_a_snapshot_that_was_missed_is_copied_beside_what_is_served_and_
             parts.map(|(_, part)| (part["first_cluster"].clone(), part["max_clusters"].clone())).collect();
         assert_eq!(parts, [(0.into(), 1.into()), (1.into(), 2.into())]);
     }
-    // A request for that name is of an attempt that was given up.
+    // A request to take that snapshot comes from an abandoned attempt.
     let late = SnapshotRequest { snapshot: SNAPSHOT, epoch: 3, instance: "e3".to_owned() };
     assert!(matches!(node.replicas.snapshot("v-r-2", late).await, Err(AgentError::Exists(_))));
     let asked = node.plane.state.lock().unwrap().called("copy_difference").len();
@@ -75,7 +75,7 @@ async fn rule_19_a_snapshot_that_was_missed_is_copied_beside_what_is_served_and_
 async fn what_a_crash_interrupts_is_ended_or_goes_with_the_snapshot() {
     let node = pair().await;
     let name = snapshot_lvol_name("v-r-2", &SNAPSHOT);
-    // All is there, and has not got its name.
+    // The copy is complete but has not been renamed.
     let failure = (-32602, "Input/output error".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_snapshot".to_owned(), failure);
     copy(&node, "v-r-2").await.unwrap();
@@ -87,7 +87,7 @@ async fn what_a_crash_interrupts_is_ended_or_goes_with_the_snapshot() {
     let part = || cached_replica(&folder, "v-r-2").unwrap().part;
     assert!(part().is_some_and(|part| part.whole), "{:?}", part());
 
-    // The next agent ends it without being asked.
+    // The restarted agent finishes the copy without a request.
     node.plane.state.lock().unwrap().failing.clear();
     node.shutdown.cancel();
     let (_status, plane) = watch::channel(connect(&node.plane).await);
@@ -97,7 +97,7 @@ async fn what_a_crash_interrupts_is_ended_or_goes_with_the_snapshot() {
     assert!(node.lvols().contains(&name) && part().is_none());
     replicas.delete_snapshot("v-r-2", SNAPSHOT).await.unwrap();
 
-    // One that is given up half-way leaves nothing.
+    // A copy that is abandoned halfway leaves nothing behind.
     let node = Node { replicas, hub, shutdown, ..node };
     let failure = (-19, "No such device".to_owned());
     node.plane.state.lock().unwrap().failing.insert("addax_lvol_copy_difference".to_owned(), failure);

@@ -1,4 +1,4 @@
-//! A replica is made larger while it is used (rule 20).
+//! Online expansion of a replica (rule 20).
 
 use super::*;
 use crate::state::MetaArea;
@@ -22,14 +22,14 @@ async fn rule_20_a_replica_grows_under_its_engine_and_never_shrinks() {
         node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
         let host = host_nqn("v", 1, "e1");
         assert!(node.plane.connect(NQN, &host));
-        // Enough regions for a meta area of more than a cluster.
+        // Enough regions for a metadata area of more than one cluster.
         let grown = node.replicas.start(sized(256 << 10)).await.unwrap();
         assert_eq!((grown.size_bytes, grown.activated_epoch), (256 << 30, 1));
         assert_eq!(node.hub.replica("v-r-1").unwrap().size_bytes, 256 << 30, "managers are told");
         let meta = MetaArea::bytes_for(256 << 30).unwrap().div_ceil(MIB);
         assert_eq!(sizes(&node), [("v-r-1".to_owned(), 256 << 10), ("v-r-1-meta".to_owned(), meta)]);
         assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions, [host], "its engine goes on");
-        // By a manager whose objects are of before.
+        // A manager with a stale cache requests the old size.
         assert_eq!(node.replicas.start(sized(1)).await.unwrap().size_bytes, 256 << 30);
         assert_eq!(sizes(&node)[0].1, 256 << 10);
     }
@@ -41,7 +41,8 @@ async fn rule_20_a_replica_that_could_not_grow_serves_on_and_grows_when_asked_ag
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
     for lvols_done in [0, 1] {
-        // The meta area is first: the second time it is large enough, and the data's lvol fails.
+        // The metadata area is resized first. On the second attempt it is large enough, and resizing the data lvol
+        // fails.
         node.plane.state.lock().unwrap().failing_once.insert("bdev_lvol_resize".to_owned());
         let error = node.replicas.start(sized(256 << 10)).await.unwrap_err();
         assert!(error.to_string().contains("Input/output error"), "{lvols_done}: {error}");
@@ -50,7 +51,7 @@ async fn rule_20_a_replica_that_could_not_grow_serves_on_and_grows_when_asked_ag
         node.with_store(|store| store.lvols.get_mut("v-r-1-meta").unwrap().size = 2048 * MIB);
     }
     assert_eq!(node.replicas.start(sized(256 << 10)).await.unwrap().size_bytes, 256 << 30);
-    // Another agent knows it too.
+    // The size survives an agent restart.
     node.shutdown.cancel();
     let (hub, shutdown) = (Hub::default(), CancellationToken::new());
     let (_, again) = open(node.dir.path(), node.status.subscribe(), &hub, &shutdown).await;

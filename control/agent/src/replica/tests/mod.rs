@@ -85,7 +85,7 @@ impl Node {
         disks.values().flat_map(|store| store.lvols.keys().cloned()).collect()
     }
 
-    /// What is done to the lvstore by somebody else.
+    /// Modifies the lvstore without the agent's knowledge.
     fn with_store<T>(&self, change: impl FnOnce(&mut FakeStore) -> T) -> T {
         change(self.fabric.disks.lock().unwrap().values_mut().next().unwrap())
     }
@@ -102,7 +102,7 @@ fn request(create: bool) -> pb::StartReplicaRequest {
     }
 }
 
-/// The superblock of the only member of volume `v` at epoch 3.
+/// The superblock of the only in-sync replica of volume `v` at epoch 3.
 pub(super) fn superblock(replica: &str, number: u64, lineage: &str) -> Superblock {
     let replica = ReplicaId::new(replica).unwrap();
     Superblock {
@@ -190,7 +190,8 @@ async fn a_promote_waits_for_old_sessions_to_drain_before_it_is_durable() {
         node.plane.state.lock().unwrap().lingering = true;
         let replicas = node.replicas.clone();
         let promote = tokio::spawn(async move { replicas.promote("v-r-1", promotion(2, "e2")).await });
-        // The old host is out, its session still there: nobody new may come in and nothing may be durable yet.
+        // The old host is removed but its session remains, so no new host may be admitted and nothing may be durable
+        // yet.
         node.plane.wait_until("polled for the old session", |s| s.called("get_controllers").len() >= 6).await;
         assert!(hosts(&node.plane).is_empty());
         assert_eq!(record_of(&node).activated_epoch, 1);
@@ -376,7 +377,7 @@ async fn a_crash_between_record_and_lvol_is_finished() {
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_create".to_owned(), failure);
     let replica = node.replicas.start(request(true)).await.unwrap();
     assert_eq!(replica.state(), pb::State::Starting);
-    // As if the lvol had been made and the agent had died before it noted that.
+    // Simulate a crash after the lvol was created but before it was recorded.
     let uuid = Uuid::new_v4();
     let lvol = FakeLvol { uuid: uuid.to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
     node.with_store(|store| store.lvols.insert("v-r-1".to_owned(), lvol));
@@ -415,7 +416,7 @@ async fn what_was_deleted_while_its_disk_was_away_goes_when_it_is_back() {
     tokio::time::timeout(Duration::from_secs(30), buried).await.unwrap();
 }
 
-/// The manager's call may end before the owner has answered: the name must be free all the same.
+/// The name must be freed even if the manager's call is cancelled before the owner responds.
 #[tokio::test]
 async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone() {
     let node = node(false).await;
@@ -424,7 +425,7 @@ async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone()
     let started = futures::FutureExt::now_or_never(node.replicas.start(request(true)));
     assert!(started.is_none(), "the call was not given up");
     assert!(node.replicas.has("v-r-1"), "nothing is under way");
-    // Also a deletion that comes while the start is under way deletes nothing that has no record.
+    // A deletion that arrives during the start also deletes nothing that has no record.
     let deleted = node.replicas.delete("v-r-1", "d").await;
     assert!(matches!(deleted, Ok(()) | Err(AgentError::Unavailable(_))), "{deleted:?}");
     let free = async {
@@ -445,13 +446,13 @@ async fn a_device_that_was_away_comes_back_with_nobody_in() {
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
     {
-        // What a data plane does when a device goes: the namespace is gone, host and session stay.
+        // Simulate a removed device: the data plane drops the namespace but keeps the host and the session.
         let mut state = node.plane.state.lock().unwrap();
         state.bases.clear();
         state.bdevs.clear();
         state.subsystems.get_mut(NQN).unwrap().namespaces.clear();
     }
-    // The disk is looked at.
+    // Trigger a check of the disk.
     node.status.send_modify(|_| {});
     node.plane.wait_until("exported again", |state| !state.subsystems[NQN].namespaces.is_empty()).await;
     {
@@ -474,14 +475,14 @@ async fn an_export_that_cannot_be_reached_is_not_said_to_be_gone() {
     let error = node.replicas.delete("v-r-1", "d").await.unwrap_err();
     assert!(matches!(error, AgentError::Unavailable(_)), "{error}");
     assert_eq!(node.plane.state.lock().unwrap().subsystems.len(), 1);
-    // It is not forgotten, although nobody asks again.
+    // The removal is retried without another request.
     node.status.send_replace(up);
     node.plane.wait_until("taken away", |state| state.subsystems.is_empty()).await;
     node.status.send_replace(PlaneStatus { ended: true, ..unreachable });
     node.replicas.stop("v-r-1").await.unwrap();
 }
 
-/// A stock data plane looks only where it is told to.
+/// Upstream SPDK examines only the devices that the agent names.
 #[tokio::test]
 async fn the_device_of_a_disk_is_examined_by_name() {
     let node = node(true).await;
@@ -502,7 +503,7 @@ async fn the_device_of_a_disk_is_examined_by_name() {
     assert!(!examined.is_empty() && examined.iter().all(|name| *name == "d.d"), "{examined:?}");
 }
 
-/// What is exported: number and device of each namespace, by the names of lvols.
+/// Returns the ID and lvol name of each exported namespace.
 fn exported(node: &Node) -> Vec<(u64, String)> {
     let names: std::collections::BTreeMap<String, String> =
         node.with_store(|store| store.lvols.iter().map(|(name, lvol)| (lvol.uuid.clone(), name.clone())).collect());
@@ -543,7 +544,7 @@ async fn a_meta_lvol_that_its_record_does_not_name_is_made_again() {
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_create".to_owned(), failure);
     node.replicas.start(request(true)).await.unwrap();
-    // As if both lvols had been made and the agent had died before it noted that.
+    // Simulate a crash after both lvols were created but before they were recorded.
     let lvol = || FakeLvol { uuid: Uuid::new_v4().to_string(), size: 1 << 20, clusters: 0, ..FakeLvol::default() };
     let left = lvol();
     node.with_store(|store| {
@@ -684,14 +685,14 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     assert_eq!((replica.head, replica.head_parent), (head.to_string(), snapshot.to_string()));
     assert_eq!((served(&node), hosts(&node.plane)), (name.clone(), vec![host_nqn("v", 4, "e4")]));
 
-    // An old record takes it back, as nothing carries it; and again it is reverted.
+    // A stale record switches the head back, because no superblock confirms the new one. Then it is reverted again.
     node.replicas.promote("v-r-1", named(5, "", true)).await.unwrap();
     assert_eq!(served(&node), "v-r-1");
     node.replicas.promote("v-r-1", named(6, &head.to_string(), true)).await.unwrap();
     node.replicas.delete_snapshot("v-r-1", Uuid::from_u128(9)).await.unwrap();
     assert!(node.lvols().contains(&"v-r-1".to_owned()), "rule 22: it stays until the new one is carried");
 
-    // The agent and its data plane start anew.
+    // Restart the agent and its data plane.
     let mut carried = superblock("v-r-1", 8, "l");
     let (id, of) = (HeadId::new(&head.to_string()).unwrap(), SnapshotId::new(&snapshot.to_string()).unwrap());
     carried.record.tree.head = Some(Head { id, of });
@@ -727,7 +728,7 @@ async fn a_head_that_no_record_names_goes_when_it_is_discarded_or_with_the_next_
         }
         assert_eq!(node.lvols(), before);
     }
-    // Asked for once more by a later engine, it is that engine's: it does not go as one of before.
+    // A head that a later engine requests again belongs to that engine, and is not deleted as obsolete.
     let head = Uuid::new_v4();
     for epoch in [4, 5] {
         let instance = format!("e{epoch}");

@@ -50,9 +50,9 @@ struct Node {
 }
 
 impl Drop for Node {
-    /// Also a test that fails leaves no process behind.
+    /// Leaves no process behind, even if the test fails.
     fn drop(&mut self) {
-        // The agent first, or it would start another one.
+        // Stop the agent first, or it would restart the data plane.
         self.shutdown.cancel();
         std::thread::sleep(Duration::from_millis(100));
         if let Some(pid) = self.pid() {
@@ -74,7 +74,7 @@ impl Node {
         node
     }
 
-    /// Runs an agent in that boot of the machine, at the address of the one before.
+    /// Runs an agent with the given boot ID, at the previous agent's address.
     async fn run_agent(&mut self, boot: &str, arbiter: Arc<dyn Arbiter>) {
         let stock = is_stock(&self.program);
         let config = AgentConfig {
@@ -87,7 +87,7 @@ impl Node {
                 program: Some(self.program.clone()),
                 address: self.data,
                 rpc_socket: self.dir.path().join("rpc.sock"),
-                // Two cores have to do; stock data planes poll all the time.
+                // Share two CPU cores, because upstream SPDK polls continuously.
                 cores: if self.number == 0 { "0x1" } else { "0x2" }.to_owned(),
                 hugepages: false,
             },
@@ -102,7 +102,7 @@ impl Node {
         tokio::spawn(agent.serve(self.shutdown.clone()));
     }
 
-    /// The machine loses power: its agent and its data plane end.
+    /// Simulates a power failure, which stops the agent and the data plane.
     async fn lose_power(&self) {
         self.shutdown.cancel();
         self.kill_data_plane();
@@ -113,7 +113,7 @@ impl Node {
             assert!(tokio::time::Instant::now() < end, "it does not die");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        // The listener of the agent goes with it.
+        // Wait for the agent's listener to close too.
         let address: SocketAddr = self.agent.parse().unwrap();
         while std::net::TcpListener::bind(address).is_err() {
             assert!(tokio::time::Instant::now() < end, "the agent does not end");
@@ -148,7 +148,7 @@ impl Node {
         bytes
     }
 
-    /// What a replica's meta area says: its superblock, and the regions in which members may differ.
+    /// Returns a replica's superblock and dirty regions from its metadata area.
     fn meta(&self, number: usize) -> (Superblock, RegionBits) {
         let bytes = self.lvol(&format!("{}-meta", replica(number)));
         let geometry = Geometry::for_volume(SIZE / 4096, 4096).unwrap();
@@ -163,7 +163,7 @@ impl Node {
         client.call(method, params, Duration::from_secs(10)).await.unwrap()
     }
 
-    /// Writes that an lvol of this node has taken.
+    /// Returns the number of writes to an lvol of this node.
     async fn writes_to(&self, lvol: &str) -> u64 {
         let lvols = self.rpc("bdev_lvol_get_lvols", Value::Null).await;
         let found = lvols.as_array().unwrap().iter().find(|entry| entry["name"] == lvol).unwrap();
@@ -171,7 +171,7 @@ impl Node {
         stats["bdevs"][0]["num_write_ops"].as_u64().unwrap()
     }
 
-    /// The figures of the mirror that runs here, once they are as wanted.
+    /// Waits until the state of this node's mirror satisfies a condition, and returns it.
     async fn wait_mirror(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let end = tokio::time::Instant::now() + Duration::from_secs(90);
         loop {
@@ -189,7 +189,7 @@ impl Node {
             name: "d".to_owned(),
             kind: pb::DiskKind::File.into(),
             path: self.dir.path().join("disk").display().to_string(),
-            // Room for the snapshots of a volume that is written all the time.
+            // Leave space for the snapshots of a volume that is written continuously.
             size_bytes: 16 * SIZE,
             create: true,
             ..pb::PutDiskRequest::default()
@@ -270,7 +270,7 @@ fn is_healthy(engine: &pb::Engine) -> bool {
 struct Cluster {
     nodes: Vec<Node>,
     arbiter: MemoryArbiter,
-    /// Writes at a time. Overlapping ones reach the members of a raid1 in any order, and leave them unequal for good.
+    /// Queue depth. Overlapping writes reach the devices of a raid1 in any order, and leave them permanently different.
     depth: &'static str,
 }
 
@@ -279,7 +279,7 @@ impl Cluster {
         Self::start_mixed(vec![engine; NODES]).await
     }
 
-    /// With a data plane of its own kind for each node.
+    /// Starts a cluster with a separate choice of data plane for each node.
     async fn start_mixed(programs: Vec<PathBuf>) -> Self {
         let arbiter = MemoryArbiter::default();
         let depth = if is_stock(&programs[0]) { "1" } else { "8" };
@@ -346,7 +346,7 @@ impl Cluster {
         can_write(self.nodes[node].data, &volume_nqn("v"), HOST, self.depth).await
     }
 
-    /// A run of the load generator through node 0; `log` names what it knows.
+    /// Builds a load generator command that runs through node 0. `log` names its write log.
     fn load(&self, program: &std::path::Path, log: &str, words: &[&str]) -> tokio::process::Command {
         let mut command = tokio::process::Command::new(program);
         command.args(["verify", "--target", &self.nodes[0].data.to_string(), "--nqn", &volume_nqn("v")]);
@@ -391,7 +391,7 @@ impl Cluster {
     }
 }
 
-/// One cluster at a time: data planes that poll on the same cores starve each other.
+/// Runs one cluster at a time, because data planes that poll on the same CPU cores starve each other.
 static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 fn start_log() {
@@ -419,7 +419,7 @@ async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
     assert!(is_healthy(&opened), "{opened:#?}");
     assert!(cluster.write(0).await, "the host cannot write");
 
-    // A replica's data plane dies: it leaves, comes back, and is rebuilt when a manager asks for it.
+    // A replica's data plane crashes. The replica is ejected, returns, and is rebuilt on a manager's request.
     let before = cluster.nodes[1].wait_replica("replica", |r| r.state() == pb::State::Running).await;
     cluster.nodes[1].kill_data_plane();
     cluster.nodes[1]
@@ -437,18 +437,19 @@ async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
     }
     cluster.nodes[0].wait_engine("rebuilt", is_healthy).await;
 
-    // The engine's data plane dies: the volume opens by itself at the next epoch and makes its replicas equal.
+    // The engine's data plane crashes. The volume reopens at the next epoch and resynchronizes its replicas.
     cluster.nodes[0].kill_data_plane();
     let again = cluster.nodes[0].wait_engine("open again", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
     assert_ne!(again.engine_incarnation, opened.engine_incarnation);
     cluster.nodes[0].wait_engine("rebuilt", is_healthy).await;
     assert!(cluster.write(0).await, "the host cannot write after the engine's death");
     if !best_effort {
-        // Closed before that, the record would stay unclean, and the next engine would go on.
+        // Wait for the resync. An earlier close would leave the record unclean, and the next engine would resume the
+        // resync.
         cluster.nodes[0].wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0).await;
     }
 
-    // Another node takes it over after an ordered close.
+    // Another node takes over after a clean close.
     cluster.close(0).await;
     assert!(cluster.arbiter.get("v").unwrap().clean);
     cluster.assert_equal_images();
@@ -481,7 +482,7 @@ async fn take_over(cluster: Cluster) {
     assert!(cluster.write(0).await);
     let asleep = cluster.nodes[0].pid().unwrap();
     nix::sys::signal::kill(asleep, nix::sys::signal::Signal::SIGSTOP).unwrap();
-    // Its own replica is asleep as well and leaves.
+    // The old node's replica is suspended too, and is ejected.
     let taken = cluster.open(1).await;
     assert_eq!(taken.epoch, 2);
     assert!(cluster.write(1).await);
@@ -494,8 +495,8 @@ async fn take_over(cluster: Cluster) {
     cluster.finish().await;
 }
 
-/// Rule 1: disks in files have a volatile cache. With all machines, power took acknowledged writes from every copy, so hosts
-/// that may remember them are refused; with some, the others have them.
+/// Rule 1: file-backed disks have a volatile cache. If all machines lose power, every replica may lack acknowledged
+/// writes, so hosts that may have cached them are denied. If only some do, the other replicas have the writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_those_no_source() {
     let _turn = TURN.lock().await;
@@ -506,7 +507,7 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     let told = |number: usize, cluster: &Cluster| cluster.nodes[number].meta(number).0.instance;
     assert!((0..NODES).all(|number| told(number, &cluster) == "boot-1"));
 
-    // Two of three, and the engine's process with them: the one that lost nothing is the source.
+    // Two of three machines lose power, and the engine's process crashes. The unaffected replica is the source.
     cluster.nodes[0].kill_data_plane();
     for number in 1..NODES {
         cluster.nodes[number].lose_power().await;
@@ -522,7 +523,7 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     cluster.nodes[0].wait_engine("rebuilt", is_healthy).await;
     assert!(cluster.write(0).await, "nobody was refused");
 
-    // All of them. The engine's node comes last, so that it finds all others.
+    // All machines lose power. The engine's node boots last, so that it finds all the others.
     for number in 0..NODES {
         cluster.nodes[number].lose_power().await;
     }
@@ -576,7 +577,7 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
     let write = |area: [&'static str; 4], amount: [&'static str; 2]| {
         [&["--rw", "randwrite", "--phase", "write"][..], &area, &amount].concat()
     };
-    // What is idle gets clean again.
+    // Idle regions become clean again.
     cluster.run_load(&load, "cold", &write(COLD, ["--size", "16M"])).await;
     cluster.nodes[0].wait_mirror("clean", |mirror| mirror["live_regions"] == 0).await;
     for number in 0..NODES {
@@ -590,7 +591,7 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
     cluster.nodes[0].wait_mirror("hot", |mirror| mirror["live_regions"] == HOT_REGIONS).await;
     cost_no_meta_writes_while_hot(&cluster).await;
 
-    // The engine dies under load, and with it the process of one of the replicas.
+    // The engine crashes under load, together with the process of one replica.
     cluster.nodes[0].kill_data_plane();
     let mut dirty = RegionBits::empty(u32::try_from(SIZE / REGION).unwrap());
     (0..NODES).for_each(|number| dirty.union_with(&cluster.nodes[number].meta(number).1));
@@ -602,11 +603,11 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
     let copied = equal["copied_blocks"].as_u64().unwrap() * 4096;
     let most = u64::from(dirty.count()) * REGION * (NODES as u64 - 1);
     assert!((1..=most).contains(&copied), "{copied} bytes were copied for {} dirty regions", dirty.count());
-    // The host goes on by itself.
+    // The host resumes on its own.
     wait_for_writes(&cluster, 100).await;
     running.kill().await.unwrap();
 
-    // The next host has the name of the one that was killed, whose writes may still be on their way.
+    // The next host uses the name of the killed one, whose writes may still be in flight.
     let check = |area: [&'static str; 4]| [&["--phase", "check", "--written-only"][..], &area].concat();
     cluster.run_load(&load, "cold", &check(COLD)).await;
     cluster.run_load(&load, "hot", &check(HOT)).await;
@@ -615,7 +616,7 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
     cluster.finish().await;
 }
 
-/// Many writes to regions that are live already: no bit is written for them.
+/// Checks that writes to regions that are already active cause no bitmap writes.
 async fn cost_no_meta_writes_while_hot(cluster: &Cluster) {
     let before = meta_writes(cluster).await;
     wait_for_writes(cluster, 500).await;
@@ -623,7 +624,7 @@ async fn cost_no_meta_writes_while_hot(cluster: &Cluster) {
     assert!(before.iter().all(|count| *count > 0), "{before:?}");
 }
 
-/// Waits until a replica has taken so many writes more.
+/// Waits until a replica has received `count` more writes.
 async fn wait_for_writes(cluster: &Cluster, count: u64) {
     let (node, lvol) = (&cluster.nodes[1], replica(1));
     let begin = node.writes_to(&lvol).await;
@@ -634,7 +635,7 @@ async fn wait_for_writes(cluster: &Cluster, count: u64) {
     }
 }
 
-/// Meta writes so far, by the mirror and by what each replica's meta lvol has taken.
+/// Returns the metadata writes so far, as counted by the mirror and by each replica's meta lvol.
 async fn meta_writes(cluster: &Cluster) -> Vec<u64> {
     let mirror = cluster.nodes[0].wait_mirror("open", |mirror| mirror["state"] == "open").await;
     let mut counts = vec![mirror["meta_writes"].as_u64().unwrap()];

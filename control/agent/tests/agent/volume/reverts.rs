@@ -1,7 +1,8 @@
-//! Reverts of a volume of three real data planes, with deaths at any step (rules 9, 19 and 22).
+//! Reverts of a volume on three real data planes, with crashes at any step (rules 9, 19 and 22).
 //!
-//! The load generator keeps a log of what the volume holds; a copy of it from the moment of a snapshot is what the volume must
-//! hold after a revert to that snapshot. When somebody dies meanwhile, the record says which of the two logs must be right.
+//! The load generator keeps a log of the volume's contents. After a revert, the volume must match the copy of the log
+//! that was taken with the snapshot. If a process crashes during the revert, the membership record determines which of
+//! the two logs must match.
 
 use std::path::Path;
 
@@ -36,7 +37,7 @@ async fn allow(cluster: &Cluster, hosts: &[&str]) {
     cluster.nodes[0].engines().set_allowed_hosts(request).await.unwrap();
 }
 
-/// Changes the volume for a while; the log goes on from what it knows.
+/// Writes to the volume for a while, continuing the existing log.
 async fn change(cluster: &Cluster, load: &Path) {
     let words = ["--rw", "randwrite", "--phase", "write", "--offset", "0", "--range", "16M", "--time", "1s"];
     cluster.run_load(load, "log", &words).await;
@@ -53,11 +54,11 @@ fn head(cluster: &Cluster) -> Option<String> {
 
 async fn add_back(cluster: &Cluster, number: usize) {
     let request = pb::AddReplicaRequest { volume: "v".to_owned(), replica: Some(cluster.member(number)) };
-    // It may have come back to the set by itself meanwhile.
+    // The replica may already have rejoined the in-sync set.
     let _ = cluster.nodes[0].engines().add_replica(request).await;
 }
 
-/// Waits until the volume is open and all replicas are in sync, whoever left.
+/// Waits until the volume is open and all replicas are back in sync.
 async fn heal(cluster: &Cluster) {
     let settled =
         |e: &pb::Engine| e.state() == pb::State::Running && (0..NODES).all(|number| mode(e, number) != pb::Mode::Lost);
@@ -69,7 +70,7 @@ async fn heal(cluster: &Cluster) {
     cluster.nodes[0].wait_engine("healthy", is_healthy).await;
 }
 
-/// What a replica serves, by its export.
+/// Returns the data of the lvol that a replica exports.
 async fn data_of(cluster: &Cluster, number: usize) -> Vec<u8> {
     let node = &cluster.nodes[number];
     let subsystems = node.rpc("nvmf_get_subsystems", Value::Null).await;
@@ -89,7 +90,7 @@ async fn assert_equal(cluster: &Cluster) {
     }
 }
 
-/// Names of the lvols of a node that heads are.
+/// Counts the head lvols on a node.
 async fn heads_on(cluster: &Cluster, number: usize) -> usize {
     let lvols = cluster.nodes[number].rpc("bdev_lvol_get_lvols", Value::Null).await;
     let own = |name: &str| name == replica(number) || name.contains("-head-");
@@ -129,7 +130,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     copy_log(&cluster, "log", "log-then");
     change(&cluster, &load).await;
 
-    // Hosts would go on with what they remember.
+    // A revert is rejected while hosts are allowed, because their caches would be stale.
     let refused = revert(&cluster, taken, &holders, Uuid::new_v4()).await.unwrap_err();
     assert!(refused.code() == Code::FailedPrecondition && refused.message().contains(HOST), "{refused:?}");
     allow(&cluster, &[]).await;
@@ -138,7 +139,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     allow(&cluster, &[HOST]).await;
     cluster.run_load(&load, "log", &CHECK).await;
 
-    // In order: what was then is what is.
+    // Without failures, the volume matches the snapshot.
     let epoch = cluster.arbiter.get("v").unwrap().epoch.0;
     allow(&cluster, &[]).await;
     let name = Uuid::new_v4();
@@ -153,7 +154,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
         wait_for_one_head(&cluster, number).await;
     }
 
-    // A replica is away: it holds what was before under stamps of its own, and gets everything.
+    // A replica misses the revert. Its region generations describe the old head, so it gets a full rebuild.
     change(&cluster, &load).await;
     heal(&cluster).await;
     let request = pb::RemoveReplicaRequest { volume: "v".to_owned(), replica: replica(2) };
@@ -169,7 +170,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     copy_log(&cluster, "log-then", "log");
     cluster.run_load(&load, "log", &CHECK).await;
 
-    // The engine, or a member, dies at some step: the volume is one or the other, and the record says which.
+    // The engine or a replica crashes at some step. The volume is either reverted or not, as the record shows.
     let mut outcomes = [0, 0];
     for (victim, after) in [(0, 0), (0, 5), (0, 20), (0, 60), (1, 0), (1, 10), (1, 40)] {
         change(&cluster, &load).await;
@@ -196,7 +197,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     }
     println!("reverts with deaths: {} as before, {} reverted", outcomes[0], outcomes[1]);
 
-    // Not needed any more: what the volume holds does not change.
+    // Deleting the snapshot does not change the volume's contents.
     change(&cluster, &load).await;
     delete(&cluster, taken).await;
     cluster.run_load(&load, "log", &CHECK).await;

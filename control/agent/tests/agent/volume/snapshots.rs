@@ -1,7 +1,7 @@
-//! Snapshots of a volume of three real data planes under load, with deaths at any step (rule 19).
+//! Snapshots of a volume on three real data planes under load, with crashes at any step (rule 19).
 //!
-//! The load judges the volume itself; each replica's snapshot is read from its disk, without any engine. What is checked of
-//! each recorded snapshot is that all replicas which the record lists have the same bytes under its name.
+//! The load generator verifies the volume itself. Each replica's snapshot is read from its disk, without an engine.
+//! Every committed snapshot must be identical on all replicas that the record lists for it.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -12,12 +12,12 @@ use uuid::Uuid;
 
 use super::*;
 
-/// Snapshots in a row: some dozens take a minute; 250 by the environment.
+/// Returns the length of the snapshot chain. A few dozen take a minute; the environment can raise it to 250.
 fn chain() -> usize {
     std::env::var("ADDAX_SNAPSHOT_CHAIN").ok().and_then(|text| text.parse().ok()).unwrap_or(24)
 }
 
-/// What the record listed of each snapshot.
+/// The replicas that the record listed for each snapshot.
 type Recorded = BTreeMap<Uuid, Vec<String>>;
 
 async fn take(cluster: &Cluster, snapshot: Uuid) -> Result<Vec<String>, Status> {
@@ -25,7 +25,7 @@ async fn take(cluster: &Cluster, snapshot: Uuid) -> Result<Vec<String>, Status> 
     Ok(cluster.nodes[0].engines().create_snapshot(request).await?.into_inner().replicas)
 }
 
-/// Tries until there is one, with a new name for each attempt, as a controller does.
+/// Retries until a snapshot succeeds, with a new ID for each attempt, as a controller does.
 async fn take_in_the_end(cluster: &Cluster, recorded: &mut Recorded) {
     let end = tokio::time::Instant::now() + Duration::from_secs(90);
     loop {
@@ -46,7 +46,7 @@ async fn take_in_the_end(cluster: &Cluster, recorded: &mut Recorded) {
     }
 }
 
-/// An attempt whose answer was lost may have been recorded.
+/// An attempt whose response was lost may have been committed.
 fn note_recorded(cluster: &Cluster, snapshot: Uuid, recorded: &mut Recorded) {
     let record = cluster.arbiter.get("v").unwrap();
     if let Some(last) = record.tree.last.filter(|last| last.id.as_str() == snapshot.to_string()) {
@@ -90,7 +90,7 @@ async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_mea
     let mut running = cluster.load(&load, "log", &words).spawn().unwrap();
     wait_for_writes(&cluster, 50).await;
 
-    // A chain under load; every other one goes again, with all that it alone held.
+    // Build a chain under load, and delete every other snapshot.
     let mut recorded = Recorded::new();
     let mut took = Vec::new();
     for number in 0..chain() {
@@ -114,7 +114,7 @@ async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_mea
     wait_for_writes(&cluster, 50).await;
     assert_eq!(has(&cluster, 1).await, recorded.len());
 
-    // A member dies at some step: the snapshot is taken without it, or not at all and then later.
+    // A replica crashes at some step. The snapshot is taken without it, or fails and succeeds on a retry.
     for after in [0, 3, 10, 40] {
         let snapshot = Uuid::new_v4();
         let (taken, ()) = tokio::join!(take(&cluster, snapshot), async {
@@ -126,7 +126,8 @@ async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_mea
             Err(_) => note_recorded(&cluster, snapshot, &mut recorded),
         }
         cluster.nodes[1].wait_replica("exported again", |r| r.state() == pb::State::Running).await;
-        // It comes back to the set by itself, or has left it, perhaps a moment later, and is added by its manager.
+        // The replica either rejoins the in-sync set, or is ejected (possibly a moment later) and added back by its
+        // manager.
         let settled = |e: &pb::Engine| is_healthy(e) || mode(e, 1) == pb::Mode::Out;
         while !is_healthy(&cluster.nodes[0].wait_engine("healthy, or without the member", settled).await) {
             let request = pb::AddReplicaRequest { volume: "v".to_owned(), replica: Some(cluster.member(1)) };
@@ -136,7 +137,7 @@ async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_mea
         take_in_the_end(&cluster, &mut recorded).await;
     }
 
-    // The engine dies at some step: the next one knows by the record whether there is a snapshot.
+    // The engine crashes at some step. The record shows the next engine whether the snapshot exists.
     for after in [0, 3, 10, 40] {
         let (snapshot, epoch) = (Uuid::new_v4(), cluster.arbiter.get("v").unwrap().epoch.0);
         let (taken, ()) = tokio::join!(take(&cluster, snapshot), async {

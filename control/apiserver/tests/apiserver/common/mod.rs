@@ -73,7 +73,7 @@ pub async fn start(config: ServerConfig) -> (Server, Client) {
 /// A client over HTTP.
 pub fn client(server: &Server) -> Client {
     let url = format!("http://{}", server.address()).parse().expect("a URL");
-    // Tests want to see refusals, not have them tried again.
+    // Disable retries, so that tests see the errors.
     let mut config = Config::new(url);
     config.default_retry = false;
     Client::try_from(config).expect("a client")

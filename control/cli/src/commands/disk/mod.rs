@@ -1,10 +1,10 @@
 //! `addax disk ls|show|create|import|set-path|release|disable|enable|evict|remove`: commands for the disks of nodes.
 //!
-//! Each changes `spec.disks` of a Node, as `kubectl` can as well, and waits for what the node says to it.
+//! Each command changes a Node's `spec.disks`, as `kubectl` could, and waits for the node to report the result.
 //!
-//! *When things fail.* A disk that is refused is told with the node's reason; what was written stays, so that the node
-//! uses it as soon as the reason is gone. `remove` takes it away. A refusal that was there before counts only when it is
-//! still there after [`LOOKED_AGAIN`].
+//! *Failures.* If the node rejects a disk, the command fails with the node's reason. The spec entry remains, so that
+//! the node uses the disk as soon as the problem is fixed; `remove` deletes the entry. A rejection that predates the
+//! command counts only if it is still present after [`LOOKED_AGAIN`].
 
 mod moves;
 
@@ -31,17 +31,18 @@ pub enum DiskVerb {
     /// List the disks of all nodes, or of one.
     #[command(alias = "list", after_help = "Example: addax disk ls --node node-1")]
     Ls {
-        /// Only the disks of this node.
+        /// List only the disks of this node.
         #[arg(long)]
         node: Option<String>,
     },
-    /// Show one disk: its conditions with their reasons, its replicas, and lvols of others.
+    /// Show a disk with its conditions, replicas and unmanaged lvols.
     #[command(after_help = "Example: addax disk show node-1 disk-1")]
     Show {
         #[command(flatten)]
         disk: DiskName,
     },
-    /// Add a disk and format it. A device that holds anything is refused; --force asks for its fingerprint first.
+    /// Add and format a disk. A device that contains data is rejected unless you pass --force and confirm its
+    /// fingerprint.
     #[command(
         alias = "add",
         after_help = "Example: addax disk create node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1\n         addax disk create node-1 spare --file /var/lib/addax/spare --size 100GiB"
@@ -51,22 +52,22 @@ pub enum DiskVerb {
         disk: DiskName,
         #[command(flatten)]
         place: Place,
-        /// Size of a file that is made.
+        /// Size of the file to create, such as 100GiB. Applies only to --file.
         #[arg(long, value_parser = output::parse_size)]
         size: Option<i64>,
-        /// Destroy what the device holds, after asking for its fingerprint.
+        /// Erase existing data on the device, after you confirm its fingerprint.
         #[arg(long)]
         force: bool,
-        /// The fingerprint, instead of being asked for it.
+        /// Fingerprint of the device's contents. Skips the confirmation prompt.
         #[arg(long, requires = "force", value_name = "FINGERPRINT")]
         confirm: Option<String>,
         #[command(flatten)]
         more: More,
     },
-    /// Add a disk that has an lvstore already, of Addax, of SPDK, of Longhorn v2 or of Mayastor. What is in it stays.
+    /// Add a disk that already has an lvstore from Addax, SPDK, Longhorn v2 or Mayastor. Its contents are preserved.
     ///
-    /// If the disk was moved from another node or had another name, its replicas come with it. Its old entry is released and
-    /// removed if that node reports the disk as missing; otherwise run `addax disk release` first.
+    /// If the disk was moved from another node or had another name, its replicas come with it. Its old entry is
+    /// released and removed if that node reports the disk as missing; otherwise run `addax disk release` first.
     #[command(after_help = "Example: addax disk import node-1 old --block /dev/disk/by-id/nvme-SSD_S2")]
     Import {
         #[command(flatten)]
@@ -83,7 +84,7 @@ pub enum DiskVerb {
         disk: DiskName,
         #[command(flatten)]
         place: Place,
-        /// Seconds to wait until the disk is ready.
+        /// Maximum time to wait until the disk is ready, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
@@ -94,23 +95,23 @@ pub enum DiskVerb {
     Release {
         #[command(flatten)]
         disk: DiskName,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
-    /// Place no new replicas on a disk; those that are there stay.
+    /// Stop scheduling new replicas on a disk. Existing replicas stay on it.
     #[command(after_help = "Example: addax disk disable node-1 ssd")]
     Disable {
         #[command(flatten)]
         disk: DiskName,
     },
-    /// Let replicas be placed on a disk again, and end its eviction.
+    /// Allow new replicas on a disk, and cancel its eviction.
     #[command(after_help = "Example: addax disk enable node-1 ssd")]
     Enable {
         #[command(flatten)]
         disk: DiskName,
     },
-    /// Move all replicas of a disk to other disks, and place no new ones on it.
+    /// Move all replicas off a disk, and stop scheduling new ones on it.
     #[command(after_help = "Example: addax disk evict node-1 ssd --timeout 3600")]
     Evict {
         #[command(flatten)]
@@ -118,11 +119,12 @@ pub enum DiskVerb {
         /// Do not wait until the disk is empty.
         #[arg(long)]
         no_wait: bool,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 600)]
         timeout: u64,
     },
-    /// Forget a disk. Fails while replicas are on it, unless --force is given; its other contents stay.
+    /// Remove a disk from its node. Fails if it holds replicas, unless --force is passed. Other data on the disk is
+    /// preserved.
     #[command(
         alias = "rm",
         after_help = "Example: addax disk remove node-1 ssd\n         addax disk remove node-1 broken --force"
@@ -130,12 +132,13 @@ pub enum DiskVerb {
     Remove {
         #[command(flatten)]
         disk: DiskName,
-        /// Delete the replicas on the disk without moving them first. Lists the snapshots that would be lost, and asks.
+        /// Delete the replicas on the disk without moving them first. Lists the snapshots that would be lost, and asks
+        /// for confirmation.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         confirmation: Confirmation,
-        /// Seconds to wait.
+        /// Maximum time to wait, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
     },
@@ -155,20 +158,20 @@ pub struct Place {
     /// Absolute path of a file on the node.
     #[arg(long, value_name = "PATH", group = "place")]
     file: Option<String>,
-    /// Absolute path of a block device of the node, best one under /dev/disk/by-id.
+    /// Absolute path of a block device on the node, preferably under /dev/disk/by-id.
     #[arg(long, value_name = "PATH", group = "place")]
     block: Option<String>,
-    /// A namespace of another machine: IP:PORT/NQN, or IP:PORT/NQN/NSID.
+    /// Remote NVMe/TCP namespace. NSID defaults to 1.
     #[arg(long, value_name = "IP:PORT/NQN[/NSID]", group = "place", value_parser = parse_remote)]
     nvme: Option<RemoteNamespace>,
 }
 
 #[derive(Debug, Args)]
 pub struct More {
-    /// Tag that volumes can ask for; may be repeated.
+    /// Tag that a volume's disk selector can match. May be repeated.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Seconds to wait until the disk is ready.
+    /// Maximum time to wait until the disk is ready, in seconds.
     #[arg(long, default_value_t = 120)]
     timeout: u64,
 }
@@ -201,12 +204,12 @@ impl Place {
     }
 }
 
-/// A disk as programs get it.
+/// A disk as it appears in JSON and YAML output.
 #[derive(Debug, Clone, Serialize)]
 struct Disk {
     node: String,
     name: String,
-    /// None of a disk that is being removed.
+    /// `None` if the disk is being removed.
     spec: Option<DiskSpec>,
     status: DiskStatus,
 }
@@ -217,12 +220,12 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
         DiskVerb::Show { disk } => show(&find(client, &disk).await?, format),
         DiskVerb::Create { disk, place, size, force, confirm, more } => {
             let mut spec = place.spec()?;
-            ensure!(size.is_none() || spec.type_ == DiskType::File, "--size: only a file is made with a size");
+            ensure!(size.is_none() || spec.type_ == DiskType::File, "--size can only be used with --file");
             (spec.create, spec.size, spec.tags) = (true, size.unwrap_or(0), more.tags);
             let before = add(client, &disk, &spec).await?;
             let limit = Duration::from_secs(more.timeout);
-            let bar = progress(quiet, format!("{}/{}: being formatted", disk.node, disk.name));
-            // A fingerprint that is no longer that of the device permits nothing, so an old refusal will do for it.
+            let bar = progress(quiet, format!("{}/{}: formatting", disk.node, disk.name));
+            // An outdated fingerprint cannot authorize an erase, so an earlier rejection is safe to use with --confirm.
             let before = before.filter(|_| confirm.is_none());
             let mut ready = wait_ready(client, &disk, before.as_ref(), limit).await;
             if let (Err(refused), true) = (&ready, force)
@@ -239,19 +242,19 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
         }
         DiskVerb::Import { disk, place, more } => {
             let spec = DiskSpec { tags: more.tags, ..place.spec()? };
-            let bar = progress(quiet, format!("{}/{}: being imported", disk.node, disk.name));
+            let bar = progress(quiet, format!("{}/{}: importing", disk.node, disk.name));
             moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
         DiskVerb::SetPath { disk, place, timeout } => {
-            let bar = progress(quiet, format!("{}/{}: being opened at its new path", disk.node, disk.name));
+            let bar = progress(quiet, format!("{}/{}: opening at the new path", disk.node, disk.name));
             moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
         DiskVerb::Release { disk, timeout } => {
-            let bar = progress(quiet, format!("{}/{}: being released", disk.node, disk.name));
+            let bar = progress(quiet, format!("{}/{}: releasing", disk.node, disk.name));
             moves::release(client, &disk, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
@@ -289,14 +292,14 @@ async fn find(client: &Client, disk: &DiskName) -> Result<Disk> {
     disk_of(&node, &disk.name).with_context(|| format!("node {} has no disk {:?}", disk.node, disk.name))
 }
 
-/// As [`find`], refusing one that is being removed.
+/// Like [`find`], but rejects a disk that is being removed.
 async fn find_declared(client: &Client, disk: &DiskName) -> Result<Disk> {
     let found = find(client, disk).await?;
     ensure!(found.spec.is_some(), "disk {:?} of node {} is being removed", disk.name, disk.node);
     Ok(found)
 }
 
-/// A disk of the spec, or one that the node has not forgotten yet.
+/// Finds a disk in the node's spec, or in its status if the disk is still being removed.
 fn disk_of(node: &Node, name: &str) -> Option<Disk> {
     let spec = node.spec.disks.get(name).cloned();
     let status = node.status.as_ref().and_then(|status| status.disk_status.get(name)).cloned();
@@ -344,7 +347,7 @@ fn row(disk: &Disk) -> Vec<String> {
     ]
 }
 
-/// `true`, or the reason why not.
+/// Returns `true` if the condition is true, and otherwise its reason.
 pub fn reason(status: &DiskStatus, type_: &str) -> String {
     match condition::get(&status.conditions, type_) {
         None => "unknown".to_owned(),
@@ -377,7 +380,7 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
         println!("device: {}", status.device);
     }
     if !status.fingerprint.is_empty() {
-        println!("fingerprint of what it holds: {}", status.fingerprint);
+        println!("fingerprint of the contents: {}", status.fingerprint);
     }
     for condition in &status.conditions {
         println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
@@ -386,7 +389,7 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
         println!("snapshots: {}", output::bytes(status.storage_snapshots));
     }
     if status.no_overcommit {
-        println!("its data plane reports a full disk as a broken one: no more is promised than there is");
+        println!("over-provisioning is disabled because the data plane cannot distinguish a full disk from a failed one");
     }
     for (replica, size) in &status.scheduled_replicas {
         println!("replica {replica}: {}", output::bytes(*size));
@@ -420,7 +423,8 @@ async fn change(client: &Client, disk: &DiskName, spec: Value, format: Format) -
     print_one(client, disk, format).await
 }
 
-/// Declares a disk, or goes on where it was left; the refusal that stood there.
+/// Adds a disk to the spec, or resumes an earlier attempt. Returns the rejection that the status already reported, if
+/// any.
 async fn add(client: &Client, disk: &DiskName, spec: &DiskSpec) -> Result<Option<Refused>> {
     name::validate_label("disk name", &disk.name, name::MAX_LABEL)?;
     let node = api::<Node>(client).get_opt(&disk.node).await.map_err(api_error)?;
@@ -430,7 +434,7 @@ async fn add(client: &Client, disk: &DiskName, spec: &DiskSpec) -> Result<Option
     Ok(there.and_then(|there| refusal(&there.status)))
 }
 
-/// What is to be written to declare a disk of which this is there already.
+/// Returns the patch that adds a disk, given its existing entry `there`.
 fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Value> {
     let mut value = serde_json::to_value(spec)?;
     let Some((old, status)) = there.and_then(|there| Some((there.spec.as_ref()?, &there.status))) else {
@@ -438,11 +442,12 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
     };
     let (node, name) = (&disk.node, &disk.name);
     let is_same = (old.type_, old.place()) == (spec.type_, spec.place());
-    ensure!(is_same, "node {node} has a disk {name:?} already, on {}; `addax disk set-path` changes that", old.place());
-    // Nothing is lost by another mind as long as it holds nothing that is known.
+    ensure!(is_same, "node {node} already has a disk {name:?}, on {}; use `addax disk set-path` to change its path", old.place());
+    // Switching between create and import is safe until the disk's lvstore has been recorded.
     ensure!(
         old.create == spec.create || status.disk_uuid.is_empty(),
-        "disk {name:?} of node {node} was added by `{}` and is known by its lvstore {}: `addax disk remove {node} {name}` first",
+        "disk {name:?} of node {node} was added by `{}` and already has lvstore {}; run `addax disk remove \
+         {node} {name}` first",
         if old.create { "disk create" } else { "disk import" },
         status.disk_uuid
     );
@@ -452,25 +457,25 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
     Ok(value)
 }
 
-/// Asks a person for the fingerprint, or takes the one given.
+/// Checks the fingerprint in `given`, or prompts the user for it.
 fn permit(disk: &DiskName, refused: &Refused, given: Option<String>) -> Result<()> {
     let fingerprint = &refused.fingerprint;
     let typed = match given {
         Some(given) => given,
         None => {
-            // Not where the result goes, which a program may be reading.
+            // Use standard error, because a script may be reading standard output.
             eprintln!("{}/{}: {}", disk.node, disk.name, refused.message);
-            crate::commands::prompt(&format!("Everything on it will be destroyed. Type {fingerprint} to go on: "))?
+            crate::commands::prompt(&format!("All data on the disk will be destroyed. Type {fingerprint} to continue: "))?
         }
     };
     ensure!(
         typed == *fingerprint,
-        "{typed:?} is not {fingerprint}, the fingerprint of what the disk holds: nothing was destroyed"
+        "{typed:?} is not {fingerprint}, the fingerprint of the disk's contents; nothing was destroyed"
     );
     Ok(())
 }
 
-/// Why a disk cannot be used.
+/// Reason why a disk cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Refused {
     reason: String,
@@ -486,10 +491,10 @@ impl std::fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// By then a node has looked again at a disk that it refused.
+/// Time within which a node rechecks a disk that it rejected.
 const LOOKED_AGAIN: Duration = Duration::from_secs(15);
 
-/// Why a disk is not ready, unless that passes by itself.
+/// Returns why a disk is not ready, unless the reason is transient.
 fn refusal(status: &DiskStatus) -> Option<Refused> {
     status.failure().map(|ready| Refused {
         reason: ready.reason.clone(),
@@ -498,7 +503,8 @@ fn refusal(status: &DiskStatus) -> Option<Refused> {
     })
 }
 
-/// What waiting for a disk has come to; `is_fresh`: what stands there may still be of before.
+/// Returns the result of waiting for a disk, or `None` to keep waiting. `is_fresh` means that the status may still
+/// predate the change.
 fn outcome(status: &DiskStatus, before: Option<&Refused>, is_fresh: bool) -> Option<Result<(), Refused>> {
     if condition::is_true(&status.conditions, CONDITION_READY) {
         return Some(Ok(()));
@@ -526,8 +532,8 @@ async fn wait_ready(
     waited.await.map_err(late)?
 }
 
-/// Waits a moment until the status of that disk of the node, or of the node, tells what its spec says of scheduling: what is printed
-/// next would else be of before. The change itself holds without that.
+/// Waits briefly until the status of the disk or node reflects its scheduling spec, so that the command does not print
+/// stale state. The change takes effect regardless.
 pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) {
     let is_behind = |node: &Node| {
         let status = node.status.as_ref()?;
@@ -547,12 +553,12 @@ pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) 
     };
     let (nodes, shown) =
         (api::<Node>(client), |node: Option<&Node>| (node.and_then(is_behind) != Some(true)).then_some(()));
-    if let Err(error) = wait_until(&nodes, node, LOOKED_AGAIN, "shown by a manager", shown).await {
-        eprintln!("the change is made; {error:#}");
+    if let Err(error) = wait_until(&nodes, node, LOOKED_AGAIN, "reflected in the status", shown).await {
+        eprintln!("the change was saved; {error:#}");
     }
 }
 
-/// Waits until no copy is on that disk of the node, or on any.
+/// Waits until the disk, or the whole node if `disk` is `None`, holds no replicas.
 pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, limit: Duration) -> Result<()> {
     let (nodes, mut left) = (api::<Node>(client), Vec::new());
     let waited = wait_until(&nodes, node, limit, "empty", |node| {
@@ -568,7 +574,7 @@ pub(super) async fn wait_empty(client: &Client, node: &str, disk: Option<&str>, 
     bail!("{error:#}; replicas left: {}{}", left.len(), why.concat())
 }
 
-/// How many of the replicas that are left on a disk are explained.
+/// Maximum number of remaining replicas for which a reason is printed.
 const EXPLAINED_MAX: usize = 20;
 
 /// Why a replica is still on its disk, according to its own conditions or its volume's.
@@ -613,9 +619,9 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
             "{count} replicas are on {node}/{name}: `addax disk evict {node} {name}` moves them elsewhere; if the disk is lost, add --force"
         );
     }
-    // One that is being removed already is only waited for.
+    // If the removal has already started, only wait for it.
     if found.spec.is_some() {
-        // Nothing may be placed on it between the look and the removal.
+        // Disable scheduling first, so that no replica is placed between the check and the removal.
         patch(client, disk, json!({ "allowScheduling": false })).await?;
         patch(client, disk, Value::Null).await?;
     }

@@ -1,7 +1,7 @@
 //! `addax disk import|set-path|release`: disks that appear under another path, name or node.
 //!
-//! *Invariants.* An import releases another entry only if that entry's node reports that its disk is not at its place. The disk of
-//! a node that is down, or that still uses it, is released only by the operator.
+//! *Invariants.* An import releases another entry only if that entry's node reports that the disk is missing from its
+//! location. If the node is down or still uses the disk, only the operator can release it.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::{Disk, DiskName, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready};
 use crate::commands::{api, api_error, explained, wait_until};
 
-/// Reasons with which a node reports that a disk is not at its place.
+/// Condition reasons that mean that a disk is missing from its location.
 const ABSENT: [DiskReason; 4] =
     [DiskReason::DeviceMissing, DiskReason::DiskChanged, DiskReason::DeviceChanged, DiskReason::WrongKind];
 
@@ -33,7 +33,7 @@ impl Disk {
         refusal(&self.status).is_some_and(|refused| ABSENT.iter().any(|reason| refused.reason == *reason))
     }
 
-    /// Whether the disk is not at its place, even if it is still open.
+    /// Whether the disk is missing from its location, even if it is still open.
     fn has_moved(&self) -> bool {
         let is_detached = |reason: &str| {
             matches!(DiskReason::parse(reason), Some(DiskReason::DeviceUnlinked | DiskReason::DeviceReplaced))
@@ -55,7 +55,7 @@ async fn all_disks(client: &Client) -> Result<Vec<Disk>> {
     Ok(nodes.iter().flat_map(disks_of).collect())
 }
 
-/// The merge patch that gives a disk the place of `spec`. Nothing is formatted at a new place.
+/// Returns the merge patch that gives a disk the location of `spec`. The new location is never formatted.
 fn place_patch(spec: &DiskSpec) -> Value {
     let path = Some(&spec.path).filter(|path| !path.is_empty());
     json!({"type": spec.type_, "path": path, "nvme": spec.nvme, "size": null, "create": null, "erase": null, "device": null})
@@ -111,7 +111,7 @@ async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit
         {
             let is_empty =
                 |node: Option<&Node>| disk_of(node?, &old.name)?.status.scheduled_replicas.is_empty().then_some(());
-            let vacated = wait_until(&api::<Node>(client), &old.node, limit, "left by its replicas", is_empty).await;
+            let vacated = wait_until(&api::<Node>(client), &old.node, limit, "vacated by its replicas", is_empty).await;
             vacated
                 .with_context(|| format!("the disk was imported, but its old entry {}/{} stays", old.node, old.name))?;
             remove(client, &old.name(), limit).await?;
@@ -120,7 +120,7 @@ async fn remove_vacated(client: &Client, disk: &DiskName, before: &[Disk], limit
     Ok(())
 }
 
-/// Changes the place of a disk. The spec is restored if the node keeps using the disk at its old place.
+/// Changes the location of a disk. The spec is restored if the node keeps using the disk at its old location.
 pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec, limit: Duration) -> Result<()> {
     let found = find_declared(client, disk).await?;
     if found.is_released() {
@@ -154,7 +154,8 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
     ready.with_context(|| format!("disk {}/{} has its new path, but is not ready", disk.node, disk.name))
 }
 
-/// Releases a disk, and waits until its node has given up the lvstore. A release that an attached volume blocks is withdrawn.
+/// Releases a disk, and waits until its node has unloaded the lvstore. A release that an attached volume blocks is
+/// withdrawn.
 pub(super) async fn release(client: &Client, disk: &DiskName, limit: Duration) -> Result<()> {
     find_declared(client, disk).await?;
     patch(client, disk, json!({"released": true})).await?;

@@ -1,11 +1,12 @@
-//! Disks that change their place, their name or their node, and the Replica objects that follow them (rule 25).
+//! Disks that change their path, name or node, and the Replica objects that follow them (self-describing disks, rule
+//! 25).
 //!
-//! A disk is its lvstore. The entry whose status has the lvstore's UUID holds the claim to it, and no other entry opens that
-//! lvstore. Setting `released` ends the claim, as does deleting the Node.
+//! A disk is identified by its lvstore. The entry whose status has the lvstore's UUID holds the claim to it, and no
+//! other entry opens that lvstore. Setting `released` ends the claim, as does deleting the Node.
 //!
-//! *Invariants.* A claim ends only when the agent has closed the disk, or the node's lease has expired. A Replica object moves only
-//! to the entry that holds the claim to its lvstore, so a copy of a disk never counts alongside the original. An agent that still
-//! has an lvstore open which another entry claims is told to release it.
+//! *Invariants.* A claim ends only when the agent has closed the disk, or the node's lease has expired. A Replica
+//! object moves only to the entry that holds the claim to its lvstore, so a copy of a disk never counts alongside the
+//! original. An agent that still has an lvstore open which another entry claims must release it.
 
 use addax_api::node::{DiskSpec, DiskStatus};
 use addax_api::reason::DiskReason;
@@ -53,7 +54,7 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     }
 }
 
-/// The spec that imports a disk at the place where its agent has it.
+/// The spec that imports a disk from the location where its agent has it.
 pub(super) fn spec_of(seen: &AgentDisk) -> DiskSpec {
     DiskSpec { path: seen.wish.path.clone(), nvme: seen.wish.nvme.clone(), ..DiskSpec::of(seen.wish.type_) }
 }
@@ -62,7 +63,7 @@ fn has_replicas(agent: &AgentView, disk: &str) -> bool {
     agent.replicas.values().any(|replica| replica.disk == disk)
 }
 
-/// The call by which an agent gives up a disk. Without `release`, the agent rejects it while replicas are on the disk.
+/// The call that removes a disk from an agent. Without `release`, the agent rejects it while replicas are on the disk.
 pub(super) fn give_up(agent: &AgentView, disk: &str, release: bool) -> AgentCall {
     let (has_replicas, disk) = (has_replicas(agent, disk), disk.to_owned());
     if release && has_replicas { AgentCall::ReleaseDisk { disk } } else { AgentCall::RemoveDisk { disk } }
@@ -122,7 +123,7 @@ pub(super) fn duplicate(node: &str, spec: &DiskSpec, (holder, disk): (&str, &str
     )
 }
 
-/// The agent's message about a disk that is not at its place, followed by the command that fixes that.
+/// The agent's message about a disk that is not at its declared location, followed by the command that fixes it.
 pub(super) fn with_remedy(
     observed: &Observed,
     (node, disk): (&str, &str),

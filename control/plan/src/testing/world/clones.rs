@@ -1,5 +1,5 @@
-//! Clones in the small cluster: what replicas rest on, as their disks know it, and that nobody ever reads what was not
-//! cloned.
+//! Clones in the simulated cluster: models which snapshots back which replicas, and checks that no uninitialized
+//! replica is ever read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,14 +8,14 @@ use addax_api::{ConditionStatus, condition};
 
 use super::*;
 
-/// What disks know.
+/// The clone state on the disks.
 #[derive(Debug, Default)]
 pub(super) struct Grown {
-    /// The snapshot that the data of a replica rests on: the replica that has it, and its name.
+    /// The snapshot that backs each replica, as its holder and its UUID.
     on: BTreeMap<String, (String, String)>,
-    /// Replicas that hold what their volume began as: they were cloned, or rebuilt from others.
+    /// Replicas that hold their volume's initial data, because they were cloned or rebuilt.
     pub(super) filled: BTreeSet<String>,
-    /// What replicas began as.
+    /// The source snapshot of each replica.
     began: BTreeMap<String, String>,
     /// Replicas whose data is to be copied.
     getting: BTreeSet<String>,
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// The disk makes a clone.
+    /// Creates a clone on the disk.
     pub(super) fn grow(&mut self, node: &str, replica: &str, source: &ReplicaSource) -> Result<(), &'static str> {
         let ReplicaSource { replica: holder, snapshot } = source;
         if holder.is_empty() {
@@ -68,7 +68,7 @@ impl World {
         self.agent(node).replicas.get_mut(replica).unwrap().source = began;
     }
 
-    /// The disk gives what others need of a replica that goes to them, as far as it can.
+    /// Merges the snapshots of a deleted replica into its clone.
     pub(super) fn let_go(&mut self, replica: &str) {
         let base = self.clones.on.remove(replica);
         let resting: Vec<String> =
@@ -82,13 +82,13 @@ impl World {
         }
     }
 
-    /// A disk does not delete a snapshot that more than one thing grows out of.
+    /// Checks that no clone is backed by a snapshot that is being deleted.
     pub(super) fn check_deletion(&self, replica: &str, uuid: &str) {
         let resting = self.clones.on.iter().find(|(_, (holder, snapshot))| holder == replica && snapshot == uuid);
         assert!(resting.is_none(), "{uuid} of {replica} is deleted under {resting:?}");
     }
 
-    /// No member of a clone would be read as zeroes.
+    /// Checks that no in-sync replica of a clone would read as zeroes.
     pub(super) fn check_clones(&self) {
         for volume in self.truth.volumes.iter().filter(|volume| volume.spec.source.is_some()) {
             let Some(config) = self.config(&volume.name_any()) else { continue };
@@ -212,8 +212,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
 
-    /// Whatever happens, no copy that did not begin as the snapshot is read, and no disk is asked for what it cannot do
-    /// (both checked at every step). In the end each clone is whole, or says what it lacks.
+    /// No replica that lacks the source snapshot's data is read, and no disk is asked to do the impossible (both
+    /// checked at every step). In the end each clone is healthy or reports why it is not.
     #[test]
     fn clones_hold_what_they_began_as(steps in proptest::collection::vec(any_step(), 1..25)) {
         let mut world = world_with_snapshot();

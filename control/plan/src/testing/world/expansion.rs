@@ -1,4 +1,4 @@
-//! Larger volumes in the small cluster: a mirror that grows when all its members have the room.
+//! Expansion in the simulated cluster: the mirror expands when all its in-sync replicas are large enough.
 
 use addax_api::condition;
 use addax_api::volume::CONDITION_EXPANDED;
@@ -6,7 +6,7 @@ use addax_api::volume::CONDITION_EXPANDED;
 use super::*;
 
 impl World {
-    /// Somebody wants another size; the API refuses one below what the volume has, or may have when its copies are made.
+    /// Requests another size. Like the API server, it does not allow less than the volume's recorded or initial size.
     pub(super) fn want_size(&mut self, size: i64) {
         let Some(object) = self.truth.volumes.get("v") else { return };
         let mut object = object.clone();
@@ -33,7 +33,7 @@ impl World {
         if fate.is_some() { Err("no answer") } else { Ok(()) }
     }
 
-    /// The volume has the size that is wanted, or its condition says that a disk is too small.
+    /// Asserts that the volume has the requested size, or that its condition reports a disk that is too small.
     pub(super) fn assert_size_settled(&self) {
         let (status, wanted) = (self.status("v"), self.truth.volumes.get("v").unwrap().spec.size);
         let size = status.config.as_ref().unwrap().size;
@@ -54,7 +54,7 @@ fn rule_20_a_volume_grows_attached_or_not_and_with_whoever_returns() {
     world.settle();
     assert_eq!((world.status("v").state, world.status("v").config.unwrap().size), (VolumeState::Detached, 2 * GIB));
     world.attach("v", "n1");
-    // A replica that is unavailable does not delay the expansion, and grows when it returns.
+    // An unavailable replica does not delay the expansion, and is expanded when it returns.
     let away = NODES.into_iter().find(|node| *node != "n1" && !world.data[*node].is_empty()).unwrap();
     world.power_off(away);
     world.ticks(20);

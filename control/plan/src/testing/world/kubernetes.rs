@@ -1,4 +1,4 @@
-//! Drains and lost nodes in Kubernetes, by the model's clock.
+//! Kubernetes drains and lost nodes in simulated time.
 
 use super::*;
 use crate::model::kubernetes::{KubeNode, NodeView, PersistentVolume, Pod, Write};
@@ -23,7 +23,7 @@ impl World {
     }
 }
 
-/// The volume has copies on these nodes, and serves a pod of each sort on n1.
+/// A volume with replicas on these nodes that serves one pod of each controller kind on n1.
 fn in_kubernetes(copies: &[&str]) -> World {
     let mut world = World::new();
     let node = Some(Some(KubeNode { ready: true, ..KubeNode::default() }));
@@ -60,7 +60,7 @@ fn under_every_policy_a_drain_goes_on_in_the_end() {
         world.choose("node-drain-policy", policy);
         world.kube_node(node).cordoned = true;
         if node == "n1" {
-            // Its time begins when the pods have left.
+            // The drain timeout starts when the pods have left.
             world.settle();
             world.second += 3600;
             world.settle();

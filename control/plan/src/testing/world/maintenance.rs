@@ -18,7 +18,7 @@ impl World {
             .any(|engine| !engine.allowed_hosts.is_empty())
     }
 
-    /// Runs the job once; what became of the run.
+    /// Runs the job once and returns the outcome.
     fn run_job(&mut self, name: &str) -> JobPhase {
         let mut job = self.truth.recurring_jobs.get(name).unwrap().clone();
         job.spec.run_now = self.second.to_string();

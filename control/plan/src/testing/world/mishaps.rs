@@ -17,7 +17,7 @@ use crate::volume::evict::is_evicting;
 const MISSING: &str = "DeviceMissing";
 const ENOSPC: &str = "No space left on device (os error 28)";
 
-/// What has gone wrong, apart from the disks' own reasons.
+/// Injected failures other than those of disks.
 #[derive(Debug, Default)]
 pub(super) struct Mishaps {
     /// Nodes whose agents cannot write their state, so that deletions, copies and expansions fail.
@@ -35,7 +35,7 @@ impl World {
         self.disk_reason(node) == MISSING
     }
 
-    /// The disk gets this reason; an empty one repairs it.
+    /// Sets the disk's failure reason. An empty reason repairs the disk.
     fn set_disk(&mut self, node: &str, reason: &str) {
         let getting: Vec<String> = self.data[node].keys().filter(|name| self.clones.gets(name)).cloned().collect();
         let agent = self.agent(node);
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    /// What `addax node rm` does. Returns what it lists.
+    /// Models `addax node rm`. Returns the losses that it lists.
     fn remove_node(&mut self, node: &str) -> Vec<loss::Loss> {
         let losses = loss::of_removal(&self.truth, node, None, self.now());
         for loss in &losses {
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// Rule 26, in steady state: robustness is what the disks say.
+    /// Rule 26, in steady state: robustness matches the state of the disks.
     fn assert_health_is_truthful(&self) {
         for volume in self.truth.volumes.iter().filter(|volume| !volume.is_deleting()) {
             let status = volume.status.clone().unwrap_or_default();
@@ -148,7 +148,7 @@ impl World {
         for snapshot in self.truth.snapshots.iter().filter(|snapshot| !snapshot.is_deleting()) {
             let (name, status) = (snapshot.name_any(), snapshot.status.clone().unwrap_or_default());
             let says = self.says(Kind::Snapshot, &name, "Ready");
-            // One that waits for its turn names the one before it, which is checked itself.
+            // A queued snapshot names the one ahead of it, which is checked separately.
             if !status.is_taken() && !says.ends_with("comes first") && !says.starts_with("NoVolume") {
                 explains(format!("snapshot {name}"), &says);
             }
@@ -209,7 +209,7 @@ enum Mishap {
 }
 
 fn mishap() -> impl Strategy<Value = Mishap> {
-    // The volume begins on the first nodes.
+    // The volume is initially placed on the first nodes.
     let node = || prop_oneof![0..2_usize, 0..NODES.len()];
     prop_oneof![
         20 => happening().prop_map(Mishap::Usual),
@@ -221,8 +221,8 @@ fn mishap() -> impl Strategy<Value = Mishap> {
     ]
 }
 
-/// A volume with a snapshot lives through the mishaps; then nothing is repaired, and the objects must tell the truth. The
-/// volume begins with so many replicas, or, for 0, with two of which one lacks the snapshot.
+/// Runs the failures against a volume with a snapshot, repairs nothing, and checks that the objects report the actual
+/// state. The volume starts with `replicas` replicas or, for 0, with two of which one lacks the snapshot.
 fn live_through((replicas, mishaps): (u32, Vec<Mishap>)) {
     let mut world = match replicas {
         0 => with_last_copy_on_n1(),

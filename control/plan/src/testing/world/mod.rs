@@ -1,13 +1,13 @@
-//! A small cluster for property tests: an API, agents with a model of the mirror, and one manager per node, all driven
-//! by nothing but plans.
+//! A simulated cluster for property tests: an API server, agents with a model of the mirror, and one manager per node,
+//! all driven only by plans.
 //!
-//! The model of the mirror knows the record's rules and no more: an engine opens with a raised epoch and the members it
-//! reaches, puts those it loses out of the record, rebuilds what it is given, and records a clean stop. Every change of
-//! a record goes through [`World::swap`], which refuses what an arbiter refuses.
+//! The mirror model implements only the rules of the membership record. An engine opens with an incremented epoch and
+//! the in-sync replicas that it can reach, ejects those that it loses, rebuilds those that it is given, and records a
+//! clean stop. Record changes go through [`World::swap`], which rejects what the membership store would reject.
 //!
-//! What is checked at every step: no data is removed that a record names; no plan writes a record that is there
-//! already; every member of a record has its data. What is checked at the end: with all nodes up, plans come to rest. `mishaps`
-//! adds failed disks and the invariants of rule 26, `space` adds writes, full disks and the invariants of rule 27.
+//! Every step checks that no data named by a record is deleted, that no plan overwrites an existing record, and that
+//! every in-sync replica has its data. The final check is that plans converge once all nodes are up. `mishaps` adds
+//! failed disks and the invariants of rule 26. `space` adds writes, full disks and the invariants of rule 27.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,25 +48,25 @@ const LEASE_SECONDS: i64 = 12;
 const REBUILD_TICKS: u64 = 3;
 
 struct World {
-    /// The API's objects, the leases, and every agent's truth.
+    /// The actual state of the API objects, the leases and all agents.
     truth: Observed,
     up: BTreeSet<String>,
-    /// Replicas with data, by node; the value tells whether it was ever promoted.
+    /// Replicas with data, by node. The value is whether an engine has ever activated the replica.
     data: BTreeMap<String, BTreeMap<String, bool>>,
-    /// What replicas have room for, by name.
+    /// Size of each replica, by name.
     sizes: BTreeMap<String, i64>,
     second: i64,
-    /// What records that are gone said.
+    /// The last contents of lost membership records.
     lost_records: BTreeMap<String, VolumeConfig>,
     /// How many requests operators have made.
     requests: u32,
-    /// What replicas have under names of snapshots.
+    /// The snapshots stored on each replica.
     snapshots: snapshots::Stored,
-    /// What disks know of replicas that began as snapshots of others.
+    /// The disks' state of cloned replicas.
     clones: clones::Grown,
     /// Failed disks and agents.
     mishaps: mishaps::Mishaps,
-    /// What occupies the disks.
+    /// Disk space usage.
     space: space::Space,
 }
 
@@ -98,7 +98,7 @@ impl World {
         at(self.second)
     }
 
-    /// What the manager of the node sees: everything in the API, and the agents of the objects that it owns.
+    /// The observed state of the node's manager: all API objects, and the agents whose InstanceManagers it owns.
     fn seen_by(&self, node: &str) -> Observed {
         let mut seen = self.truth.clone().me(node);
         seen.this_node.default_disk = Some(("d".to_owned(), DiskSpec::file("/disks/d", 100 * GIB)));
@@ -109,8 +109,8 @@ impl World {
         seen
     }
 
-    /// One second: leases are renewed, mirrors move on, every living manager plans everything. Returns whether
-    /// anything was asked or has changed.
+    /// Advances one second: renews leases, steps the mirrors, and lets every live manager reconcile everything. Returns
+    /// whether anything was requested or changed.
     fn tick(&mut self) -> bool {
         self.second += 1;
         for node in &self.up {
@@ -126,7 +126,7 @@ impl World {
         busy
     }
 
-    /// One manager plans everything and carries it out; it reads its own writes.
+    /// Lets one manager reconcile every object. It reads its own writes.
     fn manage(&mut self, node: &str) -> bool {
         let mut busy = false;
         let mut seen = self.seen_by(node);
@@ -163,7 +163,7 @@ impl World {
         self.truth.volumes.get(volume)?.status.as_ref()?.config.clone()
     }
 
-    /// The arbiter: a change of the record under the rules that the CRD states.
+    /// Models the membership store: updates the record under the validation rules of the CRD.
     fn swap(&mut self, volume: &str, change: impl FnOnce(&mut VolumeConfig)) {
         let mut object = self.truth.volumes.get(volume).unwrap().clone();
         let old = self.config(volume).unwrap();
@@ -340,7 +340,7 @@ impl World {
         Ok(())
     }
 
-    /// Consistency rule 22.
+    /// Checks the deletion rule (rule 22).
     fn check_removal(&self, replica: &str) {
         let orphan = self.truth.orphans.get(replica);
         let of = self.truth.replicas.get(replica).and_then(Tabled::volume).or(orphan.and_then(Tabled::volume));
@@ -377,7 +377,7 @@ impl World {
         let mut reached = config.in_sync.clone();
         reached.retain(|name| known.contains(name.as_str()) && self.is_reachable(name));
         if !config.clean {
-            // Without write-intent bits one member is the source and the others are rebuilt.
+            // The model has no write-intent bitmap, so one replica is the source and the others are rebuilt.
             reached.truncate(1);
         }
         if reached.is_empty() {
@@ -432,7 +432,7 @@ impl World {
             return Err("the replica is smaller than the record");
         }
         self.promote(replica);
-        // A rebuilding replica is no way into the in-sync set for one that the record does not know: it goes in here.
+        // A replica enters the record only here, as a rebuild target, never directly as in sync.
         let mut object = self.truth.volumes.get(volume).unwrap().clone();
         let config = object.status.as_mut().unwrap().config.as_mut().unwrap();
         config.rebuilding.push(replica.to_owned());
@@ -456,7 +456,7 @@ impl World {
         Ok(())
     }
 
-    /// One step of every engine: losses, rebuilds, joins. Returns whether anything moved.
+    /// Advances every engine by one step: ejections, rebuilds and joins. Returns whether anything changed.
     fn move_mirrors(&mut self) -> bool {
         let mut moved = false;
         for node in self.up.clone() {
@@ -478,7 +478,7 @@ impl World {
         let before = entry.clone();
         match entry.mode {
             MemberMode::Lost if reachable => entry.mode = MemberMode::InSync,
-            // The last one cannot leave: the volume waits for it.
+            // The last in-sync replica cannot be ejected, so the volume waits for it.
             MemberMode::InSync if !reachable && config.in_sync.len() == 1 => entry.mode = MemberMode::Lost,
             MemberMode::InSync if !reachable => {
                 self.swap(volume, |config| put_out(config, replica));
@@ -511,7 +511,7 @@ impl World {
         moved
     }
 
-    /// Every member of a record has its data, as long as its volume is not being deleted.
+    /// Checks that every in-sync replica has its data, unless its volume is being deleted.
     fn check(&self) {
         for volume in self.truth.volumes.iter() {
             let status = volume.status.clone().unwrap_or_default();
@@ -535,7 +535,7 @@ impl World {
         Ok(())
     }
 
-    // What happens to the cluster.
+    // Cluster events.
 
     fn evict(&mut self, node: &str, evict: bool) {
         let mut object = self.truth.nodes.get(node).unwrap().clone();
@@ -586,7 +586,7 @@ impl World {
         }
     }
 
-    /// Ticks until nothing moves for a while, with jumps over the waits. Fails if that does not come.
+    /// Ticks until nothing changes for a while, skipping over waits. Panics if the plans do not converge.
     fn settle(&mut self) {
         let mut quiet = 0;
         for _ in 0..400 {
@@ -682,7 +682,7 @@ fn a_lost_node_is_taken_over_and_its_copy_replaced() {
     let status = world.status("v");
     assert_eq!((status.state, status.robustness), (VolumeState::Attached, Robustness::Healthy));
     assert!(!status.config.unwrap().names(&lost));
-    // Its object waits for the node; its data goes when the node is back.
+    // Its object waits for the node, and its data is deleted when the node returns.
     assert!(world.truth.replicas.get(&lost).unwrap().is_deleting());
     assert_ne!(world.truth.nodes.get(&node).unwrap().owner(), node);
     world.power_on(&node);
@@ -739,7 +739,7 @@ fn a_disk_is_emptied_while_the_volume_is_attached_and_while_it_is_not() {
         let node = full(&world).unwrap();
         let empty = NODES.into_iter().find(|node| world.data[*node].is_empty()).unwrap();
         world.evict(node, true);
-        // Never fewer copies in sync than wanted.
+        // The number of in-sync replicas never drops below the requested count.
         for _ in 0..40 {
             world.tick();
             assert!(world.status("v").config.unwrap().in_sync.len() >= 3);
@@ -863,8 +863,8 @@ fn a_snapshot_that_is_deleted_during_its_attempt_goes() {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
 
-    /// Whatever happens, no copy is lost that the record names (checked at every step), and once all nodes are up the
-    /// plans come to rest with the volume as it is wanted.
+    /// No replica that the record names is ever lost (checked at every step), and once all nodes are up the plans
+    /// converge on the desired state.
     #[test]
     fn plans_come_to_rest_and_lose_nothing(happenings in proptest::collection::vec(happening(), 1..25)) {
         let mut world = world_with_volume();

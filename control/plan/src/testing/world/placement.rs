@@ -1,5 +1,4 @@
-//! Where copies go and when they move: zones, data locality, balance, eviction of nodes, rebuilds while detached, and the
-//! limits on rebuilds.
+//! Replica placement and moves: zones, data locality, auto-balance, node eviction, offline rebuilds and rebuild limits.
 
 use addax_api::placement::{AutoBalance, DataLocality};
 use addax_api::volume::{CONDITION_LOCAL, CONDITION_SCHEDULED};
@@ -41,7 +40,7 @@ impl World {
         self.settle();
     }
 
-    /// A volume with its copies on just these nodes.
+    /// Creates a volume with replicas on exactly these nodes.
     pub(super) fn declare_on(&mut self, name: &str, nodes: &[&str], change: impl FnOnce(&mut VolumeSpec)) {
         NODES.iter().for_each(|node| self.edit_node(node, |spec| spec.allow_scheduling = nodes.contains(node)));
         self.declare(name, |spec| {
@@ -52,7 +51,7 @@ impl World {
         assert_eq!(self.holders(name), nodes);
     }
 
-    /// The nodes of the copies in sync, in order.
+    /// The nodes of the in-sync replicas, sorted.
     pub(super) fn holders(&self, volume: &str) -> Vec<String> {
         let node = |name: &String| self.truth.replicas.get(name).unwrap().spec.node_id.clone();
         let mut nodes: Vec<String> = self.config(volume).unwrap().in_sync.iter().map(node).collect();
@@ -75,7 +74,7 @@ impl World {
         self.truth.volumes.names().map(|name| self.config(name).unwrap().rebuilding.len()).sum()
     }
 
-    /// What is seen after each of the next ticks, without repetitions.
+    /// The distinct values observed after each of the next ticks.
     pub(super) fn watch<T: Ord>(&mut self, look: impl Fn(&Self) -> T) -> BTreeSet<T> {
         let mut seen = BTreeSet::new();
         for _ in 0..50 {
@@ -103,7 +102,7 @@ fn copies_go_to_different_zones_first() {
 fn a_volume_that_shares_no_zone_waits_for_one_more() {
     let mut world = World::zoned(["a", "a", "b", "b"]);
     world.declare("v", |spec| spec.replica_zone_soft_anti_affinity = Some(false));
-    assert!(world.condition(CONDITION_SCHEDULED).contains("in zone a, which holds a copy"));
+    assert!(world.condition(CONDITION_SCHEDULED).contains("in zone a, which holds a replica"));
     assert!(world.truth.replicas.is_empty());
     world.edit_node("n4", |spec| spec.zone = "c".to_owned());
     world.settle();
@@ -224,7 +223,7 @@ fn all_copies_that_a_volume_lacks_are_rebuilt_together() {
     assert_eq!(world.holders("v"), ["n1", "n2", "n3"]);
 }
 
-/// Two volumes, served by two nodes, whose copies on a third one are about to be rebuilt.
+/// Two volumes, served by two nodes, whose replicas on a third node are about to be rebuilt.
 fn two_that_heal(setting: &str, value: &str) -> World {
     let mut world = plain();
     world.choose(setting, value);

@@ -1,8 +1,8 @@
-//! Recovery in the small cluster: the agent's part as a model, an operator, and what must never happen.
+//! Recovery in the simulated cluster: a model of the agent, an operator, and the safety invariants.
 //!
-//! The model knows the rules of the agent: a forced open needs a copy that can be reached and no member that can; a record is
-//! right, or rebuilt, only when every known copy can be reached but those that the operator gives up. What a lost record said
-//! is remembered here, as the copies' superblocks would.
+//! The model follows the agent's rules. A forced open requires a reachable replica and no reachable in-sync replica. A
+//! record is confirmed or rebuilt only when every known replica is reachable, except those that the operator declares
+//! lost. The model remembers the contents of a lost record, as the replicas' superblocks would.
 
 use addax_api::recovery::{
     QuarantinedReplica, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome, RecoveryRequest, append,
@@ -15,7 +15,7 @@ use super::*;
 use crate::model::action::Recovery;
 
 impl World {
-    /// The agent's part.
+    /// Models the agent's recovery.
     pub(super) fn recover(&mut self, recovery: &Recovery) -> Result<(), &'static str> {
         let volume = recovery.volume.as_str();
         assert!(self.truth.engine_of(volume).is_none(), "a record is replaced while there is an engine: {recovery:?}");
@@ -115,7 +115,7 @@ impl World {
         self.truth.volumes.put(Arc::new(object));
     }
 
-    /// An operator asks.
+    /// Submits an operator's request.
     fn ask(&mut self, action: RecoveryAction, replica: &str, lost: &[String]) -> String {
         self.requests += 1;
         let id = format!("r{}", self.requests);
@@ -132,7 +132,7 @@ impl World {
         id
     }
 
-    /// Somebody removes the record.
+    /// Deletes the membership record.
     fn lose_record(&mut self) {
         let idle = self.truth.engine_of("v").is_none() && self.truth.agents.values().all(|a| a.engines.is_empty());
         let status = self.status("v");
@@ -169,7 +169,7 @@ impl World {
     }
 }
 
-/// A volume with one copy that missed what the others have, and the nodes of the others down. The stale copy's name.
+/// A volume with one stale replica, and the nodes of the other replicas down. Also returns the stale replica's name.
 fn stale_alone() -> (World, String) {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
@@ -209,7 +209,7 @@ fn a_stale_copy_is_forced_and_the_others_are_kept_until_they_are_purged() {
         world.power_on(node);
     }
     world.settle();
-    // Complete again with new copies; those that were set aside are there, and nobody uses them.
+    // The volume is complete again with new replicas. The quarantined ones still exist and are unused.
     let status = world.status("v");
     assert_eq!(status.config.as_ref().unwrap().in_sync.len(), 3);
     for aside in &status.quarantined {
@@ -250,7 +250,7 @@ fn force_is_refused_while_it_is_not_needed_or_the_volume_is_attached_and_stays_r
     let needless = world.ask(RecoveryAction::ForceOpen, &any, &[]);
     world.settle();
     assert!(world.account(&needless).message.contains("can be reached"));
-    // What was refused once does not happen when it becomes possible.
+    // A rejected request is not executed when it becomes possible later.
     let node = world.node_of(&any);
     NODES.iter().filter(|other| **other != node).for_each(|other| world.power_off(other));
     world.settle();
@@ -322,7 +322,7 @@ fn a_restored_cluster_holds_every_volume_until_all_copies_were_read() {
     world.settle();
     assert!(!world.is_held());
     assert_eq!(world.status("v").state, VolumeState::Attached);
-    // One that is made from now on was never in doubt.
+    // A volume that is created from now on is never on hold.
     world.truth = world.truth.clone().with(volume("w"));
     world.settle();
     assert_eq!(world.status("w").state, VolumeState::Detached);
@@ -376,9 +376,9 @@ fn befall(world: &mut World, trouble: &Trouble) {
 proptest! {
     #![proptest_config(ProptestConfig { max_shrink_iters: 200, ..ProptestConfig::with_cases(24) })]
 
-    /// Whatever befalls the cluster and whatever an operator asks for: no copy that was set aside is used or removed without
-    /// being purged, no record is replaced under an engine, nothing is opened in doubt (checked at every step); and with all
-    /// nodes up again an operator gets the volume back.
+    /// For any failures and operator requests, no quarantined replica is used or deleted without a purge, no record is
+    /// replaced while an engine runs, and no volume is opened during a hold (checked at every step). Once all nodes are
+    /// up, an operator can recover the volume.
     #[test]
     fn an_operator_loses_nothing_that_was_not_given_up(troubles in proptest::collection::vec(trouble(), 1..20)) {
         let mut world = world_with_volume();

@@ -1,4 +1,4 @@
-//! Snapshots in the small cluster: what replicas have under which name, and every way in which an attempt can end.
+//! Snapshots in the simulated cluster: the snapshots on each replica, and every possible outcome of an attempt.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,17 +11,17 @@ use crate::model::action::{Revert, SnapshotCopying};
 use crate::snapshot::unwanted;
 use crate::testing::builders::snapshot;
 
-/// The word with which agents say that an attempt is over.
+/// The error with which agents report that an attempt has failed permanently.
 pub(super) const NO_SNAPSHOT: &str = "there is no such snapshot";
 
 /// How the next attempt ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// Some replica refuses; what the first one took stays there.
+    /// A replica rejects it, and the first replica keeps its snapshot.
     Refused,
-    /// It is recorded, and nobody hears of it.
+    /// It is recorded, but the response is lost.
     Unheard,
-    /// The agent does nothing, and nobody hears of it.
+    /// The agent does nothing, and the response is lost.
     Nothing,
 }
 
@@ -29,11 +29,11 @@ pub(super) fn fate() -> impl Strategy<Value = Fate> {
     prop_oneof![Just(Fate::Refused), Just(Fate::Unheard), Just(Fate::Nothing)]
 }
 
-/// What replicas have, by name.
+/// The snapshots on each replica.
 #[derive(Debug, Default)]
 pub(super) struct Stored {
     on: BTreeMap<String, BTreeSet<String>>,
-    /// Those that replicas have missed and got from others.
+    /// The snapshots that replicas missed and then copied.
     copied: BTreeSet<(String, String)>,
     pub(super) fates: VecDeque<Fate>,
     made: u32,
@@ -57,7 +57,7 @@ impl World {
         self.truth = self.truth.clone().with(snapshot(&name, "v").made(i64::from(self.snapshots.made)));
     }
 
-    /// The agent tells what a replica has.
+    /// The agent reports a replica's snapshots.
     pub(super) fn tell_snapshots(&mut self, node: &str, replica: &str) {
         let names = self.snapshots.on.get(replica).cloned().unwrap_or_default();
         let sizes = names.iter().map(|name| (name.clone(), self.space.of_snapshot(replica, name).max(1))).collect();
@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// The agent gets a snapshot for a replica, at once.
+    /// The agent copies a snapshot to a replica instantly.
     pub(super) fn copy_snapshot(&mut self, node: &str, copy: &SnapshotCopying) -> Result<(), &'static str> {
         let SnapshotCopying { replica, snapshot, base, holders, .. } = copy;
         let wanted = self.truth.snapshots.iter().find(|object| {
@@ -144,7 +144,7 @@ impl World {
         self.truth.volumes.put(Arc::new(object));
     }
 
-    /// The record names the head, and the engine opens the volume anew.
+    /// Records the new head and reopens the volume.
     pub(super) fn revert(&mut self, node: &str, revert: &Revert) -> Result<(), &'static str> {
         let volume = &revert.volume;
         if !self.is_current(node, volume) {
@@ -191,7 +191,7 @@ impl World {
         self.tell_snapshots(node, replica);
     }
 
-    /// Replicas have what ready snapshots say, and each name is one snapshot's.
+    /// Checks that replicas hold the ready snapshots that list them, and that each UUID belongs to one snapshot.
     pub(super) fn check_snapshots(&self) {
         let mut names = BTreeSet::new();
         for object in self.truth.snapshots.iter().filter(|object| !object.is_deleting()) {
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// With the volume attached every wish is fulfilled, and nothing is left of what nobody wants.
+    /// Asserts that, with the volume attached, every requested snapshot is taken and no unwanted data remains.
     pub(super) fn assert_snapshots_settled(&self) {
         for object in self.truth.snapshots.iter() {
             let status = object.status.clone().unwrap_or_default();
@@ -316,7 +316,7 @@ fn a_detached_volume_is_reverted_whatever_attempts_come_to_and_the_tree_has_a_br
     assert_eq!((config.snapshots.head, config.snapshots.version), (revert.head, 3));
     assert_eq!(status.state, VolumeState::Detached, "it is left as it was");
 
-    // What is taken now grows out of the first one, and so does the second.
+    // A snapshot taken now is a child of the first one, as is the second.
     world.want("v", Some("n2"));
     world.want_snapshot();
     world.settle();

@@ -23,7 +23,7 @@ pub(super) struct Space {
     heads: BTreeMap<String, i64>,
     /// By replica and snapshot.
     snapshots: BTreeMap<(String, String), i64>,
-    /// By node: what other files take of the file system.
+    /// Space that other files use in each node's file system.
     filler: BTreeMap<String, i64>,
     /// Nodes that do not report their filler, as under a quota.
     hidden: BTreeSet<String>,
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// Other files leave only so many bytes free.
+    /// Fills the node's file system with other files until only `bytes` are free.
     fn leave_free(&mut self, node: &str, bytes: i64) {
         let filler = (self.filler(node) + self.free(node) - bytes).max(0);
         self.space.filler.insert(node.to_owned(), filler);

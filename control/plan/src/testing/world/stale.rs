@@ -1,11 +1,12 @@
-//! Managers whose caches are old, each kind by another time: what they do then is refused, or does no harm (rule 22).
+//! Managers with stale caches, each kind lagging by a different amount: their actions are rejected or harmless
+//! (deletion, rule 22).
 
 use super::*;
 use crate::model::action::{Key, ObjectRef};
 
 impl World {
-    /// A manager plans everything on objects of earlier times. As in a real one, a pass ends at the first write or confirmation
-    /// of another version than the API has.
+    /// Lets a manager reconcile everything from stale objects. As in a real manager, a reconcile ends at the first
+    /// write or confirmation whose version differs from the API server's.
     fn manage_by(&mut self, node: &str, past: &[Observed], ages: &[usize]) {
         let mut seen = self.seen_by(node);
         for (kind, age) in Kind::ALL.into_iter().zip(ages) {
@@ -13,7 +14,7 @@ impl World {
             crate::with_kind!(kind, K => *K::table_mut(&mut seen) = K::table(then).clone());
         }
         for key in related::everything(&seen) {
-            // What its agent answers a manager knows at once.
+            // A manager sees its agent's responses immediately.
             seen.agents = self.seen_by(node).agents;
             let mut written = BTreeSet::new();
             for action in crate::plan(&seen, &key, self.now()) {
@@ -79,7 +80,7 @@ fn a_copy_that_has_joined_since_the_cached_record_is_not_deleted() {
     world.settle();
     let new = world.truth.replicas.iter().find(|copy| before.replicas.get(&copy.name_any()).is_none()).unwrap().clone();
     world.delete(Kind::Replica, &new.name_any());
-    // Only its volumes are old.
+    // Only its volumes are stale.
     world.manage_by(&new.spec.node_id, &[before], &[0]);
     assert_eq!(world.data[&new.spec.node_id].len(), 1);
 }
@@ -100,7 +101,7 @@ fn an_owner_of_before_does_nothing_whichever_of_its_caches_is_old() {
     }
 }
 
-/// Managers do not plan everything again and again: a change has to wake all that it gives work to.
+/// Managers do not poll, so a change must trigger a reconcile of every object that it creates work for.
 #[test]
 fn whatever_has_work_to_do_was_woken() {
     let mut world = world_with_volume();

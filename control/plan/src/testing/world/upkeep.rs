@@ -1,4 +1,4 @@
-//! Engine images and upgrades, orphans, trims and support bundles, by the model's clock.
+//! Engine images and upgrades, orphans, trims and support bundles in simulated time.
 
 use addax_api::recurring_job::{JobPhase, Task};
 use addax_api::{EngineImage, EngineImageSpec, SupportBundle, SupportBundleSpec};
@@ -7,7 +7,7 @@ use super::*;
 use crate::testing::builders::{meta, recurring_job};
 use crate::upgrade;
 
-/// What a process is after it was to become an image.
+/// The image state of a process that was started with `image`.
 pub(super) fn started(image: &str) -> Program {
     let (running, error) = if image == "broken" { ("", "it does not start") } else { (image, "") };
     Program {
@@ -19,7 +19,7 @@ pub(super) fn started(image: &str) -> Program {
 }
 
 impl World {
-    /// The node's data plane dies, and the next one is on trial.
+    /// Restarts the node's data plane with an image that is not stable yet.
     pub(super) fn use_image(&mut self, node: &str, image: &str) {
         self.power_off(node);
         self.move_mirrors();
@@ -173,7 +173,7 @@ fn a_bundle_does_not_wait_for_ever_for_a_silent_agent_and_goes_in_time() {
     world.agent("n3").connected = false;
     let spec = SupportBundleSpec { description: String::new(), ttl_seconds: 100 };
     world.truth.support_bundles.put(Arc::new(SupportBundle { metadata: meta("b"), spec, status: None }));
-    for (seconds, says) in [(0, "Collecting: the nodes are asked"), (45, "Partial: nothing came from n3"), (100, "")] {
+    for (seconds, says) in [(0, "Collecting: collecting data from the nodes"), (45, "Partial: no data was received from n3"), (100, "")] {
         world.second += seconds;
         world.ticks(3);
         assert_eq!(world.says(Kind::SupportBundle, "b", "Ready"), says);

@@ -1,26 +1,27 @@
-//! Making the volume as large as `spec.size` wants it (rule 20, ADR 15). The condition `Expanded` says what it waits for.
+//! Expands the volume to `spec.size` (expansion, rule 20; ADR 15). The `Expanded` condition reports what it is waiting
+//! for.
 //!
 //! *States.*
 //! ```text
 //!           the disks of the readable         the engine runs, and          the record
-//!           in-sync replicas have space       its replicas have grown       has the size
+//!           in-sync replicas have space       its replicas are expanded     has the size
 //! request ───────────────────────────▶ Growing ──────────────────▶ Growing ──────────▶ done: no condition
-//!   NoRoom: a disk is too small       (replicas)                  (volume)
+//!   InsufficientSpace: a disk is too small       (replicas)                  (volume)
 //!   Waiting: for the engine, for a rebuild, or for an unavailable replica to leave the in-sync set
 //! ```
 //!
-//! *Flow.* Replicas grow first, by their own objects' `spec.size`. Then the agent of the engine's node has the mirror expand the
-//! volume while it serves. Only an engine changes the record, so a detached volume is attached for that by `maintenance`. Replicas
-//! that are not in sync, such as those of a dead node, do not delay the expansion.
+//! *Flow.* The replicas are expanded first, through their own `spec.size`. The agent of the engine's node then has the
+//! mirror expand the volume online. Only an engine changes the membership record, so `maintenance` attaches a detached
+//! volume for this. Replicas that are not in sync, such as those of a dead node, do not delay the expansion.
 //!
 //! *Invariants.*
-//! - Either all readable in-sync replicas are asked to grow or none. What an attempt has left larger does no harm, and is used by
-//!   the next.
-//! - A copy that is smaller than the record, as it was away, is made larger before it is used again (rule 10).
-//! - Nothing shrinks. A size that the volume does not have yet can be taken back.
+//! - Either all readable in-sync replicas are expanded or none. Replicas that an earlier attempt left larger are
+//!   harmless, and the next attempt uses their space.
+//! - A replica that missed an expansion is expanded before it is used again (join, rule 10).
+//! - Nothing shrinks. A pending expansion can be canceled.
 //!
-//! *When things fail.* Every pass looks at what is there. A refusal of the engine stands in the condition, and it is asked again
-//! when the delay is over.
+//! *Failures.* Every reconcile starts from the current state. An error from the engine is shown in the condition, and
+//! the call is retried after its backoff.
 
 use addax_api::volume::{CONDITION_EXPANDED, VolumeConfig, VolumeStatus};
 use addax_api::{Replica, ResourceExt, condition};
@@ -41,7 +42,7 @@ pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
         .is_some_and(|pending| ![INSUFFICIENT_SPACE, CANNOT_SHRINK].contains(&pending.reason.as_str()))
 }
 
-/// Why the volume is not as large as wanted: a word and a sentence.
+/// Why the volume does not have the requested size: a condition reason and message.
 struct Held(&'static str, String);
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
@@ -58,7 +59,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
     let Held(reason, message) = if wanted < config.size {
         let has = bytes(config.size);
-        Held(CANNOT_SHRINK, format!("the volume has {has} and keeps them: at least {} is allowed", config.size))
+        Held(CANNOT_SHRINK, format!("the volume has {has} and cannot shrink; spec.size must be at least {}", config.size))
     } else {
         grow(pass, config, wanted)
     };
@@ -72,7 +73,7 @@ fn want(pass: &mut Pass<'_>, size: i64, names: &[String]) {
     }
 }
 
-/// The next step towards a larger size, and what is waited for then.
+/// Performs the next step of the expansion, and returns what it is waiting for.
 fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     let volume = pass.name;
     let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
@@ -114,7 +115,7 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     held.unwrap_or_else(|| ask(pass, config, wanted))
 }
 
-/// Has the engine do it.
+/// Requests the expansion from the engine.
 fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     let to = bytes(wanted);
     if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
@@ -145,7 +146,7 @@ fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
             let remedy = health::fix_on_node(&node);
             Held("Expanding", format!("the expansion from {from} to {to} failed ({}); {remedy}", failure.message))
         }
-        None => Held("Expanding", format!("from {from} to {to}, while it serves")),
+        None => Held("Expanding", format!("expanding online from {from} to {to}")),
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 const MIB: i64 = 1 << 20;
 const MODES: [(&str, Mode); 2] = [("a", Mode::RW), ("b", Mode::RW)];
 
-/// An attached volume of two copies of 1 MiB that is to have so many.
+/// An attached volume with two replicas of 1 MiB and a requested size of `mib` MiB.
 fn wanted(mib: i64) -> Observed {
     let seen = observed()
         .with(node("n1").disk("d", 100 * MIB))
@@ -29,7 +29,7 @@ fn want(mut seen: Observed, mib: i64) -> Observed {
     seen
 }
 
-/// Its agent has made the copy as large as its object asks.
+/// The agent has expanded the replica to the size in its spec.
 fn grown(mut seen: Observed, name: &str) -> Observed {
     let mut object = seen.replicas.get(name).unwrap().clone();
     object.status.as_mut().unwrap().size = object.spec.size;
@@ -67,7 +67,7 @@ fn rule_20_copies_grow_first_then_the_volume_and_then_there_is_no_condition() {
     let seen = grown(seen, "b");
     let (seen, asked) = step(&seen, 2);
     assert_eq!(asked, [call(4)]);
-    // What the engine says stands in the condition until it is asked again.
+    // The engine's error stays in the condition until the call is retried.
     let target = CallTarget::Expansion("v".to_owned(), 4 * MIB);
     let refused = seen.clone().with(failure("n1", target, "3 regions are still made equal", 9));
     let (after, none) = step(&refused, 3);
@@ -90,11 +90,11 @@ fn rule_20_without_room_for_all_no_copy_grows_and_the_numbers_are_told() {
     assert_eq!((sizes(&seen), none), (vec![1, 1], vec![]));
     let (reason, message) = held(&seen);
     assert_eq!(reason, "InsufficientSpace");
-    assert!(message.contains("copy b") && message.contains("59 MiB more on n2/d") && message.contains("50 MiB free"));
-    // Two copies on one disk share its room.
+    assert!(message.contains("replica b") && message.contains("59 MiB more on n2/d") && message.contains("50 MiB free"));
+    // Two replicas on one disk share its free space.
     let shared = wanted(60).with(replica("b", "v").on("n1", "d").running().was_healthy(0));
     assert_eq!(held(&step(&shared, 0).0).0, "InsufficientSpace");
-    // Withdrawn, there is nothing to tell.
+    // A canceled expansion has no condition.
     let (back, none) = step(&want(seen, 1), 1);
     assert_eq!((none, held(&back)), (vec![], Default::default()));
 }
@@ -107,7 +107,7 @@ fn rule_20_the_volume_waits_for_a_rebuild_and_for_an_in_sync_replica_but_not_for
     for (volume, other, says) in [
         (attached(&["a"]).rebuilding(&["b"]), b().running(), "waiting for the rebuild of b"),
         (attached(&["a", "b"]), b().state(addax_api::InstanceState::Unknown), "`addax node rm n2`"),
-        (attached(&["a"]), b().state(addax_api::InstanceState::Unknown).failed(0), "while it serves"),
+        (attached(&["a"]), b().state(addax_api::InstanceState::Unknown).failed(0), "expanding online"),
     ] {
         let (after, asked) = step(&want(seen.clone().with(volume).with(other), 4), 1);
         assert_eq!(asked == [call(4)], held(&after).0 == "Expanding");
@@ -123,7 +123,7 @@ fn rule_20_nothing_shrinks() {
     seen.volumes.put(Arc::new(object));
     let (seen, none) = step(&seen, 0);
     assert_eq!((none, held(&seen).0.as_str()), (vec![], "CannotShrink"));
-    // A copy that is smaller than the record has to grow whatever is wanted.
+    // A replica that is smaller than the recorded size is expanded regardless of the request.
     assert_eq!(sizes(&seen), [8, 8]);
 }
 

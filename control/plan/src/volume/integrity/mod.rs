@@ -1,15 +1,14 @@
-//! Verifying volumes: requests in `spec.verify`, the schedule, and what is known of damage in `status.integrity` (ADR
-//! 20).
+//! Volume verification: requests in `spec.verify`, scheduled runs, and known corruption in `status.integrity` (ADR 20).
 //!
 //! *States.*
 //! ```text
-//! request, or the interval is over ──▶ verifying: its engine compares all copies ──▶ verified, with what was found
-//!          └─▶ refused: a stock data plane      └─ detached, or another engine: gone on with at `position`
+//! request, or the interval elapsed ──▶ verifying: the engine checks all replicas ──▶ verified, with the findings
+//!          └─▶ refused: upstream SPDK          └─ detached, or another engine: resumes at `position`
 //! ```
-//! *Invariants.* One at a time; a request waits for the one under way. The status is written in steps of the volume,
-//! not with every byte. What was found stays when the engine that found it is gone.
+//! *Invariants.* One verification runs at a time, and a request waits for the one in progress. Progress is written to
+//! the status in coarse steps. Findings outlive the engine that found them.
 //!
-//! *When things fail.* A refusal of the agent stands in the message, and it is asked again when the delay is over.
+//! *Failures.* An error from the agent is shown in the message, and the call is retried after its backoff.
 
 use addax_api::Time;
 use addax_api::Volume;
@@ -22,7 +21,7 @@ use crate::model::action::{Action, AgentCall, CallTarget, Severity};
 use crate::model::observed::{AgentIntegrity, Tabled};
 use crate::model::patch;
 
-/// The status tells progress in so many steps.
+/// Number of steps in which progress is written to the status.
 const STEPS: i64 = 20;
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
@@ -47,13 +46,13 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
 }
 
-/// What the engine tells.
+/// The integrity state that the engine reports.
 fn seen(pass: &Pass<'_>) -> Option<AgentIntegrity> {
     let (_, agent) = revert::engine_agent(pass).filter(|_| members::serving(pass))?;
     agent.engines.get(pass.name)?.integrity.clone()
 }
 
-/// Adds places that are not known yet; the oldest go.
+/// Adds newly found ranges, and drops the oldest ones beyond the limit.
 fn remember(known: &mut Vec<Corruption>, found: &[Corruption]) {
     known.retain(|place| !found.contains(place));
     known.extend_from_slice(found);
@@ -61,7 +60,7 @@ fn remember(known: &mut Vec<Corruption>, found: &[Corruption]) {
     known.drain(..surplus);
 }
 
-/// Takes up a request that has no answer yet, or what the schedule asks for.
+/// Starts a pending request or a scheduled run.
 fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
     let latest = status.verify.as_ref();
     if latest.is_some_and(VerifyStatus::is_under_way) {
@@ -69,7 +68,7 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
     }
     let asked = pass.old.spec.verify.as_ref().filter(|request| latest.is_none_or(|latest| latest.id != request.id));
     let (id, bytes_per_second) = match asked {
-        // One that was answered before a scheduled one is not asked again.
+        // A request that was completed before a scheduled run is not repeated.
         Some(request) if !is_answered(pass.old, &request.id) => (request.id.clone(), request.bytes_per_second),
         _ => match scheduled(pass, latest) {
             Some(id) => (id, 0),
@@ -80,13 +79,13 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
     status.verify = Some(VerifyStatus { id, bytes_per_second, started_at, ..VerifyStatus::default() });
 }
 
-/// The schedule's own runs name the request that was answered before them.
+/// Whether the request was already handled. The ID of a scheduled run includes that of the last handled request.
 fn is_answered(volume: &Volume, id: &str) -> bool {
     let verify = volume.status.as_ref().and_then(|status| status.integrity.as_ref()?.verify.as_ref());
     verify.is_some_and(|latest| latest.id.split_once('/').is_some_and(|(_, request)| request == id))
 }
 
-/// The name of a run that the schedule asks for now.
+/// Returns the ID of a scheduled run, if one is due.
 fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<String> {
     let days = pass.settings.verify_interval_days;
     let made = pass.old.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -100,7 +99,7 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<Strin
         return None;
     }
     let request = pass.old.spec.verify.as_ref().map(|request| format!("/{}", request.id)).unwrap_or_default();
-    // Requests have at most 64 bytes, and so has this.
+    // Like a request ID, this ID is limited to 64 bytes.
     let name = format!("s{}{request}", pass.now.as_second());
     Some(if name.len() > 64 { format!("s{}", pass.now.as_second()) } else { name })
 }
@@ -109,11 +108,11 @@ fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, 
     if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
         verify.phase = VerifyPhase::Rejected;
         verify.ended_at = Some(Time(pass.now));
-        "a stock data plane serves the volume: it keeps no checksums".clone_into(&mut verify.message);
+        "upstream SPDK serves the volume, and keeps no checksums".clone_into(&mut verify.message);
         return;
     }
     let Some(seen) = seen else {
-        "waits for the volume to be attached".clone_into(&mut verify.message);
+        "waiting for the volume to be attached".clone_into(&mut verify.message);
         return;
     };
     if seen.pass != verify.id {
@@ -132,7 +131,7 @@ fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, 
     }
 }
 
-/// Has the engine begin, or go on where another one was.
+/// Asks the engine to start the verification, or to resume it where a previous engine stopped.
 fn ask(pass: &mut Pass<'_>, verify: &mut VerifyStatus) {
     let Some((node, agent)) = revert::engine_agent(pass) else { return };
     let target = CallTarget::Verify(pass.name.to_owned(), verify.id.clone());
@@ -150,17 +149,17 @@ fn ask(pass: &mut Pass<'_>, verify: &mut VerifyStatus) {
     pass.actions.push(Action::Agent { node, call });
 }
 
-/// Whether copies hold what was written, as far as is known.
+/// Sets the `Intact` condition from the known findings.
 fn judge(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentIntegrity>) {
     let damaged = seen.is_some_and(|seen| seen.damaged);
     match &status.verify {
         Some(verify) if verify.lost + verify.undecided > 0 => {
             let (lost, undecided) = (verify.lost, verify.undecided);
-            let text = format!("no copy has {lost} bytes as they were written, and copies differ in {undecided} bytes");
+            let text = format!("{lost} bytes are corrupted on all replicas, and the replicas differ in {undecided} bytes");
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
         }
         _ if damaged => {
-            let text = "a read found blocks that no copy has as they were written: see status.integrity.damage";
+            let text = "a read found blocks that are corrupted on all replicas; see status.integrity.corruptions";
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", text);
         }
         Some(verify) if verify.is_good() => pass.set_condition(CONDITION_INTACT, true, "Verified", ""),
@@ -168,7 +167,7 @@ fn judge(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentInteg
     }
 }
 
-/// What people want to hear of: damage, and how verifying ends.
+/// The event for newly found corruption or for the end of a verification.
 pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     let of = |volume: &Volume| volume.status.as_ref().and_then(|status| status.integrity.clone()).unwrap_or_default();
     let (before, now) = (of(old), of(new));
@@ -178,7 +177,7 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
         let message = match verify.phase {
             VerifyPhase::Rejected => verify.message,
             _ => format!(
-                "{} bytes were repaired, {} are lost, in {} copies differ",
+                "{} bytes were repaired, {} are lost, and {} differ between replicas",
                 verify.repaired, verify.lost, verify.undecided
             ),
         };
@@ -186,7 +185,7 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     }
     let newest = now.corruptions.last().filter(|place| !before.corruptions.contains(place))?;
     let Corruption { replica, offset, length, .. } = newest;
-    let message = format!("{length} bytes at {offset} of copy {replica} were not as written");
+    let message = format!("{length} bytes at offset {offset} of replica {replica} were corrupted");
     Some(patch::event(old, Severity::Warning, "DataCorruption", message))
 }
 

@@ -64,7 +64,7 @@ fn a_request_is_carried_out_once_and_goes_on_where_another_engine_was() {
     tell(&mut seen, going.clone());
     let (mut seen, asked) = step_at(&seen, 1);
     assert_eq!((asked, verify(&seen).position), (vec![], size / 2));
-    // Another engine knows nothing of it.
+    // A new engine does not know the run.
     tell(&mut seen, AgentIntegrity { checksums: true, ..AgentIntegrity::default() });
     let refused = seen.clone().with(failure("n1", CallTarget::Verify("v".to_owned(), "x".to_owned()), "no", 9));
     let (refused, none) = step_at(&refused, 2);

@@ -1,24 +1,26 @@
-//! Reverts of the volume to a snapshot: requests in `spec.revert`, what becomes of them in `status.revert` (rule 19, ADR 17).
+//! Reverts a volume to a snapshot: requests in `spec.revert`, and their results in `status.revert` (snapshots, rule 19;
+//! ADR 17).
 //!
 //! *States.*
 //! ```text
-//!             nothing speaks against it                   the record names the head, and the volume is open so
-//! request ─┬─▶ reverting: attempt, pause, attempt … ─┬──▶ reverted ◀─┐ the record says so after all
+//!             all checks pass                             the record names the head, and the volume is reopened
+//! request ─┬─▶ reverting: attempt, pause, attempt … ─┬──▶ reverted ◀─┐ the record shows a late success
 //!          └─▶ refused                               └──▶ failed ────┘ no success within [`WITHIN_SECONDS`]
 //! ```
 //!
-//! *Flow.* [`answer`] refuses or begins a request when it is first seen. While a revert is under way no host is allowed, and a
-//! ticket of this module's own holds the volume attached; [`go_on`] has the agent of the engine's node do it and looks at the
-//! record, which alone says what has come of it.
+//! *Flow.* [`answer`] rejects or starts a request when it is first seen. During a revert no host is allowed, and this
+//! module's ticket keeps the volume attached. [`resume`] requests the revert from the agent of the engine's node and
+//! checks the membership record, which alone determines the outcome.
 //!
 //! *Invariants.*
-//! - None begins while hosts are allowed, or a ticket with hosts is there: they would go on with what they remember.
-//! - An attempt is written down before the agent is asked, and its name is never used for another one.
-//! - The snapshot is not deleted while a revert to it is under way ([`crate::model::predicates::is_reverting_to`]).
+//! - A revert does not start while hosts are allowed or a ticket with hosts exists, because the hosts would continue
+//!   with stale caches.
+//! - An attempt is persisted before the agent is called, and its UUID is never reused.
+//! - The snapshot is not deleted while a revert to it is in progress ([`super::is_reverting_to`]).
 //!
-//! *When things fail.* An attempt that the agent calls over is followed by another one until the time is up. After that hosts are
-//! allowed again, whatever became of the last attempt: an agent reverts nothing while hosts are allowed, and an engine that may have
-//! asked for the swap answers no command before that is settled.
+//! *Failures.* An attempt that fails permanently is followed by another until the timeout. Hosts are then allowed again
+//! regardless of the last attempt's outcome. This is safe because an agent never reverts while hosts are allowed, and
+//! an engine completes no command until its pending membership update is resolved.
 
 use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
@@ -37,19 +39,19 @@ use crate::model::predicates::held;
 
 /// The name of this module's ticket.
 pub const TICKET: &str = "snapshot-revert";
-/// After this long a revert that has not succeeded is given up, in seconds.
+/// Timeout of a revert, in seconds.
 const WITHIN_SECONDS: i64 = 180;
 /// The pause between two attempts, in seconds.
 const PAUSE_SECONDS: i64 = 2;
-/// Length of `status.earlierReverts`.
+/// Length of `status.previousReverts`.
 const EARLIER_REVERTS_MAX: usize = 100;
 
-/// Whether a revert is under way by the draft.
+/// Whether a revert is in progress according to the draft.
 pub(super) fn is_under_way(pass: &Pass<'_>) -> bool {
     pass.new.status.as_ref().is_some_and(|status| status.reverting().is_some())
 }
 
-/// Refuses or begins a request that has no answer yet.
+/// Rejects or starts a request that has not been handled yet.
 pub(super) fn answer(pass: &mut Pass<'_>) {
     let latest = pass.new.status.as_ref().and_then(|status| status.revert.as_ref());
     let Some(request) = pass.old.spec.revert.clone() else { return };
@@ -78,10 +80,10 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
     status.previous_reverts.drain(..status.previous_reverts.len().saturating_sub(EARLIER_REVERTS_MAX));
 }
 
-/// The UUID of the snapshot, or why there is no revert to it.
+/// Returns the UUID of the snapshot, or why the request is rejected.
 fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
     if let Some(until) = request.not_after.as_ref().filter(|until| until.0 < pass.now) {
-        return Err(format!("notAfter is {}: the request was meant until then, ask again", until.0));
+        return Err(format!("notAfter is {}: the request has expired; submit it again", until.0));
     }
     if pass.old.status.as_ref().is_some_and(|status| status.previous_reverts.contains(&request.id)) {
         return Err(format!("id {:?} was used by an earlier request; choose a new id to revert again", request.id));
@@ -93,7 +95,7 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
         return Err("the volume is still being created".to_owned());
     };
     if let Some(why) = held(pass.old) {
-        return Err(format!("the volume is held: {why}"));
+        return Err(format!("the volume is on hold: {why}"));
     }
     let (name, volume) = (&request.snapshot, pass.name);
     let Some(snapshot) = pass.observed.snapshots.get(name).filter(|found| found.spec.volume == volume) else {
@@ -110,12 +112,12 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
         let has: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
         let (has, in_sync) = (has.join(", "), config.in_sync.join(", "));
         return Err(format!(
-            "snapshot {name} is on the copies {has}, of which {holders} are in sync (in sync are {in_sync}); \
-             at least {least} are required (spec.minInSync)"
+            "snapshot {name} is on the replicas {has}, of which {holders} are in sync (in-sync replicas: \
+             {in_sync}); at least {least} are required (spec.minInSync)"
         ));
     }
     if pass.old.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
-        return Err("a stock data plane serves the volume as best effort: there are no snapshots of it".to_owned());
+        return Err("upstream SPDK serves the volume as best effort, and does not support snapshots".to_owned());
     }
     no_host(pass)?;
     Ok(status.uuid.clone())
@@ -128,11 +130,11 @@ fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
     }
     let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready);
     status.ok_or_else(|| {
-        format!("snapshot {name} is not ready: only one that was taken, and that a copy has, is allowed")
+        format!("snapshot {name} is not ready: it must have been taken, and a replica must hold it")
     })
 }
 
-/// Whether no host is allowed, now or as soon as the volume is attached as its tickets ask.
+/// Checks that no host is allowed, either now or once the volume is attached for its tickets.
 fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     let attachment = pass.observed.attachments.get(pass.name);
     let tickets = attachment.map(|attachment| attachment.spec.tickets.clone()).unwrap_or_default();
@@ -154,12 +156,12 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     }
     let told = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.allowed_hosts.join(", "));
     match told.filter(|hosts| !hosts.is_empty()) {
-        Some(hosts) => Err(format!("the volume is still being detached from the hosts {hosts}: ask again when it is")),
+        Some(hosts) => Err(format!("the volume is still being detached from the hosts {hosts}; retry when it is detached")),
         None => Ok(()),
     }
 }
 
-/// One step of the revert under way, and the ticket that it needs.
+/// Advances the revert in progress, and updates the ticket that it needs.
 pub(super) fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let revert = pass.new.status.as_ref().and_then(|status| status.revert.clone());
     if let Some(old) = revert {
@@ -167,7 +169,7 @@ pub(super) fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig) {
         let ask = match revert.phase {
             RevertPhase::Reverting => advance(pass, config, &mut revert),
             RevertPhase::Failed if names(config, &revert) => {
-                end(pass, &mut revert, RevertPhase::Reverted, "the record says so after all");
+                end(pass, &mut revert, RevertPhase::Reverted, "the membership record shows that the revert succeeded after the timeout");
                 None
             }
             _ => None,
@@ -178,7 +180,7 @@ pub(super) fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig) {
     ticket(pass);
 }
 
-/// Whether the record says that it was done.
+/// Whether the membership record shows that the revert succeeded.
 fn names(config: &VolumeConfig, revert: &RevertStatus) -> bool {
     !revert.head.is_empty() && config.snapshots.head == revert.head
 }
@@ -197,14 +199,14 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     if names(config, revert) {
         match open && config.epoch > revert.epoch {
             true => end(pass, revert, RevertPhase::Reverted, ""),
-            false => "it is recorded; the volume is being opened".clone_into(&mut revert.message),
+            false => "the revert is recorded; the volume is being opened".clone_into(&mut revert.message),
         }
         return None;
     }
     let began = revert.started_at.clone().map_or(pass.now, |time| time.0);
     let due = patch::after(began, WITHIN_SECONDS);
     if due <= pass.now {
-        let why = format!("not done within {WITHIN_SECONDS} s; {}", revert.message);
+        let why = format!("the revert did not complete within {WITHIN_SECONDS} s; {}", revert.message);
         end(pass, revert, RevertPhase::Failed, &why);
         return None;
     }
@@ -213,7 +215,7 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     if !open || !hosts.is_empty() {
         revert.message = match hosts.as_str() {
             "" => crate::model::predicates::attachment_obstacle(&pass.new)
-                .unwrap_or("the volume is being opened for it")
+                .unwrap_or("the volume is being opened for the revert")
                 .to_owned(),
             hosts => format!("the hosts {hosts} are being detached"),
         };
@@ -254,14 +256,14 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     Some(Action::Agent { node: agent.0, call })
 }
 
-/// The agent of the node where the engine is.
+/// The engine's node and its agent.
 pub(super) fn engine_agent<'a>(pass: &Pass<'a>) -> Option<(String, &'a AgentView)> {
     let node = pass.engine?.spec.node_id.clone();
     let agent = pass.observed.agent(&node).filter(|_| pass.observed.is_alive(&node, pass.now))?;
     Some((node, agent))
 }
 
-/// Puts this module's ticket in or takes it away.
+/// Adds or removes this module's ticket.
 fn ticket(pass: &mut Pass<'_>) {
     let Some(old) = pass.observed.attachments.get(pass.name).filter(|attachment| !attachment.is_deleting()) else {
         return;
@@ -284,7 +286,7 @@ fn ticket(pass: &mut Pass<'_>) {
     pass.actions.extend(patch::patches(old, &new));
 }
 
-/// What people want to hear of: how reverts end.
+/// The event for a change of a revert's phase.
 pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
     let phase = |volume: &Volume| {
         let revert = volume.status.as_ref()?.revert.clone()?;

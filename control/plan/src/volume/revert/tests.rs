@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 const MODES: [(&str, Mode); 2] = [("a", Mode::RW), ("b", Mode::RW)];
 
-/// A detached volume of two copies with a snapshot on both, and a request.
+/// A detached volume with two replicas, a snapshot on both, and a revert request.
 fn asked() -> Observed {
     let seen = observed()
         .with(node("n1"))
@@ -98,7 +98,7 @@ fn rule_19_a_detached_volume_is_attached_without_hosts_reverted_and_detached_aga
     let name = head(&first);
     assert_eq!((revert(&seen).head, revert(&seen).epoch), (name.clone(), 4), "it is written down before");
     assert_eq!(head(&step(&seen, 2).1), name, "nobody knows yet: the same is asked again");
-    // Recorded, and not open again: nobody is told that it is done.
+    // The revert is recorded, but is not reported as done until the volume is reopened.
     let (seen, none) = step(&record(seen, &name, 4), 3);
     assert_eq!((revert(&seen).phase, none, tickets(&seen).len()), (RevertPhase::Reverting, vec![], 1));
     let (seen, _) = step(&open(seen, 5, &[]), 4);

@@ -1,12 +1,13 @@
-//! I/O of a `crypto` device on one core.
+//! Per-core I/O channel of a `crypto` bdev.
 //!
-//! *Flow.* A write is encrypted into buffers of the pool, which then go to the base: the submitter's bytes stay as they
-//! are. A read fills the submitter's buffers and is decrypted in them before it is answered. All else goes through.
+//! *Flow.* A write is encrypted into pool buffers, which are submitted to the base, so the submitter's data is not
+//! modified. A read fills the submitter's buffers and is decrypted in place before it completes. Other I/O passes
+//! through.
 //!
-//! *Invariants.* No allocation per I/O beyond buffers of the pool. Writes are encrypted in the order they came.
+//! *Invariants.* I/O allocates nothing but pool buffers. Writes are encrypted in arrival order.
 //!
-//! *When things fail.* Without buffers writes wait, first come first served, and are tried again when one has ended or a
-//! moment later.
+//! *Failures.* If the pool is exhausted, writes wait in FIFO order and are retried when an I/O completes or after a
+//! short delay.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,10 +22,10 @@ use crate::bdev::{Bufs, Chan, Channel, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 use crate::reactor::driver::Nanos;
 
-/// When writes that wait for buffers are tried again, with nothing of ours in flight.
+/// Retry delay for writes that wait for buffers when no completion triggers a retry.
 const RETRY_NS: Nanos = 100_000;
 
-/// A channel.
+/// I/O channel of a crypto bdev.
 pub struct CryptoChannel(Rc<Inner>);
 
 struct Inner {
@@ -36,12 +37,12 @@ struct Inner {
     waiting: RefCell<VecDeque<Io>>,
     retrying: Cell<bool>,
     closing: Cell<bool>,
-    /// One disk block, worked on where no one else sees it.
+    /// Private scratch space for decrypting one disk block.
     scratch: RefCell<Vec<u8>>,
 }
 
 impl CryptoChannel {
-    /// Over an open base.
+    /// Creates a channel on top of the open channel `base`.
     #[must_use]
     pub fn new(base: Chan, key: Arc<Key>, block_size: usize) -> Self {
         Self(Rc::new(Inner {
@@ -95,7 +96,7 @@ impl Inner {
         self.base.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
     }
 
-    /// The data of a write, encrypted; `None` when the pool has no buffers now.
+    /// Returns the encrypted data of a write, or `None` if the pool is exhausted.
     fn encrypted(&self, core: &Core, io: &Io) -> Option<Bufs> {
         let most = core.pool().max_len() / self.block_size * self.block_size;
         let (mut left, mut lba) = (io.bytes(), io.lba);
@@ -127,7 +128,7 @@ impl Inner {
     fn decrypt(&self, io: &Io) {
         let mut scratch = self.scratch.borrow_mut();
         let (mut lba, mut filled) = (io.lba, 0);
-        // Where the block in the scratch space began: it may lie in several buffers.
+        // Buffer index and offset of the block in the scratch space. A block may span several buffers.
         let mut begin = (0, 0);
         for (index, buf) in io.bufs.iter().enumerate() {
             let mut at = 0;
@@ -181,7 +182,7 @@ impl Inner {
     }
 }
 
-/// Puts a block back to where it came from.
+/// Copies a block back into `bufs`, starting at the given buffer index and offset.
 fn scatter(bufs: &Bufs, (index, at): (usize, usize), block: &[u8]) {
     let (mut at, mut done) = (at, 0);
     for buf in &bufs[index..] {

@@ -1,10 +1,10 @@
-//! Named encryption keys (`accel_crypto_key_*`), and keys from files of the keyring.
+//! Named encryption keys (`accel_crypto_key_*`) and keys from keyring files.
 //!
-//! *Invariants.* Key material leaves this module only through `accel_crypto_keys_get` and saved configuration, as SPDK has
-//! it; it is never logged, and overwritten when dropped. A key from a file is in neither: only its name is. A key that a
-//! device uses is not destroyed.
+//! *Invariants.* As in SPDK, key material leaves this module only through `accel_crypto_keys_get` and the saved
+//! configuration. It is never logged, and is zeroized on drop. For a key from a file, only the name is ever exposed. A
+//! key that a bdev uses cannot be destroyed.
 //!
-//! *When things fail.* Codes and texts are SPDK's.
+//! *Failures.* Error codes and messages match SPDK.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,10 +19,10 @@ use super::xts::Xts;
 use crate::app::App;
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Longest key in hexadecimal digits.
+/// Maximum key length in hexadecimal digits.
 const HEX_MAX: usize = 256;
 
-/// A key.
+/// An encryption key.
 #[derive(Debug)]
 pub struct Key {
     pub name: String,
@@ -30,11 +30,11 @@ pub struct Key {
     shown: Option<Shown>,
 }
 
-/// What `accel_crypto_keys_get` shows.
+/// Key material reported by `accel_crypto_keys_get`.
 struct Shown {
     key: Zeroizing<String>,
     key2: Zeroizing<String>,
-    /// Whether it was told how tweaks are made: then it is shown, too.
+    /// Whether a tweak mode was specified, in which case it is reported too.
     with_mode: bool,
 }
 
@@ -47,7 +47,7 @@ impl std::fmt::Debug for Shown {
 #[derive(Default)]
 struct Keys(RefCell<Vec<Arc<Key>>>);
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("accel_crypto_key_create", When::Runtime, |app, p| async move { create(&app, p) });
     m.add("accel_crypto_key_destroy", When::Runtime, |app, p| async move { destroy(&app, p) });
@@ -59,7 +59,7 @@ pub fn register(m: &mut Methods) {
     });
 }
 
-/// Decodes parameters that hold secrets: what was wrong with them is not logged.
+/// Decodes parameters that contain secrets, without logging the details of a decoding error.
 pub fn decode_secret<T: DeserializeOwned>(params: Option<Value>, text: &str) -> Result<T, RpcError> {
     let failed = || RpcError::new(RpcError::PARSE, text);
     let value = params.filter(Value::is_object).ok_or_else(failed)?;
@@ -68,15 +68,16 @@ pub fn decode_secret<T: DeserializeOwned>(params: Option<Value>, text: &str) -> 
 
 const DECODE_FAILED: &str = "spdk_json_decode_object failed";
 
-/// The key of that name.
+/// Looks up a key by name.
 pub fn find(app: &App, name: &str) -> Option<Arc<Key>> {
     app.module(Keys::default).0.borrow().iter().find(|key| key.name == name).cloned()
 }
 
-/// The key in a file that the keyring knows by `name`: the hexadecimal digits of both keys, one after the other.
+/// Loads a key from the keyring file `name`, which contains both XTS keys concatenated in hexadecimal.
 ///
 /// # Errors
-/// ENOKEY when the keyring has no such key, EINVAL when the file does not hold two keys, and why it cannot be read.
+/// Returns ENOKEY if the keyring has no such key, EINVAL if the file does not contain two keys, or the errno from
+/// reading it.
 pub fn from_keyring(app: &App, name: &str) -> Result<Arc<Key>, i32> {
     let text = crate::keyring::read(app, name, 2 * HEX_MAX)?;
     let text = std::str::from_utf8(&text).map_err(|_| libc::EINVAL)?.trim_ascii();
@@ -87,7 +88,7 @@ pub fn from_keyring(app: &App, name: &str) -> Result<Arc<Key>, i32> {
 
 fn checked(key: &str, key2: &str) -> Result<Xts, i32> {
     let (key, key2) = (unhex(key).ok_or(libc::EINVAL)?, unhex(key2).ok_or(libc::EINVAL)?);
-    // Compared without haste: how far they agree must not show in the time it takes.
+    // Compare in constant time, so that timing does not reveal how much of the keys is equal.
     let differs = key.iter().zip(key2.iter()).fold(0, |all, (a, b)| all | (a ^ b)) != 0;
     let xts = Xts::new(&key, &key2).ok_or(libc::EINVAL)?;
     if differs { Ok(xts) } else { Err(libc::EINVAL) }
@@ -105,10 +106,10 @@ fn unhex(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     Some(bytes)
 }
 
-/// Makes a key under a name of its own.
+/// Creates a named key.
 ///
 /// # Errors
-/// EINVAL for a cipher, a mode or keys that cannot be used, EEXIST for a name that is taken.
+/// Returns EINVAL if the cipher, mode or keys are unusable, or EEXIST if the name is in use.
 pub fn make(
     app: &App,
     name: &str,
@@ -132,7 +133,7 @@ pub fn make(
     Ok(made)
 }
 
-/// Forgets a key, whoever uses it.
+/// Removes a key from the list, even if it is in use.
 pub fn forget(app: &App, name: &str) {
     app.module(Keys::default).0.borrow_mut().retain(|key| key.name != name);
 }
@@ -154,7 +155,7 @@ enum Cipher {
     Xts,
 }
 
-/// How a tweak is made of a block's number; only the first is there.
+/// Method of deriving the tweak from the LBA. Only the first is supported.
 #[derive(Deserialize, Clone, Copy, PartialEq, Eq, Default)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum TweakMode {
@@ -201,7 +202,7 @@ struct Destroy {
 fn destroy(app: &App, params: Option<Value>) -> RpcResult {
     let request: Destroy = decode_secret(params, DECODE_FAILED)?;
     let key = find(app, &request.key_name).ok_or_else(|| RpcError::invalid_params("No key object found"))?;
-    // One handle is ours, one is the list's.
+    // This function holds one reference and the list holds another.
     if Arc::strong_count(&key) > 2 {
         return Err(RpcError::invalid_params(format!("Failed to destroy key, rc -{}", libc::EBUSY)));
     }

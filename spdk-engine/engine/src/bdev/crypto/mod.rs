@@ -1,15 +1,15 @@
-//! `crypto`: a device whose base holds everything encrypted with AES-XTS.
+//! `crypto` bdev: encrypts all data on its base with AES-XTS.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`xts`] | the cipher |
-//! | [`keys`] | named keys, and keys from files of the keyring |
+//! | [`xts`] | The cipher |
+//! | [`keys`] | Named keys and keys from keyring files |
 //! | [`channel`] | I/O |
 //!
-//! *Invariants.* A disk is read by SPDK's `crypto` with the same keys, and the reverse. A device is named by its key's
-//! name; the key is of the keys made by `accel_crypto_key_create`, or else a file of the keyring.
+//! *Invariants.* The on-disk format is compatible with SPDK's `crypto` bdev in both directions. A bdev refers to its
+//! key by name, which is looked up first among the keys created by `accel_crypto_key_create` and then in the keyring.
 //!
-//! *When things fail.* A wrong key is not noticed here: everything reads as noise. Freed blocks read as noise, too.
+//! *Failures.* A wrong key is not detected: reads return garbage. Deallocated blocks also read as garbage.
 
 pub mod channel;
 pub mod keys;
@@ -37,12 +37,12 @@ use channel::CryptoChannel;
 use keys::Key;
 
 const MODULE: &str = "crypto";
-/// What a device's UUID is derived in, from its base's.
+/// UUID namespace for deriving a bdev's UUID from that of its base.
 const NAMESPACE: Uuid = Uuid::from_u128(0x078e_3cf7_f4b4_4545_b2c3_d400_45a6_4ae2);
-/// The cipher of a call that names neither a key nor one.
+/// Cipher used if a call specifies neither a key name nor a cipher.
 const DEFAULT_CIPHER: &str = "AES_CBC";
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     keys::register(m);
     m.add("bdev_crypto_create", When::Runtime, |app, p| async move { create(&app, p) });
@@ -52,7 +52,7 @@ pub fn register(m: &mut Methods) {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-#[allow(dead_code, reason = "members without effect are decoded so that they are accepted and checked")]
+#[allow(dead_code, reason = "ignored fields are decoded so that they are accepted and validated")]
 struct Create {
     base_bdev_name: String,
     name: String,
@@ -96,11 +96,11 @@ fn create(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(request.name))
 }
 
-/// Keys that a device's call has made, by the device's name: they go with it.
+/// Keys created implicitly by `bdev_crypto_create`, by bdev name. They are deleted with the bdev.
 #[derive(Default)]
 struct OwnKeys(std::cell::RefCell<std::collections::HashMap<String, String>>);
 
-/// The key that a call names or gives; true when it has been made for it.
+/// Returns the key that a call names or supplies, and whether the key was created for this call.
 fn key_for(app: &App, request: &Create) -> Result<(Arc<Key>, bool), RpcError> {
     if let Some(name) = &request.key_name {
         if let Some(key) = keys::find(app, name) {
@@ -109,7 +109,7 @@ fn key_for(app: &App, request: &Create) -> Result<(Arc<Key>, bool), RpcError> {
         let key = keys::from_keyring(app, name).map_err(|errno| {
             if errno != libc::ENOKEY {
                 let reason = nix::errno::Errno::from_raw(errno).desc();
-                tracing::error!(key = name, reason, "the keyring's file cannot be used as a key");
+                tracing::error!(key = name, reason, "cannot load the encryption key from the keyring file");
             }
             RpcError::invalid_params("Key was not found")
         })?;
@@ -154,7 +154,7 @@ impl Bdev for Crypto {
     fn info(&self) -> BdevInfo {
         let base = self.base.bdev.info();
         let t = base.io_types;
-        // Zeroes are written as blocks, by the layer above: they have to be encrypted.
+        // Zeroes must be encrypted too, so the bdev layer emulates write-zeroes with ordinary writes.
         let io_types = IoTypes {
             read: t.read,
             write: t.write,
@@ -182,7 +182,7 @@ impl Bdev for Crypto {
         json!({ "crypto": { "base_bdev_name": self.base.bdev.info().name, "name": self.name, "key_name": self.key.name } })
     }
     fn config(&self) -> Option<(&'static str, Value)> {
-        // Saved by the module, which also knows devices whose base is away.
+        // The module saves the configuration, because it also knows the bdevs whose base is missing.
         None
     }
     fn as_any(&self) -> &dyn Any {

@@ -1,4 +1,4 @@
-//! Encrypted and handed-on devices, keys and their files, on simulated cores and disks.
+//! Tests of crypto and passthru bdevs, keys and key files, on simulated cores and disks.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ fn crypto(world: &mut World) {
     assert_eq!(world.ok("bdev_crypto_create", params), json!("c"));
 }
 
-/// `len` bytes that differ, cut at `cuts`.
+/// Returns `len` bytes of varying data, and the same data split into buffers at `cuts`.
 fn pieces(len: usize, cuts: &[usize]) -> (Vec<u8>, Bufs) {
     let data: Vec<u8> = (0..len).map(|i| (i * 31 % 253) as u8).collect();
     let ends = cuts.iter().copied().chain([len]);

@@ -1,15 +1,15 @@
-//! AES-XTS over whole blocks of a disk (IEEE 1619), keys of 128 or 256 bits, many cipher blocks at once.
+//! AES-XTS (IEEE 1619) for whole disk blocks, with 128-bit or 256-bit keys. Cipher blocks are processed in batches.
 //!
-//! *Invariants.* Data lengths are multiples of 16 bytes: no ciphertext stealing. The tweak of a disk block is eight zero
-//! bytes and its number, little-endian, as SPDK's software path has it; so either reads what the other has written.
-//! Keys are overwritten when they are dropped, and never printed.
+//! *Invariants.* Data lengths are multiples of 16 bytes, so there is no ciphertext stealing. The tweak of a disk block
+//! is eight zero bytes followed by its little-endian LBA. This matches SPDK's software implementation, so each can read
+//! the other's data. Keys are zeroized on drop and never printed.
 
 use aes::cipher::{Array, BlockCipherDecrypt, BlockCipherEncrypt, KeyInit, consts::U16};
 use aes::{Aes128, Aes256};
 
-/// Cipher blocks that are worked on together: enough for the processor's pipelines.
+/// Cipher blocks per batch, enough to fill the CPU's pipelines.
 const BATCH: usize = 32;
-/// Bytes of a cipher block.
+/// Size of a cipher block in bytes.
 const BLOCK: usize = 16;
 
 type CipherBlock = Array<u8, U16>;
@@ -24,7 +24,7 @@ enum Ciphers {
     Bits256(Box<Pair<Aes256>>),
 }
 
-/// A pair of keys, ready for use.
+/// An initialized XTS key pair.
 pub struct Xts(Ciphers);
 
 impl<C: KeyInit> Pair<C> {
@@ -40,7 +40,8 @@ impl std::fmt::Debug for Xts {
 }
 
 impl Xts {
-    /// From two keys of 16 or of 32 bytes each: one for the data, one for the tweak. `None` for other lengths.
+    /// Creates a cipher from a data key and a tweak key, both of 16 or both of 32 bytes. Returns `None` for other
+    /// lengths.
     #[must_use]
     pub fn new(data: &[u8], tweak: &[u8]) -> Option<Self> {
         match (data.len(), tweak.len()) {
@@ -97,7 +98,7 @@ fn mask(part: &mut [u8], tweaks: &[u128; BATCH]) {
     }
 }
 
-/// Times x in the field of XTS, whose polynomial is x¹²⁸ + x⁷ + x² + x + 1.
+/// Multiplies by x in the XTS field, whose polynomial is x¹²⁸ + x⁷ + x² + x + 1.
 fn double(tweak: u128) -> u128 {
     (tweak << 1) ^ if tweak >> 127 == 1 { 0x87 } else { 0 }
 }
@@ -111,7 +112,8 @@ mod tests {
         (0..text.len()).step_by(2).map(|i| u8::from_str_radix(&text[i..i + 2], 16).unwrap()).collect()
     }
 
-    /// IEEE 1619-2007, vector 1: all zero keys, sector 0. (The only one whose tweak both conventions share.)
+    /// IEEE 1619-2007, vector 1: all-zero keys and sector 0. It is the only vector whose tweak is the same in the
+    /// standard's layout and in SPDK's.
     #[test]
     fn the_standard_s_first_vector() {
         let xts = Xts::new(&[0; 16], &[0; 16]).unwrap();
@@ -122,8 +124,8 @@ mod tests {
         assert_eq!(data, [0; 32]);
     }
 
-    /// Vector 2 has sector 0x3333333333 as the low bytes of the tweak; shifted to the high ones it must differ, and the
-    /// same block under another number as well.
+    /// Vector 2 has sector 0x3333333333 in the low bytes of the tweak. With the sector in the high bytes the ciphertext
+    /// must differ, as it must for a different LBA.
     #[test]
     fn the_block_number_is_the_upper_half_of_the_tweak() {
         let (key, key2) = ([0x11; 16], [0x22; 16]);
@@ -145,7 +147,7 @@ mod tests {
         assert_eq!(&data[..16], &block[..]);
     }
 
-    /// Batches must not show: a long block is what its cipher blocks are one by one.
+    /// Batching must not affect the result: a long block encrypts as its cipher blocks would one by one.
     #[test]
     fn long_blocks_go_back_and_forth() {
         for bits in [16, 32] {

@@ -1,16 +1,18 @@
-//! A volume as one core uses it.
+//! Per-core I/O channel of a logical volume.
 //!
-//! *Flow.* [`Inner::submit`] looks the clusters up in the shared map. What lies in one run on the disk goes there as the
-//! very I/O it is, with another block address: no allocation, no message. What does not is cut into pieces
-//! (`pieces.rs`). Writes to clusters that the volume does not own yet, and what gives clusters back, are asked of the
-//! store's owner core (`asks.rs`); a write then starts again from the lookup.
+//! *Flow.* [`Inner::submit`] looks up the clusters in the shared map. An I/O that is contiguous on disk is forwarded
+//! with a translated LBA, without an allocation or a message. Other I/O is split (`pieces.rs`). Writes to unallocated
+//! clusters and operations that release clusters need a request to the lvstore's owner core (`asks.rs`), after which a
+//! write restarts from the lookup.
 //!
-//! *Invariants.* Everything at a disk is booked on the store's [`Flights`](super::inflight::Flights) and on this channel,
-//! so that the store can wait for it. A stopped channel keeps what arrives and sends nothing. An I/O that waits for the
-//! owner is not at the disk: it holds up no stop, and is looked up anew when the answer comes.
+//! *Invariants.* All in-flight disk I/O is tracked in the lvstore's [`Flights`](super::flights::Flights) and in this
+//! channel, so that the lvstore can wait for it. A stopped channel queues new I/O and submits nothing. An I/O that
+//! waits for the owner core is not in flight on the disk: it does not delay a stop, and its lookup is repeated when the
+//! response arrives.
 //!
-//! *When things fail.* The statuses of the disk pass unchanged. No space for a first write is Capacity Exceeded, a write
-//! to a read-only volume is Namespace is Write Protected, a missing external device Namespace Not Ready.
+//! *Failures.* Disk statuses pass through unchanged. A write fails with Capacity Exceeded if no cluster can be
+//! allocated, and with Namespace is Write Protected if the volume is read-only. A missing external device results in
+//! Namespace Not Ready.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -31,7 +33,7 @@ use crate::bdev::lvol::inflight::Period;
 use crate::bdev::{BdevError, Channel, Io, IoOp, IoSink, IoStatus, Origin};
 use crate::reactor::Core;
 
-/// A channel as its opener holds it.
+/// The channel handle returned to the opener.
 pub struct LvolChannel {
     inner: Rc<Inner>,
     core: Core,
@@ -41,7 +43,7 @@ impl LvolChannel {
     /// Opens the volume on this core.
     ///
     /// # Errors
-    /// When the base device cannot be opened.
+    /// Fails if the base device cannot be opened.
     pub fn open(core: &Core, volume: &Arc<Volume>) -> Result<Self, BdevError> {
         let cores = Cores::of(core);
         let store = cores.store(core, &volume.store)?;
@@ -74,7 +76,7 @@ impl Channel for LvolChannel {
         let (first, within) = clusters.locate(lba);
         let end = (lba + most).div_ceil(clusters.blocks);
         let cluster_size = clusters.blocks * u64::from(self.inner.volume.store.block_size);
-        // While the channel is stopped the map is being changed.
+        // The map is being modified while the channel is stopped, so report data.
         let data =
             if self.inner.stopped.get() { first } else { view.first_data(first..end, cluster_size).unwrap_or(end) };
         let count = (data - first).max(1);
@@ -90,7 +92,7 @@ impl Drop for LvolChannel {
     }
 }
 
-/// Division of blocks into clusters.
+/// Conversion from blocks to clusters.
 #[derive(Debug, Clone, Copy)]
 pub struct Clusters {
     pub blocks: u64,
@@ -102,7 +104,7 @@ impl Clusters {
         Self { blocks, shift: blocks.is_power_of_two().then(|| blocks.trailing_zeros()) }
     }
 
-    /// The cluster of a block, and where in it the block is.
+    /// Returns the cluster that contains a block, and the block's offset within it.
     #[inline]
     pub fn locate(self, lba: u64) -> (u64, u64) {
         match self.shift {
@@ -112,28 +114,28 @@ impl Clusters {
     }
 }
 
-/// One I/O at a disk.
+/// An in-flight disk I/O.
 pub enum Running {
-    /// All of an I/O.
+    /// An unsplit I/O.
     Whole { origin: Origin, period: Period, then: Then },
-    /// One piece of the I/O in this place of the channel's splits.
+    /// A child I/O. `split` is the index of its parent in the channel's `splits`.
     Piece { split: usize, period: Period },
 }
 
-/// What the success of an I/O still needs or brings.
+/// Action to take when a disk I/O succeeds.
 #[derive(Clone, Copy)]
 pub enum Then {
-    /// Nothing.
+    /// No further action.
     Done,
-    /// A flush, since the I/O must be durable and rests on metadata that is not yet.
+    /// Flush, because the I/O must be durable and depends on metadata that is not durable yet.
     Flush,
-    /// It was a flush: metadata up to the mark is durable.
+    /// The I/O is a flush. Record that metadata up to the mark is durable.
     Durable(Mark),
 }
 
-/// The channel proper; it lives until it was closed and has answered everything.
+/// Channel state. It lives until the channel is closed and all its I/O has completed.
 pub struct Inner {
-    /// Names the channel on its core.
+    /// Identifies the channel on its core.
     pub id: u64,
     pub volume: Arc<Volume>,
     pub(super) store: Rc<StoreCore>,
@@ -149,7 +151,7 @@ pub struct Inner {
 }
 
 impl Inner {
-    /// Takes an I/O.
+    /// Submits an I/O.
     pub(super) fn submit(self: &Rc<Self>, core: &Core, io: Io) {
         if self.stopped.get() {
             return self.kept.borrow_mut().push_back(io);
@@ -205,7 +207,8 @@ impl Inner {
         (first..=last).all(|cluster| view.own(cluster).is_some())
     }
 
-    /// A part of one cluster of the volume's own is zeroed on the disk; all else may change the map.
+    /// Handles unmap and write-zeroes. Part of a single owned cluster is zeroed directly on disk. Any other range may
+    /// change the map, so it goes to the owner core.
     fn clear(self: &Rc<Self>, core: &Core, mut io: Io) {
         let (cluster, within) = self.clusters.locate(io.lba);
         let is_part = io.blocks < self.clusters.blocks && within + io.blocks <= self.clusters.blocks;
@@ -230,7 +233,7 @@ impl Inner {
         u64::from(cluster) * self.clusters.blocks
     }
 
-    /// Sends the whole I/O to the base device at another address.
+    /// Forwards the unsplit I/O to the base device at `lba`.
     #[inline]
     pub(super) fn pass(self: &Rc<Self>, core: &Core, mut io: Io, lba: u64) {
         let mut then = Then::Done;
@@ -253,10 +256,10 @@ impl Inner {
         self.store.base.submit(core, io);
     }
 
-    /// Stops the channel; none when nothing of it is at a disk.
+    /// Stops the channel. Returns a receiver that resolves when its disk I/O has drained, or `None` if there is none.
     pub(super) fn stop(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
         self.stopped.set(true);
-        // What was asked for before the stop has to be with the owner before the owner learns of it.
+        // Requests queued before the stop must reach the owner core before the stop is acknowledged.
         self.send_asks(core);
         if self.running.borrow().is_empty() {
             return None;
@@ -266,7 +269,7 @@ impl Inner {
         Some(receiver)
     }
 
-    /// Lets what was kept go on.
+    /// Resumes the channel and resubmits the queued I/O.
     pub(super) fn go_on(self: &Rc<Self>, core: &Core) {
         self.stopped.set(false);
         let kept = self.kept.take();
@@ -281,7 +284,7 @@ impl Inner {
         self.stopped.get()
     }
 
-    /// Called when something was answered.
+    /// Unregisters the channel if it is closed and idle. Called after completions.
     pub(super) fn leave_if_idle(self: &Rc<Self>, core: &Core) {
         let idle = self.running.borrow().is_empty() && self.kept.borrow().is_empty() && self.asks.is_empty();
         if self.closed.get() && idle {

@@ -1,11 +1,11 @@
-//! The store's disk: lvol-core's [`Device`] over a channel of the engine, on the store's owner core.
+//! Implementation of lvol-core's [`Device`] on an engine channel, used on the lvstore's owner core.
 //!
-//! *Invariants.* Metadata goes through small buffers, one per request. Copies of clusters go in pieces of
-//! [`PIECE_BYTES`], at most [`COPIES_MAX`] of a device at once, so that memory stays bounded however many clusters are
-//! copied.
+//! *Invariants.* Metadata uses small buffers, one per request. Clusters are copied in chunks of [`PIECE_BYTES`], at
+//! most [`COPIES_MAX`] concurrently per device, so memory use is bounded regardless of how many clusters are copied.
 //!
-//! *When things fail.* All pieces of a request have ended when it fails: nothing of it can land later. NVMe statuses become the store's errors: Capacity Exceeded is *no space*, what comes after
-//! [`BaseDevice::set_gone`] is *gone*, all else an I/O error. An unmap that the medium refuses is written as zeroes.
+//! *Failures.* A request fails only after all its child I/Os have completed, so none can reach the disk later. NVMe
+//! statuses map to lvstore errors: Capacity Exceeded to *no space*, any failure after [`BaseDevice::set_gone`] to
+//! *gone*, and all others to an I/O error. If the device fails an unmap, zeroes are written instead.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -24,18 +24,18 @@ use crate::bdev::registry::Entry;
 use crate::bdev::{BdevError, Bufs, Chan, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
-/// Bytes of one request: what every device takes, and a buffer of the pool holds.
+/// Maximum size of one request in bytes. Every device accepts it, and it fits in a pool buffer.
 const PIECE_BYTES: u64 = 128 << 10;
-/// Bytes moved at once within memory: a few tens of microseconds.
+/// Bytes per step of an in-memory copy, which takes a few tens of microseconds.
 const MEMORY_PIECE_BYTES: u64 = 512 << 10;
-/// Pieces of copies in flight on one device.
+/// Maximum number of copy chunks in flight per device.
 const COPIES_MAX: usize = 16;
-/// Requests in flight of one long read or write.
+/// Maximum number of requests in flight for one large read or write.
 const PIECES_MAX: usize = 8;
-/// Blocks of one request without data (unmap, zeroes), in bytes: bounds how long a device works at one.
+/// Maximum range of one unmap or write-zeroes request in bytes, which bounds how long the request takes.
 const RANGE_BYTES: u64 = 1 << 30;
 
-/// A device of the engine as a store on this core sees it.
+/// A bdev as seen by an lvstore on this core.
 pub struct BaseDevice {
     core: Core,
     chan: Chan,
@@ -52,7 +52,7 @@ impl BaseDevice {
     /// Opens a device on this core.
     ///
     /// # Errors
-    /// As the device's own opening.
+    /// Fails if the bdev cannot be opened.
     pub fn open(core: &Core, entry: &Arc<Entry>) -> Result<Rc<Self>, BdevError> {
         let info = entry.bdev.info();
         Ok(Rc::new(Self {
@@ -68,7 +68,7 @@ impl BaseDevice {
         }))
     }
 
-    /// From now on everything fails at once: the device was removed.
+    /// Marks the device as removed. All further I/O fails immediately.
     pub fn set_gone(&self) {
         self.gone.set(true);
     }
@@ -104,7 +104,7 @@ impl BaseDevice {
         self.io(op, offset, data.len() as u64, smallvec::smallvec![buf.into_slice()]).await
     }
 
-    /// Requests without data, one after another.
+    /// Performs an unmap or write-zeroes as sequential requests.
     async fn ranges(&self, op: IoOp, offset: u64, len: u64) -> Result<(), DeviceError> {
         let mut done = 0;
         while done < len {
@@ -115,7 +115,7 @@ impl BaseDevice {
         Ok(())
     }
 
-    /// Copies within memory, pieces with the rest of the core's work in between; none where the medium is another.
+    /// Copies within memory, yielding to other work between chunks. Returns `None` if the device is not memory-backed.
     async fn copy_in_memory(&self, from: u64, to: u64, len: u64) -> Option<Result<(), DeviceError>> {
         let block_size = u64::from(self.block_size);
         let mut done = 0;
@@ -137,14 +137,14 @@ impl BaseDevice {
         Some(Ok(()))
     }
 
-    /// Lets everything else of this turn of the core's loop go first.
+    /// Yields to the other work of this poll iteration.
     async fn pause(&self) {
         let (sender, receiver) = oneshot::channel();
         self.core.defer(move |_| drop(sender));
         let _: Result<(), _> = receiver.await;
     }
 
-    /// Copies from `source` (this device or another) in pieces, several at once.
+    /// Copies from `source`, which may be this device, in concurrent chunks.
     async fn copy_pieces(&self, source: &Self, from: u64, to: u64, len: u64) -> Result<(), DeviceError> {
         let pieces = (0..len.div_ceil(PIECE_BYTES)).map(|n| async move {
             let _permit = self.copies.take().await;
@@ -223,7 +223,7 @@ impl Device for BaseDevice {
     fn unmap(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()> {
         Box::pin(async move {
             match self.ranges(IoOp::Unmap, offset, len).await {
-                // Some media say that they can and then refuse.
+                // Some devices advertise unmap but reject it.
                 Err(DeviceError::Io) => self.ranges(IoOp::WriteZeroes, offset, len).await,
                 other => other,
             }
@@ -273,7 +273,7 @@ fn to_result(status: IoStatus, gone: bool) -> Result<(), DeviceError> {
     }
 }
 
-/// Ends the wait for one I/O.
+/// Sink that passes the status of one I/O to a waiting task.
 struct Ended(RefCell<Option<oneshot::Sender<IoStatus>>>);
 
 impl IoSink for Ended {
@@ -284,13 +284,13 @@ impl IoSink for Ended {
     }
 }
 
-/// A bounded number of permits, given in the order of asking.
+/// A semaphore that wakes waiters in FIFO order.
 struct Permits {
     free: Cell<usize>,
     waiting: RefCell<VecDeque<oneshot::Sender<()>>>,
 }
 
-/// Given back when dropped.
+/// A permit, released on drop.
 struct Permit<'a>(&'a Permits);
 
 impl Permits {

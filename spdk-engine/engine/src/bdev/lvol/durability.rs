@@ -1,50 +1,50 @@
-//! Whether the metadata under running I/O is durable: a forced-unit-access write must not rest on metadata that is not.
+//! Tracks whether lvstore metadata is durable. A forced-unit-access write must not depend on metadata that is not.
 //!
-//! *Invariants.* A flush covers the changes that had ended when it was sent. While a change is under way nothing is known
-//! to be durable, since its clusters may show in the map already.
+//! *Invariants.* A flush covers the changes that had completed when it was submitted. While a change is in progress,
+//! metadata counts as volatile, because the new clusters may already be visible in the map.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Metadata of one store, as all cores see it.
+/// Durability state of one lvstore's metadata, shared by all cores.
 #[derive(Debug, Default)]
 pub struct Durability {
-    /// Changes that have ended.
+    /// Number of completed changes.
     written: AtomicU64,
     under_way: AtomicU64,
-    /// Changes that had ended before a flush was sent that has succeeded.
+    /// Number of changes covered by a successful flush.
     durable: AtomicU64,
 }
 
-/// Metadata is being written while this lives.
+/// Guard held while metadata is being written.
 #[derive(Debug)]
 pub struct Change<'a>(&'a Durability);
 
-/// What a flush covers.
+/// Identifies the changes that a flush covers.
 #[derive(Debug, Clone, Copy)]
 pub struct Mark(u64);
 
 impl Durability {
-    /// Metadata is going to be written.
+    /// Marks the start of a metadata change.
     #[must_use]
     pub fn change(&self) -> Change<'_> {
         self.under_way.fetch_add(1, Ordering::AcqRel);
         Change(self)
     }
 
-    /// Whether metadata may be lost with power now.
+    /// Whether a power failure could currently lose metadata.
     #[must_use]
     pub fn is_volatile(&self) -> bool {
         self.under_way.load(Ordering::Acquire) > 0
             || self.durable.load(Ordering::Acquire) < self.written.load(Ordering::Acquire)
     }
 
-    /// Taken before a flush is sent.
+    /// Returns the mark for a flush. Must be called before the flush is submitted.
     #[must_use]
     pub fn mark(&self) -> Mark {
         Mark(self.written.load(Ordering::Acquire))
     }
 
-    /// The flush sent after `mark` was taken has succeeded.
+    /// Records that the flush submitted after taking `mark` has succeeded.
     pub fn flushed(&self, mark: Mark) {
         self.durable.fetch_max(mark.0, Ordering::AcqRel);
     }
@@ -52,7 +52,7 @@ impl Durability {
 
 impl Drop for Change<'_> {
     fn drop(&mut self) {
-        // In this order: who sees no change under way sees that this one was written.
+        // The order matters: a reader that sees no change in progress must also see this one counted as written.
         self.0.written.fetch_add(1, Ordering::AcqRel);
         self.0.under_way.fetch_sub(1, Ordering::AcqRel);
     }

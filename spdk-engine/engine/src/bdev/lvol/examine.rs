@@ -1,7 +1,7 @@
-//! Looks for lvolstores on new devices and opens them.
+//! Examines new bdevs for lvstores and loads them.
 //!
-//! *When things fail.* A device without a store is left alone without a word; one with a damaged or foreign store is left
-//! alone, and the log says what is wrong. A device that does not answer is given up after [`PROBE_NS`].
+//! *Failures.* A bdev without an lvstore is ignored silently. A bdev with a corrupt or foreign lvstore is left
+//! unchanged, and the reason is logged. Probing an unresponsive bdev times out after [`PROBE_NS`].
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::app::App;
 use crate::bdev::registry::{Access, Entry};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
-/// Longest read of a device's first page.
+/// Timeout for reading the first page of a bdev.
 const PROBE_NS: Nanos = 30 * NANOS_PER_S;
 
 /// Opens the store on a device, if there is one.
@@ -26,7 +26,7 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
         Err(error) => return refused(&app, &base, &error.into()),
     }
     if app.registry().claimed_by(&base).is_some() {
-        // Made into a store, or taken by somebody else, while it was looked at.
+        // The bdev was formatted as an lvstore or claimed by another module during the probe.
         return;
     }
     let lvols = Lvols::of(&app);
@@ -37,7 +37,7 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
 
 async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
     let base = entry.bdev.info().name;
-    // Keeps the device while it is read.
+    // Keep the bdev open so that it is not removed during the read.
     let Ok(_open) = app.registry().open(&base, Access::ReadOnly, |_| {}) else { return Ok(false) };
     let on = app.core().data_cores().first().copied().unwrap_or(crate::reactor::CONTROL);
     let entry = Arc::clone(entry);
@@ -45,13 +45,13 @@ async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
     match app.core().timeout(PROBE_NS, call).await {
         Some(answer) => answer.unwrap_or(Ok(false)),
         None => {
-            tracing::error!(base, "the device does not answer: not searched for an lvolstore");
+            tracing::error!(base, "timed out probing the bdev for an lvstore; skipping it");
             Ok(false)
         }
     }
 }
 
 fn refused(app: &App, base: &str, error: &OpenError) {
-    tracing::error!(base, %error, "the lvolstore on this device is not opened");
+    tracing::error!(base, %error, "cannot load the lvstore on this bdev");
     app.events().push("lvstore", base, json!({ "base_bdev": base, "state": "refused", "reason": error.to_string() }));
 }

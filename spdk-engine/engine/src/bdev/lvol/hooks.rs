@@ -1,9 +1,9 @@
-//! The store's pauses and barriers, across all cores, by messages.
+//! Quiescing and barriers for an lvstore across all cores, implemented with messages.
 //!
-//! *Invariants.* Messages to a core arrive in order: I/O that a core kept or began before it answered a stop is known to
-//! the store's owner by then. A core that has stopped counts as done.
+//! *Invariants.* Messages to a core arrive in order. By the time a core acknowledges a stop, the lvstore's owner core
+//! knows of all I/O that the core queued or started before. A core that has exited counts as having acknowledged.
 //!
-//! *When things fail.* A disk that does not answer keeps a pause waiting; every [`TELL_NS`] the log says so.
+//! *Failures.* An unresponsive disk blocks quiescing indefinitely. A warning is logged every [`TELL_NS`].
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -19,10 +19,10 @@ use super::shared::{LvolKey, StoreId};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
-/// How often a long wait is told.
+/// Interval between warnings during a long wait.
 const TELL_NS: Nanos = 10 * NANOS_PER_S;
 
-/// Requests of channels that the owner is serving, by volume.
+/// Number of channel requests that the owner core is serving, by volume.
 #[derive(Default)]
 pub struct Serving {
     counts: RefCell<HashMap<BlobId, u64>>,
@@ -30,12 +30,12 @@ pub struct Serving {
 }
 
 impl Serving {
-    /// A request of the volume is being served.
+    /// Records the start of a request for the volume.
     pub fn begin(&self, blob: BlobId) {
         *self.counts.borrow_mut().entry(blob).or_default() += 1;
     }
 
-    /// It was answered.
+    /// Records the completion of a request for the volume.
     pub fn end(&self, blob: BlobId) {
         let mut counts = self.counts.borrow_mut();
         if let Some(count) = counts.get_mut(&blob) {
@@ -49,7 +49,7 @@ impl Serving {
         }
     }
 
-    /// Ready when no request of the volume (of any, for none) is being served.
+    /// Waits until no request is being served for the volume, or for any volume if `blob` is `None`.
     pub async fn drained(&self, blob: Option<BlobId>) {
         loop {
             let is_busy = match blob {
@@ -74,7 +74,7 @@ pub struct EngineHooks {
 }
 
 impl EngineHooks {
-    /// Stops all volumes for good and waits for what is under way.
+    /// Stops all volumes permanently and waits for their I/O and requests to drain.
     pub async fn end(&self) {
         let store = self.store;
         let calls = self
@@ -95,7 +95,7 @@ impl EngineHooks {
                 return done;
             }
             waited_s += TELL_NS / NANOS_PER_S;
-            tracing::warn!(store = self.store.0, waited_s, what, "a store waits");
+            tracing::warn!(store = self.store.0, waited_s, what, "lvstore is still waiting");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Counts of I/O in flight, with barriers: when has everything ended that had begun before now?
+//! In-flight I/O counter with barriers, which wait for all previously started I/O to complete.
 //!
-//! *What it is.* A barrier starts a new period; I/O is booked on the period in which it began. At most two periods are
-//! open at once, the present one and the one that a barrier waits for: a barrier asked for meanwhile starts its own
-//! period when that one has drained. No I/O of its own, no clock.
+//! A barrier starts a new period, and each I/O is counted in the period in which it started. At most two periods are
+//! open: the current one and the one that a barrier is waiting for. A barrier requested in the meantime starts its own
+//! period once the older one has drained. This module performs no I/O and uses no clock.
 
 use std::cell::{Cell, RefCell};
 
@@ -12,19 +12,19 @@ use futures::channel::oneshot;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Period(u8);
 
-/// I/O in flight of one store on one core.
+/// In-flight I/O counter of one lvstore on one core.
 #[derive(Debug, Default)]
 pub struct Flights {
     present: Cell<u8>,
     counts: [Cell<u64>; 2],
-    /// Barriers that wait for the former period.
+    /// Barriers that wait for the previous period.
     waiting: RefCell<Vec<oneshot::Sender<()>>>,
-    /// Barriers that wait for the present one, once the former has drained.
+    /// Barriers that will wait for the current period once the previous one has drained.
     next: RefCell<Vec<oneshot::Sender<()>>>,
 }
 
 impl Flights {
-    /// An I/O begins.
+    /// Records the start of an I/O.
     pub fn begin(&self) -> Period {
         let present = self.present.get();
         let count = &self.counts[usize::from(present)];
@@ -32,7 +32,7 @@ impl Flights {
         Period(present)
     }
 
-    /// An I/O that began in `period` has ended.
+    /// Records the completion of an I/O that started in `period`.
     pub fn end(&self, period: Period) {
         let count = &self.counts[usize::from(period.0)];
         count.set(count.get() - 1);
@@ -41,12 +41,12 @@ impl Flights {
         }
     }
 
-    /// I/O in flight.
+    /// Returns the number of I/Os in flight.
     pub fn count(&self) -> u64 {
         self.counts.iter().map(Cell::get).sum()
     }
 
-    /// Resolves once all I/O in flight now has ended; none when there is nothing to wait for.
+    /// Returns a receiver that resolves when all I/O currently in flight has completed, or `None` if there is none.
     pub fn barrier(&self) -> Option<oneshot::Receiver<()>> {
         if self.count() == 0 {
             return None;

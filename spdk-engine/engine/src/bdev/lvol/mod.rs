@@ -1,27 +1,27 @@
-//! `lvol`: logical volumes as devices, in SPDK's lvolstore on any device.
+//! `lvol` bdevs: logical volumes in an SPDK-compatible lvstore on any bdev.
 //!
-//! *What it is.* The volumes of [`lvol_core`] as devices of the engine, their `bdev_lvol_*` methods, and the search for
-//! stores on new devices.
+//! This module exposes the volumes of [`lvol_core`] as bdevs, implements the `bdev_lvol_*` methods, and examines new
+//! bdevs for lvstores.
 //!
-//! | Module | Runs on | Job |
+//! | Module | Runs on | Purpose |
 //! |---|---|---|
-//! | `stores` | control core | stores, claims, registered volumes, external devices |
-//! | `rpc` | control core | methods |
-//! | `examine` | control core | finds stores on new devices |
-//! | `owner` | owner core | the store itself, requests of channels |
-//! | `device`, `hooks` | owner core | the store's disk, its pauses across cores |
-//! | `channel`, `pieces`, `asks` | every data core | I/O of a volume |
-//! | `percore`, `flights` | every data core | what a core has of a store |
-//! | `shared`, `durability` | all | what cores share, the device |
+//! | `stores` | control core | lvstores, claims, registered volumes, external devices |
+//! | `rpc` | control core | RPC methods |
+//! | `examine` | control core | Finds lvstores on new bdevs |
+//! | `owner` | owner core | The lvstore itself, channel requests |
+//! | `device`, `hooks` | owner core | The lvstore's disk, quiescing across cores |
+//! | `channel`, `pieces`, `asks` | every data core | Volume I/O |
+//! | `percore`, `flights` | every data core | Per-core lvstore state |
+//! | `shared`, `durability` | all | State shared between cores, the bdev |
 //!
-//! *Flow of an I/O.* lookup in the shared map → the base device's channel on the same core. Only what changes the map
-//! goes to the owner core and back.
+//! *I/O flow.* Lookup in the shared map → the base bdev's channel on the same core. Only I/O that changes the map
+//! involves the owner core.
 //!
-//! *Flow of a control call.* method → owner core (`call_async`) → lvol-core, which stops a volume on all cores for the
-//! moments it must → back: devices are registered, resized, renamed.
+//! *Control flow.* RPC method → owner core (`call_async`) → lvol-core, which briefly quiesces a volume on all cores
+//! where necessary → control core, which registers, resizes or renames the bdevs.
 //!
-//! *The end.* [`stop_all`] stops all I/O and unloads the stores, so that the disks are clean; I/O under way above is never
-//! answered then, as after a crash.
+//! *Shutdown.* [`stop_all`] stops all I/O and unloads the lvstores, which leaves the disks clean. I/O still outstanding
+//! in the upper layers never completes, as after a crash.
 
 mod channel;
 mod device;
@@ -45,7 +45,7 @@ use crate::rpc::Methods;
 pub use rpc::grow;
 use stores::Lvols;
 
-/// Adds this module's methods and its look at new devices.
+/// Registers this module's RPC methods and its examiner.
 pub fn register(m: &mut Methods) {
     rpc::register(m);
     m.add_examiner(stores::MODULE, examine::examine);
@@ -57,7 +57,7 @@ pub fn is_volume(app: &App, name: &str) -> bool {
     Lvols::of(app).volume_named(name).is_some()
 }
 
-/// Brings reports of volumes up to date, before devices are described: of `entry`, or of all.
+/// Refreshes the cached volume reports for `entry`, or for all volumes, before bdevs are described.
 pub async fn refresh(app: &App, entry: Option<&Entry>) {
     if entry.is_some_and(|e| e.module != stores::MODULE) {
         return;
@@ -67,12 +67,12 @@ pub async fn refresh(app: &App, entry: Option<&Entry>) {
     for store in lvols.stores() {
         let is_wanted = volume.is_none_or(|key| key.store == store.shared.id);
         if is_wanted && let Err(error) = lvols.refresh(&store, volume.map(|key| key.blob)).await {
-            tracing::debug!(%error, "reports of a store are not fresh");
+            tracing::debug!(%error, "cannot refresh the volume reports of an lvstore");
         }
     }
 }
 
-/// Stops all I/O of all stores and unloads them: for the end of the process.
+/// Stops all I/O and unloads all lvstores, for process shutdown.
 pub async fn stop_all(app: &App) {
     Lvols::of(app).stop_all().await;
 }

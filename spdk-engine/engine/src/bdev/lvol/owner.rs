@@ -1,9 +1,9 @@
-//! Stores on their owner core: loading, serving the channels' requests, reports, the end.
+//! Owner-core side of an lvstore: loading, serving channel requests, reporting and unloading.
 //!
-//! *What it is.* A store of lvol-core lives on one data core; [`Owned`] is it with what the engine adds. Control calls
-//! run here by `call_async` from the control core; channels ask through [`serve`].
+//! Each lvol-core store lives on one data core, and [`Owned`] wraps it with the engine's state. The control core runs
+//! operations here with `call_async`. Channels send requests through [`serve`].
 //!
-//! *When things fail.* Requests for a store that is not there any more fail with an internal error.
+//! *Failures.* Requests for an lvstore that no longer exists fail with an internal error.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -26,7 +26,7 @@ use crate::bdev::registry::Entry;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{CONTROL, Core};
 
-/// How often the progress of a load is told within a stage.
+/// Interval between progress reports within one load stage.
 const TELL_NS: Nanos = NANOS_PER_S;
 
 /// A store on its owner core.
@@ -38,14 +38,14 @@ pub struct Owned {
     serving: Rc<Serving>,
 }
 
-/// The stores that live on this core, those being loaded included (by their devices).
+/// The lvstores owned by this core, and the devices of those that are still loading.
 #[derive(Default)]
 struct OwnedStores {
     stores: RefCell<HashMap<StoreId, Rc<Owned>>>,
     loading: RefCell<HashMap<StoreId, Rc<BaseDevice>>>,
 }
 
-/// A store that was opened, as the control core learns of it.
+/// Description of a newly opened lvstore, for the control core.
 #[derive(Debug)]
 pub struct Opened {
     pub shared: Arc<StoreShared>,
@@ -54,14 +54,14 @@ pub struct Opened {
     pub report: LoadReport,
 }
 
-/// A volume as the control core learns of it.
+/// Description of a volume, for the control core.
 #[derive(Debug)]
 pub struct NewVolume {
     pub map: Arc<Map>,
     pub report: Report,
 }
 
-/// What to do with a device.
+/// Whether to format a new lvstore or load an existing one.
 #[derive(Debug, Clone)]
 pub enum Open {
     Format(FormatOptions),
@@ -74,10 +74,10 @@ pub fn find(core: &Core, id: StoreId) -> Option<Rc<Owned>> {
     core.local(OwnedStores::default).stores.borrow().get(&id).cloned()
 }
 
-/// Whether the device has an lvolstore.
+/// Whether the device contains an lvstore.
 ///
 /// # Errors
-/// [`Error::Damaged`] for one that cannot be used.
+/// Returns [`Error::Damaged`] if the lvstore is unusable.
 pub async fn probe(core: Core, entry: Arc<Entry>) -> Result<bool, Error> {
     let device = open_device(&core, &entry)?;
     let device = device as Rc<dyn Device>;
@@ -91,10 +91,10 @@ fn open_device(core: &Core, entry: &Arc<Entry>) -> Result<Rc<BaseDevice>, Error>
     })
 }
 
-/// Makes or loads the store on a device; it lives on this core from then on.
+/// Formats or loads the lvstore on a device. This core becomes its owner.
 ///
 /// # Errors
-/// As lvol-core's `format` and `load`.
+/// Returns the errors of lvol-core's `format` and `load`.
 pub async fn open(core: Core, id: StoreId, base: Arc<Entry>, how: Open) -> Result<Opened, Error> {
     let device = open_device(&core, &base)?;
     let all = core.local(OwnedStores::default);
@@ -141,7 +141,7 @@ async fn open_on(
     Ok((Owned { shared, store, device, hooks, serving }, report))
 }
 
-/// Asks the control core for an external device and opens it here.
+/// Requests an external device from the control core and opens it on this core.
 fn find_external<'a>(
     core: &'a Core,
     id: StoreId,
@@ -157,7 +157,7 @@ fn find_external<'a>(
     })
 }
 
-/// Passes progress on to the control core: each new stage, and within one now and then.
+/// Reports load progress to the control core, at each new stage and periodically within a stage.
 fn tell_progress(core: &Core, base: &str, told: &Cell<Option<(LoadStage, Nanos)>>, progress: LoadProgress) {
     let now = core.clock();
     let is_due = told.get().is_none_or(|(stage, at)| stage != progress.stage || now >= at + TELL_NS);
@@ -168,7 +168,7 @@ fn tell_progress(core: &Core, base: &str, told: &Cell<Option<(LoadStage, Nanos)>
     }
 }
 
-/// Makes everything fail at once on the store's device, also while it is being loaded.
+/// Marks the lvstore's device as removed so that all I/O fails immediately, even during loading.
 pub fn set_gone(core: &Core, id: StoreId) {
     let all = core.local(OwnedStores::default);
     if let Some(device) = all.loading.borrow().get(&id) {
@@ -179,21 +179,21 @@ pub fn set_gone(core: &Core, id: StoreId) {
     }
 }
 
-/// How a store ends.
+/// How to close an lvstore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// In order: it is clean on the disk.
+    /// Unload it gracefully, leaving it clean on disk.
     Unload,
-    /// Deleted, with all volumes.
+    /// Delete it with all its volumes.
     Destroy,
-    /// As it is, without a write.
+    /// Drop it without writing anything.
     Abandon,
 }
 
-/// Ends a store whose volumes have no I/O any more, and forgets it.
+/// Closes and removes an lvstore whose volumes have no more I/O.
 ///
 /// # Errors
-/// As the store's own end; it is forgotten nevertheless.
+/// Returns the error from unloading or destroying the lvstore, which is removed regardless.
 pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
     let all = core.local(OwnedStores::default);
     let Some(owned) = all.stores.borrow_mut().remove(&id) else { return Err(Error::Unloaded) };
@@ -212,10 +212,10 @@ pub async fn end(core: Core, id: StoreId, how: End) -> Result<(), Error> {
     ended
 }
 
-/// Stops all I/O of the store for good and unloads it: for the end of the process.
+/// Permanently stops all I/O of the lvstore and unloads it, for process shutdown.
 ///
 /// # Errors
-/// As the store's `unload`.
+/// Returns the errors of the store's `unload`.
 pub async fn stop_and_unload(core: Core, id: StoreId) -> Result<(), Error> {
     let owned = find(&core, id).ok_or(Error::Unloaded)?;
     owned.hooks.end().await;
@@ -223,29 +223,29 @@ pub async fn stop_and_unload(core: Core, id: StoreId) -> Result<(), Error> {
 }
 
 impl Owned {
-    /// The volume of that id.
+    /// Looks up a volume by blob ID.
     ///
     /// # Errors
-    /// [`Error::NotFound`].
+    /// Returns [`Error::NotFound`] if it does not exist.
     pub fn lvol(&self, blob: BlobId) -> Result<Lvol, Error> {
         self.store.lvol(blob).ok_or_else(|| Error::NotFound(format!("blob {blob:?}")))
     }
 
-    /// Opens a device on this core for an operation of the store.
+    /// Opens a device on this core for an lvstore operation.
     ///
     /// # Errors
-    /// When it cannot be opened.
+    /// Fails if the device cannot be opened.
     pub fn open_device(&self, core: &Core, entry: &Arc<Entry>) -> Result<Rc<dyn Device>, Error> {
         open_device(core, entry).map(|device| device as Rc<dyn Device>)
     }
 
-    /// What the control core wants to know of a volume.
+    /// Describes a volume for the control core.
     #[must_use]
     pub fn describe(&self, lvol: &Lvol) -> NewVolume {
         NewVolume { map: lvol.map(), report: self.report(lvol) }
     }
 
-    /// What reports say of a volume.
+    /// Returns the report for a volume.
     #[must_use]
     pub fn report(&self, lvol: &Lvol) -> Report {
         let info = lvol.info();
@@ -253,7 +253,7 @@ impl Owned {
         Report { info, clones }
     }
 
-    /// What reports say of all volumes.
+    /// Returns the reports for all volumes.
     #[must_use]
     pub fn reports(&self) -> Vec<Report> {
         self.store.lvols().iter().map(|lvol| self.report(lvol)).collect()
@@ -270,19 +270,19 @@ impl Owned {
         match done {
             Ok(()) => Status::SUCCESS,
             Err(error) => {
-                tracing::debug!(store = self.shared.id.0, blob = ?lvol.id(), ?want, %error, "a request of a volume failed");
+                tracing::debug!(store = self.shared.id.0, blob = ?lvol.id(), ?want, %error, "volume request failed");
                 status_of(&error)
             }
         }
     }
 }
 
-/// Serves requests of a volume's channel; each is answered by itself.
+/// Serves requests from a volume's channel. Each request gets its own response.
 pub fn serve(core: &Core, key: LvolKey, asks: Vec<Ask>) {
     let owned = find(core, key.store);
     let lvol = owned.as_ref().and_then(|owned| owned.store.lvol(key.blob));
     let (Some(owned), Some(lvol)) = (owned, lvol) else {
-        // Answered from the loop, as always.
+        // Respond from the core's loop, as for any other request.
         return core.defer(move |core| asks.iter().for_each(|ask| answer(core, *ask, Status::INTERNAL_ERROR)));
     };
     for ask in asks {

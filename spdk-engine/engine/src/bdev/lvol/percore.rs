@@ -1,13 +1,13 @@
-//! Stores as one core uses them: the base device's channel, I/O in flight, volumes that are stopped for a moment.
+//! Per-core lvstore state: the base bdev's channel, in-flight I/O and temporarily stopped volumes.
 //!
-//! *What it is.* One [`Cores`] per core, found by [`Core::local`]. A [`StoreCore`] exists on a core while the core has a
-//! channel of one of the store's volumes.
+//! Each core has one [`Cores`], found through [`Core::local`]. A [`StoreCore`] exists on a core while that core has a
+//! channel to one of the lvstore's volumes.
 //!
-//! *Flow.* The store's owner core asks for stops and barriers by messages (see [`super::hooks`]): [`stop`], [`go_on`],
+//! *Flow.* The owner core requests stops and barriers with messages (see [`super::hooks`]): [`stop`], [`go_on`] and
 //! [`barrier`].
 //!
-//! *Invariants.* A stopped volume sends nothing to the disk; I/O that arrives is kept, in order, and looked up anew
-//! afterwards. What is kept is bounded by the queues above.
+//! *Invariants.* A stopped volume submits nothing to the disk. New I/O is queued in order and looked up after the
+//! volume resumes. The queue depths of the upper layers bound the amount of queued I/O.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -28,9 +28,9 @@ pub struct Cores {
     stores: RefCell<HashMap<StoreId, Rc<StoreCore>>>,
     channels: RefCell<HashMap<u64, Rc<Inner>>>,
     next_channel: Cell<u64>,
-    /// Volumes that are stopped, also where no channel of theirs is open yet.
+    /// Stopped volumes, including those that have no open channel yet.
     stopped: RefCell<HashSet<LvolKey>>,
-    /// Stores that are stopped for good.
+    /// Permanently stopped lvstores.
     ended: RefCell<HashSet<StoreId>>,
 }
 
@@ -39,7 +39,7 @@ pub struct StoreCore {
     pub shared: Arc<StoreShared>,
     /// The base device.
     pub base: Chan,
-    /// I/O that went to a disk by a lookup in a map of this store.
+    /// In-flight disk I/O whose address came from a cluster map of this lvstore.
     pub flights: Flights,
     externals: RefCell<HashMap<String, Chan>>,
     /// Ids of the open channels of its volumes.
@@ -47,16 +47,16 @@ pub struct StoreCore {
 }
 
 impl Cores {
-    /// This core's.
+    /// Returns the instance for `core`.
     #[must_use]
     pub fn of(core: &Core) -> Rc<Self> {
         core.local(Self::default)
     }
 
-    /// The store on this core, made where it is not there yet.
+    /// Returns this core's state for the lvstore, creating it if necessary.
     ///
     /// # Errors
-    /// When the base device cannot be opened.
+    /// Fails if the base device cannot be opened.
     pub fn store(&self, core: &Core, shared: &Arc<StoreShared>) -> Result<Rc<StoreCore>, BdevError> {
         if let Some(store) = self.stores.borrow().get(&shared.id) {
             return Ok(Rc::clone(store));
@@ -72,7 +72,7 @@ impl Cores {
         Ok(store)
     }
 
-    /// The id of a new channel.
+    /// Allocates a channel ID.
     #[must_use]
     pub fn next_channel(&self) -> u64 {
         self.next_channel.set(self.next_channel.get() + 1);
@@ -85,19 +85,19 @@ impl Cores {
         self.stopped.borrow().contains(&key) || self.ended.borrow().contains(&key.store)
     }
 
-    /// The channel of that id, while it is open or has something left to do.
+    /// Looks up a channel that is open or still has outstanding work.
     #[must_use]
     pub fn channel(&self, id: u64) -> Option<Rc<Inner>> {
         self.channels.borrow().get(&id).cloned()
     }
 
-    /// A channel was opened.
+    /// Registers a newly opened channel.
     pub fn add(&self, channel: Rc<Inner>) {
         channel.store.channels.borrow_mut().push((channel.volume.key(), channel.id));
         self.channels.borrow_mut().insert(channel.id, channel);
     }
 
-    /// A channel was closed and has nothing left to do; its store goes from this core with its last one.
+    /// Unregisters a closed, idle channel. The lvstore's state on this core is dropped with its last channel.
     pub fn remove(&self, core: &Core, channel: &Inner) {
         let Some(channel) = self.channels.borrow_mut().remove(&channel.id) else { return };
         let store = &channel.store;
@@ -143,17 +143,17 @@ impl StoreCore {
     }
 }
 
-/// Stops a volume on this core; resolves when it has nothing at a disk any more.
+/// Stops a volume on this core and waits for its disk I/O to drain.
 pub async fn stop(core: Core, key: LvolKey) {
     let cores = Cores::of(&core);
     cores.stopped.borrow_mut().insert(key);
     let channels = cores.channels_where(key.store, |k| k == key);
-    // Every channel is stopped before any is waited for.
+    // Stop every channel before waiting for any of them.
     let waits: Vec<_> = channels.iter().filter_map(|c| c.stop(&core)).collect();
     futures::future::join_all(waits).await;
 }
 
-/// Stops all volumes of a store on this core for good; resolves when they have nothing at a disk any more.
+/// Permanently stops all volumes of an lvstore on this core and waits for their disk I/O to drain.
 pub async fn stop_store(core: Core, store: StoreId) {
     let cores = Cores::of(&core);
     cores.ended.borrow_mut().insert(store);
@@ -162,7 +162,7 @@ pub async fn stop_store(core: Core, store: StoreId) {
     futures::future::join_all(waits).await;
 }
 
-/// Lets a volume go on.
+/// Resumes a volume on this core.
 pub fn go_on(core: &Core, key: LvolKey) {
     let cores = Cores::of(core);
     cores.stopped.borrow_mut().remove(&key);
@@ -174,14 +174,14 @@ pub fn go_on(core: &Core, key: LvolKey) {
     }
 }
 
-/// Resolves when all I/O of the store that is at a disk now has ended; none when there is none.
+/// Returns a receiver that resolves when the lvstore's current disk I/O has completed, or `None` if there is none.
 pub fn barrier(core: &Core, store: StoreId) -> Option<oneshot::Receiver<()>> {
     let cores = Cores::of(core);
     let stores = cores.stores.borrow();
     stores.get(&store).and_then(|s| s.flights.barrier())
 }
 
-/// Closes the channels of an external device that goes away, on this core.
+/// Closes this core's channel to an external device that is being removed.
 pub fn forget_external(core: &Core, store: StoreId, id: &str) {
     let cores = Cores::of(core);
     let found = cores.stores.borrow().get(&store).cloned();
@@ -190,7 +190,7 @@ pub fn forget_external(core: &Core, store: StoreId, id: &str) {
     }
 }
 
-/// Whether this core has let go of the store.
+/// Whether this core has released the lvstore.
 #[must_use]
 pub fn is_gone(core: &Core, store: StoreId) -> bool {
     !Cores::of(core).stores.borrow().contains_key(&store)

@@ -1,10 +1,10 @@
-//! What a channel asks of the store's owner core: clusters for writes, and to give clusters back.
+//! Requests from a channel to the lvstore's owner core, to allocate clusters for writes or to release clusters.
 //!
-//! *Flow.* Asks of one turn of the loop go in one message; the store puts those that wait at the same time into common
-//! metadata writes. Each is answered by itself. Writes that want the same clusters share one ask.
+//! *Flow.* Requests from one poll iteration are sent in one message, and the lvstore batches concurrent requests into
+//! shared metadata writes. Each request gets its own response. Writes that need the same clusters share one request.
 //!
-//! *Invariants.* An I/O that waits for an answer is not at a disk. After the answer a write starts again from its lookup,
-//! so that it does not matter what else happened meanwhile.
+//! *Invariants.* An I/O that waits for a response is not in flight on a disk. After the response, a write restarts from
+//! the map lookup, so changes made in the meantime do not matter.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,53 +19,53 @@ use super::percore::Cores;
 use crate::bdev::{Io, IoOp, IoStatus};
 use crate::reactor::{Core, CoreId};
 
-/// What is asked for.
+/// Operation requested from the owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Want {
-    /// Clusters of the volume's own, from the first to the last.
+    /// Allocate the clusters from `first` to `last`, inclusive, for the volume.
     Clusters { first: u64, last: u64 },
-    /// Bytes that read as zeroes.
+    /// Zero a byte range.
     Zeroes { offset: u64, len: u64 },
-    /// Bytes that read as zeroes and need no space.
+    /// Zero and deallocate a byte range.
     Unmapped { offset: u64, len: u64 },
 }
 
-/// One request on its way to the owner.
+/// A request to the owner core.
 #[derive(Debug, Clone, Copy)]
 pub struct Ask {
-    /// The core and channel to answer.
+    /// Core and channel to respond to.
     pub core: CoreId,
     pub channel: u64,
-    /// The channel's name for it.
+    /// The channel's identifier for the request.
     pub slot: usize,
     pub want: Want,
 }
 
-/// What waits for an answer.
+/// State kept while a request is outstanding.
 enum Asked {
     Clusters { first: u64, last: u64 },
     Clear(Io),
 }
 
-/// The asks of one channel.
+/// Outstanding requests of one channel.
 #[derive(Default)]
 pub struct Asks {
     asked: RefCell<Slab<Asked>>,
-    /// Writes by the clusters that they wait for.
+    /// Waiting writes, by the cluster range that they need.
     writes: RefCell<HashMap<(u64, u64), Vec<Io>>>,
     unsent: RefCell<Vec<Ask>>,
     will_send: Cell<bool>,
 }
 
 impl Asks {
-    /// Whether nothing waits.
+    /// Whether no request is outstanding.
     pub fn is_empty(&self) -> bool {
         self.asked.borrow().is_empty()
     }
 }
 
 impl Inner {
-    /// Asks for clusters; `io` starts again when they are there.
+    /// Requests clusters. `io` is resubmitted once they are allocated.
     pub(super) fn ask_for_clusters(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io) {
         let mut writes = self.asks.writes.borrow_mut();
         let waiting = writes.entry((first, last)).or_default();
@@ -76,7 +76,7 @@ impl Inner {
         }
     }
 
-    /// Asks to clear the range of an unmap or write-zeroes.
+    /// Requests that the range of an unmap or write-zeroes be cleared.
     pub(super) fn ask_to_clear(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
         let (offset, len) = (io.lba * block_size, io.blocks * block_size);
@@ -95,7 +95,7 @@ impl Inner {
         }
     }
 
-    /// Sends what was asked for in this turn.
+    /// Sends the requests queued in this poll iteration.
     pub(super) fn send_asks(&self, core: &Core) {
         self.asks.will_send.set(false);
         let asks = self.asks.unsent.take();
@@ -125,7 +125,7 @@ impl Inner {
     }
 
     fn write_again(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io, status: IoStatus) {
-        // Of a range for which there was no room, some clusters may have come nevertheless.
+        // Some clusters may have been allocated even though the request ran out of space.
         if status.is_success() || self.is_stopped() || self.owns(first, last) {
             return self.submit(core, io);
         }
@@ -133,7 +133,7 @@ impl Inner {
     }
 }
 
-/// Gives the owner's answer to the channel that asked; called on the owner core.
+/// Sends the response to the requesting channel. Called on the owner core.
 pub fn answer(core: &Core, ask: Ask, status: IoStatus) {
     if ask.core == core.id() {
         return deliver(core, ask, status);
@@ -147,7 +147,7 @@ fn deliver(core: &Core, ask: Ask, status: IoStatus) {
     }
 }
 
-/// The status by which an I/O fails that the store refused.
+/// Maps an lvstore error to an I/O status.
 #[must_use]
 pub fn status_of(error: &lvol_core::Error) -> IoStatus {
     use lvol_core::{DeviceError, Error};

@@ -1,7 +1,7 @@
-//! What all cores share of a store and its volumes, and the volume as a device ([`LvolBdev`]).
+//! lvstore and volume state shared by all cores, and the volume's bdev ([`LvolBdev`]).
 //!
-//! *Invariants.* What changes while I/O runs is atomic; descriptions for reports are behind mutexes that only control
-//! calls take. The cluster map is the store's own ([`lvol_core::Map`]), read without locks.
+//! *Invariants.* State that changes during I/O is atomic. Report data is protected by mutexes that only control calls
+//! lock. The cluster map is the lvstore's own [`lvol_core::Map`], which is read without locks.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -19,44 +19,44 @@ use crate::bdev::registry::Entry;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
 use crate::reactor::{Core, CoreId};
 
-/// Names a loaded store within the process; never used again for another.
+/// Identifies a loaded lvstore within the process. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StoreId(pub u64);
 
-/// One volume within the process.
+/// Identifies a volume within the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LvolKey {
     pub store: StoreId,
     pub blob: BlobId,
 }
 
-/// A lock whose holder cannot leave anything half-done.
+/// Locks a mutex, ignoring poisoning. Lock holders never leave the data half updated.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A store as every core knows it.
+/// lvstore state shared by all cores.
 #[derive(Debug)]
 pub struct StoreShared {
     pub id: StoreId,
-    /// The core that the store lives on.
+    /// The core that owns the lvstore.
     pub owner: CoreId,
     pub uuid: Uuid,
-    /// The device that it is on.
+    /// The base bdev.
     pub base: Arc<Entry>,
-    /// Bytes of a block: those of the base device at the time of formatting.
+    /// Block size in bytes, taken from the base bdev when the lvstore was formatted.
     pub block_size: u32,
-    /// Blocks of a cluster.
+    /// Blocks per cluster.
     pub cluster_blocks: u64,
-    /// Whether the base device may lose completed writes with power until flushed.
+    /// Whether the base bdev has a volatile write cache.
     pub write_cache: bool,
-    /// External devices in use, by their UUID as the store has it.
+    /// External devices in use, by the UUID recorded in the lvstore.
     pub externals: Mutex<HashMap<String, Arc<Entry>>>,
     pub durability: Durability,
 }
 
 impl StoreShared {
-    /// A store on `base` with clusters of `cluster_blocks` blocks.
+    /// Creates the shared state of an lvstore on `base` with `cluster_blocks` blocks per cluster.
     #[must_use]
     pub fn new(id: StoreId, owner: CoreId, uuid: Uuid, base: Arc<Entry>, block_size: u32, cluster_blocks: u64) -> Self {
         let write_cache = base.bdev.info().write_cache;
@@ -73,28 +73,28 @@ impl StoreShared {
         }
     }
 
-    /// Whether metadata that I/O may rest on could be lost with power now.
+    /// Whether a power failure could currently lose metadata that I/O depends on.
     #[must_use]
     pub fn has_volatile_metadata(&self) -> bool {
         self.write_cache && self.durability.is_volatile()
     }
 
-    /// The external device of that identity, if it is there.
+    /// Looks up an external device by ID.
     #[must_use]
     pub fn external(&self, id: &str) -> Option<Arc<Entry>> {
         lock(&self.externals).get(id).cloned()
     }
 }
 
-/// What reports say of a volume: refreshed from the store before they are given.
+/// Cached volume information for RPC reports, refreshed from the lvstore before use.
 #[derive(Debug, Clone)]
 pub struct Report {
     pub info: LvolInfo,
-    /// Names of its clones.
+    /// Names of the volume's clones.
     pub clones: Vec<String>,
 }
 
-/// A volume as its channels know it.
+/// Volume state shared by its channels.
 #[derive(Debug)]
 pub struct Volume {
     pub store: Arc<StoreShared>,
@@ -105,40 +105,40 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Its key.
+    /// Returns the volume's key.
     #[must_use]
     pub fn key(&self) -> LvolKey {
         LvolKey { store: self.store.id, blob: self.blob }
     }
 
-    /// Whether writes are refused.
+    /// Whether writes are rejected.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.read_only.load(Ordering::Relaxed)
     }
 
-    /// Blocks now.
+    /// Returns the current size in blocks.
     #[must_use]
     pub fn num_blocks(&self) -> u64 {
         self.num_blocks.load(Ordering::Relaxed)
     }
 }
 
-/// A volume as a device.
+/// The bdev of a logical volume.
 #[derive(Debug)]
 pub struct LvolBdev {
     pub volume: Arc<Volume>,
-    /// The device's name: the volume's UUID, or the store's with the blob id for a volume that has none.
+    /// Name of the bdev: the volume's UUID or, if it has none, the lvstore's UUID followed by the blob ID.
     pub name: String,
     uuid: Uuid,
     report: Mutex<Report>,
 }
 
-/// Namespace of UUIDs of volumes without one.
+/// UUID namespace for volumes that have no UUID of their own.
 const DERIVED: Uuid = Uuid::from_u128(0x52c1_6f6e_0b0c_4c62_9c5f_6d1e_2f5c_91a7);
 
 impl LvolBdev {
-    /// The volume described by `report`, whose map is `map`.
+    /// Creates the bdev for the volume that `report` and `map` describe.
     #[must_use]
     pub fn new(store: Arc<StoreShared>, map: Arc<Map>, report: Report) -> Self {
         let info = &report.info;
@@ -154,13 +154,13 @@ impl LvolBdev {
         Self { volume: Arc::new(volume), name, uuid, report: Mutex::new(report) }
     }
 
-    /// What is known of it.
+    /// Returns the cached report.
     #[must_use]
     pub fn report(&self) -> Report {
         lock(&self.report).clone()
     }
 
-    /// Takes up news from the store; true when the size has changed.
+    /// Applies a new report from the lvstore. Returns whether the size has changed.
     pub fn update(&self, report: Report) -> bool {
         let blocks = report.info.num_clusters * self.volume.store.cluster_blocks;
         self.volume.read_only.store(report.info.read_only, Ordering::Relaxed);
@@ -169,7 +169,7 @@ impl LvolBdev {
     }
 }
 
-/// The name of a volume's device.
+/// Returns the name of a volume's bdev.
 #[must_use]
 pub fn unique_id(store: &StoreShared, info: &LvolInfo) -> String {
     match info.uuid {
@@ -194,7 +194,7 @@ impl Bdev for LvolBdev {
                 write: writable,
                 unmap: writable,
                 write_zeroes: writable,
-                // Beyond SPDK, which does not pass flushes on: metadata and data may be in a volatile cache.
+                // Unlike SPDK, pass flushes on, because metadata and data may be in a volatile cache.
                 flush: base.io_types.flush,
                 reset: true,
                 seek_hole: true,
@@ -213,7 +213,7 @@ impl Bdev for LvolBdev {
         Ok(Rc::new(LvolChannel::open(core, &self.volume)?))
     }
 
-    /// Unmapped ranges of a volume read as zeroes whatever its medium does.
+    /// Unmapped ranges of a volume read as zeroes regardless of the base bdev.
     fn unmap_reads_zeroes(&self) -> bool {
         true
     }
@@ -240,7 +240,7 @@ impl Bdev for LvolBdev {
         json!({ "lvol": lvol })
     }
 
-    /// None: examine finds it on its disk.
+    /// Returns `None`, because examination finds the volume on its disk.
     fn config(&self) -> Option<(&'static str, Value)> {
         None
     }

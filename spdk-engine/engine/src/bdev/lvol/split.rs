@@ -1,7 +1,8 @@
-//! I/O that does not lie in one run on one disk: cut into pieces, answered when all have ended.
+//! Split I/O: a request that is not contiguous on one disk is split into child I/Os, and completes when they all have.
 //!
-//! *Invariants.* Pieces that follow each other on a disk are one. The first error is the answer; all pieces have ended
-//! by then. A forced-unit-access write in pieces is durable by a flush after them when it rests on volatile metadata.
+//! *Invariants.* Children that are adjacent on disk are merged. The parent completes with the first error, after all
+//! children have completed. If a split forced-unit-access write depends on volatile metadata, a flush after the
+//! children makes it durable.
 
 use std::rc::Rc;
 
@@ -15,16 +16,17 @@ use super::durability::Mark;
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus};
 use crate::reactor::Core;
 
-/// An I/O whose pieces are under way.
+/// A parent I/O whose children are in flight.
 pub struct Split {
     io: Io,
     left: usize,
     status: IoStatus,
-    /// Metadata that is durable once the last piece, a flush, has succeeded.
+    /// `Some` if a final flush is required. Once the flush is submitted, this holds the mark of the metadata that it
+    /// makes durable.
     flush: Option<Option<Mark>>,
 }
 
-/// Where a piece goes.
+/// Destination of a child I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Target {
     /// The base device, at this block.
@@ -44,7 +46,7 @@ struct Piece {
 
 type Pieces = SmallVec<[Piece; 4]>;
 
-/// Adds a piece, to the last one where it only goes on.
+/// Appends a child, or merges it with the previous one if they are contiguous.
 fn push(pieces: &mut Pieces, piece: Piece) {
     if let Some(last) = pieces.last_mut() {
         let goes_on = match (last.target, piece.target) {
@@ -62,7 +64,7 @@ fn push(pieces: &mut Pieces, piece: Piece) {
     pieces.push(piece);
 }
 
-/// `len` bytes of `bufs` from `start` on.
+/// Returns `len` bytes of `bufs`, starting at `start`.
 fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
     let mut out = Bufs::new();
     for buf in bufs {
@@ -81,7 +83,7 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
 }
 
 impl Inner {
-    /// Reads what does not lie in one cluster of the disk.
+    /// Reads a range that is not within a single cluster on disk.
     pub(super) fn read_pieces(self: &Rc<Self>, core: &Core, io: Io) {
         let pieces = self.cut(&io, |place| match place {
             Place::Own(at) | Place::Ancestor(at) => Some(at),
@@ -90,7 +92,7 @@ impl Inner {
         self.run(core, io, &pieces);
     }
 
-    /// Writes to clusters of the volume's own. Gives the I/O back, untouched, when the volume does not own them all.
+    /// Writes to clusters that the volume owns. Returns the I/O unchanged if the volume does not own all of them.
     pub(super) fn write_pieces(self: &Rc<Self>, core: &Core, io: Io) -> Result<(), Io> {
         let pieces = self.cut(&io, |place| match place {
             Place::Own(at) => Some(at),
@@ -130,7 +132,7 @@ impl Inner {
         let flush = (is_fua && self.volume.store.has_volatile_metadata()).then_some(None);
         let op = if flush.is_some() { IoOp::Write { fua: false } } else { io.op };
         let (lba, bufs) = (io.lba, io.bufs.clone());
-        // One more than there are pieces, so that nothing ends before all have begun.
+        // Start with one extra count so that the parent cannot complete before all children are submitted.
         let split = Split { io, left: 1, status: Status::SUCCESS, flush };
         let key = self.splits.borrow_mut().insert(split);
         for piece in pieces {
@@ -159,7 +161,7 @@ impl Inner {
         to.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
     }
 
-    /// Reads from the external device; beyond its end there are zeroes.
+    /// Reads from the external device. Blocks beyond its end read as zeroes.
     fn read_external(self: &Rc<Self>, core: &Core, split: usize, lba: u64, bufs: Bufs) {
         let Some(external) = self.volume.map.external() else { return self.fail(split, Status::NAMESPACE_NOT_READY) };
         let Some(chan) = self.store.external(core, external.id()) else {
@@ -190,7 +192,7 @@ impl Inner {
         }
     }
 
-    /// A piece has ended; the last one answers.
+    /// Handles the completion of a child. The last one completes the parent.
     pub(super) fn piece_done(self: &Rc<Self>, core: &Core, key: usize, status: IoStatus) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(key) else { return };
@@ -217,7 +219,7 @@ impl Inner {
     }
 }
 
-/// How many of `len` bytes at `offset` the device has; none while it is absent.
+/// Returns how many of the `len` bytes at `offset` are within the device, or `None` while the device is absent.
 fn external_bytes(external: &External, offset: u64, len: u64) -> Option<u64> {
     match external.size() {
         0 => None,

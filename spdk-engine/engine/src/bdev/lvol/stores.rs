@@ -1,14 +1,15 @@
-//! Stores on the control core: which there are, their devices in the registry, their claims.
+//! Control-core side of the lvstores: the list of lvstores, their registered bdevs and their claims.
 //!
-//! *States of a store.* opening (its device is claimed) → ready → closing. What a store is made of lives on its owner
-//! core ([`super::owner`]); here are the names, the claims and the registered volumes.
+//! *States.* opening (base bdev claimed) → ready → closing. The lvstore itself lives on its owner core
+//! ([`super::owner`]). This module holds the names, the claims and the registered volumes.
 //!
-//! *Invariants.* The base device is claimed while the store is open, the external devices of clones while they are used.
-//! Names of stores are unique in the process. A volume has a device unless an external device that it needs is absent
-//! (it is *degraded*); it gets its device when that one appears, and loses it when that one goes.
+//! *Invariants.* The base bdev is claimed while the lvstore is open, and the external device of a clone while it is in
+//! use. lvstore names are unique within the process. A volume has a bdev unless it is *degraded*, meaning that an
+//! external device that it needs is missing. Its bdev is registered when that device appears and unregistered when the
+//! device is removed.
 //!
-//! *When things fail.* A store that cannot be opened is left alone, and the log says why. When the base device is
-//! removed, the store is unloaded while that still works and given up otherwise.
+//! *Failures.* An lvstore that cannot be opened is left unchanged, and the reason is logged. When the base bdev is
+//! removed, the lvstore is unloaded if that is still possible, and abandoned otherwise.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,24 +33,24 @@ use crate::reactor::{Core, CoreId};
 
 /// The module's name in the registry.
 pub const MODULE: &str = "lvol";
-/// Longest wait for the cores to let go of a store whose volumes are unregistered.
+/// Maximum time to wait for all cores to release an lvstore after its volumes are unregistered.
 const LET_GO_NS: Nanos = 30 * NANOS_PER_S;
-/// How often it is looked.
+/// Polling interval during that wait.
 const LOOK_NS: Nanos = NANOS_PER_MS;
-/// Longest orderly end of one store when the process stops.
+/// Timeout for unloading one lvstore at process shutdown.
 pub const STOP_NS: Nanos = 20 * NANOS_PER_S;
 
-/// Everything about lvols on the control core.
+/// All lvol state on the control core.
 pub struct Lvols {
     app: App,
     stores: RefCell<Vec<Rc<LvolStore>>>,
     next: Cell<u64>,
-    /// Names of stores that are being made.
+    /// Names of lvstores that are being created.
     reserved: RefCell<BTreeSet<String>>,
     externals: RefCell<HashMap<(StoreId, String), Desc>>,
-    /// External devices that calls under way need, with how many do.
+    /// Reference counts of the external devices that calls in progress need.
     held: RefCell<HashMap<(StoreId, String), usize>>,
-    /// Stores by the external devices that they wait for.
+    /// lvstores that wait for a missing external device, by device ID.
     missing: RefCell<HashMap<String, BTreeSet<StoreId>>>,
 }
 
@@ -71,7 +72,7 @@ pub struct Volume {
     bdev: RefCell<Option<Arc<LvolBdev>>>,
 }
 
-/// Why a store was not opened.
+/// Error from opening an lvstore.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(transparent)]
@@ -98,31 +99,31 @@ impl OpenError {
 struct Place(OnceCell<Rc<Lvols>>);
 
 impl LvolStore {
-    /// Its name.
+    /// Returns the lvstore's name.
     #[must_use]
     pub fn name(&self) -> String {
         self.name.borrow().clone()
     }
 
-    /// Whether it is being closed.
+    /// Whether the lvstore is being closed.
     #[must_use]
     pub fn is_closing(&self) -> bool {
         self.closing.get()
     }
 
-    /// The device that it is on.
+    /// Returns the name of the base bdev.
     #[must_use]
     pub fn base_name(&self) -> String {
         self.shared.base.bdev.info().name
     }
 
-    /// Its volumes, oldest first.
+    /// Returns the volumes, oldest first.
     #[must_use]
     pub fn volumes(&self) -> Vec<Rc<Volume>> {
         self.volumes.borrow().values().cloned().collect()
     }
 
-    /// The volume of that id.
+    /// Looks up a volume by blob ID.
     #[must_use]
     pub fn volume(&self, blob: BlobId) -> Option<Rc<Volume>> {
         let number = *self.by_blob.borrow().get(&blob)?;
@@ -148,25 +149,25 @@ impl LvolStore {
 }
 
 impl Volume {
-    /// The id of its blob.
+    /// Returns the volume's blob ID.
     #[must_use]
     pub fn blob(&self) -> BlobId {
         self.new.report.info.id
     }
 
-    /// What is known of it.
+    /// Returns the cached report.
     #[must_use]
     pub fn report(&self) -> Report {
         self.report.borrow().clone()
     }
 
-    /// Its device, unless it is degraded.
+    /// Returns the volume's bdev, or `None` if the volume is degraded.
     #[must_use]
     pub fn bdev(&self) -> Option<Arc<LvolBdev>> {
         self.bdev.borrow().clone()
     }
 
-    /// Takes up news; true when the size of its device has changed.
+    /// Applies a new report. Returns whether the size of the bdev has changed.
     fn update(&self, report: Report) -> bool {
         let bdev = self.bdev.borrow();
         let resized = bdev.as_ref().is_some_and(|bdev| bdev.update(report.clone()));
@@ -176,7 +177,7 @@ impl Volume {
 }
 
 impl Lvols {
-    /// The application's.
+    /// Returns the application's instance, creating it on first use.
     #[must_use]
     pub fn of(app: &App) -> Rc<Self> {
         let place = app.module(Place::default);
@@ -206,25 +207,25 @@ impl Lvols {
         self.stores.borrow().clone()
     }
 
-    /// The store of that id.
+    /// Looks up an lvstore by ID.
     #[must_use]
     pub fn store(&self, id: StoreId) -> Option<Rc<LvolStore>> {
         self.stores.borrow().iter().find(|s| s.shared.id == id).cloned()
     }
 
-    /// The store of that name.
+    /// Looks up an lvstore by name.
     #[must_use]
     pub fn store_named(&self, name: &str) -> Option<Rc<LvolStore>> {
         self.stores.borrow().iter().find(|s| *s.name.borrow() == name).cloned()
     }
 
-    /// The store with that UUID.
+    /// Looks up an lvstore by UUID.
     #[must_use]
     pub fn store_with_uuid(&self, uuid: Uuid) -> Option<Rc<LvolStore>> {
         self.stores.borrow().iter().find(|s| s.shared.uuid == uuid).cloned()
     }
 
-    /// The volume whose device has that name.
+    /// Looks up a volume by bdev name.
     #[must_use]
     pub fn volume_named(&self, name: &str) -> Option<(Rc<LvolStore>, Rc<Volume>)> {
         let entry = self.app.registry().find(name)?;
@@ -234,10 +235,10 @@ impl Lvols {
         Some((store, volume))
     }
 
-    /// Runs an operation on the store's owner core.
+    /// Runs an operation on the lvstore's owner core.
     ///
     /// # Errors
-    /// Those of the operation; [`Error::Unloaded`] when the store is not there any more.
+    /// Returns the operation's error, or [`Error::Unloaded`] if the lvstore no longer exists.
     pub async fn on_owner<T, F, R>(&self, store: &LvolStore, operation: F) -> Result<T, Error>
     where
         T: Send + 'static,
@@ -262,19 +263,19 @@ impl Lvols {
         self.app.core().data_cores().into_iter().min_by_key(load).unwrap_or(crate::reactor::CONTROL)
     }
 
-    /// Keeps a name for a store that is being made or renamed.
+    /// Reserves a name for an lvstore that is being created or renamed.
     ///
     /// # Errors
-    /// [`OpenError::Exists`].
+    /// Returns [`OpenError::Exists`] if the name is in use.
     pub fn reserve(self: &Rc<Self>, name: &str) -> Result<Reserved, OpenError> {
         let taken = self.store_named(name).is_some() || !self.reserved.borrow_mut().insert(name.to_owned());
         if taken { Err(OpenError::Exists(name.to_owned())) } else { Ok(Reserved(Rc::clone(self), name.to_owned())) }
     }
 
-    /// Makes or loads the store on a device and registers its volumes.
+    /// Formats or loads the lvstore on a bdev and registers its volumes.
     ///
     /// # Errors
-    /// When the device cannot be claimed, the store not be opened, or its name is in use.
+    /// Fails if the bdev cannot be claimed, the lvstore cannot be opened, or its name is in use.
     pub async fn open(self: &Rc<Self>, entry: &Arc<Entry>, how: Open) -> Result<Rc<LvolStore>, OpenError> {
         let base_name = entry.bdev.info().name;
         let id = StoreId(self.next.get());
@@ -326,23 +327,24 @@ impl Lvols {
             let Some(lvols) = lvols.upgrade() else { return };
             match (event, lvols.store(id)) {
                 (BdevEvent::Removing, Some(store)) => {
-                    tracing::warn!(base, store = store.name(), "the base device is being removed: its store is closed");
+                    tracing::warn!(base, store = store.name(), "base bdev is being removed; closing its lvstore");
                     let lvols = Rc::clone(&lvols);
                     lvols.app.core().clone().spawn(async move {
                         if let Err(error) = lvols.close(&store, End::Unload).await {
-                            tracing::warn!(store = store.name(), %error, "a store was not unloaded in order");
+                            tracing::warn!(store = store.name(), %error, "cannot unload the lvstore cleanly");
                         }
                     });
                 }
                 (BdevEvent::Removing, None) => lvols.app.core().post(owner, move |core| owner::set_gone(core, id)),
                 (BdevEvent::Resized, _) => {
-                    tracing::info!(base, "the base device of a store has another size; it is used after a grow");
+                    tracing::info!(base, "base bdev was resized; grow the lvstore to use the new size");
                 }
             }
         })
     }
 
-    /// Takes up what the store says of a volume: a new one gets its device, a known one its new report.
+    /// Applies a volume description from the lvstore. A new volume gets a bdev, and a known one gets the updated
+    /// report.
     pub fn apply(&self, store: &Rc<LvolStore>, new: NewVolume) -> Rc<Volume> {
         if let Some(volume) = store.volume(new.report.info.id) {
             if volume.update(new.report)
@@ -359,7 +361,7 @@ impl Lvols {
         volume
     }
 
-    /// Gives a volume its device, if it can have one and has none.
+    /// Registers a volume's bdev, unless the volume is degraded or already has one.
     pub fn register(&self, store: &Rc<LvolStore>, volume: &Rc<Volume>) {
         let report = volume.report();
         if volume.bdev.borrow().is_some() {
@@ -372,7 +374,7 @@ impl Lvols {
             tracing::warn!(
                 lvol = store.alias(&report.info.name),
                 external = report.info.external,
-                "degraded: no device"
+                "volume is degraded; not registering its bdev"
             );
             return;
         }
@@ -381,41 +383,41 @@ impl Lvols {
         let bdev = Arc::new(LvolBdev::new(Arc::clone(&store.shared), map, report));
         *volume.bdev.borrow_mut() = Some(Arc::clone(&bdev));
         if let Err(error) = self.app.registry().register(bdev, vec![alias.clone()], MODULE) {
-            tracing::error!(lvol = alias, %error, "a volume has no device");
+            tracing::error!(lvol = alias, %error, "cannot register the volume's bdev");
             *volume.bdev.borrow_mut() = None;
         }
     }
 
-    /// Takes a volume's device away; ready when nobody uses it any more.
+    /// Unregisters a volume's bdev and waits for its users to close it.
     pub async fn unregister(&self, volume: &Volume) {
         let bdev = volume.bdev.borrow_mut().take();
         if let Some(bdev) = bdev
             && let Err(error) = self.app.registry().unregister(self.app.core(), &bdev.name).await
         {
-            tracing::debug!(%error, "a volume's device is gone already");
+            tracing::debug!(%error, "the volume's bdev is already unregistered");
         }
     }
 
-    /// Forgets a volume that was deleted.
+    /// Removes a deleted volume from the list.
     pub fn forget(&self, store: &LvolStore, blob: BlobId) {
         store.forget(blob);
     }
 
-    /// The name of a store has changed on the disk.
+    /// Updates the name and the volume aliases after the lvstore was renamed on disk.
     pub fn renamed(&self, store: &LvolStore, name: &str) {
         let old = store.name.replace(name.to_owned());
         for volume in store.volumes().iter().filter(|v| v.bdev.borrow().is_some()) {
             let lvol = volume.report.borrow().info.name.clone();
             if let Err(error) = self.app.registry().rename_alias(&format!("{old}/{lvol}"), &format!("{name}/{lvol}")) {
-                tracing::error!(%error, lvol, "a volume keeps its old alias");
+                tracing::error!(%error, lvol, "cannot rename the volume's alias");
             }
         }
     }
 
-    /// Closes a store: volumes are unregistered, then it ends on its owner core, then its claims go.
+    /// Closes an lvstore: unregisters its volumes, closes it on its owner core, and releases its claims.
     ///
     /// # Errors
-    /// As the store's end; it is closed nevertheless.
+    /// Returns the error from unloading or destroying the lvstore, which is closed regardless.
     pub async fn close(self: &Rc<Self>, store: &Rc<LvolStore>, how: End) -> Result<(), Error> {
         if store.closing.replace(true) {
             return Err(Error::Busy("the store is being closed".to_owned()));
@@ -427,6 +429,7 @@ impl Lvols {
         let ended = self.app.core().call_async(store.shared.owner, end).await.unwrap_or(Err(Error::Unloaded));
         self.drop_externals(id);
         self.stores.borrow_mut().retain(|s| !Rc::ptr_eq(s, store));
+        // Release the base bdev last, because unloading still writes to it.
         drop(store.base.borrow_mut().take());
         let state = if ended.is_ok() { "closed" } else { "failed" };
         let fields = json!({ "base_bdev": store.base_name(), "uuid": store.shared.uuid.to_string(), "state": state });
@@ -434,7 +437,7 @@ impl Lvols {
         ended
     }
 
-    /// Waits until no core has a channel of the store any more.
+    /// Waits until no core has a channel to the lvstore.
     async fn let_go(&self, store: &LvolStore) {
         let (core, id) = (self.app.core(), store.shared.id);
         let deadline = core.now() + LET_GO_NS;
@@ -445,17 +448,17 @@ impl Lvols {
                 return;
             }
             if core.now() >= deadline {
-                tracing::error!(store = store.name(), "I/O of a store that is being closed does not end");
+                tracing::error!(store = store.name(), "timed out waiting for I/O to drain while closing the lvstore");
                 return;
             }
             core.sleep(LOOK_NS).await;
         }
     }
 
-    /// Asks the owner for fresh reports of one volume of a store, or of all.
+    /// Fetches current reports from the owner core, for one volume or for all volumes of an lvstore.
     ///
     /// # Errors
-    /// When the store or the volume is gone.
+    /// Fails if the lvstore or the volume no longer exists.
     pub async fn refresh(&self, store: &Rc<LvolStore>, blob: Option<BlobId>) -> Result<(), Error> {
         let ask = move |_, owned: Rc<Owned>| async move {
             Ok(match blob {
@@ -472,12 +475,12 @@ impl Lvols {
         Ok(())
     }
 
-    /// Asks the owner for the state of a store.
+    /// Queries the state of an lvstore from its owner core.
     pub async fn info(&self, store: &LvolStore) -> Result<StoreInfo, Error> {
         self.on_owner(store, |_, owned| async move { Ok(owned.store.info()) }).await
     }
 
-    /// Stops all I/O of all stores and unloads them, the newest first; for the end of the process.
+    /// Stops all I/O and unloads all lvstores, newest first, for process shutdown.
     pub async fn stop_all(&self) {
         for store in self.stores().into_iter().rev() {
             let id = store.shared.id;
@@ -485,9 +488,9 @@ impl Lvols {
             let call = self.app.core().call_async(store.shared.owner, stop);
             match self.app.core().timeout(STOP_NS, call).await {
                 Some(Some(Ok(()))) => tracing::info!(store = store.name(), "unloaded"),
-                Some(Some(Err(error))) => tracing::error!(store = store.name(), %error, "not unloaded in order"),
-                Some(None) => tracing::error!(store = store.name(), "not unloaded: its core has stopped"),
-                None => tracing::error!(store = store.name(), "not unloaded in time; it is recovered at its next load"),
+                Some(Some(Err(error))) => tracing::error!(store = store.name(), %error, "cannot unload the lvstore cleanly"),
+                Some(None) => tracing::error!(store = store.name(), "cannot unload the lvstore: its owner core has stopped"),
+                None => tracing::error!(store = store.name(), "timed out unloading the lvstore; it will be recovered on the next load"),
             }
         }
     }
@@ -506,7 +509,7 @@ impl Lvols {
         });
     }
 
-    /// External devices that appeared while the store was loaded.
+    /// Attaches external devices that appeared while the lvstore was loading.
     fn look_for_missing(self: &Rc<Self>, id: StoreId) {
         let missing = self.missing.borrow();
         let ours: Vec<String> = missing.iter().filter(|(_, s)| s.contains(&id)).map(|(name, _)| name.clone()).collect();
@@ -521,7 +524,7 @@ impl Lvols {
     fn external_came(self: &Rc<Self>, store: StoreId, id: &str, entry: &Arc<Entry>) {
         let Some(store) = self.store(store).filter(|s| !s.is_closing()) else { return };
         if let Err(error) = self.claim(store.shared.id, id) {
-            tracing::error!(external = id, %error, "an external device came that cannot be claimed");
+            tracing::error!(external = id, %error, "cannot claim the external device that appeared");
             return;
         }
         lock(&store.shared.externals).insert(id.to_owned(), Arc::clone(entry));
@@ -541,15 +544,15 @@ impl Lvols {
                         lvols.register(&store, &volume);
                     }
                 }
-                Err(error) => tracing::error!(%error, "an external device could not be used"),
+                Err(error) => tracing::error!(%error, "cannot attach the external device"),
             }
         });
     }
 
-    /// Claims an external device for a store; once is enough for all its clones.
+    /// Claims an external device for an lvstore. One claim covers all its clones.
     ///
     /// # Errors
-    /// When it is absent or has a writer.
+    /// Fails if the device is missing or open for writing.
     pub fn claim(self: &Rc<Self>, store: StoreId, id: &str) -> Result<(), BdevError> {
         let key = (store, id.to_owned());
         if self.externals.borrow().contains_key(&key) {
@@ -566,10 +569,11 @@ impl Lvols {
         Ok(())
     }
 
-    /// Claims a device as an external one of a store while a call needs it, and beyond if a clone uses it by then.
+    /// Claims a bdev as an external device of an lvstore for the duration of a call. The claim is kept afterwards if a
+    /// clone uses the device.
     ///
     /// # Errors
-    /// As [`Self::claim`].
+    /// See [`Self::claim`].
     pub fn hold(self: &Rc<Self>, store: &Rc<LvolStore>, entry: &Arc<Entry>) -> Result<Held, BdevError> {
         let id = entry.bdev.info().uuid.to_string();
         self.claim(store.shared.id, &id)?;
@@ -578,7 +582,7 @@ impl Lvols {
         Ok(Held { lvols: Rc::clone(self), store: Rc::clone(store), id })
     }
 
-    /// Gives up the claims of external devices that no clone of the store uses.
+    /// Releases the claims on external devices that no clone in the lvstore uses.
     pub fn release_unused(&self, store: &LvolStore) {
         let id = store.shared.id;
         let used: BTreeSet<String> =
@@ -632,7 +636,7 @@ impl Lvols {
 pub struct Held {
     lvols: Rc<Lvols>,
     store: Rc<LvolStore>,
-    /// The device's identity, as the store keeps it.
+    /// The device's ID as recorded in the lvstore.
     pub id: String,
 }
 
@@ -651,7 +655,7 @@ impl Drop for Held {
     }
 }
 
-/// A name kept for a store in the making.
+/// Reservation of an lvstore name, released on drop.
 pub struct Reserved(Rc<Lvols>, String);
 
 impl Drop for Reserved {
@@ -662,16 +666,16 @@ impl Drop for Reserved {
 
 fn tell_opened(base: &str, opened: &owner::Opened) {
     for blob in &opened.report.damaged {
-        tracing::error!(base, store = opened.info.name, id = ?blob.id, lvol = blob.name, reason = blob.reason, "a volume is left out");
+        tracing::error!(base, store = opened.info.name, id = ?blob.id, lvol = blob.name, reason = blob.reason, "skipping a corrupt volume");
     }
     for repaired in &opened.report.repaired {
-        tracing::warn!(base, store = opened.info.name, repaired, "ended what a crash had cut short");
+        tracing::warn!(base, store = opened.info.name, repaired, "completed an operation that a crash had interrupted");
     }
     let (store, volumes) = (&opened.info.name, opened.volumes.len());
-    tracing::info!(base, store, volumes, recovered = opened.report.recovered, "lvolstore open");
+    tracing::info!(base, store, volumes, recovered = opened.report.recovered, "lvstore opened");
 }
 
-/// Called on the control core for a store that is being loaded: claims an external device that it needs.
+/// Claims an external device for an lvstore that is being loaded. Called on the control core.
 pub fn claim_external(core: &Core, store: StoreId, id: &str) -> Option<Arc<Entry>> {
     let lvols = Lvols::on(core)?;
     let entry = lvols.app.registry().find(id)?;
@@ -684,11 +688,11 @@ pub fn claim_external(core: &Core, store: StoreId, id: &str) -> Option<Arc<Entry
     }
 }
 
-/// Called on the control core while a store is loaded.
+/// Logs the load progress of an lvstore and emits an event. Called on the control core.
 pub fn load_progress(core: &Core, base: &str, progress: LoadProgress) {
     if let Some(lvols) = Lvols::on(core) {
         let stage = format!("{:?}", progress.stage).to_lowercase();
-        tracing::info!(base, stage, done = progress.done, total = progress.total, "loading an lvolstore");
+        tracing::info!(base, stage, done = progress.done, total = progress.total, "loading an lvstore");
         let fields = json!({ "stage": stage, "done": progress.done, "total": progress.total });
         lvols.app.events().push("lvstore_loading", base, fields);
     }

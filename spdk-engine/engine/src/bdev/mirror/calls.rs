@@ -1,4 +1,5 @@
-//! What the RPC methods of snapshots, reverts and expansion share: parameters, and answers that a device gives in its time.
+//! Helpers shared by the snapshot, revert and expansion RPC methods: parameter validation and asynchronous results from
+//! the mirror.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -11,14 +12,13 @@ use super::refuse;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::rpc::RpcError;
 
-/// Longest time for which hosts are held back, or a change of the record waited for: hosts give their commands up some time
-/// after.
+/// Maximum time to hold host I/O or to wait for a membership update. Hosts time out their commands somewhat later.
 pub(super) const WAIT_MS_MAX: u64 = 20_000;
 
-/// A time of at most [`WAIT_MS_MAX`].
+/// Converts a duration from 1 to [`WAIT_MS_MAX`] milliseconds to nanoseconds.
 ///
 /// # Errors
-/// One that is not allowed, with the field's name.
+/// Returns an error that names `field` if the value is out of range.
 pub(super) fn wait_ns(field: &str, ms: u64) -> Result<Nanos, RpcError> {
     match ms {
         1..=WAIT_MS_MAX => Ok(ms * NANOS_PER_MS),
@@ -26,30 +26,30 @@ pub(super) fn wait_ns(field: &str, ms: u64) -> Result<Nanos, RpcError> {
     }
 }
 
-/// Replicas by their names.
+/// Parses a list of replica names.
 ///
 /// # Errors
-/// A name that is none.
+/// Fails if a name is invalid.
 pub(super) fn replica_set(names: &[String]) -> Result<BTreeSet<ReplicaId>, RpcError> {
     let set = names.iter().map(|name| ReplicaId::new(name)).collect::<Result<BTreeSet<_>, _>>();
     set.map_err(|error| refuse(error.to_string()))
 }
 
-/// What a device says in its time; none when there is no device, or it goes away meanwhile.
+/// Waits for a mirror's result. Returns `None` if the mirror does not exist or is deleted in the meantime.
 pub(super) async fn answer<T>(waiting: Option<oneshot::Receiver<T>>) -> Option<T> {
     waiting?.await.ok()
 }
 
-/// What a device has said: `ENODEV` when it has not, `EBUSY` with the reason when it will not.
+/// Converts a mirror's result to an RPC result.
 ///
 /// # Errors
-/// These.
+/// Returns `ENODEV` if there is no result, or `EBUSY` with the reason if the mirror rejected the operation.
 pub(super) fn told<T, E: Display>(answer: Option<Result<T, E>>) -> Result<T, RpcError> {
     let answer = answer.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
     answer.map_err(|error| RpcError::new(-i64::from(libc::EBUSY), error.to_string()))
 }
 
-/// Who is to do its part.
+/// Formats the replicas that must take part in the operation.
 pub(super) fn members(members: &[ReplicaId]) -> Value {
     let names: Vec<String> = members.iter().map(ToString::to_string).collect();
     json!({ "in_sync": names })

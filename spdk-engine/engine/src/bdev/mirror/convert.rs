@@ -1,4 +1,4 @@
-//! The mirror's record as JSON, and the statuses of its results.
+//! Conversions between the membership record and JSON, and between mirror errors and NVMe statuses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use nvme_wire::Status;
 use nvme_wire::status::StatusCodeType;
 use serde::{Deserialize, Serialize};
 
-/// The configuration record in RPC calls and events; sizes in bytes.
+/// The membership record in RPC calls and events. Sizes are in bytes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigJson {
@@ -44,22 +44,22 @@ impl From<Checkpoint> for CheckpointJson {
     }
 }
 
-/// What the record says of snapshots.
+/// Snapshot state in the membership record.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TreeJson {
     #[serde(default)]
     pub version: u64,
-    /// The latest one; empty when there is none.
+    /// The latest snapshot, or empty if there is none.
     #[serde(default)]
     pub last: String,
-    /// The replicas that have it.
+    /// The replicas that have the latest snapshot.
     #[serde(default)]
     pub replicas: Vec<String>,
-    /// What the volume was reverted to last; empty when it never was.
+    /// The head created by the most recent revert, or empty if the volume was never reverted.
     #[serde(default)]
     pub head: String,
-    /// The snapshot that it began as.
+    /// The snapshot that this head was created from.
     #[serde(default, rename = "headParent")]
     pub head_parent: String,
 }
@@ -110,10 +110,10 @@ impl ConfigJson {
         }
     }
 
-    /// The record.
+    /// Parses the membership record.
     ///
     /// # Errors
-    /// A name that is none.
+    /// Fails if a name is invalid.
     pub fn parse(&self, block_size: u32) -> Result<Config, ConfigError> {
         let names = |list: &[String]| list.iter().map(|n| ReplicaId::new(n)).collect::<Result<BTreeSet<_>, _>>();
         let checkpoint = |(replica, at): (&String, &CheckpointJson)| {
@@ -135,7 +135,7 @@ impl ConfigJson {
     }
 }
 
-/// What a leg's completion says to the core.
+/// Converts the completion status of a leg I/O to a result for the state machine.
 pub fn leg_result(status: Status) -> Result<(), LegError> {
     if status.is_success() {
         return Ok(());
@@ -150,8 +150,8 @@ pub fn leg_result(status: Status) -> Result<(), LegError> {
     })
 }
 
-/// What a host is told. [`Status::INTERNAL_PATH_ERROR`] makes the target end the connection instead of answering, so
-/// that the host looks for the volume elsewhere and does not use up its retries here.
+/// Converts an error to the status for the host. [`Status::INTERNAL_PATH_ERROR`] makes the target close the connection
+/// instead of responding, so that the host fails over to another path and does not exhaust its retries here.
 pub fn host_status(error: HostError) -> Status {
     match error {
         HostError::PathGone | HostError::Closing => Status::INTERNAL_PATH_ERROR,

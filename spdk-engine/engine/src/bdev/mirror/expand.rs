@@ -1,10 +1,11 @@
-//! The RPC method `addax_mirror_expand`: a larger volume, all or nothing (rule 20).
+//! The `addax_mirror_expand` RPC method: atomic volume expansion (rule 20).
 //!
-//! *What it is.* The agent has made the devices of all members larger, durably, and names them. Here it is seen that this engine
-//! finds them so; the core does the rest, and when it is done the device has its new size, which hosts are told.
+//! The agent has durably expanded the devices of all in-sync replicas and lists them in the call. This module verifies
+//! that the engine sees the new sizes, and the state machine does the rest. The bdev is then resized and hosts are
+//! notified.
 //!
-//! *When things fail.* `EBUSY` with the reason when the size stays as it is; `ENODEV` when there is no such mirror, or it went
-//! away meanwhile, and then the record tells which size the volume has.
+//! *Failures.* Returns `EBUSY` with a reason if the size is unchanged. Returns `ENODEV` if the mirror does not exist or
+//! was deleted during the call, in which case the membership record has the volume's size.
 
 use std::collections::BTreeSet;
 
@@ -25,11 +26,12 @@ use crate::rpc::{RpcError, RpcResult};
 #[serde(deny_unknown_fields)]
 struct Expand {
     name: String,
-    /// Bytes that the volume is to have.
+    /// New size of the volume in bytes.
     size_bytes: u64,
-    /// Replicas that have room for it, data and meta area, durably.
+    /// Replicas whose data and metadata areas have been durably expanded.
     replicas: Vec<String>,
-    /// Longest time for which hosts are held back before the record is asked to change, at most [`WAIT_MS_MAX`](super::calls::WAIT_MS_MAX).
+    /// Maximum time to hold host I/O before the membership update is requested, in milliseconds. At most
+    /// [`WAIT_MS_MAX`](super::calls::WAIT_MS_MAX).
     hold_ms: u64,
 }
 
@@ -49,12 +51,13 @@ pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
         answer(Table::find(core, &name).map(|device| device.expand(core, num_blocks, grown, hold_ns)))
     });
     told(done.await.flatten())?;
+    // Publish the size to hosts only after the membership record contains it (rule 20).
     mirror.bdev.resize(num_blocks);
     app.registry().resized(&request.name);
     Ok(json!(true))
 }
 
-/// This engine, too, finds that their devices are large enough.
+/// Verifies that this engine also sees the replicas' devices as large enough.
 fn check_devices(mirror: &Mirror, grown: &BTreeSet<ReplicaId>, size_bytes: u64) -> Result<(), RpcError> {
     let geometry = Geometry::for_volume(size_bytes / u64::from(mirror.block_size), mirror.block_size);
     let meta_bytes = geometry.map_err(|e| refuse(e.to_string()))?.blocks().saturating_mul(META_BLOCK_BYTES as u64);

@@ -1,12 +1,13 @@
-//! The base devices of a mirror's legs: claimed, opened, and their meta areas read before there is a mirror.
+//! Base bdevs of a mirror's legs: claiming them, opening them, and reading their metadata areas before the mirror
+//! exists.
 //!
-//! *What it is.* What a leg is made of ([`LegParams`]), and the RPC method `addax_mirror_read_meta`, by which the agent
-//! reads superblock and bits over the very session that will carry the data (rule 15).
+//! This module defines the parameters of a leg ([`LegParams`]) and the RPC method `addax_mirror_read_metadata`. The agent
+//! uses it to read the superblock and the write-intent bitmap over the same session that will carry the data (rule 15).
 //!
-//! *Invariants.* Both devices of a leg are claimed together or not at all.
+//! *Invariants.* The data and metadata bdevs of a leg are claimed together or not at all.
 //!
-//! *When things fail.* A device that is too small, or has unfit blocks, is refused. A base that is removed takes its leg
-//! along; the core's rules then handle that.
+//! *Failures.* A bdev that is too small or has an unsuitable block size is rejected. Removing a base bdev removes its
+//! leg, which the state machine then handles.
 
 use std::sync::Arc;
 
@@ -29,12 +30,12 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
 
-/// Most meta blocks read by one call; superblocks and bits of the largest volume are 35.
+/// Maximum number of metadata blocks per read. The superblocks and the write-intent bitmap of the largest volume take 35.
 const READ_BLOCKS_MAX: u32 = 256;
-/// Longest wait for such a read.
+/// Timeout of a metadata read.
 const READ_DEADLINE_NS: Nanos = 5 * NANOS_PER_S;
 
-/// A leg, in the calls that make one.
+/// RPC parameters of a leg.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct LegParams {
@@ -43,18 +44,18 @@ pub(super) struct LegParams {
     pub(super) meta_bdev_name: Option<String>,
     #[serde(default)]
     pub(super) local: bool,
-    /// Of the replica, when its disk has a volatile cache (rule 1).
+    /// Boot ID of the replica, if its disk has a volatile cache (rule 1).
     #[serde(default)]
     pub(super) boot_id: String,
-    /// It may lack acknowledged writes; only in a mirror that is made.
+    /// Whether the replica may lack acknowledged writes. Used only when creating a mirror.
     #[serde(default)]
     pub(super) changed: bool,
-    /// The opener found it rolled back (rule 24); only in a mirror that is created.
+    /// Whether the opener found the replica rolled back (rule 24). Used only when creating a mirror.
     #[serde(default)]
     pub(super) rolled_back: bool,
 }
 
-/// What holds a leg's devices for the mirror.
+/// The mirror's claims on the bdevs of a leg.
 pub(super) struct Claims {
     pub(super) data: Desc,
     pub(super) meta: Option<Desc>,
@@ -137,10 +138,10 @@ fn claim_device(app: &App, leg: &LegParams, mirror: &str, device: &str) -> Resul
             let (app, name, replica) = (on_app.clone(), name.clone(), replica.clone());
             on_app.core().spawn(async move {
                 match drop_leg(&app, &name, &replica).await {
-                    // Its other device went first.
+                    // ENOENT means that the leg was already dropped when its other bdev was removed.
                     Ok(()) => {}
                     Err(error) if error.code == -i64::from(libc::ENOENT) => {}
-                    Err(error) => tracing::warn!(mirror = name, replica, ?error, "a removed base's leg did not go"),
+                    Err(error) => tracing::warn!(mirror = name, replica, ?error, "cannot drop the leg after its base bdev was removed"),
                 }
             });
         }
@@ -156,13 +157,13 @@ struct ReadMeta {
     blocks: u32,
 }
 
-/// `addax_mirror_read_meta`: blocks of a meta area that no mirror uses yet, as base64.
+/// `addax_mirror_read_metadata`: reads blocks of a metadata area that no mirror uses yet, and returns them as base64.
 pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
     let request: ReadMeta = decode(params, invalid_parameters)?;
     if !(1..=READ_BLOCKS_MAX).contains(&request.blocks) {
         return Err(refuse(format!("blocks {}: 1 to {READ_BLOCKS_MAX} are allowed", request.blocks)));
     }
-    // Keeps the device from going while it is read.
+    // Keep the bdev open so that it is not removed during the read.
     let desc = app.registry().open(&request.bdev_name, Access::ReadOnly, |_| {})?;
     let info = desc.entry().bdev.info();
     let end = request.block.saturating_add(u64::from(request.blocks)).saturating_mul(META_BLOCK_BYTES as u64);
@@ -193,7 +194,7 @@ async fn read_here(core: &Core, entry: &Entry, block: u64, blocks: u32) -> Resul
     let status = awaited::run(core, &chan, IoOp::Read, range, smallvec::smallvec![into.clone()]).await;
     chan.close(core);
     if !status.is_success() {
-        tracing::warn!(bdev = entry.bdev.info().name, ?status, "the meta area cannot be read");
+        tracing::warn!(bdev = entry.bdev.info().name, ?status, "cannot read the metadata area");
         return Err(libc::EIO);
     }
     into.copy_to(0, &mut data);

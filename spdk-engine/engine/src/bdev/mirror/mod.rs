@@ -1,14 +1,15 @@
-//! `mirror`: the replicated volume as a block device, and its RPC methods (`addax_mirror_*`).
+//! `mirror` bdev: the replicated volume, and its RPC methods (`addax_mirror_*`).
 //!
-//! *What it is.* The control core's side: which mirrors exist, over which devices. Each mirror lives on one data core,
-//! its home ([`device::Device`]); hosts on other cores reach it by messages.
+//! This is the control-core side, which tracks the mirrors and their base bdevs. Each mirror runs on one data core, its
+//! home ([`device::Device`]). Hosts on other cores reach it through messages.
 //!
-//! *Invariants.* A leg's base device is claimed as long as the leg exists. Names of mirrors, and of replicas within one,
-//! are unique. The agent carries out swaps: an event asks, `addax_mirror_swap_answer` answers. It also decides what is
-//! inherited when a volume is opened, from what `addax_mirror_read_meta` gives it of the legs before there is a mirror.
+//! *Invariants.* A leg's base bdev is claimed as long as the leg exists. Mirror names are unique, as are replica names
+//! within a mirror. The agent performs membership updates: an event requests one, and `addax_mirror_complete_update`
+//! reports the result. The agent also determines the dirty regions when a volume is opened, using
+//! `addax_mirror_read_metadata` before the mirror exists.
 //!
-//! *When things fail.* A create that is refused leaves nothing behind. A base that is removed under a mirror is a lost
-//! leg, which the core's rules then handle.
+//! *Failures.* A failed create leaves no state behind. A base bdev that is removed from under a mirror counts as a lost
+//! leg, which the state machine then handles.
 
 mod calls;
 pub mod convert;
@@ -46,11 +47,11 @@ use device::{Device, Table};
 use legs::{Claims, LegParams, claim};
 use write_through::WriteThrough;
 
-/// How long a lost connection is waited for unless the caller says (rule 12). Less than the second for which I/O may stand
-/// still, since the swap that takes the member out is within that second, too.
+/// Default grace period for a lost connection (rule 12). I/O may stall for at most one second, which must also cover
+/// the membership update that ejects the replica.
 const GRACE_NS: Nanos = 800 * NANOS_PER_MS;
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("addax_mirror_create", When::Runtime, |app, p| async move { create(&app, p).await });
     m.add("addax_mirror_get", When::Runtime, |app, p| async move { get(&app, p).await });
@@ -76,7 +77,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_mirror_delete", When::Runtime, |app, p| async move { delete(&app, p).await });
 }
 
-/// A mirror as a device.
+/// The bdev of a mirror.
 #[derive(Debug)]
 pub struct MirrorBdev {
     info: BdevInfo,
@@ -120,7 +121,7 @@ impl Bdev for MirrorBdev {
 }
 
 impl MirrorBdev {
-    /// The size that the core has shown: a larger one than before.
+    /// Publishes the larger size after the state machine has completed an expansion.
     fn resize(&self, num_blocks: u64) {
         self.num_blocks.store(num_blocks, Ordering::Relaxed);
     }
@@ -157,7 +158,7 @@ impl Mirrors {
     }
 }
 
-/// Called on the control core when a mirror has let a leg go.
+/// Releases the claims of a leg that the mirror has dropped. Called on the control core.
 fn leg_dropped(core: &Core, name: &str, replica: &str) {
     let mirror = core.local(Mirrors::default).by_name.borrow().get(name).cloned();
     if let Some(mirror) = mirror {
@@ -170,9 +171,9 @@ fn leg_dropped(core: &Core, name: &str, replica: &str) {
 struct CreateOptions {
     grace_ms: Option<u64>,
     hung_ms: Option<u64>,
-    /// Keep checksums beside the data and compare what is read.
+    /// Whether to store checksums alongside the data and verify reads.
     checksums: bool,
-    /// Every change is durable on all members when it is acknowledged.
+    /// Whether every write is durable on all in-sync replicas before it is acknowledged.
     write_through: bool,
 }
 
@@ -187,21 +188,25 @@ struct Create {
     config: ConfigJson,
     legs: Vec<LegParams>,
     resync_from: Option<String>,
-    /// With legs that have meta areas: the regions in which members may differ, one bit each from the lowest bit of the
-    /// first byte on, as base64.
+    /// Base64 bitmap of the dirty regions, in which in-sync replicas may differ. The first region is the lowest bit of
+    /// the first byte. Only for legs with metadata areas.
     dirty_regions: Option<String>,
-    /// Epoch of the last engine that may have served: region stamps are trusted on members whose superblock has it.
+    /// Epoch of the last engine that may have served I/O. Region generations are trusted on in-sync replicas whose
+    /// superblock has this epoch.
     served_epoch: Option<u64>,
-    /// The volume was reverted since the stamps of some member were written: all regions are stamped anew.
+    /// Whether the volume was reverted after the region generations of an in-sync replica were written. If so, all
+    /// regions get a new generation.
     #[serde(default)]
     reverted: bool,
-    /// The superblock of some member still names one that has left: reads are answered when all carry the record.
+    /// Whether the superblock of an in-sync replica still lists a replica that has left. If so, reads complete only
+    /// once all superblocks carry the membership record.
     #[serde(default)]
     outdated: bool,
-    /// The volume was closed in order before: nothing that replicas hold waits for a flush.
+    /// Whether the volume was closed cleanly, so that no replica has unflushed data.
     #[serde(default)]
     flushed: bool,
-    /// No member is certain to hold every acknowledged write; the caller refuses hosts until they have detached.
+    /// Whether no in-sync replica is certain to have every acknowledged write. If so, the caller rejects hosts until
+    /// they have detached.
     #[serde(default)]
     hosts_must_detach: bool,
     #[serde(default)]
@@ -231,7 +236,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         physical_block_size: 4096,
         optimal_io_boundary: 0,
         io_types: IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE },
-        // Also of one that writes through: a stock replica may need the flushes of hosts.
+        // Also set in write-through mode, because a replica on upstream SPDK may need the host's flushes.
         write_cache: true,
     };
     let num_blocks = AtomicU64::new(info.num_blocks);
@@ -300,7 +305,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
         None => None,
         Some(name) => {
             let found = legs.iter().find(|l| l.replica.as_str() == name).map(|l| l.leg);
-            Some(found.ok_or_else(|| refuse(format!("equalise_from {name:?}: the replica of a leg is allowed")))?)
+            Some(found.ok_or_else(|| refuse(format!("resync_from {name:?}: the replica of a leg is allowed")))?)
         }
     };
     Ok(OpenParams {
@@ -317,7 +322,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
     })
 }
 
-/// What is inherited, in the layout of the volume's size.
+/// Decodes the dirty-region bitmap according to the geometry for the volume's size.
 fn meta_init(request: &Create) -> Result<Option<MetaInit>, RpcError> {
     let Some(text) = &request.dirty_regions else { return Ok(None) };
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
@@ -440,8 +445,8 @@ struct SetInstance {
     boot_id: String,
 }
 
-/// `addax_mirror_set_instance`: what the next session of a lost leg will find. Called before the promote that lets it in, so
-/// that the leg never comes back as one that lost nothing.
+/// `addax_mirror_set_boot_id`: sets the boot ID that the next session of a lost leg will find. The agent calls it
+/// before admitting that session, so that the leg never reconnects as if it had lost no data.
 async fn set_instance(app: &App, params: Option<Value>) -> RpcResult {
     let request: SetInstance = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
@@ -452,7 +457,8 @@ async fn set_instance(app: &App, params: Option<Value>) -> RpcResult {
     if told.await == Some(true) { Ok(json!(true)) } else { Err(RpcError::errno(libc::ENOENT)) }
 }
 
-/// `addax_mirror_hosts_detached`: no host is left that was attached before the mirror was made.
+/// `addax_mirror_hosts_detached`: reports that all hosts that were attached before the mirror was created have
+/// detached.
 async fn hosts_detached(app: &App, params: Option<Value>) -> RpcResult {
     let request: Name = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
@@ -506,7 +512,7 @@ async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
             let current = config.parse(mirror.block_size).map_err(|e| refuse(e.to_string()))?;
             SwapOutcome::Refused { current }
         }
-        (Outcome::Refused, None) => return Err(refuse("config is missing: a refusal shows the present record")),
+        (Outcome::Refused, None) => return Err(refuse("config is missing: the outcome refused requires the current membership record")),
     };
     let name = request.name;
     let taken = app.core().call(mirror.home, move |core| {
@@ -525,14 +531,15 @@ struct SetRebuildLimit {
     bytes_per_second: u64,
 }
 
-/// `addax_set_rebuild_limit`: what all rebuilds and scrubs of this process may copy together; 0 for no limit.
+/// `addax_set_rebuild_limit`: sets the combined bandwidth limit of all rebuilds and scrubs in this process. 0 means
+/// unlimited.
 fn set_rebuild_limit(app: &App, params: Option<Value>) -> RpcResult {
     let request: SetRebuildLimit = decode(params, invalid_parameters)?;
     app.options().rebuild_limit.set(request.bytes_per_second);
     Ok(rebuild_limit(app))
 }
 
-/// `addax_get_rebuild_limit`: the limit that holds.
+/// `addax_get_rebuild_limit`: returns the effective limit.
 fn rebuild_limit(app: &App) -> Value {
     json!({ "bytes_per_second": app.options().rebuild_limit.bytes_per_s().unwrap_or(0) })
 }
@@ -565,7 +572,7 @@ async fn close(app: &App, params: Option<Value>) -> RpcResult {
 async fn delete(app: &App, params: Option<Value>) -> RpcResult {
     let request: Name = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
-    // Hosts first: their I/O must be answered before the target's namespace can let go.
+    // Fail host I/O first, because the target cannot release the namespace while I/O is outstanding.
     let name = request.name.clone();
     app.core()
         .call(mirror.home, move |core| {

@@ -1,12 +1,12 @@
-//! The RPC methods of reverts: `addax_mirror_revert_begin`, `_commit` and `_abort`.
+//! Revert RPC methods: `addax_mirror_revert_begin`, `_commit` and `_abort`.
 //!
-//! *What it is.* Parameters and answers. The device and the core behind it decide.
+//! This module only handles parameters and responses. The mirror's driver and state machine make the decisions.
 //!
-//! *Invariants.* The name of a head is given to one attempt only. From a successful begin until the revert has failed no
-//! command of a host is carried out. After a successful commit the mirror is stopped, and the volume is to be opened anew.
+//! *Invariants.* A head name is used for only one attempt. After a successful begin, no host command is executed unless
+//! the revert fails. After a successful commit, the mirror is stopped and the volume must be reopened.
 //!
-//! *When things fail.* `EBUSY` with the reason when the volume is not reverted, and the attempt is over; `ENODEV` when there
-//! is no such mirror, or it went away meanwhile, and then the record tells what the volume is.
+//! *Failures.* Returns `EBUSY` with a reason if the volume was not reverted, which ends the attempt. Returns `ENODEV`
+//! if the mirror does not exist or was deleted during the call, in which case the membership record has the outcome.
 
 use mirror_core::{Head, HeadId, RevertError, SnapshotId};
 use serde::Deserialize;
@@ -23,11 +23,11 @@ use crate::rpc::{RpcError, RpcResult};
 #[serde(deny_unknown_fields)]
 struct Begin {
     name: String,
-    /// The new head; never used before.
+    /// Name of the new head. It must not have been used before.
     head: String,
-    /// The snapshot that it begins as.
+    /// The snapshot that the new head is created from.
     snapshot: String,
-    /// Longest time until the record is to be changed, at most [`WAIT_MS_MAX`](calls::WAIT_MS_MAX).
+    /// Maximum time until the membership update, in milliseconds. At most [`WAIT_MS_MAX`](calls::WAIT_MS_MAX).
     within_ms: u64,
 }
 
@@ -35,7 +35,8 @@ fn head_id(name: &str) -> Result<HeadId, RpcError> {
     HeadId::new(name).map_err(|error| refuse(error.to_string()))
 }
 
-/// What a device has said, or why the volume is not reverted. Whether one that stopped has recorded it, the record tells.
+/// Converts a revert result to an RPC result. If the mirror has stopped, the outcome is unknown and only the membership
+/// record has it.
 fn told<T>(answer: Option<Result<T, RevertError>>) -> Result<T, RpcError> {
     calls::told(answer.filter(|answer| !matches!(answer, Err(RevertError::Stopped))))
 }
@@ -57,7 +58,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
 struct Commit {
     name: String,
     head: String,
-    /// Who has prepared it.
+    /// Replicas that have prepared the new head.
     replicas: Vec<String>,
 }
 

@@ -1,9 +1,9 @@
-//! The RPC methods of scrubs: `addax_mirror_scrub_begin` and `addax_mirror_scrub_end`.
+//! Scrub RPC methods: `addax_mirror_scrub_begin` and `addax_mirror_scrub_end`.
 //!
-//! *What it is.* All of a volume is read on all members and compared with its checksums; the core repairs what is
-//! wrong. How far it is, what was found and where stands in `addax_mirror_get` under `integrity`.
+//! A scrub reads the whole volume on all in-sync replicas and verifies the checksums. The state machine repairs any
+//! corruption. `addax_mirror_get` reports the progress and the findings under `integrity`.
 //!
-//! *When things fail.* `ENODEV` when there is no such mirror.
+//! *Failures.* Returns `ENODEV` if the mirror does not exist.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,13 +20,14 @@ use crate::rpc::{RpcError, RpcResult};
 #[serde(deny_unknown_fields)]
 struct Begin {
     name: String,
-    /// Names this scrub, so that its caller knows it again.
+    /// Name by which the caller can identify this scrub later.
     #[serde(default)]
     scrub: String,
-    /// Where to begin, in bytes.
+    /// Start offset in bytes.
     #[serde(default)]
     position: u64,
-    /// Most of the volume in a second, in bytes; 0: as fast as hosts hardly notice.
+    /// Maximum scrub rate in bytes of the volume per second. With 0, the rate is limited only by the impact on host
+    /// I/O.
     #[serde(default)]
     bytes_per_s: u64,
 }

@@ -1,12 +1,13 @@
-//! The RPC methods of snapshots: `addax_mirror_snapshot_begin`, `_commit` and `_abort`.
+//! Snapshot RPC methods: `addax_mirror_snapshot_begin`, `_commit` and `_abort`.
 //!
-//! *What it is.* Parameters and answers. The device and the core behind it decide.
+//! This module only handles parameters and responses. The mirror's driver and state machine make the decisions.
 //!
-//! *Invariants.* A name is given to one attempt only. Between a successful begin and the answer to the commit no host
-//! changes a block, unless the hold ended before.
+//! *Invariants.* A snapshot name is used for only one attempt. No host modifies a block between a successful begin and
+//! the response to the commit, unless the hold expires first.
 //!
-//! *When things fail.* `EBUSY` with the reason when there is no snapshot, and the attempt is over; `ENODEV` when there is
-//! no such mirror, or it went away meanwhile, and then the record tells whether the snapshot counts.
+//! *Failures.* Returns `EBUSY` with a reason if no snapshot was taken, which ends the attempt. Returns `ENODEV` if the
+//! mirror does not exist or was deleted during the call, in which case the membership record shows whether the snapshot
+//! is valid.
 
 use mirror_core::SnapshotId;
 use serde::Deserialize;
@@ -24,7 +25,7 @@ use crate::rpc::{RpcError, RpcResult};
 struct Begin {
     name: String,
     snapshot: String,
-    /// Longest time for which hosts are held back, at most [`WAIT_MS_MAX`](super::calls::WAIT_MS_MAX).
+    /// Maximum time to hold host writes, in milliseconds. At most [`WAIT_MS_MAX`](super::calls::WAIT_MS_MAX).
     hold_ms: u64,
 }
 
@@ -48,7 +49,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
 struct Commit {
     name: String,
     snapshot: String,
-    /// Who has taken it.
+    /// Replicas that have taken the snapshot.
     replicas: Vec<String>,
 }
 

@@ -1,9 +1,9 @@
-//! A volume without a volatile cache: every change is durable on all members when it is acknowledged (rule 1).
+//! Write-through mode: every write is durable on all in-sync replicas before it is acknowledged (rule 1).
 //!
-//! *What it is.* A channel in front of the mirror's. Writes get forced unit access. Deallocations and zeroes have no such
-//! flag, so a flush follows them, and its answer is theirs.
+//! This channel wraps the mirror's channel. Writes get forced unit access. Unmap and write-zeroes have no such flag, so
+//! they are followed by a flush and complete with its status.
 //!
-//! *When things fail.* A change that fails is answered at once; one whose flush fails is answered with that error.
+//! *Failures.* A failed write completes immediately. If the flush fails, the write completes with that error.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::reactor::Core;
 const CHANGE: u64 = 0;
 const FLUSH: u64 = 1;
 
-/// See the module.
+/// Write-through channel wrapper. See the module documentation.
 pub(super) struct WriteThrough<C>(Rc<C>);
 
 impl<C> WriteThrough<C> {
@@ -39,7 +39,7 @@ impl<C: Channel + 'static> Channel for WriteThrough<C> {
     }
 }
 
-/// A host's change that waits for its flush.
+/// A host's unmap or write-zeroes that waits for its flush.
 struct ThenFlush<C> {
     channel: Rc<C>,
     host: Cell<Option<Io>>,
@@ -85,7 +85,8 @@ mod tests {
         }
     }
 
-    /// What the mirror had been asked when the host got its answer, and whether that was a success.
+    /// Returns the operations that the mirror had received when the host's I/O completed, and whether that I/O
+    /// succeeded.
     fn run(op: IoOp, fails: Option<IoOp>) -> (Vec<IoOp>, bool) {
         let mut world = World::new(1, |_| {});
         let channel = WriteThrough::over(Noting { seen: RefCell::default(), fails });

@@ -1,12 +1,12 @@
-//! The `nvme` block device: one namespace of an attached controller.
+//! The `nvme` bdev: one namespace of an attached controller.
 //!
-//! *What it is.* [`NvmeBdev`] is the description; a channel is a [`Router`] over its paths or, for a caller that replays by
-//! itself, a user of the core's [`PathQueue`] to its only one.
+//! [`NvmeBdev`] describes the device. Its channel is a [`Router`] over its paths or, for a caller that replays I/O
+//! itself, a user of the core's [`PathQueue`] for its only path.
 //!
-//! *Invariants.* A namespace keeps its device as long as it is the same medium (identifier and format); its size may
-//! change. Flush goes to the controller whenever there is a volatile write cache, whatever SPDK's `enable_flush` says:
-//! a flush that does nothing would be a lie to whoever asked for it. Raw NVMe commands are not passed through, and so
-//! not announced as SPDK does.
+//! *Invariants.* A namespace keeps its bdev as long as its identifier and format are unchanged; its size may change.
+//! Flush is sent to the controller whenever it has a volatile write cache, regardless of SPDK's `enable_flush`, because
+//! a no-op flush would falsely promise durability. Raw NVMe commands are not passed through and, unlike in SPDK, are
+//! not advertised.
 
 use std::any::Any;
 use std::rc::Rc;
@@ -34,7 +34,7 @@ pub struct NvmeBdev {
 }
 
 impl NvmeBdev {
-    /// The device of a namespace, known here by `uuid`; with a `home`, only that core has a queue.
+    /// Creates the bdev for a namespace with the local UUID `uuid`. If `home` is set, only that core has a queue.
     #[must_use]
     pub fn new(routes: Routes, uuid: Uuid, write_cache: bool, home: Option<CoreId>) -> Self {
         let Route { shared, namespace } = &routes.list[0];
@@ -53,7 +53,7 @@ impl NvmeBdev {
                 flush: write_cache,
                 reset: true,
                 compare: namespace.compare,
-                // Told apart by what the namespace says at the time.
+                // Whether hashing is native or emulated depends on the namespace's capabilities at the time of the I/O.
                 hash: true,
                 ..IoTypes::READ_WRITE
             },
@@ -69,19 +69,20 @@ impl NvmeBdev {
         &self.info.name
     }
 
-    /// Its paths.
+    /// Returns the bdev's paths.
     #[must_use]
     pub fn routes(&self) -> &SharedRoutes {
         &self.routes
     }
 
-    /// The namespace as the controller `id` has told of it, if that is a path.
+    /// Returns the namespace as reported by the controller `id`, if that controller is one of the paths.
     #[must_use]
     pub fn nvme_address(&self, id: u64) -> Option<NamespaceInfo> {
         self.routes.get().list.iter().find(|route| route.shared.id == id).map(|route| route.namespace.clone())
     }
 
-    /// Takes another path; false when that leads elsewhere, or would need flushes that the device does not pass on.
+    /// Adds a path. Returns false if it leads to a different namespace, or needs flushes that this bdev does not pass
+    /// on.
     pub fn join(&self, core: &Core, route: Route, write_cache: bool) -> bool {
         let fits = self.routes.get().list[0].namespace.is_shared_with(&route.namespace);
         let joins = fits && (self.info.write_cache || !write_cache);
@@ -91,7 +92,8 @@ impl NvmeBdev {
         joins
     }
 
-    /// Gives up the path by the controller `id`; false when it is the last, with which the device itself has to go.
+    /// Removes the path through the controller `id`. Returns false if it is the last path, in which case the bdev
+    /// itself must be removed.
     pub fn leave(&self, core: &Core, id: u64) -> bool {
         let has_others = self.routes.get().list.iter().any(|route| route.shared.id != id);
         if has_others {
@@ -100,13 +102,13 @@ impl NvmeBdev {
         has_others
     }
 
-    /// Takes up what the controller `id` says now; true when the size has changed.
+    /// Applies the namespace state that the controller `id` now reports. Returns whether the size has changed.
     pub fn update(&self, core: &Core, id: u64, now: &NamespaceInfo) -> bool {
         let mut counts = false;
         self.routes.change(core, |routes| {
             for route in routes.list.iter_mut().filter(|route| route.shared.id == id) {
                 route.namespace.ana_state = now.ana_state;
-                // A target that does not serve the namespace may not have heard that it has grown.
+                // A target that does not serve the namespace may not know that it was expanded.
                 counts = !routes.is_multi || route.rank() != Rank::Unusable;
             }
         });
@@ -136,7 +138,7 @@ impl Bdev for NvmeBdev {
         self.home
     }
 
-    /// A controller without replay is a member of a mirror: it holds what the mirror's guest wrote.
+    /// A controller without replay is a leg of a mirror, so it holds guest data.
     fn holds_guest_data(&self) -> bool {
         self.routes.get().list[0].shared.no_replay
     }
@@ -157,7 +159,7 @@ impl Bdev for NvmeBdev {
         policy_in(json!({ "nvme": paths, "mp_policy": routes.policy.policy }), routes.policy)
     }
 
-    /// None: the controller's entry makes it again.
+    /// Returns `None`, because the controller's configuration entry recreates the bdev.
     fn config(&self) -> Option<(&'static str, Value)> {
         None
     }

@@ -1,10 +1,11 @@
-//! The keys of an attached controller, and the methods that replace them.
+//! Keys of an attached controller, and the RPC methods that replace them.
 //!
-//! *Invariants.* New keys count for every connection that is made from then on; queues that are connected stay, and their I/O goes on.
-//! Keys of DH-HMAC-CHAP are proven at once on the admin queue, if there is one.
+//! *Invariants.* New keys apply to all later connections. Connected queues and their I/O are unaffected. New
+//! DH-HMAC-CHAP keys are verified immediately by reauthenticating the admin queue, if there is one.
 //!
-//! *When things fail.* If that proof fails the former keys are put back: the controller ends the session, and the next one is made
-//! with them. Of several paths, those before it keep the new keys, and those after it are not tried.
+//! *Failures.* If that authentication fails, the previous keys are restored. The controller ends the session, and the
+//! next one uses the previous keys. With several paths, those before the failed one keep the new keys and those after
+//! it are not tried.
 
 use std::rc::Rc;
 
@@ -35,7 +36,7 @@ struct SetPsk {
     psk: Option<String>,
 }
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_nvme_set_keys", When::Runtime, |app, p| async move { set_keys(&app, decode(p, decode_failed)?).await });
     m.add("addax_nvme_set_psk", When::Runtime, |app, p| async move {
@@ -52,7 +53,7 @@ pub fn register(m: &mut Methods) {
     });
 }
 
-/// The keys that an attach names, between a host and a subsystem.
+/// Loads the keys that an attach request names, for a pair of host and subsystem.
 pub fn of_attach(app: &App, request: &Attach, between: (&str, &str)) -> Result<HostKeys, RpcError> {
     let names = KeyNames { dhchap_key: request.dhchap_key.clone(), dhchap_ctrlr_key: request.dhchap_ctrlr_key.clone() };
     if request.addax_concatenate && (request.dhchap_key.is_none() || request.psk.is_some()) {
@@ -88,7 +89,7 @@ async fn set_keys(app: &App, SetKeys { name, dhchap_key, dhchap_ctrlr_key }: Set
 }
 
 async fn set_keys_of(app: &App, ctrl: &Ctrl, names: KeyNames) -> Result<(), RpcError> {
-    // A queue has one transaction at a time.
+    // A queue supports only one authentication transaction at a time.
     if ctrl.controller().is_some_and(|controller| controller.is_authenticating()) {
         return Err(RpcError::errno(libc::EBUSY));
     }
@@ -97,7 +98,7 @@ async fn set_keys_of(app: &App, ctrl: &Ctrl, names: KeyNames) -> Result<(), RpcE
     let (former_names, former_terms) = params.keys.set(names, terms);
     let Some(controller) = ctrl.controller().filter(|_| ctrl.state() == State::Enabled) else { return Ok(()) };
     let Err(error) = controller.authenticate(app.core()).await else { return Ok(()) };
-    tracing::warn!(controller = ctrl.shared.name, %error, "new keys are not taken");
+    tracing::warn!(controller = ctrl.shared.name, %error, "authentication with the new keys failed; restoring the previous keys");
     params.keys.set(former_names, former_terms);
     Err(RpcError::errno(if matches!(error, HostError::Authentication(_)) { libc::EACCES } else { libc::EIO }))
 }

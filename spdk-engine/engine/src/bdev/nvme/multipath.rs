@@ -1,4 +1,4 @@
-//! Methods about the paths of a device: which there are, how they are used, which comes first.
+//! Multipath RPC methods: list the paths of a bdev, set its policy and set its preferred path.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ struct Prefer {
     cntlid: u16,
 }
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add(
         "bdev_nvme_get_io_paths",
@@ -53,7 +53,7 @@ pub fn register(m: &mut Methods) {
     );
 }
 
-/// The calls that give devices their policies again.
+/// Returns the RPC calls that restore non-default multipath policies.
 pub fn saved(table: &Controllers) -> Vec<(String, Value)> {
     let usual = table.options.borrow().multipath_opts.unwrap_or_default();
     let call = |device: &Arc<NvmeBdev>| {
@@ -63,7 +63,7 @@ pub fn saved(table: &Controllers) -> Vec<(String, Value)> {
     devices(table).iter().filter_map(call).collect()
 }
 
-/// `object` with those of `selector` and `rr_min_io` that count.
+/// Adds `selector` and `rr_min_io` to `object` where they apply to the policy.
 pub fn policy_in(mut object: Value, policy: Policy) -> Value {
     if policy.policy == Mode::ActiveActive {
         object["selector"] = json!(policy.selector);
@@ -74,7 +74,7 @@ pub fn policy_in(mut object: Value, policy: Policy) -> Value {
     object
 }
 
-/// Each once, by name.
+/// Returns all NVMe bdevs, sorted by name and without duplicates.
 fn devices(table: &Controllers) -> Vec<Arc<NvmeBdev>> {
     let mut all: Vec<_> = table.all().iter().flat_map(|ctrl| ctrl.bdevs.borrow().clone().into_values()).collect();
     all.sort_by(|one, other| one.name().cmp(other.name()));

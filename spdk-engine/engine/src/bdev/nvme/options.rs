@@ -1,7 +1,7 @@
-//! Options of the initiator: the module's (`bdev_nvme_set_options`) and one controller's (`bdev_nvme_attach_controller`).
+//! Initiator options, both global (`bdev_nvme_set_options`) and per controller (`bdev_nvme_attach_controller`).
 //!
-//! All of SPDK's members are taken and given back by `save_config`. Those that name what this initiator does not have
-//! (RDMA, polling periods, priorities) have no effect. Where SPDK has "off" for a deadline there is a default here:
+//! All of SPDK's fields are accepted and returned by `save_config`. Fields for features that this initiator lacks
+//! (RDMA, polling periods, priorities) have no effect. Where SPDK disables a timeout, a default applies here, because
 //! every command has a deadline.
 
 use serde::{Deserialize, Serialize};
@@ -11,9 +11,9 @@ use super::policy::Policy;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::rpc::RpcError;
 
-/// Deadline of commands where none is set.
+/// Default command timeout.
 pub const DEFAULT_DEADLINE_NS: Nanos = 30 * NANOS_PER_S;
-/// Deadline of a TCP connect and of the initialisation where none is set.
+/// Default timeout for the TCP connect and the connection initialization.
 pub const DEFAULT_SOCKET_NS: Nanos = 3 * NANOS_PER_S;
 
 /// Options of the module, in SPDK's order and with SPDK's defaults.
@@ -56,8 +56,8 @@ pub struct Options {
     pub multipath_opts: Option<Policy>,
 }
 
-/// What is done when an I/O command takes too long. With `abort` it gets an Abort and its deadline once more; then, and at once with
-/// the others, the session is given up.
+/// Action when an I/O command times out. With `abort`, an Abort is sent and the timeout restarts once before the
+/// session is ended. The other actions end the session immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TimeoutAction {
@@ -107,10 +107,10 @@ impl Default for Options {
 }
 
 impl Options {
-    /// These options with the members of `change` put in their place.
+    /// Returns a copy of these options with the fields in `change` overridden.
     ///
     /// # Errors
-    /// `None` for members that do not exist or have another type.
+    /// Returns `None` if a field is unknown or has the wrong type.
     #[must_use]
     pub fn changed(&self, change: &Value) -> Option<Self> {
         let mut merged = serde_json::to_value(self).ok()?;
@@ -121,7 +121,7 @@ impl Options {
         serde_json::from_value(merged).ok()
     }
 
-    /// Whether the values fit together (SPDK answers -22 if not).
+    /// Whether the values are consistent. SPDK returns -22 if they are not.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let timeouts = Timeouts {
@@ -133,19 +133,19 @@ impl Options {
         self.bdev_retry_count >= -1 && !admin_without_io && timeouts.is_valid()
     }
 
-    /// Deadline of I/O commands.
+    /// Timeout of I/O commands.
     #[must_use]
     pub fn io_ns(&self) -> Nanos {
         micros(self.timeout_us).unwrap_or(DEFAULT_DEADLINE_NS)
     }
 
-    /// Deadline of admin commands; that of I/O commands where none is set.
+    /// Timeout of admin commands. Defaults to that of I/O commands.
     #[must_use]
     pub fn admin_ns(&self) -> Nanos {
         micros(self.timeout_admin_us).unwrap_or_else(|| self.io_ns())
     }
 
-    /// Deadline of a TCP connect and of the initialisation.
+    /// Timeout for the TCP connect and the connection initialization.
     #[must_use]
     pub fn socket_ns(&self) -> Nanos {
         match self.tcp_connect_timeout_ms {
@@ -159,19 +159,19 @@ fn micros(us: u64) -> Option<Nanos> {
     (us > 0).then(|| us.saturating_mul(1000))
 }
 
-/// How long a lost controller is waited for, in seconds.
+/// Reconnect timeouts for a lost controller, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// Until the controller and its devices are removed; -1 for never, 0 for one attempt.
+    /// Time until the controller and its bdevs are removed. -1 means never, and 0 allows one reconnect attempt.
     pub ctrlr_loss_sec: i32,
-    /// Between attempts.
+    /// Delay between reconnect attempts.
     pub reconnect_delay_sec: u32,
-    /// Until I/O fails instead of being held; 0 for as long as the controller exists.
+    /// Time until I/O fails instead of being queued. With 0, I/O is queued as long as the controller exists.
     pub fast_io_fail_sec: u32,
 }
 
 impl Timeouts {
-    /// SPDK's rule for the three.
+    /// Whether the three values are consistent according to SPDK's rules.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let (delay, fast) = (self.reconnect_delay_sec, self.fast_io_fail_sec);
@@ -183,7 +183,7 @@ impl Timeouts {
     }
 }
 
-/// Parameters of `bdev_nvme_attach_controller`, with ours: `addax_no_replay`, `addax_concatenate`.
+/// Parameters of `bdev_nvme_attach_controller`, including the extensions `addax_no_replay` and `addax_concatenate`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Attach {
@@ -224,12 +224,12 @@ pub struct Attach {
     pub multipath_opts: Option<Policy>,
     #[serde(default)]
     pub disable_sq_flow_control: bool,
-    /// I/O that a lost connection leaves open fails at once with a path error, and so does new I/O until the next
-    /// session is there: for a caller that replays by itself. Without a loss timeout the next session is one that is
-    /// asked for by a reset.
+    /// For callers that replay I/O themselves. When the connection is lost, outstanding I/O fails immediately with a
+    /// path error, as does new I/O until the next session is established. Without a loss timeout, only a reset starts
+    /// the next session.
     #[serde(default)]
     pub addax_no_replay: bool,
-    /// Encrypt by a key that DH-HMAC-CHAP generates for each association.
+    /// Use secure channel concatenation: encrypt each association with a PSK that DH-HMAC-CHAP generates.
     #[serde(default)]
     pub addax_concatenate: bool,
 }
@@ -246,7 +246,7 @@ fn max_bdevs() -> u32 {
     128
 }
 
-/// What to do with a second path to the same subsystem.
+/// Handling of a second path to the same subsystem.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Multipath {
@@ -257,10 +257,10 @@ pub enum Multipath {
 }
 
 impl Attach {
-    /// The three timeouts, with the module's in place of those left out.
+    /// Returns the three timeouts, using the global options for those that are omitted.
     ///
     /// # Errors
-    /// When they contradict each other.
+    /// Fails if the values are inconsistent.
     pub fn timeouts(&self, options: &Options) -> Result<Timeouts, RpcError> {
         let timeouts = Timeouts {
             ctrlr_loss_sec: self.ctrlr_loss_timeout_sec.unwrap_or(options.ctrlr_loss_timeout_sec),
@@ -270,7 +270,7 @@ impl Attach {
         if timeouts.is_valid() { Ok(timeouts) } else { Err(RpcError::errno(libc::EINVAL)) }
     }
 
-    /// The parameters that make the same controller again, but for its keys, which may have changed.
+    /// Returns the parameters that recreate this controller, excluding its keys, which may have changed.
     #[must_use]
     pub fn to_config(&self, timeouts: Timeouts) -> Value {
         let mut config = json!({

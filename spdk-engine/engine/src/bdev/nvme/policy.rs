@@ -1,6 +1,6 @@
-//! Which path the next I/O takes: a pure function of what the paths are like now.
+//! Path selection for the next I/O, as a pure function of the current path states.
 //!
-//! *Invariants.* A path that is not optimized is taken only while no optimized one can be; one that cannot be used, never.
+//! *Invariants.* A non-optimized path is chosen only if no optimized path is usable. An unusable path is never chosen.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,22 +10,22 @@ use serde::{Deserialize, Serialize};
 pub struct Policy {
     pub policy: Mode,
     pub selector: Selector,
-    /// I/Os that a path takes in a row, with round robin; 0 counts as 1.
+    /// Number of consecutive I/Os per path with round robin. 0 is treated as 1.
     pub min_io: u32,
 }
 
-/// How many paths are used at once.
+/// Whether one or several paths are used concurrently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// The first of the best.
+    /// Use the first path with the best rank.
     #[default]
     ActivePassive,
-    /// All of the best.
+    /// Use all paths with the best rank.
     ActiveActive,
 }
 
-/// How I/O is spread over several.
+/// Method of distributing I/O over several paths.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Selector {
@@ -34,7 +34,7 @@ pub enum Selector {
     QueueDepth,
 }
 
-/// How good a path is; the best first.
+/// Rank of a path, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
     Optimized,
@@ -42,15 +42,15 @@ pub enum Rank {
     Unusable,
 }
 
-/// A path, now.
+/// Current state of a path.
 #[derive(Debug, Clone, Copy)]
 pub struct Candidate {
     pub rank: Rank,
-    /// I/Os that are on it.
+    /// Number of I/Os in flight on the path.
     pub load: usize,
 }
 
-/// The path that was taken last, and how often in a row.
+/// The most recently chosen path and its number of consecutive I/Os.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Turn {
     pub path: usize,
@@ -58,7 +58,7 @@ pub struct Turn {
 }
 
 impl Turn {
-    /// Before any I/O has taken `path`.
+    /// Returns the state before any I/O has used `path`.
     #[must_use]
     pub fn at(path: usize) -> Self {
         Self { path, taken: 0 }
@@ -66,7 +66,8 @@ impl Turn {
 }
 
 impl Policy {
-    /// The turn after `last`; none when no path can be used. With `fails_back` an earlier path that is as good takes over.
+    /// Chooses the path that follows `last`, or `None` if no path is usable. With `fails_back`, an earlier path of
+    /// equal rank takes over.
     #[must_use]
     pub fn choose(&self, paths: &[Candidate], last: Turn, fails_back: bool) -> Option<Turn> {
         let best = paths.iter().map(|path| path.rank).min().filter(|best| *best != Rank::Unusable)?;
@@ -87,7 +88,7 @@ mod tests {
     use super::Rank::{NonOptimized, Optimized, Unusable};
     use super::*;
 
-    /// The paths of six I/Os that stay under way, after one on the last path.
+    /// Returns the paths chosen for six I/Os that stay in flight, following one I/O on the last path.
     fn taken(policy: Policy, ranks: &[Rank], fails_back: bool) -> Vec<usize> {
         let mut paths: Vec<_> = ranks.iter().zip([3, 0, 0, 1]).map(|(&rank, load)| Candidate { rank, load }).collect();
         let mut turn = Turn { path: ranks.len() - 1, taken: 1 };

@@ -1,19 +1,20 @@
-//! A controller as one core uses it: the core's I/O queue, and the I/O that is on it or waits for it.
+//! Per-core I/O queue of a controller, with the I/O that is in flight on it or waiting for it.
 //!
-//! *What it is.* All channels of a core to namespaces of one controller share a [`PathQueue`]. It is made with the first
-//! channel and goes with the last. The control core ([`super::ctrl`]) hands it connections and takes them away; between
-//! the two go only messages.
+//! All channels of one core to the namespaces of one controller share a [`PathQueue`]. It is created with the first
+//! channel and dropped with the last. The control core ([`super::ctrl`]) gives it connections and takes them away,
+//! using only messages.
 //!
-//! *Invariants.* An I/O belongs to at most one session. When a session ends, its socket is closed first; only then its
-//! I/O is replayed on the next one or, where the controller was attached with `addax_no_replay`, completed with a path
-//! error. I/O goes out in the order of its arrival. Watchers hear only of losses that I/O has heard of: of
-//! [`PathState::Down`] after all I/O was completed with a path error, then of [`PathState::Up`] when a new session
-//! serves the channel. Neither the first session nor one that takes over held I/O is news: whoever replays at `Up` would
-//! do twice what is under way already. I/O of a device with several paths goes back to its [`super::router`] instead.
+//! *Invariants.* An I/O belongs to at most one session. When a session ends, its socket is closed first. Only then is
+//! its I/O replayed on the next session or, with `addax_no_replay`, completed with a path error. I/O is sent in arrival
+//! order. Watchers are notified only of losses that failed I/O: [`PathState::Down`] after all I/O has completed with a
+//! path error, then [`PathState::Up`] when a new session serves the channel. The first session and a session that takes
+//! over queued I/O are not reported, because a caller that replays on `Up` would duplicate I/O that is already in
+//! flight. The I/O of a multipath bdev is returned to its [`super::router`] instead.
 //!
-//! *When things fail.* A lost connection is reported to the control core, which ends the whole session: see there. Where
-//! the caller replays, it waits for no deadline of seconds when the other side hangs: as soon as I/O makes no progress for
-//! [`PROGRESS_NS`] the controller is asked for a sign of life ([`ctrl::ask`]). One that answers is merely slow and may be.
+//! *Failures.* A lost connection is reported to the control core, which ends the whole session. A caller that replays
+//! I/O itself does not have to wait for the command timeout when the target hangs: if I/O makes no progress for
+//! [`PROGRESS_NS`], the controller is probed with a Keep Alive ([`ctrl::ask`]). A controller that responds is only
+//! slow, and keeps its session.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -33,35 +34,35 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::net::Stream;
 use crate::reactor::{CONTROL, Core};
 
-/// Wait before another try where the controller names none.
+/// Retry delay if the controller specifies none.
 const RETRY_NS: Nanos = 10 * NANOS_PER_MS;
-/// How often it is looked whether I/O makes progress, while there is any.
+/// Interval between progress checks while I/O is outstanding.
 pub const PROGRESS_NS: Nanos = 300 * NANOS_PER_MS;
 /// Unit of the controller's own retry delays.
 const RETRY_UNIT_NS: Nanos = 100 * NANOS_PER_MS;
-/// What I/O ends with that cannot reach the controller.
+/// Status of I/O that cannot reach the controller.
 pub const NO_PATH: Status = Status::HOST_PATHING_ERROR;
 
-/// How far a queue is.
+/// Connection state of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The first connection is being made: I/O waits.
+    /// The first connection is being established. I/O is queued.
     Connecting,
     Up,
-    /// Between sessions: I/O waits, or fails where it is not replayed.
+    /// Between sessions. I/O is queued, or fails if replay is disabled.
     Down,
-    /// No session is to be expected soon: I/O fails.
+    /// No new session is expected soon. I/O fails.
     Failed,
 }
 
-/// What the control core says of a session that has ended.
+/// The control core's notification that a session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Down {
-    /// Another one is tried.
+    /// The control core is reconnecting.
     Reconnecting,
-    /// The other side refuses the host; said after `Reconnecting`.
+    /// The target rejects the host. Sent after `Reconnecting`.
     Refused,
-    /// No other is tried for now, or it has taken too long.
+    /// Reconnecting has stopped for now or has timed out.
     Failed,
 }
 
@@ -80,10 +81,10 @@ impl Queues {
     }
 }
 
-/// One controller on one core; see the module.
+/// The I/O queue of one controller on one core. See the module documentation.
 pub struct PathQueue {
     shared: Arc<Shared>,
-    /// Tells this queue from an earlier one of the same controller on this core.
+    /// Distinguishes this queue from earlier ones of the same controller on this core.
     instance: u64,
     state: Cell<State>,
     /// The session being connected or in use; 0 for none.
@@ -91,12 +92,12 @@ pub struct PathQueue {
     conn: RefCell<Option<Rc<Conn>>>,
     io_ns: Cell<Nanos>,
     tasks: RefCell<Slab<Task>>,
-    /// I/O with commands still to be sent, in order.
+    /// I/Os that still have commands to send, in order.
     waiting: RefCell<VecDeque<usize>>,
     sequence: Cell<u64>,
-    /// Commands that have ended.
+    /// Number of completed commands.
     ended: Cell<u64>,
-    /// A look at the progress is due.
+    /// Whether a progress check is scheduled.
     looking: Cell<bool>,
     watchers: RefCell<Vec<(u64, PathWatcher)>>,
     told: Cell<PathState>,
@@ -105,7 +106,7 @@ pub struct PathQueue {
 }
 
 impl PathQueue {
-    /// This core's queue to a controller, with one more user.
+    /// Returns this core's queue for a controller, creating it if necessary, and a new user ID.
     pub fn acquire(core: &Core, shared: &Arc<Shared>) -> (Rc<Self>, u64) {
         let queues = core.local(Queues::default);
         let found = queues.by_id.borrow().get(&shared.id).cloned();
@@ -144,7 +145,7 @@ impl PathQueue {
         }
     }
 
-    /// A user leaves; the queue goes with the last one, once its I/O has ended.
+    /// Removes a user. The queue is dropped once it has no users and no I/O.
     pub fn release(self: &Rc<Self>, core: &Core, user: u64) {
         self.watchers.borrow_mut().retain(|(id, _)| *id != user);
         self.users.set(self.users.get().saturating_sub(1));
@@ -174,30 +175,30 @@ impl PathQueue {
         }
     }
 
-    /// Tells `watcher` of changes until `user` leaves.
+    /// Notifies `watcher` of path changes until `user` is released.
     pub fn watch(&self, user: u64, watcher: PathWatcher) {
         self.watchers.borrow_mut().push((user, watcher));
     }
 
-    /// Whether a session serves it.
+    /// Whether a session serves the queue.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.state.get() == State::Up
     }
 
-    /// Whether a session is being tried for.
+    /// Whether the queue is connecting or reconnecting.
     #[must_use]
     pub fn is_expected(&self) -> bool {
         matches!(self.state.get(), State::Connecting | State::Down)
     }
 
-    /// I/Os that it has.
+    /// Returns the number of outstanding I/Os.
     #[must_use]
     pub fn load(&self) -> usize {
         self.tasks.borrow().len()
     }
 
-    /// Without a session: gives the I/O back that another path may take, in the order of arrival.
+    /// Returns I/O that another path can take to its router, in arrival order. Called while there is no session.
     pub fn hand_back(self: &Rc<Self>, core: &Core) {
         let mut tasks = self.tasks.borrow_mut();
         let keys: Vec<usize> = tasks.iter().filter(|(_, task)| task.has_detours()).map(|(key, _)| key).collect();
@@ -209,7 +210,7 @@ impl PathQueue {
         self.leave_if_unused(core);
     }
 
-    /// Takes an I/O.
+    /// Submits an I/O.
     pub fn submit(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io, trip: Option<Trip>) {
         if io.op == IoOp::Hash && limits.hash == 0 {
             return core.complete(io, Status::INVALID_OPCODE.with_dnr());
@@ -236,7 +237,7 @@ impl PathQueue {
         self.look_later(core);
     }
 
-    /// Looks after a while, and as long as there is I/O, whether it makes progress.
+    /// Schedules a progress check. Checks repeat as long as I/O is outstanding.
     fn look_later(self: &Rc<Self>, core: &Core) {
         if !self.shared.no_replay || self.looking.replace(true) {
             return;
@@ -262,7 +263,7 @@ impl PathQueue {
         self.look_later(core);
     }
 
-    /// Asks the control core to end the session and make a new one.
+    /// Requests that the control core end the session and start a new one.
     fn reset(&self, core: &Core, io: Io) {
         let id = self.shared.id;
         let outcome = core.call_async(CONTROL, move |core| ctrl::reset(core.clone(), id));
@@ -274,9 +275,9 @@ impl PathQueue {
     }
 }
 
-/// The way of I/O through the session.
+/// I/O submission and completion within a session.
 impl PathQueue {
-    /// Sends commands as long as the queue takes them.
+    /// Sends commands while the connection has free slots.
     fn drain(&self, core: &Core) {
         let conn = self.conn.borrow().clone();
         let Some(conn) = conn.filter(|_| self.state.get() == State::Up) else { return };
@@ -291,7 +292,8 @@ impl PathQueue {
                 continue;
             };
             if let Some(command) = task.next_command() {
-                // There is room, and a connection that closes under us reports its loss, which rewinds the task.
+                // A slot is free, so this fails only if the connection is closing. That reports a loss, which rewinds
+                // the task.
                 let _ = conn.submit(core, command, key as u64, self.io_ns.get());
                 room -= 1;
             }
@@ -318,7 +320,7 @@ impl PathQueue {
         self.leave_if_unused(core);
     }
 
-    /// Lets an I/O wait a moment before it is tried again.
+    /// Schedules a retry of an I/O after a short delay.
     fn park(self: &Rc<Self>, core: &Core, key: usize, status: Status) {
         let sequence = {
             let mut tasks = self.tasks.borrow_mut();
@@ -336,7 +338,7 @@ impl PathQueue {
         core.after(delay, Rc::new(move |core| unpark(core, &queue, key, sequence)));
     }
 
-    /// Everything in flight will have to be sent again, in the order of arrival.
+    /// Rewinds all I/O so that it is resent in arrival order.
     fn rewind_all(&self) {
         let mut tasks = self.tasks.borrow_mut();
         let mut order: Vec<(u64, usize)> = tasks.iter().map(|(key, task)| (task.sequence, key)).collect();
@@ -345,7 +347,7 @@ impl PathQueue {
         *self.waiting.borrow_mut() = order.into_iter().map(|(_, key)| key).collect();
     }
 
-    /// Ends everything with a path error, in the order of arrival.
+    /// Fails all I/O with a path error, in arrival order.
     fn fail_all(self: &Rc<Self>, core: &Core) {
         self.waiting.borrow_mut().clear();
         let mut tasks: Vec<Task> = self.tasks.borrow_mut().drain().collect();
@@ -356,7 +358,7 @@ impl PathQueue {
         self.leave_if_unused(core);
     }
 
-    /// Tells watchers of a change, behind all completions given before.
+    /// Notifies the watchers of a change, after all earlier completions have been delivered.
     fn tell(self: &Rc<Self>, core: &Core, state: PathState) {
         if self.told.replace(state) == state || self.watchers.borrow().is_empty() {
             return;
@@ -372,6 +374,8 @@ impl PathQueue {
             }
             return;
         }
+        // Close the socket first, so that no command of the old session is sent after its I/O has been retried or
+        // failed (rule 17).
         self.close_conn(core);
         self.state.set(if why == Down::Failed { State::Failed } else { State::Down });
         if !self.shared.no_replay {
@@ -387,7 +391,7 @@ impl PathQueue {
     }
 }
 
-/// Whether a failure may pass by itself, so that SPDK's initiator would try again.
+/// Whether a failure is transient, so that SPDK's initiator would retry it.
 fn is_passing(status: Status) -> bool {
     let passing = [Status::TRANSIENT_TRANSPORT_ERROR, Status::COMMAND_INTERRUPTED, Status::NAMESPACE_NOT_READY];
     !status.is_success()
@@ -406,7 +410,7 @@ fn unpark(core: &Core, queue: &Weak<PathQueue>, key: usize, sequence: u64) {
     queue.drain(core);
 }
 
-/// Travels with the completions, to tell of a change after them.
+/// Passes through the completion queue so that a path change is reported after earlier completions.
 struct Marker {
     queue: Weak<PathQueue>,
     state: PathState,
@@ -422,7 +426,7 @@ impl IoSink for Marker {
     }
 }
 
-/// Who owns the connection of one session: the queue, as long as it is in that session.
+/// Owner of one session's connection. It forwards events to the queue while that is in this session.
 struct SessionOwner {
     queue: Weak<PathQueue>,
     session: u64,
@@ -470,7 +474,7 @@ impl Owner for SessionOwner {
         let Some(conn) = queue.conn.borrow().clone() else { return };
         let (id, session, qid, there) = (queue.shared.id, self.session, self.qid, core.clone());
         core.spawn(async move {
-            // Looked at one by one, when it is their turn: an identifier is used again.
+            // Check each command just before aborting it, because command IDs are reused.
             for cid in cids.into_iter().filter(|cid| conn.is_overdue(*cid)) {
                 there.call_async(CONTROL, move |core| ctrl::abort(core.clone(), id, session, (qid, cid))).await;
             }
@@ -478,10 +482,10 @@ impl Owner for SessionOwner {
     }
 }
 
-/// From the control core: connects this core's queue over a fresh socket.
+/// Connects this core's queue over a new socket. Invoked by the control core.
 ///
 /// # Errors
-/// When the queue cannot be connected, or the session ended meanwhile.
+/// Fails if the queue cannot be connected or the session has ended in the meantime.
 pub async fn connect(
     core: Core,
     id: u64,
@@ -496,7 +500,8 @@ pub async fn connect(
     let conn = open_queue(&core, stream, &spec).await?;
     if queue.session.get() != session {
         conn.close(&core);
-        // A core whose last channel closed meanwhile wants no queue any more: no reason to end everybody's session.
+        // If the last channel was closed in the meantime, this core no longer needs a queue. That must not end the
+        // session for the other cores.
         return Queues::find(&core, id, instance).map_or(Ok(()), |_| Err(gone));
     }
     conn.set_owner(Rc::new(SessionOwner { queue: Rc::downgrade(&queue), session, qid: spec.qid }));
@@ -511,7 +516,7 @@ pub async fn connect(
     Ok(())
 }
 
-/// From the control core: the session is over.
+/// Notifies this core's queue that the session has ended. Invoked by the control core.
 pub fn down(core: &Core, id: u64, instance: u64, why: Down) {
     if let Some(queue) = Queues::find(core, id, instance) {
         queue.lose(core, why);

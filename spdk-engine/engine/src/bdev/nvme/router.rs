@@ -1,13 +1,15 @@
-//! The paths of one namespace as one channel uses them.
+//! Per-channel routing of I/O over the paths of a namespace.
 //!
-//! *What it is.* The control core keeps the [`Routes`] of a device and tells every core when they change. A [`Router`] gives each I/O
-//! to the [`PathQueue`] of the path that the [`Policy`] names, and gets it back when that path is lost or answers with a path error.
+//! The control core maintains the [`Routes`] of a bdev and notifies every core of changes. A [`Router`] submits each
+//! I/O to the [`PathQueue`] of the path that the [`Policy`] selects, and takes it back if that path is lost or returns
+//! a path error.
 //!
-//! *Invariants.* An I/O is on one path at a time, and goes to another only after it was answered or its socket closed. A device that has
-//! never had a second path leaves everything to its queue.
+//! *Invariants.* An I/O is on one path at a time, and moves to another only after it has completed or its socket has
+//! been closed. A bdev that has never had a second path leaves all error handling to its queue.
 //!
-//! *When things fail.* A path that has answered with a path error is left alone for [`SHUN_NS`], and its ANA states are read anew. I/O that
-//! finds no path waits: for a controller that reconnects as long as that may take, for an ANA state as long as the routes' patience.
+//! *Failures.* A path that returned a path error is avoided for [`SHUN_NS`], and its ANA states are reread. I/O without
+//! a usable path waits: for a reconnecting controller as long as the reconnect may take, and for an ANA transition
+//! until the routes' timeout.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -28,12 +30,12 @@ use crate::nvme::NamespaceInfo;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::{CONTROL, Core};
 
-/// For how long a path is not taken after a path error.
+/// Time for which a path is avoided after a path error.
 pub const SHUN_NS: Nanos = 100 * NANOS_PER_MS;
-/// How often I/O that waits looks for a path.
+/// Interval at which waiting I/O checks for a usable path.
 const LOOK_NS: Nanos = 5 * NANOS_PER_MS;
 
-/// A controller, and the namespace as it has told of it.
+/// A controller and the namespace information that it reported.
 #[derive(Debug, Clone)]
 pub struct Route {
     pub shared: Arc<Shared>,
@@ -41,7 +43,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// What its ANA state makes of it.
+    /// Returns the rank that corresponds to the ANA state.
     #[must_use]
     pub fn rank(&self) -> Rank {
         match self.namespace.ana_state {
@@ -52,19 +54,19 @@ impl Route {
     }
 }
 
-/// The paths of a device, never none, the preferred one first; and how they are used.
+/// The paths of a bdev and their policy. The list is never empty, and the preferred path comes first.
 #[derive(Debug, Clone)]
 pub struct Routes {
     pub list: Vec<Route>,
     pub policy: Policy,
     pub fails_back: bool,
-    /// How long an I/O may look for a path that serves it.
+    /// Maximum time that an I/O searches for a usable path.
     pub patience_ns: Nanos,
-    /// There are, or were, several.
+    /// Whether the bdev has ever had more than one path.
     pub is_multi: bool,
 }
 
-/// Changed by the control core, copied by the others when they are told. I/O never looks at it.
+/// Routes that the control core modifies and other cores copy when notified. The I/O path never accesses them.
 #[derive(Debug, Clone)]
 pub struct SharedRoutes(Arc<Mutex<Routes>>);
 
@@ -74,12 +76,12 @@ impl SharedRoutes {
         Self(Arc::new(Mutex::new(routes)))
     }
 
-    /// The routes, for a moment.
+    /// Locks the routes. Hold the guard only briefly.
     pub fn get(&self) -> MutexGuard<'_, Routes> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes them, and tells every core before anything else that this core tells it.
+    /// Modifies the routes and notifies every core, ahead of any later message from this core.
     pub fn change(&self, core: &Core, change: impl FnOnce(&mut Routes)) {
         let mut routes = self.get();
         change(&mut routes);
@@ -125,17 +127,17 @@ impl SharedRoutes {
 pub struct PathReport {
     pub route: Route,
     pub connected: bool,
-    /// I/O takes it now.
+    /// Whether I/O currently uses this path.
     pub current: bool,
 }
 
 #[derive(Default)]
 struct Routers(RefCell<Vec<Weak<Router>>>);
 
-/// Travels with an I/O, so that it can come back.
+/// Context that accompanies an I/O so that it can be retried on another path.
 pub struct Trip {
     router: Rc<Router>,
-    /// Since when it looks for another path.
+    /// Time at which the search for another path began.
     since: Option<Nanos>,
 }
 
@@ -146,18 +148,18 @@ impl std::fmt::Debug for Trip {
 }
 
 impl Trip {
-    /// Whether the router wants I/O back that a path does not serve.
+    /// Whether the router takes back I/O that a path cannot serve.
     #[must_use]
     pub fn has_detours(&self) -> bool {
         self.router.routes.borrow().is_multi
     }
 
-    /// The connection of the I/O is closed.
+    /// Reroutes an I/O whose connection was closed.
     pub fn lost(self, io: Io) {
         Rc::clone(&self.router).route(io, self);
     }
 
-    /// The controller `id` has answered the I/O with a path error.
+    /// Handles a path error that the controller `id` returned for the I/O.
     pub fn refused(mut self, io: Io, id: u64, status: Status) {
         let router = Rc::clone(&self.router);
         router.shun(id);
@@ -170,7 +172,7 @@ impl Trip {
     }
 }
 
-/// The use of one controller's queue on this core.
+/// A reference to one controller's queue on this core.
 struct Path {
     id: u64,
     queue: Rc<PathQueue>,
@@ -186,20 +188,20 @@ impl Drop for Path {
     }
 }
 
-/// See the module.
+/// Path selector of one channel. See the module documentation.
 pub struct Router {
     core: Core,
     source: SharedRoutes,
     routes: RefCell<Routes>,
-    /// One for each route, in their order.
+    /// One entry per route, in the same order.
     paths: RefCell<Vec<Path>>,
     turn: Cell<Turn>,
-    /// Bounded by the depths of the queues above.
+    /// I/O that waits for a usable path, bounded by the queue depths of the upper layers.
     waiting: RefCell<VecDeque<(Io, Trip)>>,
 }
 
 impl Router {
-    /// A channel to the device of these routes.
+    /// Opens a channel over these routes.
     pub fn open(core: &Core, source: &SharedRoutes) -> Rc<dyn Channel> {
         let router = Rc::new(Self {
             core: core.clone(),
@@ -229,13 +231,13 @@ impl Router {
             })
         };
         let paths: Vec<Path> = routes.list.iter().map(&mut path).collect();
-        // A path that has become the preferred one is taken whatever was before.
+        // A newly preferred path takes over regardless of which path was used last.
         let last = paths.iter().position(|path| Some(path.id) == last).filter(|_| Some(paths[0].id) == first);
         self.turn.set(Turn::at(last.unwrap_or(0)));
         let down: Vec<_> = paths.iter().filter(|path| !path.queue.is_up()).map(|path| Rc::clone(&path.queue)).collect();
         self.paths.replace(paths);
         self.routes.replace(routes);
-        // What waits there for the only path may have another now.
+        // I/O that was waiting for the only path may now have an alternative.
         down.iter().for_each(|queue| queue.hand_back(&self.core));
     }
 
@@ -280,7 +282,7 @@ impl Router {
         }
     }
 
-    /// Makes every path's session anew; it is enough that one comes about.
+    /// Resets the session of every path. Succeeds if at least one reconnects.
     fn reset(&self, io: Io) {
         let reset = |id| self.core.call_async(CONTROL, move |core| ctrl::reset(core.clone(), id));
         let (resets, core) = (join_all(self.paths.borrow().iter().map(|path| reset(path.id))), self.core.clone());
@@ -302,7 +304,7 @@ impl Channel for RouterChannel {
     }
 
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {
-        // The loss of one among several is no news.
+        // The loss of one of several paths is not reported.
         if let [only] = &self.0.paths.borrow()[..] {
             only.queue.watch(only.user, watcher);
         }

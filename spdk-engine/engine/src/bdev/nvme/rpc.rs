@@ -16,14 +16,14 @@ use crate::nvme::{ControllerParams, HostError};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Entries of an I/O queue, as SPDK's initiator asks for.
+/// I/O queue size, the same as SPDK's initiator requests.
 const QUEUE_ENTRIES: u16 = 128;
-/// I/O queues that can be asked for.
+/// Maximum number of I/O queues that can be requested.
 const IO_QUEUES_MAX: u32 = 65536;
-/// Longest subsystem or host name in bytes.
+/// Maximum length of an NQN in bytes.
 const NQN_BYTES_MAX: usize = 223;
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_nvme_set_options", When::Always, |app, p| async move { set_options(&app, p) });
     m.add("bdev_nvme_set_hotplug", When::Runtime, |_, p| async move { set_hotplug(p) });
@@ -71,7 +71,7 @@ struct Hotplug {
     _period_us: u64,
 }
 
-/// Accepted for the sake of saved configurations: there is no local bus to look for drives on.
+/// A no-op that exists so that saved configurations load. There is no local bus to scan for drives.
 fn set_hotplug(params: Option<Value>) -> RpcResult {
     let _: Hotplug = decode(params, decode_failed)?;
     Ok(json!(true))
@@ -81,7 +81,7 @@ fn invalid(message: String) -> RpcError {
     RpcError::new(-i64::from(libc::EINVAL), message)
 }
 
-/// The transport of an attach: TCP is what there is.
+/// Validates the transport type. Only TCP is supported.
 fn check_transport(trtype: &str) -> Result<(), RpcError> {
     if trtype.eq_ignore_ascii_case("tcp") {
         return Ok(());
@@ -123,7 +123,7 @@ fn source(request: &Attach) -> Result<Option<SocketAddr>, RpcError> {
     Ok(Some(SocketAddr::new(parse_ip("hostaddr", hostaddr)?, port)))
 }
 
-/// Name of a host or subsystem; SPDK bounds only its length.
+/// Validates a host or subsystem NQN. As in SPDK, only the length is checked.
 fn check_nqn(field: &str, nqn: &str) -> Result<(), RpcError> {
     if nqn.is_empty() || nqn.len() > NQN_BYTES_MAX {
         return Err(invalid(format!("{field} {nqn:?}: 1 to {NQN_BYTES_MAX} bytes are allowed")));
@@ -143,7 +143,7 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
         return Err(invalid(format!("num_io_queues {}: 1 to {IO_QUEUES_MAX} is allowed", request.num_io_queues)));
     }
     let timeouts = request.timeouts(&options)?;
-    // Hosts of different names are different hosts to a target, and so are different processes.
+    // Derive a distinct host ID for each host NQN and each process, so that targets treat them as different hosts.
     let hostid = Uuid::new_v5(&app.instance(), hostnqn.as_bytes()).into_bytes();
     let params = ControllerParams {
         keys: super::keys::of_attach(app, &request, (&hostnqn, &subnqn))?,
@@ -168,7 +168,7 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
     Ok(Plan { attach: request, params, timeouts, retries, aborts, generate_uuids })
 }
 
-/// Whether a controller can have another path beside it.
+/// Checks that another path can be added to an existing controller.
 fn check_beside(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
     let name = &plan.attach.name;
     let already = |text: String| Err(RpcError::new(-i64::from(libc::EALREADY), text));
@@ -220,14 +220,14 @@ async fn attach(app: &App, params: Option<Value>) -> RpcResult {
     };
     match attached {
         Ok(ctrl) => {
-            // What is not examined by itself need not wait for what is.
+            // Without replay the bdevs are not examined automatically, so there is no need to wait for examination.
             if !ctrl.attach.addax_no_replay {
                 crate::bdev::examine::settled(app).await;
             }
             Ok(json!(ctrl.device_names()))
         }
         Err(error) => {
-            tracing::error!(controller = name, %error, "cannot attach");
+            tracing::error!(controller = name, %error, "cannot attach the NVMe controller");
             Err(RpcError::errno(libc::EIO))
         }
     }
@@ -287,7 +287,7 @@ struct Detach {
 }
 
 impl Detach {
-    /// Whether the members that are given are those of the controller at that address.
+    /// Whether all fields that are set match the controller at `address`.
     fn names(&self, ctrl: &Ctrl, address: SocketAddr) -> bool {
         let trid = ctrl.trid(address);
         let same = |given: &Option<String>, has: &str| given.as_ref().is_none_or(|g| g.eq_ignore_ascii_case(has));
@@ -332,7 +332,7 @@ async fn reset(app: &App, params: Option<Value>) -> RpcResult {
     if paths.is_empty() {
         return Err(RpcError::errno(libc::ENODEV));
     }
-    // One after the other, so that the others serve meanwhile.
+    // Reset the paths sequentially, so that the others keep serving I/O.
     let mut all = true;
     for ctrl in paths {
         all &= ctrl.reset().await;

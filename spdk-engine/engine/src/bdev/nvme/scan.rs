@@ -1,12 +1,12 @@
-//! The namespaces of an attached controller and their devices.
+//! Scanning the namespaces of an attached controller and maintaining their bdevs.
 //!
-//! *Invariants.* A namespace has at most one device, which the controllers of one name share. A namespace that is another medium than before (identifier or
-//! format) gets a new device; one that only changed its size keeps its own. Scans of one controller run one at a time,
-//! and a change that is told during a scan causes another.
+//! *Invariants.* A namespace has at most one bdev, shared by all controllers with the same name. A namespace whose
+//! identifier or format has changed gets a new bdev; one that was only resized keeps its bdev. Scans of one controller
+//! run one at a time, and a change reported during a scan triggers another scan.
 //!
-//! *When things fail.* A namespace whose device cannot be registered is left out, with a message. With
-//! `addax_no_replay`, one whose identifier is taken (by the very device it exports, in the same process) is registered
-//! under a derived one instead of being left out.
+//! *Failures.* A namespace whose bdev cannot be registered is skipped with a warning. With `addax_no_replay`, a
+//! namespace whose UUID is in use (by the exported bdev itself, in the same process) is registered under a derived UUID
+//! instead.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,24 +20,24 @@ use crate::nvme::{Controller, HostError, NamespaceInfo};
 use crate::reactor::CoreId;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
-/// The least time for which I/O waits for an ANA state that serves it: the usual ANATT.
+/// Minimum time that I/O waits for a usable ANA state: the typical ANATT.
 const TRANSITION_NS: Nanos = 10 * NANOS_PER_S;
-/// Namespace of derived identifiers.
+/// UUID namespace for derived identifiers.
 const DERIVED: Uuid = Uuid::from_u128(0x6a1f_7f0c_8d0b_4a55_9b1e_3f5d_2c70_9e41);
 
 impl Ctrl {
-    /// Scans because the controller said that something has changed.
+    /// Rescans after the controller has reported a change.
     pub(super) async fn scan_after_event(self: &Rc<Self>) {
-        // Also while a new session connects its queues: its own scan is over by then.
+        // Rescan even while a new session is connecting its queues, because its initial scan has finished by then.
         let controller = self.controller().filter(|_| self.state.get() != State::Deleting);
         let Some(controller) = controller else { return };
         if let Err(error) = self.scan(&controller).await {
-            // A lost connection is told of elsewhere; other failures leave what there was.
-            tracing::warn!(controller = self.shared.name, %error, "namespaces could not be read");
+            // A lost connection is reported elsewhere. Other failures leave the bdevs unchanged.
+            tracing::warn!(controller = self.shared.name, %error, "cannot read the namespaces");
         }
     }
 
-    /// Reads the namespaces and brings the devices in line with them.
+    /// Reads the namespaces and updates the bdevs to match.
     pub(super) async fn scan(self: &Rc<Self>, controller: &Rc<Controller>) -> Result<(), HostError> {
         while let Some(session) = self.begin_scan() {
             let outcome = controller.namespaces(self.core()).await;
@@ -77,8 +77,8 @@ impl Ctrl {
         }
     }
 
-    /// Takes a device out and puts another in its place, if there is one. Not awaited: whoever holds the device may
-    /// have I/O that only ends once the session serves it.
+    /// Unregisters a bdev and registers its replacement, if any. This runs in the background, because the bdev's users
+    /// may have I/O that completes only once the session is in use.
     fn replace(
         self: &Rc<Self>,
         controller: &Rc<Controller>,
@@ -86,12 +86,12 @@ impl Ctrl {
         old: &Arc<NvmeBdev>,
         next: Option<NamespaceInfo>,
     ) {
-        tracing::info!(bdev = old.name(), replaced = next.is_some(), "namespace is gone");
+        tracing::info!(bdev = old.name(), replaced = next.is_some(), "namespace was removed");
         let (ctrl, controller, old) = (Rc::clone(self), Rc::clone(controller), Arc::clone(old));
         self.core().spawn(async move {
             let core = ctrl.core().clone();
             if let Err(error) = ctrl.app().registry().unregister(&core, old.name()).await {
-                tracing::debug!(%error, "device is gone already");
+                tracing::debug!(%error, "bdev is already unregistered");
             }
             let ours = ctrl.bdevs.borrow().get(&nsid).is_some_and(|now| Arc::ptr_eq(now, &old));
             if ours {
@@ -103,7 +103,8 @@ impl Ctrl {
         });
     }
 
-    /// With fewer queues than cores, one core has the queue and does the I/O of all. A mirror has a home of its own.
+    /// Returns the core that does all I/O if the controller has fewer queues than there are cores. Mirror legs use the
+    /// mirror's home instead.
     fn home(&self, controller: &Controller) -> Option<CoreId> {
         let cores = self.core().data_cores();
         let is_short = !self.shared.no_replay && controller.io_queues() as usize <= cores.len();
@@ -122,7 +123,7 @@ impl Ctrl {
             if device.join(self.core(), route, write_cache) {
                 self.bdevs.borrow_mut().insert(nsid, device);
             } else {
-                tracing::warn!(bdev = device.name(), "a path is left out: its namespace is not known to be the same");
+                tracing::warn!(bdev = device.name(), "skipping the path: its namespace is not known to be the same");
             }
             return;
         }
@@ -149,7 +150,7 @@ impl Ctrl {
                 self.bdevs.borrow_mut().insert(nsid, device);
             }
             Err(error) => {
-                tracing::warn!(controller = self.shared.name, nsid, %error, "namespace is left out");
+                tracing::warn!(controller = self.shared.name, nsid, %error, "cannot register the namespace's bdev; skipping it");
             }
         }
     }

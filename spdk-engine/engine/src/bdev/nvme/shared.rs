@@ -1,4 +1,4 @@
-//! What all cores know of one attached controller.
+//! State of an attached controller that all cores share.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,18 +11,18 @@ use crate::nvme::Controller;
 /// One attached controller.
 #[derive(Debug)]
 pub struct Shared {
-    /// Never used again for another controller in the life of the process.
+    /// Controller ID, never reused within the process.
     pub id: u64,
     pub name: String,
-    /// I/O of a lost session fails at once, see [`super::options::Attach::addax_no_replay`].
+    /// Whether the I/O of a lost session fails immediately. See [`super::options::Attach::addax_no_replay`].
     pub no_replay: bool,
-    /// How often an I/O is tried again after a passing failure; below 0 for always.
+    /// Number of retries after a transient failure. Negative means unlimited.
     pub retries: i32,
-    /// A command that misses its deadline is aborted before the session is given up.
+    /// Whether a command that times out is aborted before the session is ended.
     pub aborts: bool,
     /// The controller's three retry delays in units of 100 ms, 16 bits each.
     retry_delays: AtomicU64,
-    /// What RPC tells of the controller. Control path only.
+    /// Controller information for RPC responses. Used only on the control path.
     facts: Mutex<Value>,
 }
 
@@ -40,7 +40,7 @@ impl Shared {
         ((all >> shift) as u16).max(1)
     }
 
-    /// Takes up what a new session says of the controller.
+    /// Stores the controller information from a new session.
     pub fn learn(&self, controller: &Controller, trid: &Value) {
         let [one, two, three] = controller.data().crdt;
         let delays = u64::from(one) | u64::from(two) << 16 | u64::from(three) << 32;
@@ -59,7 +59,7 @@ impl Shared {
         facts["ctrlr_data"]["cntlid"].as_u64().unwrap_or_default() as u16
     }
 
-    /// Members `trid`, `ctrlr_data` and `vs` of a device's `driver_specific`.
+    /// Returns the `trid`, `ctrlr_data` and `vs` fields of a bdev's `driver_specific`.
     #[must_use]
     pub fn facts(&self) -> Map<String, Value> {
         let guard = self.facts.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -1,11 +1,11 @@
-//! One I/O on its way to a namespace: cut into commands that the controller takes.
+//! One I/O to a namespace, split into commands within the controller's limits.
 //!
-//! *Invariants.* The I/O ends when all commands that were sent for it have ended; after the first failure no more are
-//! sent. To replay it means to begin again from its first block: what was done of it before was not acknowledged.
+//! *Invariants.* The I/O completes when all commands sent for it have completed. No further commands are sent after the
+//! first failure. A replay restarts from the first block, since no part of the I/O has been acknowledged.
 //!
-//! *Holes.* Write Zeroes goes to a target that reports holes ([`nvme_wire::hash`]) in batches. The last command of a batch requests
-//! the length of the hole that follows it, and the next batch begins after that hole. The first batch has one command, so an empty
-//! range costs one command.
+//! *Holes.* Write Zeroes goes to a target that reports holes ([`nvme_wire::hash`]) in batches. The last command of a
+//! batch requests the length of the hole that follows it, and the next batch begins after that hole. The first batch
+//! has one command, so an empty range costs one command.
 
 use addax_hugepages::Buf;
 use nvme_wire::command::{BlockRange, DsmRange};
@@ -26,9 +26,9 @@ pub struct Task {
     pub io: Io,
     nsid: u32,
     limits: NsLimits,
-    /// Blocks for which commands were made.
+    /// Number of blocks for which commands have been issued.
     next: u64,
-    /// All commands were made, or no more are to be.
+    /// Whether no further commands will be issued.
     issued: bool,
     /// Commands in flight.
     running: u32,
@@ -37,18 +37,18 @@ pub struct Task {
     /// Blocks from `next` on that the target has reported as a hole.
     hole: u64,
     error: Option<Status>,
-    /// How often it may be tried again after a passing failure; below 0 for always.
+    /// Remaining retries after a transient failure. Negative means unlimited.
     pub retries: i32,
     /// Order of arrival.
     pub sequence: u64,
-    /// Waits for a moment before it is tried again.
+    /// Whether the I/O is waiting for a delayed retry.
     pub parked: bool,
-    /// The way back to whoever chose its path.
+    /// Retry context of the router that chose the path.
     pub trip: Option<Trip>,
 }
 
 impl Task {
-    /// An I/O that has not begun.
+    /// Creates a task for an I/O that has not started.
     #[must_use]
     pub fn new(io: Io, nsid: u32, limits: NsLimits, retries: i32, sequence: u64) -> Self {
         Self {
@@ -68,13 +68,13 @@ impl Task {
         }
     }
 
-    /// Whether another path may take it.
+    /// Whether the I/O can be retried on another path.
     #[must_use]
     pub fn has_detours(&self) -> bool {
         self.trip.as_ref().is_some_and(Trip::has_detours)
     }
 
-    /// Back to its beginning; commands in flight are forgotten.
+    /// Restarts the I/O from the beginning, discarding the commands in flight.
     pub fn rewind(&mut self) {
         self.next = 0;
         self.issued = false;
@@ -84,7 +84,7 @@ impl Task {
         self.parked = false;
     }
 
-    /// Whether there are no more commands to make.
+    /// Whether no further commands will be issued.
     #[must_use]
     pub fn is_issued(&self) -> bool {
         self.issued
@@ -96,7 +96,7 @@ impl Task {
         self.batch == 0 && !self.issued
     }
 
-    /// The next command; `None` when there is none, or none yet.
+    /// Returns the next command, or `None` if all are issued or the task is paused.
     pub fn next_command(&mut self) -> Option<Command> {
         if self.issued || self.is_paused() {
             return None;
@@ -149,7 +149,7 @@ impl Task {
         Command { sqe: command.to_sqe(0, self.nsid, Sgl::NONE), data }
     }
 
-    /// Its buffers are where the hashes go, and the key.
+    /// Builds a Hash Blocks command. The I/O's buffers are the output and the key.
     fn hash_command(&self, first: u64, blocks: u64) -> Command {
         let bytes = |blocks: u64| blocks * u64::from(self.limits.block_size);
         let place = |blocks: u64| hashes(bytes(blocks)) as usize * HASH_SIZE;
@@ -174,7 +174,7 @@ impl Task {
         bufs
     }
 
-    /// A command has ended, with Dword 0 of its completion; the I/O's status once it was the last.
+    /// Records a command's completion and its Dword 0. Returns the I/O's status if this was the last command.
     pub fn ended(&mut self, status: Status, dw0: u32) -> Option<Status> {
         self.running = self.running.saturating_sub(1);
         if !status.is_success() {

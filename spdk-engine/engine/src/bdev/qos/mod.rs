@@ -1,12 +1,14 @@
-//! Rate limits of a device, over all its channels on all cores.
+//! QoS rate limits of a bdev, shared by all its channels on all cores.
 //!
-//! *What it is.* Each limit is a clock that says until when the device has spent its rate (the generic cell rate algorithm). A channel
-//! has a line of reads and one of writes; the first I/O of each line books its cost and waits until its time. So lines take turns,
-//! and a limit of writes holds no read back. What was not spent is saved up, for as long as the burst.
+//! Each limit uses the generic cell rate algorithm: a timestamp records until when the rate has been used up. A channel
+//! has one queue for reads and one for writes. The I/O at the head of a queue reserves its cost and waits until it is
+//! due. The queues therefore take turns, and a write limit does not delay reads. Unused rate accumulates for up to the
+//! burst duration.
 //!
-//! *Invariants.* No lock and no message between cores; a device without limits pays one load per I/O. Flushes are never held;
-//! deallocations and zeroes count as writes of no bytes. Lines are bounded by the depths of the queues above. A reset or a close
-//! lets everything go that waits; what its submitter takes back is never executed.
+//! *Invariants.* There are no locks and no messages between cores, and a bdev without limits costs one atomic load per
+//! I/O. Flushes are never delayed. Unmap and write-zeroes count as writes of zero bytes. The queue depths of the upper
+//! layers bound the queues. A reset or a close releases all waiting I/O. I/O that its submitter aborts is never
+//! executed.
 
 mod rpc;
 #[cfg(test)]
@@ -27,10 +29,10 @@ use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
 pub use rpc::register;
 
-/// Saved up whatever the burst is: a core or a host that is late loses nothing.
+/// Minimum burst duration, so that a late core or host loses no throughput.
 const SLACK_MS: u64 = 20;
 
-/// Limits; 0 is none. A megabyte is a MiB, as in SPDK.
+/// Rate limits, where 0 means unlimited. As in SPDK, a megabyte is one MiB.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
@@ -40,7 +42,7 @@ pub struct Limits {
     pub rw_mbytes_per_sec: u64,
     pub r_mbytes_per_sec: u64,
     pub w_mbytes_per_sec: u64,
-    /// For how long unused rate is saved up.
+    /// Duration for which unused rate accumulates, in milliseconds.
     pub burst_ms: u64,
 }
 
@@ -51,7 +53,7 @@ struct Rate {
 }
 
 impl Rate {
-    /// Books `amount / unit` and says from when it may be used. What was saved before `since` has expired.
+    /// Reserves `amount / unit` and returns the time from which it may be used. Credit from before `since` has expired.
     fn book(&self, amount: u64, unit: u64, since: Nanos) -> Nanos {
         let per_second = self.per_second.load(Relaxed).saturating_mul(unit);
         if per_second == 0 || amount == 0 {
@@ -62,11 +64,11 @@ impl Rate {
     }
 }
 
-/// The limits of one device; changed by the control core.
+/// The limits of one bdev. The control core updates them.
 #[derive(Debug, Default)]
 pub struct Qos {
     is_on: AtomicBool,
-    /// Of reads, of writes, of both.
+    /// Limits for reads, for writes, and for both combined.
     ios: [Rate; 3],
     mbytes: [Rate; 3],
     burst_ms: AtomicU64,
@@ -112,7 +114,7 @@ impl Qos {
     }
 }
 
-/// What waits in one channel.
+/// Throttled I/O of one channel.
 pub(super) struct Throttle {
     qos: Arc<Qos>,
     lines: [Line; 2],
@@ -121,7 +123,7 @@ pub(super) struct Throttle {
 #[derive(Default)]
 struct Line {
     waiting: RefCell<VecDeque<Io>>,
-    /// For the first one, which is booked.
+    /// Timer for the I/O at the head of the queue, whose cost is already reserved.
     timer: Cell<Option<TimerId>>,
 }
 
@@ -175,7 +177,7 @@ impl Chan {
     pub(super) fn withdraw_waiting(&self, core: &Core, which: Withdrawal) -> bool {
         let mut any = false;
         for (number, line) in self.throttle.lines.iter().enumerate() {
-            // What the first has booked is spent: the next may cost more.
+            // The reservation of an aborted head I/O is not reused, because the next I/O may cost more.
             let booked = line.waiting.borrow().front().is_some_and(|io| which.means(io));
             let (meant, rest): (VecDeque<Io>, _) = line.waiting.take().into_iter().partition(|io| which.means(io));
             line.waiting.replace(rest);
@@ -189,7 +191,7 @@ impl Chan {
         any
     }
 
-    /// Lets all go that limits hold back now.
+    /// Releases all I/O that is currently throttled.
     pub fn release_all(&self, core: &Core) {
         for line in &self.throttle.lines {
             while self.release_first(core, line) {}

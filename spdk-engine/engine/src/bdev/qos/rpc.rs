@@ -1,4 +1,4 @@
-//! `bdev_set_qos_limit` as in SPDK, and `addax_set_qos`, which sets all [`Limits`] at once and rounds nothing.
+//! SPDK's `bdev_set_qos_limit`, and `addax_set_qos`, which sets all [`Limits`] in one call without rounding.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -29,14 +29,14 @@ struct Set {
 }
 
 impl Limits {
-    /// Those that SPDK knows.
+    /// Returns the limits that SPDK supports, as JSON.
     #[must_use]
     pub fn to_spdk(self) -> Value {
         json!({ "rw_ios_per_sec": self.rw_ios_per_sec, "rw_mbytes_per_sec": self.rw_mbytes_per_sec,
             "r_mbytes_per_sec": self.r_mbytes_per_sec, "w_mbytes_per_sec": self.w_mbytes_per_sec })
     }
 
-    /// The call that sets them again; SPDK's own where that can.
+    /// Returns the RPC call that restores the limits, using SPDK's method if it can express them.
     fn saved(self, name: &str) -> (String, Value) {
         if [self.r_ios_per_sec, self.w_ios_per_sec, self.burst_ms, self.rw_ios_per_sec % IOS_STEP] != [0; 4] {
             return ("addax_set_qos".to_owned(), json!({ "name": name, "limits": self }));
@@ -47,7 +47,8 @@ impl Limits {
     }
 }
 
-/// Adds this module's methods; after all that make or find devices, since limits are replayed after them.
+/// Registers this module's RPC methods. Call it after registering all modules that create or discover bdevs, because
+/// limits must be replayed after those.
 pub fn register(m: &mut Methods) {
     m.add("bdev_set_qos_limit", When::Runtime, |app, params| async move {
         let new: Change = decode(params, decode_failed)?;

@@ -1,4 +1,4 @@
-//! Limits on two cores, on simulated time.
+//! Tests of QoS limits on two cores, in simulated time.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,8 @@ fn limited(limits: &Value) -> World {
     world
 }
 
-/// Both cores read and write blocks for four seconds, as fast as they may: each has so many reads and writes in a second.
+/// Reads and writes on both cores for four seconds, as fast as the limits allow, and checks each core's reads and
+/// writes per second.
 fn assert_rates(world: &mut World, expected: [u64; 2]) {
     let handles = [1, 2].map(|core| world.open("D", core));
     let begin =

@@ -1,13 +1,15 @@
-//! What a raid is made of and what follows from it: decisions without I/O.
+//! The state of a RAID and the decisions derived from it, without I/O.
 //!
-//! *What it is.* [`Array`] is one raid1: slots, counts, state, the superblock that its members carry. [`judge`] says what
-//! to do with a superblock found on a device. Both only compute; [`super::control`] carries out.
+//! [`Array`] is one RAID 1: its slots, counts, state, and the superblock stored on its members. [`judge`] decides what
+//! to do with a superblock found on a device. Both only compute; [`super::control`] performs the actions.
 //!
-//! *Invariants.* `discovered` slots are configured; a raid goes online when as many are as are expected to work
-//! (`operational`). A superblock's table only changes together with the slots, and is then written with a higher number.
+//! *Invariants.* `discovered` is the number of configured slots. A RAID goes online when that reaches the expected
+//! number (`operational`). A superblock's member table changes only together with the slots, and is then written with a
+//! higher sequence number.
 //!
-//! *When things fail.* Errors are the errnos that SPDK answers. A refused call has changed nothing, but for
-//! [`Array::claimed`], which may have freed the slot's claim for the caller to drop.
+//! *Failures.* Errors are the errnos that SPDK returns. A rejected call changes nothing, except that after
+//! [`Array::claimed`] the caller may have to drop the slot's claim.
+//!
 //! Source: SPDK's raid module, and section 11 of the on-disk format.
 
 use blobstore_format::raid::{self as format, Level, MemberState, RaidSuperblock};
@@ -15,7 +17,7 @@ use uuid::Uuid;
 
 use crate::bdev::BdevInfo;
 
-/// Most members.
+/// Maximum number of members.
 pub const MEMBERS_MAX: usize = 255;
 
 /// SPDK's three states.
@@ -27,7 +29,7 @@ pub enum State {
 }
 
 impl State {
-    /// The word in RPC.
+    /// The name of the state in RPC responses.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -38,32 +40,32 @@ impl State {
     }
 }
 
-/// What belongs to one place in the raid.
+/// One member position in the RAID.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Slot {
-    /// The member's name as it was given, or as found.
+    /// The member's name, as configured or as discovered.
     pub name: Option<String>,
     /// Nil while it is not known.
     pub uuid: Uuid,
     pub data_offset: u64,
     /// 0 while it is not known.
     pub data_size: u64,
-    /// The member is claimed and counts.
+    /// The member is claimed and active.
     pub configured: bool,
     /// The member is being rebuilt.
     pub target: bool,
-    /// The member is leaving.
+    /// The member is being removed.
     pub removing: bool,
 }
 
-/// What has become possible by a member's coming.
+/// The result of adding a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Came {
-    /// Others are still missing.
+    /// Other members are still missing.
     Waiting,
-    /// All that are expected are there.
+    /// All expected members are present.
     Complete,
-    /// It joins a raid that is online and must be rebuilt.
+    /// The member joins an online RAID and must be rebuilt.
     Rebuild,
 }
 
@@ -71,23 +73,23 @@ pub enum Came {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Array {
     pub name: String,
-    /// Nil until it is online, when none was given and there are no superblocks.
+    /// Nil until the RAID is online, if no UUID was specified and there are no superblocks.
     pub uuid: Uuid,
     pub state: State,
     pub with_superblock: bool,
     pub superblock: Option<RaidSuperblock>,
     pub slots: Vec<Slot>,
     pub operational: usize,
-    /// 0 until the first member is there.
+    /// 0 until the first member is present.
     pub block_size: u32,
     pub num_blocks: u64,
 }
 
 impl Array {
-    /// A raid of members that may be there or not.
+    /// Creates a RAID whose members need not exist yet.
     ///
     /// # Errors
-    /// The errno for a name or a number of members that cannot be.
+    /// The errno for an invalid name or member count.
     pub fn create(name: &str, uuid: Option<Uuid>, members: &[String], with_superblock: bool) -> Result<Self, i32> {
         if name.is_empty() || name.len() > format::MAX_NAME || !(2..=MEMBERS_MAX).contains(&members.len()) {
             return Err(libc::EINVAL);
@@ -108,10 +110,10 @@ impl Array {
         })
     }
 
-    /// The raid that a superblock describes, without any member yet.
+    /// Creates the RAID that a superblock describes, with no members yet.
     ///
     /// # Errors
-    /// The errno for a level or a table that cannot be.
+    /// The errno for an invalid level or member table.
     pub fn from_superblock(superblock: &RaidSuperblock) -> Result<Self, i32> {
         let count = usize::from(superblock.num_base_bdevs);
         if superblock.level != Level::Raid1 || superblock.strip_size != 0 || count < 2 || superblock.name.is_empty() {
@@ -144,26 +146,26 @@ impl Array {
         })
     }
 
-    /// Number of members that are there and count.
+    /// Number of configured members.
     #[must_use]
     pub fn discovered(&self) -> usize {
         self.slots.iter().filter(|s| s.configured).count()
     }
 
-    /// Number of members that are there and not leaving.
+    /// Number of configured members that are not being removed.
     #[must_use]
     pub fn staying(&self) -> usize {
         self.slots.iter().filter(|s| s.configured && !s.removing).count()
     }
 
-    /// Whether a member may leave for having failed: not the last whole one.
+    /// Whether a failed member may be removed. The last in-sync member may not.
     #[must_use]
     pub fn can_lose(&self, slot: usize) -> bool {
         let whole = |(index, s): (usize, &Slot)| index != slot && s.configured && !s.removing && !s.target;
         self.slots.iter().enumerate().any(whole)
     }
 
-    /// The slot that a device of that name or identity is awaited in, without looking at its contents.
+    /// The slot that expects a device with this name or UUID, without reading the device.
     #[must_use]
     pub fn awaits(&self, is_called: impl Fn(&str) -> bool, uuid: Uuid) -> Option<usize> {
         if self.state != State::Configuring || self.superblock.is_some() {
@@ -173,10 +175,10 @@ impl Array {
         self.slots.iter().position(wants)
     }
 
-    /// The slot for a device that a call adds.
+    /// Chooses the slot for a device that an RPC call adds.
     ///
     /// # Errors
-    /// EINVAL when none is free.
+    /// EINVAL if no slot is free.
     pub fn slot_for_new(&self, uuid: Option<Uuid>) -> Result<usize, i32> {
         let known = |s: &Slot| s.name.is_none() && Some(s.uuid) == uuid;
         let free = |s: &Slot| s.name.is_none() && s.uuid.is_nil();
@@ -184,10 +186,10 @@ impl Array {
         by_uuid.or_else(|| self.slots.iter().position(free)).ok_or(libc::EINVAL)
     }
 
-    /// Checks a device for a slot and takes up what is known of it; the caller has claimed it.
+    /// Validates a claimed device for a slot, and records its properties.
     ///
     /// # Errors
-    /// EINVAL when its geometry does not fit.
+    /// EINVAL if its geometry does not fit.
     pub fn claimed(&mut self, index: usize, info: &BdevInfo) -> Result<(), i32> {
         let with_superblock = self.with_superblock;
         let (known_block_size, slot) = (self.block_size, self.slots.get_mut(index).ok_or(libc::EINVAL)?);
@@ -210,7 +212,7 @@ impl Array {
         Ok(())
     }
 
-    /// A claimed member now counts.
+    /// Marks a claimed member as configured.
     pub fn configured(&mut self, index: usize) -> Came {
         let joins_late = self.state == State::Online;
         let slot = &mut self.slots[index];
@@ -223,10 +225,10 @@ impl Array {
         if self.discovered() == self.operational { Came::Complete } else { Came::Waiting }
     }
 
-    /// Sizes the raid by its members and makes the superblock, or checks the one there is.
+    /// Computes the RAID's size from its members, and creates the superblock or validates the existing one.
     ///
     /// # Errors
-    /// EINVAL when the members contradict the superblock.
+    /// EINVAL if the members contradict the superblock.
     pub fn start(&mut self) -> Result<(), i32> {
         let sizes = self.slots.iter().map(|s| s.data_size).filter(|size| *size != 0);
         let blocks = sizes.min().ok_or(libc::EINVAL)?;
@@ -271,7 +273,7 @@ impl Array {
         superblock
     }
 
-    /// Books that a slot's member leaves or has failed; true when the superblock has changed by it.
+    /// Marks a slot's member as missing or failed in the superblock. Returns true if the superblock changed.
     pub fn book_leaving(&mut self, index: usize, failed: bool) -> bool {
         let Some(sb) = &mut self.superblock else { return false };
         let here = |b: &&mut format::Member| usize::from(b.slot) == index && b.state == MemberState::Configured;
@@ -280,7 +282,7 @@ impl Array {
         true
     }
 
-    /// Forgets the member of a slot, whose claim the caller drops.
+    /// Clears a slot. The caller drops the member's claim.
     pub fn free(&mut self, index: usize) {
         let keeps_uuid = self.state == State::Configuring;
         let slot = &mut self.slots[index];
@@ -292,13 +294,13 @@ impl Array {
         (slot.configured, slot.target, slot.removing) = (false, false, false);
     }
 
-    /// A member has left a raid that was online; whether enough are left.
+    /// Records that a member has left an online RAID. Returns whether enough members remain.
     pub fn lost(&mut self) -> bool {
         self.operational = self.operational.saturating_sub(1);
         self.operational > 0
     }
 
-    /// Books that the slot being rebuilt is whole.
+    /// Records that the slot's rebuild has completed.
     pub fn book_rebuilt(&mut self, index: usize) {
         let slot = &mut self.slots[index];
         slot.target = false;
@@ -313,8 +315,8 @@ impl Array {
         }
     }
 
-    /// Takes up the members' sizes (`blocks` of each, by slot); the new size when it has grown. A raid never shrinks
-    /// while it is online, as its users have it open.
+    /// Applies the members' sizes (`blocks`, by slot), and returns the new size if the RAID has grown. An online RAID
+    /// never shrinks, because its users have it open.
     pub fn resize(&mut self, blocks: &[Option<u64>]) -> Option<u64> {
         let data = |(slot, blocks): (&Slot, &Option<u64>)| blocks.map(|b| b.saturating_sub(slot.data_offset));
         let least = self.slots.iter().zip(blocks).filter_map(data).min()?;
@@ -347,18 +349,18 @@ fn data_offset(known: u64, info: &BdevInfo) -> u64 {
 /// What to do with a superblock that was found on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Judgement {
-    /// Nothing, for this errno.
+    /// Ignore the device, with this errno as the reason.
     Leave(i32),
-    /// Make the raid anew from this superblock, forgetting what is known of it; the device is the member of that slot,
-    /// or of none when it is not a whole one.
+    /// Recreate the RAID from this superblock, discarding its known state. `slot` is the device's slot, or `None` if it
+    /// is not an in-sync member.
     Make { slot: Option<usize> },
-    /// The device is the member of that slot of the raid that is known.
+    /// The device is the member in this slot of the known RAID.
     Join { slot: usize },
-    /// The device was a member of that slot of the raid, which is online without it.
+    /// The device used to be the member in this slot, and the RAID is online without it.
     Rejoin { slot: usize },
 }
 
-/// Decides about a superblock on a device; `known` is the raid of that UUID, if there is one.
+/// Decides what to do with a superblock found on a device. `known` is the RAID with the same UUID, if any.
 #[must_use]
 pub fn judge(found: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -> Judgement {
     if found.block_size != device.block_size || found.uuid.is_nil() {
@@ -376,7 +378,7 @@ pub fn judge(found: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -
     judge_by(ours, device, Some(known))
 }
 
-/// Decides by the newest table.
+/// Decides based on the newest member table.
 fn judge_by(table: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -> Judgement {
     let Some(entry) = table.members.iter().find(|b| b.uuid == device.uuid) else {
         return Judgement::Leave(libc::EINVAL);

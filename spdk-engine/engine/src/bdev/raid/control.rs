@@ -1,16 +1,16 @@
-//! One raid on the control core: its members, and the sequences that change it.
+//! One RAID on the control core: its members, and the operations that change it.
 //!
-//! *What it is.* [`Raid`] carries out what [`Array`] decides: it claims members, writes superblocks, registers the
-//! device, and publishes to the cores how I/O goes. Whatever changes a raid is a job in its queue; jobs run one after
-//! another, so that a sequence may wait for I/O without another one coming in between.
+//! [`Raid`] executes the decisions of [`Array`]. It claims members, writes superblocks, registers the device, and
+//! publishes the I/O layout to the cores. Every change is a job in the RAID's queue. Jobs run one at a time, so a job
+//! can wait for I/O without another one interleaving.
 //!
-//! *Invariants.* A member is claimed while it belongs to a raid. A member leaves under a hold of all I/O, after the
-//! superblocks of the others say so; then writes that it failed are answered. The last whole member never leaves for
-//! having failed.
+//! *Invariants.* A member is claimed while it belongs to a RAID. A member is removed with all I/O blocked, after the
+//! other members' superblocks record the removal. Only then do the writes that it failed complete. The last in-sync
+//! member is never removed because of a failure.
 //!
-//! *When things fail.* A superblock that cannot be written to a member makes that member fail. One that can be written
-//! nowhere is said in the log, and writes that depended on it fail. I/O that does not end holds up a change for
-//! [`HOLD_DEADLINE_NS`]; then the change goes on without it.
+//! *Failures.* A member whose superblock cannot be written is failed. If no member can be written, the error is logged
+//! and the writes that depended on it fail. Stuck I/O delays a change for up to [`HOLD_DEADLINE_NS`], after which the
+//! change proceeds anyway.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -33,12 +33,12 @@ use crate::bdev::registry::{Access, BdevEvent, Desc, Entry};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
-/// How long a change waits for I/O to end.
+/// Time that a change waits for in-flight I/O to complete.
 pub const HOLD_DEADLINE_NS: Nanos = 30 * NANOS_PER_S;
-/// Most blocks being corrected at once, in one raid.
+/// Maximum number of concurrent read repairs per RAID.
 const CORRECTIONS_MAX: usize = 16;
 
-/// Options of all raids; they steer rebuilds.
+/// Rebuild options, shared by all RAIDs.
 #[derive(Debug, Clone, Copy, serde::Deserialize, serde::Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Options {
@@ -58,7 +58,7 @@ impl Default for Options {
 pub struct Raids {
     pub list: RefCell<Vec<Rc<Raid>>>,
     pub options: Cell<Options>,
-    /// Whether new devices are looked at for raids that await them by name.
+    /// Whether new devices are matched against RAIDs that expect them by name.
     pub watching: Cell<bool>,
 }
 
@@ -73,7 +73,7 @@ impl Raids {
         self.list.borrow().iter().find(|raid| raid.array.borrow().uuid == uuid).cloned()
     }
 
-    /// The raid that has claimed a device, and where.
+    /// The RAID that has claimed a device, and the device's member ID.
     pub fn of_member(&self, entry: &Arc<Entry>) -> Option<(Rc<Raid>, MemberId)> {
         self.list.borrow().iter().find_map(|raid| {
             let claims = raid.claims.borrow();
@@ -93,14 +93,14 @@ struct Claim {
     member: MemberId,
 }
 
-/// Why a member leaves.
+/// The reason that a member is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Why {
     /// It failed an I/O.
     Failed,
     /// Its device is removed.
     Gone,
-    /// A call asks so.
+    /// An RPC call requested it.
     Asked,
 }
 
@@ -113,23 +113,23 @@ pub struct Raid {
     claims: RefCell<Vec<Option<Claim>>>,
     device: RefCell<Option<Arc<RaidBdev>>>,
     pub process: RefCell<Option<Rc<Process>>>,
-    /// At most one job per member and event, and one per call that waits.
+    /// At most one job per member and event, plus one per waiting RPC call.
     jobs: RefCell<VecDeque<Job>>,
     working: Cell<bool>,
-    /// It goes, or is to go: nothing joins any more.
+    /// The RAID is being deleted, so no member may join.
     pub deleting: Cell<bool>,
-    /// What became of the members that left last, by slot.
+    /// The outcome of the last removal in each slot.
     verdicts: RefCell<Vec<Option<(MemberId, Verdict)>>>,
     corrections: Cell<usize>,
-    /// Devices that belong here and have to wait for a rebuild to end.
+    /// Member devices that must wait for the current rebuild to end.
     pub later: RefCell<Vec<Arc<Entry>>>,
 }
 
 impl Raid {
-    /// A raid without members, entered into [`Raids`].
+    /// Creates a RAID without members and adds it to [`Raids`].
     ///
     /// # Errors
-    /// EEXIST when there is one of that name.
+    /// EEXIST if a RAID of that name exists.
     pub fn enter(app: &App, array: Array) -> Result<Rc<Self>, i32> {
         let raids = app.module(Raids::default);
         let count = array.slots.len();
@@ -158,7 +158,7 @@ impl Raid {
         self.array.borrow().name.clone()
     }
 
-    /// What the cores share, once it is online.
+    /// The state shared by all cores, once the RAID is online.
     pub fn shared(&self) -> Option<Arc<Shared>> {
         self.device.borrow().as_ref().map(|device| Arc::clone(device.shared()))
     }
@@ -168,12 +168,12 @@ impl Raid {
         self.claims.borrow().get(slot)?.as_ref().map(|claim| claim.member)
     }
 
-    /// Whether it still is one of the app's raids.
+    /// Whether the RAID is still in the application's list.
     pub fn is_entered(self: &Rc<Self>) -> bool {
         self.app.module(Raids::default).list.borrow().iter().any(|raid| Rc::ptr_eq(raid, self))
     }
 
-    /// Queues a job and gives back its outcome.
+    /// Queues a job and returns its result.
     pub async fn job<T: 'static, F>(self: &Rc<Self>, work: impl FnOnce(Rc<Self>) -> F + 'static) -> Result<T, i32>
     where
         F: Future<Output = Result<T, i32>> + 'static,
@@ -202,10 +202,10 @@ impl Raid {
         });
     }
 
-    /// Claims a device for a slot; the caller goes on with [`Self::came`].
+    /// Claims a device for a slot. The caller continues with [`Self::came`].
     ///
     /// # Errors
-    /// The errno of SPDK: ENODEV, EPERM for one that is claimed, EINVAL for one that does not fit.
+    /// SPDK's errno: ENODEV, EPERM if the device is already claimed, or EINVAL if it does not fit.
     pub fn claim(self: &Rc<Self>, slot: usize, name: &str) -> Result<Arc<Entry>, i32> {
         if self.deleting.get() {
             return Err(libc::ENODEV);
@@ -229,17 +229,17 @@ impl Raid {
         Ok(entry)
     }
 
-    /// Lets a member go that does not count yet, or that no core uses any more.
+    /// Releases a member that is not configured yet, or that no core uses any more.
     pub fn unclaim(&self, slot: usize) {
         self.array.borrow_mut().free(slot);
         let claim = self.claims.borrow_mut()[slot].take();
         drop(claim);
     }
 
-    /// A claimed member counts from now on: the raid goes online with the last one, or rebuilds a late one.
+    /// Activates a claimed member. The last expected member brings the RAID online, and a later one is rebuilt.
     ///
     /// # Errors
-    /// What keeps the raid from going online, or the rebuild from starting.
+    /// If the RAID cannot go online, or the rebuild cannot start.
     pub async fn came(self: &Rc<Self>, slot: usize) -> Result<(), i32> {
         let came = self.array.borrow_mut().configured(slot);
         match came {
@@ -276,7 +276,7 @@ impl Raid {
         Ok(())
     }
 
-    /// The member of a slot as the cores need it.
+    /// The description of a slot's member for the cores.
     pub fn as_member(&self, slot: usize) -> Option<Member> {
         let claims = self.claims.borrow();
         let claim = claims.get(slot)?.as_ref()?;
@@ -284,7 +284,8 @@ impl Raid {
         Some(Member { id: claim.member, entry: Arc::clone(claim.desc.entry()), data_offset })
     }
 
-    /// Writes the superblock, with a new number, to all members that stay; gives back the slots where it failed.
+    /// Writes the superblock with a new sequence number to all remaining members. Returns the slots where the write
+    /// failed.
     pub async fn write_superblock(&self) -> Vec<usize> {
         let bytes = {
             let mut array = self.array.borrow_mut();
@@ -296,7 +297,7 @@ impl Raid {
         match bytes {
             Ok(bytes) => self.store(&staying, &bytes).await,
             Err(error) => {
-                tracing::error!(raid = self.name(), %error, "the superblock cannot be made");
+                tracing::error!(raid = self.name(), %error, "cannot encode the superblock");
                 staying
             }
         }
@@ -316,7 +317,8 @@ impl Raid {
         futures::future::join_all(writes).await.into_iter().flatten().collect()
     }
 
-    /// As [`Self::write_superblock`]; members that cannot be written are treated as failed. Whether any could be.
+    /// Like [`Self::write_superblock`], but fails the members that cannot be written. Returns whether any write
+    /// succeeded.
     pub async fn record(self: &Rc<Self>) -> bool {
         let failed = self.write_superblock().await;
         for slot in &failed {
@@ -335,19 +337,20 @@ impl Raid {
         });
     }
 
-    /// Holds all I/O and waits until none is in flight; the number of the hold.
+    /// Blocks the I/O described by `what` and waits until none of it is in flight. Returns the hold's ID, and whether
+    /// the I/O drained in time.
     pub async fn hold(&self, shared: &Arc<Shared>, what: Held) -> (u64, bool) {
         let id = next_number();
         shared.publish(|layout| layout.holds.push(Hold { id, what: what.clone() }));
         let core = self.app.core();
         let held = core.timeout(HOLD_DEADLINE_NS, apply_everywhere(core, shared, Some(what))).await.is_some();
         if !held {
-            tracing::error!(raid = self.name(), "I/O in flight does not end");
+            tracing::error!(raid = self.name(), "timed out waiting for in-flight I/O");
         }
         (id, held)
     }
 
-    /// Lifts a hold, together with other changes.
+    /// Releases a hold and applies `change` in the same layout update.
     pub async fn release(&self, shared: &Arc<Shared>, hold: u64, change: impl FnOnce(&mut super::shared::Layout)) {
         shared.publish(|layout| {
             layout.holds.retain(|h| h.id != hold);
@@ -358,10 +361,10 @@ impl Raid {
         }
     }
 
-    /// Takes a member out; part of a job.
+    /// Removes a member. Must run in a job.
     ///
     /// # Errors
-    /// ENODEV when it is not there (any more), EPERM when it has failed and is the last.
+    /// ENODEV if the member is not present, or EPERM if it has failed and is the last in-sync member.
     pub async fn remove(self: &Rc<Self>, member: MemberId, why: Why) -> Result<(), i32> {
         let slot = usize::from(member.slot);
         if self.member(slot) != Some(member) || self.array.borrow().slots[slot].removing {
@@ -372,18 +375,20 @@ impl Raid {
             return Ok(());
         }
         if why == Why::Failed && !self.array.borrow().can_lose(slot) {
-            tracing::error!(raid = self.name(), slot, "the last whole member has failed; it is kept");
+            tracing::error!(raid = self.name(), slot, "the last in-sync member has failed; it is kept");
             return Err(libc::EPERM);
         }
         self.array.borrow_mut().slots[slot].removing = true;
         self.stop_process_for(slot).await;
         if self.member(slot) != Some(member) {
-            // The rebuild's end has taken it out.
+            // Stopping the rebuild has already removed it.
             return Ok(());
         }
         let Some(shared) = self.shared() else { return Err(libc::ENODEV) };
         let name = self.array.borrow().slots[slot].name.clone().unwrap_or_default();
         tracing::warn!(raid = self.name(), slot, member = name, ?why, "a member leaves the raid");
+        // Keep I/O blocked until the superblocks record the removal. Otherwise an acknowledged write could be missing
+        // from a member that is still listed as in sync after a crash.
         let (hold, _) = self.hold(&shared, Held::Everything).await;
         let changed = self.array.borrow_mut().book_leaving(slot, why == Why::Failed);
         let recorded = !changed || self.record().await || self.staying().is_empty();
@@ -398,7 +403,7 @@ impl Raid {
         Ok(())
     }
 
-    /// Keeps what became of a member, for cores that ask late.
+    /// Stores the outcome of a member's removal, for cores that report the failure later.
     pub fn remember(&self, member: MemberId, verdict: Verdict) {
         self.verdicts.borrow_mut()[usize::from(member.slot)] = Some((member, verdict));
     }
@@ -413,7 +418,8 @@ impl Raid {
         }
     }
 
-    /// Ends the raid: takes the device away, lets all members go, forgets the raid; part of a job.
+    /// Tears down the RAID: unregisters the device, releases all members, and removes it from the list. Must run in a
+    /// job.
     pub async fn go_away(self: &Rc<Self>, clear: bool) {
         self.deleting.set(true);
         let process = self.process.borrow().clone();
@@ -425,9 +431,9 @@ impl Raid {
         self.array.borrow_mut().state = State::Offline;
         if let (true, Some(shared)) = (was_online, self.shared()) {
             if let Err(error) = self.app.registry().unregister(&core, &shared.name).await {
-                tracing::warn!(raid = shared.name, %error, "the raid's device did not go in order");
+                tracing::warn!(raid = shared.name, %error, "the raid device was not unregistered cleanly");
             }
-            // Whoever still has it open must not hold the members open.
+            // Channels that are still open must not keep the members open.
             self.release(&shared, 0, |layout| *layout = super::shared::Layout::default()).await;
             for peer in core.peers().iter() {
                 let id = shared.id;
@@ -450,7 +456,7 @@ impl Raid {
     }
 }
 
-/// A job: the device of a member has another size.
+/// A job that handles the resize of a member's device.
 async fn resized(raid: &Rc<Raid>) {
     let blocks: Vec<Option<u64>> =
         raid.claims.borrow().iter().map(|c| c.as_ref().map(|c| c.desc.entry().bdev.num_blocks())).collect();
@@ -458,14 +464,14 @@ async fn resized(raid: &Rc<Raid>) {
         return;
     }
     let (Some(grown), Some(shared)) = (raid.array.borrow_mut().resize(&blocks), raid.shared()) else { return };
-    // Recorded first: after a crash nobody may find data beyond the size that the superblock gives.
+    // Record the size first, so that a crash cannot leave data beyond the size in the superblock.
     raid.record().await;
     shared.set_num_blocks(grown);
     tracing::info!(raid = shared.name, blocks = grown, "the raid has grown");
     raid.app.registry().resized(&shared.name);
 }
 
-/// A core reports a member that failed; it is answered whatever comes of it. Called on the control core.
+/// Handles a core's report of a failed member. The core always gets a response. Called on the control core.
 pub fn member_failed(core: &Core, raid: u64, member: MemberId, from: CoreId) {
     let found = core.local(Raids::default).by_id(raid);
     let core_here = core.clone();
@@ -479,8 +485,8 @@ pub fn member_failed(core: &Core, raid: u64, member: MemberId, from: CoreId) {
     });
 }
 
-/// A core could read some blocks only from another member: they are written where they could not be read. Called on the
-/// control core.
+/// Starts a read repair: rewrites blocks that `member` could not read but another member could. Called on the control
+/// core.
 pub fn could_not_read(core: &Core, raid: u64, member: MemberId, lba: u64, blocks: u64) {
     let Some(found) = core.local(Raids::default).by_id(raid) else { return };
     if found.corrections.get() >= CORRECTIONS_MAX {
@@ -488,7 +494,7 @@ pub fn could_not_read(core: &Core, raid: u64, member: MemberId, lba: u64, blocks
             raid = found.name(),
             lba,
             blocks,
-            "too many blocks are being corrected; these are left for now"
+            "too many concurrent read repairs; skipping these blocks"
         );
         return;
     }

@@ -1,7 +1,7 @@
-//! The I/O of a raid on one core: on its way to the members, and back.
+//! The I/O path of a RAID on one core: submission to the members, and completion.
 //!
-//! *Flow.* See [`super::core_raid`]. A request is in `running` from its first member to its last answer; then it is
-//! answered, or parked until the control core has judged the members that failed it.
+//! *Flow.* See [`super::core_raid`]. A request stays in `running` from its first submission to its last member
+//! completion. It then completes, or is parked until the control core has handled the members that failed it.
 
 use std::rc::Rc;
 
@@ -14,7 +14,7 @@ use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus, share};
 use crate::reactor::{CONTROL, Core};
 
 impl CoreRaid {
-    /// Takes an I/O of a channel.
+    /// Submits an I/O from a channel.
     pub(super) fn submit(self: &Rc<Self>, core: &Core, io: Io) {
         if self.is_held(&io) {
             return self.held.borrow_mut().push_back(io);
@@ -25,12 +25,13 @@ impl CoreRaid {
         }
     }
 
-    /// Reads for the raid itself, whatever is held, from members that are whole; `but` is left out.
+    /// Reads from in-sync members other than `but`, for the RAID's own use. Ignores holds.
     pub fn read_internally(self: &Rc<Self>, core: &Core, io: Io, but: Option<MemberId>) {
         self.read(core, io, Origin::Internal { but });
     }
 
-    /// Writes for the raid itself to one member, whatever is held; `None` when it is not here.
+    /// Writes to one member for the RAID's own use. Ignores holds. Returns `None` if the member is not open on this
+    /// core.
     pub fn write_internally(&self, core: &Core, member: MemberId, mut io: Io) -> Option<()> {
         let legs = self.legs.borrow();
         let leg = legs.get(usize::from(member.slot))?.as_ref().filter(|leg| leg.id == member)?;
@@ -113,8 +114,8 @@ impl CoreRaid {
         }
     }
 
-    /// How many blocks of a request a member gets: the one being rebuilt only those below the boundary, the rest will
-    /// be copied.
+    /// The number of blocks of a request to send to a member. The rebuild target gets only those below the boundary,
+    /// because the rest will be copied.
     fn part_for(&self, leg: &Leg, op: IoOp, lba: u64, blocks: u64) -> u64 {
         if self.target.get() != Some(leg.id.slot) || !has_range(op) {
             return blocks;
@@ -158,7 +159,7 @@ impl CoreRaid {
         self.complete(core, run.io, status);
     }
 
-    /// The next member to ask for what one could not read, in order of slots.
+    /// The next member, in slot order, on which to retry a failed read.
     fn next_to_ask(&self, run: &mut Running, status: IoStatus) -> Option<Rc<Leg>> {
         run.status = status;
         let legs = self.legs.borrow();
@@ -191,7 +192,7 @@ impl CoreRaid {
         let run = running.remove(key);
         drop(running);
         if run.io.op == IoOp::Reset {
-            // A reset that fails says nothing about the member's data.
+            // A failed reset does not imply that the member's data is stale.
             let status = if run.failed.is_empty() { Status::SUCCESS } else { run.status };
             return self.complete(core, run.io, status);
         }
@@ -231,7 +232,7 @@ impl CoreRaid {
         }
     }
 
-    /// Tells the control core of a member that failed, once.
+    /// Reports a failed member to the control core, once.
     fn report(&self, core: &Core, member: MemberId) {
         let legs = self.legs.borrow();
         let leg = legs.get(usize::from(member.slot)).and_then(Option::as_ref).filter(|leg| leg.id == member);

@@ -1,16 +1,17 @@
-//! A raid on one core: carries out its I/O on the members.
+//! The per-core instance of a RAID, which performs its I/O on the members.
 //!
-//! *Flow.* I/O that a hold is about waits in a queue. A read goes to the member with the fewest blocks being read, and
-//! to the others in turn when it fails. Everything else goes to all members; the one being rebuilt gets what lies below
-//! the boundary.
+//! *Flow.* I/O that matches a hold waits in a queue. A read goes to the member with the fewest blocks being read, and
+//! is retried on the others if it fails. All other I/O goes to every member; the rebuild target gets only the part
+//! below the boundary.
 //!
-//! *Invariants.* One instance per core and raid, whatever the number of channels. No allocation per I/O with the usual
-//! one or two buffers. A write that a member has failed is answered only after the control core has taken that member
-//! out and recorded it: so nothing acknowledged is ever read from a member that does not have it, also after a crash.
+//! *Invariants.* There is one instance per core and RAID, regardless of the number of channels. An I/O with the usual
+//! one or two buffers allocates nothing. A write that a member failed completes only after the control core has removed
+//! that member and recorded the removal. So acknowledged data is never read from a member that lacks it, even after a
+//! crash.
 //!
-//! *When things fail.* A member that fails a write is reported, once, and read from only when there is no other. A read
-//! that fails everywhere is answered with the last error. A read that another member could answer is answered at once,
-//! and the control core is asked to write the data back where it could not be read.
+//! *Failures.* A member that fails a write is reported once, and is read only if there is no other. A read that fails
+//! on every member completes with the last error. A read that succeeds on another member completes immediately, and the
+//! control core is asked to repair the unreadable blocks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -27,54 +28,54 @@ use super::shared::{Held, Hold, Layout, Member, MemberId, Shared};
 use crate::bdev::{BdevError, Chan, Channel, Io, IoStatus};
 use crate::reactor::{Core, CoreId};
 
-/// What the control core has made of a reported member.
+/// The control core's decision about a reported member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is out, and where the raid has superblocks they say so.
+    /// The member was removed, and the superblocks (if any) record that.
     Out,
-    /// It stays, being the last one; or its leaving could not be recorded.
+    /// The member stays because it is the last one, or its removal could not be recorded.
     Unrecorded,
 }
 
 /// A member's channel on this core.
 pub(super) struct Leg {
     pub(super) id: MemberId,
-    /// Broken when the leg is dropped from `raid.legs`; in-flight I/O keeps both alive.
+    /// This reference cycle is broken when the leg is dropped from `raid.legs`. In-flight I/O keeps both alive.
     pub(super) raid: Rc<CoreRaid>,
     pub(super) chan: Chan,
     pub(super) data_offset: u64,
-    /// Whether the member frees blocks; zeroes are written to one that does not.
+    /// Whether the member supports unmap. If not, zeroes are written instead.
     pub(super) unmaps: bool,
     /// Blocks being read through this leg.
     pub(super) reading: Cell<u64>,
-    /// Reported to the control core, which has not answered yet.
+    /// The member was reported to the control core, which has not responded yet.
     pub(super) reported: Cell<bool>,
 }
 
-/// Who waits for an I/O.
+/// The submitter of an I/O.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
     /// A channel; holds apply.
     Host,
-    /// The raid itself, which holds what it works on; never reads from the slot being rebuilt or from `but`.
+    /// The RAID itself, which has locked the range. Never reads from the rebuild target or from `but`.
     Internal { but: Option<MemberId> },
 }
 
 pub(super) struct Running {
     pub(super) io: Io,
     pub(super) origin: Origin,
-    /// Answers still to come.
+    /// Number of outstanding member completions.
     pub(super) left: u16,
     pub(super) succeeded: bool,
     pub(super) status: IoStatus,
-    /// For reads: the member asked first, and where to look next.
+    /// For reads: the member that was tried first, and the next slot to try.
     pub(super) first: Option<MemberId>,
     pub(super) next: u8,
     /// Members that failed it, for everything but reads.
     pub(super) failed: SmallVec<[MemberId; 2]>,
 }
 
-/// A write that some members have and some failed.
+/// A write that succeeded on some members and failed on others.
 pub(super) struct Parked {
     pub(super) io: Io,
     pub(super) waits_for: SmallVec<[MemberId; 2]>,
@@ -87,7 +88,7 @@ pub(super) struct Waiter {
     pub(super) done: oneshot::Sender<()>,
 }
 
-/// See the module.
+/// The per-core instance of a RAID; see the module documentation.
 pub struct CoreRaid {
     pub(super) shared: Arc<Shared>,
     pub(super) users: Cell<u32>,
@@ -101,7 +102,7 @@ pub struct CoreRaid {
     pub(super) waiters: RefCell<Vec<Waiter>>,
 }
 
-/// The raids of this core, by their number.
+/// The RAIDs of this core, by ID.
 #[derive(Default)]
 struct CoreRaids(RefCell<HashMap<u64, Rc<CoreRaid>>>);
 
@@ -110,10 +111,10 @@ fn find(core: &Core, id: u64) -> Option<Rc<CoreRaid>> {
 }
 
 impl CoreRaid {
-    /// This core's instance, made at its first use. Every call is paired with a [`Self::release`].
+    /// Returns this core's instance, creating it on first use. Pair every call with a [`Self::release`].
     ///
     /// # Errors
-    /// When a member cannot be opened.
+    /// If a member cannot be opened.
     pub fn acquire(core: &Core, shared: &Arc<Shared>) -> Result<Rc<Self>, BdevError> {
         if let Some(raid) = find(core, shared.id) {
             raid.users.set(raid.users.get() + 1);
@@ -139,7 +140,7 @@ impl CoreRaid {
         Ok(raid)
     }
 
-    /// Ends one use; the members are let go with the last one, once nothing is in flight.
+    /// Releases one reference. The members are closed after the last one, once no I/O is in flight.
     pub fn release(&self, core: &Core) {
         self.users.set(self.users.get() - 1);
         self.end_if_over(core);
@@ -159,11 +160,10 @@ impl CoreRaid {
         legs.into_iter().flatten().for_each(|leg| leg.chan.close(core));
     }
 
-    /// Takes up what is published, on this core; with a hold, resolves when no I/O in flight here touches what it is
-    /// about.
+    /// Applies the published layout on this core. With a hold, resolves when no in-flight I/O on this core matches it.
     ///
     /// # Errors
-    /// When a new member cannot be opened here; everything else has been taken up.
+    /// If a new member cannot be opened on this core. The rest of the layout is still applied.
     pub async fn apply(core: Core, shared: Arc<Shared>, hold: Option<Held>) -> Result<(), BdevError> {
         let Some(raid) = find(&core, shared.id) else { return Ok(()) };
         let taken_up = raid.take_up(&core, &shared.layout());
@@ -178,7 +178,7 @@ impl CoreRaid {
         taken_up
     }
 
-    /// Tells this core what became of a member it has reported.
+    /// Delivers the control core's decision about a member that this core reported.
     pub fn judged(core: &Core, raid: u64, member: MemberId, verdict: Verdict) {
         let Some(raid) = find(core, raid) else { return };
         if let Some(leg) = raid.legs.borrow().get(usize::from(member.slot)).and_then(Option::as_ref)
@@ -200,7 +200,7 @@ impl CoreRaid {
         raid.end_if_over(core);
     }
 
-    /// Ends all that waits: the raid goes.
+    /// Fails all waiting I/O, because the RAID is being deleted.
     pub fn give_up(core: &Core, raid: u64) {
         let Some(raid) = find(core, raid) else { return };
         let held = raid.held.take();
@@ -250,7 +250,7 @@ impl CoreRaid {
         }))
     }
 
-    /// Starts what no hold is about any more.
+    /// Resubmits the I/O that no longer matches a hold.
     fn let_go(self: &Rc<Self>, core: &Core) {
         for io in self.held.take() {
             self.submit(core, io);
@@ -295,7 +295,7 @@ impl Channel for RaidChannel {
     }
 }
 
-/// Asks every core to take up what is published, and with a hold to finish what it is about.
+/// Makes every core apply the published layout and, with a hold, drain the I/O that matches it.
 ///
 /// # Errors
 /// The first core's error.

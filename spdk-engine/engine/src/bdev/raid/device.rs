@@ -12,7 +12,7 @@ use super::shared::Shared;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
 use crate::reactor::Core;
 
-/// The device; made when the raid goes online.
+/// The RAID's block device, created when the RAID goes online.
 #[derive(Debug)]
 pub struct RaidBdev {
     info: BdevInfo,
@@ -21,7 +21,7 @@ pub struct RaidBdev {
 }
 
 impl RaidBdev {
-    /// The device of `array`, over members of these descriptions.
+    /// Creates the device of `array` from the properties of its members.
     #[must_use]
     pub fn new(array: &Array, members: &[BdevInfo], guest: bool, shared: Arc<Shared>) -> Self {
         let all = members.iter().map(|i| i.io_types).reduce(IoTypes::and).unwrap_or(IoTypes::READ_WRITE);
@@ -35,10 +35,10 @@ impl RaidBdev {
             optimal_io_boundary: 0,
             io_types: IoTypes {
                 unmap: all.unmap,
-                // One member with a cache is enough to need flushes; the others answer them at once.
+                // One member with a cache is enough to need flushes. The others complete them immediately.
                 flush: members.iter().any(|i| i.io_types.flush),
                 reset: all.reset,
-                // Handed on; a member without it writes zeroes.
+                // Passed to the members, and emulated with writes where a member lacks it.
                 write_zeroes: true,
                 ..IoTypes::READ_WRITE
             },
@@ -47,7 +47,7 @@ impl RaidBdev {
         Self { info, guest, shared }
     }
 
-    /// What all cores share.
+    /// The state shared by all cores.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
@@ -68,7 +68,7 @@ impl Bdev for RaidBdev {
         self.guest
     }
     fn driver_specific(&self) -> Value {
-        // Told by the module, which knows the members.
+        // Reported by the RAID module, which knows the members.
         Value::Null
     }
     fn config(&self) -> Option<(&'static str, Value)> {

@@ -1,12 +1,12 @@
-//! Finding the raid that a device belongs to.
+//! Finds the RAID that a device belongs to.
 //!
-//! *Flow.* The superblock on a new device, if it has one, is judged against the raid of its UUID; a newer one makes the
-//! raid anew. A device without one joins a raid that awaits it by name.
+//! *Flow.* If a new device has a superblock, it is compared with the RAID of the same UUID. A newer superblock
+//! recreates the RAID. A device without a superblock joins a RAID that expects it by name.
 //!
-//! *Invariants.* Whatever the order in which members appear, the newest superblock decides who is one. A member that the
-//! newest lists as lost is never read: it is rebuilt in full.
+//! *Invariants.* The newest superblock determines membership, regardless of the order in which members appear. A member
+//! that it lists as lost is never read, and is rebuilt in full.
 //!
-//! *When things fail.* A device that cannot be read, or that contradicts its raid, is left alone and the log says why.
+//! *Failures.* A device that cannot be read, or that contradicts its RAID, is ignored and the reason is logged.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use super::io;
 use crate::app::App;
 use crate::bdev::registry::{Access, Entry};
 
-/// Looks at a device.
+/// Examines a device.
 pub async fn examine(app: App, entry: Arc<Entry>) {
     let raids = app.module(Raids::default);
     let info = entry.bdev.info();
     if raids.of_member(&entry).is_some() {
         return;
     }
-    // Keeps the device from going while it is read.
+    // Keeps the device from being removed while it is read.
     let Ok(desc) = app.registry().open(&info.name, Access::ReadOnly, |_| {}) else { return };
     let loaded = io::load(app.core(), &entry).await;
     drop(desc);
@@ -43,11 +43,11 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
     }
 }
 
-/// Lets a device that has a superblock join its raid.
+/// Adds a device that has a superblock to its RAID.
 ///
 /// # Errors
-/// Why it does not: EINVAL when it is no member (any more), EEXIST when it is one already, EBUSY when its superblock is
-/// newer than that of a raid that is online.
+/// EINVAL if the device is not a member, EEXIST if it has already joined, or EBUSY if its superblock is newer than that
+/// of an online RAID.
 pub fn found(app: App, superblock: RaidSuperblock, entry: Arc<Entry>) -> LocalBoxFuture<'static, Result<(), i32>> {
     async move {
         let raids = app.module(Raids::default);
@@ -93,7 +93,7 @@ async fn make(app: &App, superblock: &RaidSuperblock, slot: Option<usize>, entry
     outcome
 }
 
-/// Judges once more, as things may have changed since, and claims the device; part of a job.
+/// Evaluates the superblock again, because the state may have changed, and claims the device. Must run in a job.
 async fn join(raid: Rc<Raid>, superblock: RaidSuperblock, entry: Arc<Entry>) -> Result<(), i32> {
     let info = entry.bdev.info();
     let judgement = judge(&superblock, &info, Some(&raid.array.borrow()));
@@ -116,7 +116,7 @@ async fn join(raid: Rc<Raid>, superblock: RaidSuperblock, entry: Arc<Entry>) -> 
     raid.came(slot).await
 }
 
-/// Lets the other members that are there join a raid that has just been made.
+/// Adds the other members that are present to a newly created RAID.
 async fn look_for_members(raid: &Rc<Raid>) {
     let count = raid.array.borrow().slots.len();
     for slot in 0..count {
@@ -124,7 +124,7 @@ async fn look_for_members(raid: &Rc<Raid>) {
         let Some(uuid) = uuid.filter(|uuid| !uuid.is_nil()) else { continue };
         let Some(entry) = raid.app.registry().find(&uuid.to_string()) else { continue };
         if let Ok(Some(superblock)) = io::load(raid.app.core(), &entry).await {
-            // What it says is in the log of the device's own examination, or follows from the raid's state.
+            // An error is either logged by the device's own examination, or visible in the RAID's state.
             let _ = found(raid.app.clone(), superblock, entry).await;
         }
         if !raid.is_entered() {
@@ -133,8 +133,8 @@ async fn look_for_members(raid: &Rc<Raid>) {
     }
 }
 
-/// Looks again at devices that the superblock lists as lost: one that was examined before the raid was known to be
-/// without it would otherwise stay out, depending on the order.
+/// Re-examines the devices that the superblock lists as lost. Otherwise a device that was examined before the RAID went
+/// online without it would never rejoin.
 pub fn look_for_lost_members(raid: &Rc<Raid>) {
     let Some(superblock) = raid.array.borrow().superblock.clone() else { return };
     let lost = superblock.members.iter().filter(|member| member.state != MemberState::Configured);
@@ -143,7 +143,7 @@ pub fn look_for_lost_members(raid: &Rc<Raid>) {
     }
 }
 
-/// Lets a device join a raid that awaits it by name.
+/// Adds a device to a RAID that expects it by name.
 async fn awaited(app: &App, entry: &Arc<Entry>) -> Result<(), i32> {
     let info = entry.bdev.info();
     let raids = app.module(Raids::default);
@@ -165,7 +165,7 @@ async fn awaited(app: &App, entry: &Arc<Entry>) -> Result<(), i32> {
     Ok(())
 }
 
-/// Whether some raid awaits a device by name: then it is looked at even if devices of its kind are not examined.
+/// Whether a RAID expects this device by name. If so, it is examined even if devices of its kind normally are not.
 pub fn is_awaited(app: &App, entry: &Entry) -> bool {
     let uuid = entry.bdev.info().uuid;
     let raids = app.module(Raids::default);

@@ -1,11 +1,11 @@
-//! Superblocks on members.
+//! Superblock I/O on members.
 //!
-//! *What it is.* Reading, writing and clearing what lies at the start of a member. The
-//! control core carries no I/O: [`load`] and [`store`] work on a data core.
+//! Reads, writes and clears the superblock at the start of a member. The control core performs no I/O, so [`load`] and
+//! [`store`] run on a data core.
 //!
-//! *Invariants.* A stored superblock is followed by a flush: what it records may be relied on once the call returns.
+//! *Invariants.* Every superblock write is followed by a flush, so it is durable when the call returns.
 //!
-//! *When things fail.* A device that cannot be read is told apart from one without a superblock.
+//! *Failures.* An unreadable device is distinguished from one without a superblock.
 
 use std::sync::Arc;
 
@@ -18,19 +18,19 @@ use crate::bdev::{Bufs, Chan, IoOp, IoStatus};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
-/// Longest wait for a superblock to be read or written.
+/// Timeout for reading or writing a superblock.
 const DEADLINE_NS: Nanos = 60 * NANOS_PER_S;
 
-/// The core that control sequences do their I/O on.
+/// The core on which control operations perform their I/O.
 #[must_use]
 pub fn worker(core: &Core) -> CoreId {
     core.data_cores().first().copied().unwrap_or(core.id())
 }
 
-/// The superblock on a device, if there is a sound one.
+/// Reads the superblock of a device, if it has a valid one.
 ///
 /// # Errors
-/// EIO when it cannot be read.
+/// EIO if the device cannot be read.
 pub async fn load(core: &Core, entry: &Arc<Entry>) -> Result<Option<RaidSuperblock>, i32> {
     let (entry_there, worker) = (Arc::clone(entry), worker(core));
     let read = core.call_async(worker, move |core| load_here(core.clone(), entry_there));
@@ -66,17 +66,17 @@ async fn load_from(core: &Core, chan: &Chan) -> Result<Option<RaidSuperblock>, I
             Err(RaidError::Short { need, .. }) if need > wanted => wanted = need,
             Err(RaidError::Signature(_)) => return Ok(None),
             Err(error) => {
-                tracing::warn!(bdev = info.name, %error, "not taken for a member of a raid");
+                tracing::warn!(bdev = info.name, %error, "ignoring an invalid raid superblock");
                 return Ok(None);
             }
         }
     }
 }
 
-/// Writes `bytes` at the start of a device, durably.
+/// Durably writes `bytes` at the start of a device.
 ///
 /// # Errors
-/// EIO when it cannot.
+/// EIO if the write or flush fails.
 pub async fn store(core: &Core, entry: Arc<Entry>, bytes: Vec<u8>) -> Result<(), i32> {
     let name = entry.bdev.info().name;
     let written = core.call_async(worker(core), move |core| store_here(core.clone(), entry, bytes));

@@ -1,14 +1,14 @@
-//! Rebuilding a member in the background, and correcting what a member could not read.
+//! Background rebuild of a member, and repair of blocks that a member could not read.
 //!
-//! *Flow.* The member joins as target with the boundary at 0. Window by window: the range is held against hosts, copied
-//! from whole members, then the boundary moves past it in the same step that lifts the hold. When all is copied, the
-//! target is flushed and the superblocks list it, under a hold of all I/O.
+//! *Flow.* The member joins as the rebuild target with the boundary at 0. For each window, host I/O to the range is
+//! blocked, the range is copied from in-sync members, and the boundary advances in the same update that releases the
+//! hold. At the end, with all I/O blocked, the target is flushed and recorded in the superblocks.
 //!
-//! *Invariants.* Below the boundary the target has what the others have, and gets every write; above it, it gets none.
-//! Progress is not kept on disk: a rebuild that was interrupted starts again. One rebuild at a time in a raid.
+//! *Invariants.* Below the boundary, the target matches the other members and gets every write. Above it, the target
+//! gets no writes. Progress is not persisted, so an interrupted rebuild restarts. A RAID runs one rebuild at a time.
 //!
-//! *When things fail.* Blocks that no whole member can read, or that the target cannot write, end the rebuild and the
-//! target leaves. A raid that has grown meanwhile is rebuilt to its new end before the target counts.
+//! *Failures.* If no in-sync member can read a block, or the target cannot write it, the rebuild ends and the target is
+//! removed. If the RAID grows during a rebuild, the rebuild continues to the new end before the target is in sync.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -29,13 +29,13 @@ use crate::bdev::{Bufs, Io, IoOp, IoStatus};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 
-/// Copies that run at once.
+/// Number of concurrent copy operations.
 const DEPTH: u64 = 16;
-/// Most bytes of one copy; a larger window is copied in several goes.
+/// Maximum bytes per copy operation. A larger window is copied in several rounds.
 const COPY_BYTES_MAX: u64 = 1 << 20;
-/// How long the copying of one window may take.
+/// Timeout for copying one window.
 const WINDOW_DEADLINE_NS: Nanos = 120 * NANOS_PER_S;
-/// How often a rebuild that waits for its bandwidth looks whether it is to stop.
+/// Interval at which a throttled rebuild checks whether it must stop.
 const PACE_NS: Nanos = 100 * NANOS_PER_MS;
 
 /// A rebuild.
@@ -45,7 +45,7 @@ pub struct Process {
     member: MemberId,
     /// First block not copied yet.
     pub offset: Cell<u64>,
-    /// Why it is to stop.
+    /// The errno with which the rebuild was asked to stop.
     stop: Cell<Option<i32>>,
     /// How the copying ended.
     ended: Cell<Option<Result<(), i32>>>,
@@ -54,10 +54,10 @@ pub struct Process {
     not_before: Cell<Nanos>,
 }
 
-/// Makes the member in `slot`, which has been claimed, the target of a rebuild; part of a job.
+/// Makes the claimed member in `slot` the rebuild target. Must run in a job.
 ///
 /// # Errors
-/// When a core cannot open it; it has left again then.
+/// If a core cannot open the member, which is then removed again.
 pub async fn start(raid: &Rc<Raid>, slot: usize) -> Result<(), i32> {
     let (Some(shared), Some(member)) = (raid.shared(), raid.as_member(slot)) else { return Err(libc::ENODEV) };
     let id = member.id;
@@ -88,7 +88,7 @@ pub async fn start(raid: &Rc<Raid>, slot: usize) -> Result<(), i32> {
     Ok(())
 }
 
-/// Takes the target out again, under the hold given.
+/// Removes the rebuild target, and releases `hold` if there is one.
 async fn take_back(raid: &Rc<Raid>, shared: &Arc<Shared>, slot: usize, hold: Option<u64>) {
     let out = |layout: &mut super::shared::Layout| {
         layout.members[slot] = None;
@@ -114,19 +114,19 @@ async fn run(raid: Rc<Raid>, process: Rc<Process>) {
     let _ = finished.await;
 }
 
-/// Ends a rebuild for the reason given; part of a job.
+/// Stops a rebuild with the given errno. Must run in a job.
 pub async fn stop(raid: &Rc<Raid>, process: &Rc<Process>, errno: i32) {
     process.stop.set(process.stop.get().or(Some(errno)));
     if process.ended.get().is_none() {
         let (sender, ended) = oneshot::channel();
         process.waiting.borrow_mut().push(sender);
-        // Every step of the copying has a deadline, and each looks whether it is to go on.
+        // This wait is bounded: every copy step has a timeout and checks the stop flag.
         let _ = ended.await;
     }
     finish(raid, process).await;
 }
 
-/// What follows the copying; part of a job.
+/// Completes or aborts a rebuild after copying has ended. Must run in a job.
 async fn finish(raid: &Rc<Raid>, process: &Rc<Process>) {
     let is_current = raid.process.borrow().as_ref().is_some_and(|p| Rc::ptr_eq(p, process));
     let (true, Some(shared), Some(ended)) = (is_current, raid.shared(), process.ended.get()) else { return };
@@ -138,6 +138,7 @@ async fn finish(raid: &Rc<Raid>, process: &Rc<Process>) {
     }
     let (hold, _) = raid.hold(&shared, Held::Everything).await;
     if outcome.is_ok() {
+        // The copied data must be durable before a superblock lists the target as in sync.
         outcome = flush_target(raid, process).await;
     }
     let slot = process.slot;
@@ -154,9 +155,9 @@ async fn finish(raid: &Rc<Raid>, process: &Rc<Process>) {
         }
         Err(errno) => {
             take_back(raid, &shared, slot, Some(hold)).await;
-            // No superblock lists it: nothing had to be recorded.
+            // No superblock lists the target, so nothing has to be recorded.
             raid.remember(process.member, Verdict::Out);
-            tracing::error!(raid = shared.name, slot, errno, "rebuild ended before its time; the member is out");
+            tracing::error!(raid = shared.name, slot, errno, "rebuild aborted; the member was removed");
         }
     }
     *raid.process.borrow_mut() = None;
@@ -201,7 +202,7 @@ async fn copy_all(raid: &Rc<Raid>, shared: &Arc<Shared>, process: &Process) -> R
     outcome
 }
 
-/// Waits until the bandwidth allows the next window.
+/// Waits until the bandwidth limit allows the next window.
 async fn pace(core: &Core, process: &Process, bytes: u64, mb_sec: u32) {
     if mb_sec == 0 {
         return;
@@ -249,7 +250,7 @@ async fn copy_window(
     outcome
 }
 
-/// What copies, on its core, with its buffers.
+/// The per-core state and buffers of a rebuild's copy operations.
 struct Copier {
     raid: Rc<CoreRaid>,
     buffers: Vec<BufSlice>,
@@ -296,7 +297,7 @@ impl Copier {
     }
 }
 
-/// Reads from any whole member but `to`, and writes to `to`.
+/// Reads from any in-sync member except `to`, and writes to `to`.
 async fn copy_blocks(
     core: &Core,
     raid: &Rc<CoreRaid>,
@@ -319,10 +320,10 @@ async fn copy_blocks(
     done.await.unwrap_or(nvme_wire::Status::INTERNAL_ERROR)
 }
 
-/// Writes blocks that `member` could not read back to it, from another member; a member that does not take them fails.
+/// Rewrites the blocks that `member` could not read, with data from another member. If that fails, the member is
+/// failed.
 ///
-/// The range is held meanwhile: a host that writes the same blocks must not have its data replaced by what was read
-/// before.
+/// The range is locked meanwhile, so that a concurrent host write is not overwritten with older data.
 pub async fn correct(raid: &Rc<Raid>, member: MemberId, lba: u64, blocks: u64) {
     let Some(shared) = raid.shared() else { return };
     let (hold, held) = raid.hold(&shared, Held::Range(lba..lba + blocks)).await;
@@ -338,7 +339,7 @@ pub async fn correct(raid: &Rc<Raid>, member: MemberId, lba: u64, blocks: u64) {
     raid.release(&shared, hold, |_| {}).await;
     match outcome {
         Some(status) if status.is_success() => {
-            tracing::warn!(raid = shared.name, slot = member.slot, lba, blocks, "unreadable blocks were written anew");
+            tracing::warn!(raid = shared.name, slot = member.slot, lba, blocks, "unreadable blocks were rewritten");
         }
         Some(_) => raid.fail(member),
         None => tracing::error!(raid = shared.name, slot = member.slot, lba, blocks, "blocks could not be corrected"),

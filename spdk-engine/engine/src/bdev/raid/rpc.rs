@@ -28,7 +28,7 @@ pub fn register(m: &mut Methods) {
     m.add_examiner("raid", examine::examine);
 }
 
-/// From now on looks at devices that a raid awaits by name, though devices of their kind may not be examined.
+/// Starts examining new devices that a RAID expects by name, even if devices of their kind are not normally examined.
 fn watch(app: &App) {
     if app.module(Raids::default).watching.replace(true) {
         return;
@@ -45,7 +45,7 @@ fn text(errno: i32) -> &'static str {
     nix::errno::Errno::from_raw(errno).desc()
 }
 
-/// SPDK's answer to parameters it cannot decode in this family.
+/// SPDK's error for undecodable parameters of these methods.
 fn parse_error() -> RpcError {
     RpcError::new(RpcError::PARSE, "spdk_json_decode_object failed")
 }
@@ -128,7 +128,7 @@ fn enter(app: &App, request: &Create) -> Result<Rc<Raid>, i32> {
         return Err(libc::EEXIST);
     }
     if request.raid_level != Level::Raid1 || request.strip_size_kb != 0 {
-        tracing::warn!(raid = request.name, "refused: only raid1, which has no strips, is there");
+        tracing::warn!(raid = request.name, "cannot create raid: only raid1 without a strip size is supported");
         return Err(libc::EINVAL);
     }
     let array = Array::create(&request.name, request.uuid, &request.base_bdevs, request.superblock)?;
@@ -136,7 +136,7 @@ fn enter(app: &App, request: &Create) -> Result<Rc<Raid>, i32> {
     Raid::enter(app, array)
 }
 
-/// Claims the members that are there; devices that belong to another raid are refused.
+/// Claims the members that are present. Devices that belong to another RAID are rejected.
 async fn claim_all(raid: &Rc<Raid>, members: &[String]) -> Result<(), i32> {
     let mut claimed = Vec::new();
     for (slot, name) in members.iter().enumerate() {
@@ -211,14 +211,14 @@ async fn add_base(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(true))
 }
 
-/// Why a device was not added; SPDK's text tells whether it was found out at once.
+/// The reason that a device was not added. SPDK's error text depends on whether the error was detected synchronously.
 struct Refusal {
     errno: i32,
     at_once: bool,
 }
 
-/// Claims a device that a call adds and takes it up; part of a job. A superblock of this very raid comes back: the
-/// device is to join by it.
+/// Claims and activates a device that an RPC call adds. Must run in a job. If the device has a superblock of this RAID,
+/// returns it so that the caller can join the device with it.
 async fn take_new(raid: &Rc<Raid>, name: &str) -> Result<Option<(RaidSuperblock, Arc<Entry>)>, Refusal> {
     let at_once = |errno| Refusal { errno, at_once: true };
     let later = |errno| Refusal { errno, at_once: false };
@@ -302,7 +302,7 @@ fn get(app: &App, params: Option<Value>) -> RpcResult {
     Ok(list.collect())
 }
 
-/// The members that `bdev_raid_get_bdevs` and `bdev_get_bdevs` show, in SPDK's order.
+/// The JSON fields that `bdev_raid_get_bdevs` and `bdev_get_bdevs` report, in SPDK's order.
 fn describe(raid: &Raid) -> Map<String, Value> {
     let array = raid.array.borrow();
     let mut object = Map::new();
@@ -335,7 +335,7 @@ pub fn driver_specific(app: &App, name: &str) -> Option<Value> {
     Some(json!({ "raid": describe(&raid) }))
 }
 
-/// Raids with superblocks are found by them; the others are made anew.
+/// Saves only RAIDs without superblocks. The others are rediscovered from their superblocks.
 fn save(app: &App) -> Vec<(String, Value)> {
     let raids = app.module(Raids::default);
     let options = serde_json::to_value(raids.options.get()).unwrap_or(Value::Null);

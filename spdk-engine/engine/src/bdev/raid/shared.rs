@@ -1,10 +1,10 @@
-//! What every core knows of a raid: one description, published as a whole.
+//! The RAID state that all cores share, published atomically.
 //!
-//! *What it is.* The control core changes a [`Layout`] and publishes it in [`Shared`]; then it asks every core to take it
-//! up ([`super::core_raid::CoreRaid::apply`]). A channel that is opened in between starts from what is published.
+//! The control core changes a [`Layout`], publishes it in [`Shared`], and then makes every core apply it
+//! ([`super::core_raid::CoreRaid::apply`]). A channel that is opened in between starts from the published layout.
 //!
-//! *Invariants.* A slot's member is told from an earlier one of the same slot by its generation. Only the control core
-//! publishes, so a change is read, made and published without a wait in between.
+//! *Invariants.* The generation distinguishes a slot's member from earlier members of the same slot. Only the control
+//! core publishes, and it does not await between reading and publishing a layout.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,11 +14,11 @@ use smallvec::SmallVec;
 
 use crate::bdev::registry::Entry;
 
-/// Which member, exactly: a slot may have another one later.
+/// Identifies a member uniquely, even if its slot is reused later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MemberId {
     pub slot: u8,
-    /// Counts the members that this process has ever had in any raid.
+    /// Unique among all members of all RAIDs in this process.
     pub generation: u64,
 }
 
@@ -31,26 +31,26 @@ pub struct Member {
     pub data_offset: u64,
 }
 
-/// I/O that has to wait, until the hold is lifted.
+/// Blocks matching I/O until it is released.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold {
     pub id: u64,
     pub what: Held,
 }
 
-/// Which I/O a hold is about.
+/// The I/O that a hold blocks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Held {
-    /// What touches these blocks.
+    /// I/O that overlaps these blocks.
     Range(Range<u64>),
-    /// All of it, flushes and resets too.
+    /// All I/O, including flushes and resets.
     Everything,
 }
 
-/// How I/O is to be carried out now.
+/// The current I/O routing of a RAID.
 #[derive(Debug, Clone, Default)]
 pub struct Layout {
-    /// By slot; the member being rebuilt is among them.
+    /// The members by slot, including the rebuild target.
     pub members: Vec<Option<Member>>,
     /// The slot being rebuilt.
     pub target: Option<u8>,
@@ -62,7 +62,7 @@ pub struct Layout {
 /// One raid, as all cores share it.
 #[derive(Debug)]
 pub struct Shared {
-    /// Never used twice in a process.
+    /// Unique within the process.
     pub id: u64,
     pub name: String,
     pub block_size: u32,
@@ -70,7 +70,7 @@ pub struct Shared {
     layout: Mutex<Arc<Layout>>,
 }
 
-/// Numbers that are never given out twice: raids, members, holds.
+/// Allocates a unique ID for a RAID, member or hold.
 pub fn next_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
@@ -101,7 +101,7 @@ impl Shared {
         self.num_blocks.store(blocks, Ordering::Relaxed);
     }
 
-    /// What is published.
+    /// The published layout.
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         Arc::clone(&self.layout.lock().unwrap_or_else(PoisonError::into_inner))

@@ -1,8 +1,11 @@
-//! The fixed newstyle handshake: options in, replies out, until an export is chosen. [`Haggling`] decides, without I/O.
+//! The fixed newstyle handshake: option haggling until the client selects an export. [`Haggling`] is the state machine,
+//! and performs no I/O.
 //!
-//! *Invariants.* Nothing that was sent before TLS began counts afterwards. Where TLS is required, nothing is told without it.
+//! *Invariants.* Everything negotiated before TLS starts is discarded. If TLS is required, the server reveals nothing
+//! without it.
 //!
-//! *Bounds.* So many options of so many bytes; beyond them, and for what is no option, the connection ends.
+//! *Bounds.* The number and size of options are limited. The connection is closed if a limit is exceeded or an option
+//! is malformed.
 
 use std::io;
 
@@ -13,7 +16,7 @@ use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
 use crate::reactor::{Core, tls};
 
-/// A client that lists exports asks twice for each.
+/// Maximum number of options per connection. A client that lists exports sends two per export.
 const OPTIONS_MAX: usize = 4096;
 const OPTION_BYTES_MAX: u32 = 16 << 10;
 
@@ -46,7 +49,7 @@ mod reply {
     pub const UNKNOWN: u32 = 0x8000_0006;
 }
 
-/// Greets a client and answers it; `None` when it chooses nothing. `pause` is awaited after each option.
+/// Runs the handshake. Returns `None` if the client selects no export. `pause` is awaited after each option.
 pub async fn run(
     core: &Core,
     stream: Box<dyn Stream>,
@@ -72,7 +75,7 @@ pub async fn run(
         let (Some(OPTION_MAGIC), Some(option), Some(length @ ..=OPTION_BYTES_MAX)) =
             (head.u64(), head.u32(), head.u32())
         else {
-            return Err(io::Error::other(format!("no option of at most {OPTION_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!("malformed option, or option larger than {OPTION_BYTES_MAX} bytes")));
         };
         let mut data = vec![0; length as usize];
         socket.receive(&mut data).await?;
@@ -98,34 +101,34 @@ async fn secure(core: &Core, socket: Socket, own: &Tls) -> io::Result<Box<dyn St
     })
 }
 
-/// How it is with TLS.
+/// TLS state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Security {
     None,
     Offered,
     Required,
-    /// From the reply on that has made it so.
+    /// TLS is in use, starting after the reply to STARTTLS.
     Started,
 }
 
-/// What a client has asked for so far.
+/// State of the option haggling.
 #[derive(Debug)]
 pub struct Haggling {
     pads: bool,
     pub security: Security,
     structured: bool,
-    /// The export of which it wants to know what is allocated.
+    /// The export for which the client selected the `base:allocation` context.
     allocation: Option<String>,
     pub agreed: Option<Agreed>,
 }
 
 impl Haggling {
-    /// With `pads`, the oldest way to choose is answered with its zeroes.
+    /// Creates the initial state. With `pads`, the reply to the legacy EXPORT_NAME option is padded with zeroes.
     pub fn new(pads: bool, security: Security) -> Self {
         Self { pads, security, structured: false, allocation: None, agreed: None }
     }
 
-    /// The bytes that answer an option.
+    /// Returns the encoded replies to an option.
     pub fn answer(&mut self, option: u32, data: &[u8], offers: &[Offer]) -> Vec<u8> {
         if option == option::EXPORT_NAME {
             let (Ok(offer), false) = (find(offers, Some(data)), self.security == Security::Required) else {
@@ -200,7 +203,7 @@ impl Haggling {
     }
 
     fn flags(&self, offer: &Offer) -> u16 {
-        /// There are flags; flush; FUA; a flush counts for all connections.
+        /// HAS_FLAGS, SEND_FLUSH, SEND_FUA and CAN_MULTI_CONN (a flush covers all connections).
         const ALWAYS: u16 = 1 | 1 << 2 | 1 << 3 | 1 << 8;
         const READ_ONLY: u16 = 1 << 1;
         const TRIM: u16 = 1 << 5;

@@ -1,11 +1,13 @@
-//! An NBD server, for QEMU, fio, libnbd and whatever else has no NVMe: fixed newstyle, structured replies, `base:allocation`, TLS,
-//! resize, several connections to an export, on Unix and TCP sockets (the NBD project's protocol description). Here are its methods.
+//! NBD server for QEMU, fio, libnbd and other clients without NVMe, and its RPC methods. It follows the NBD protocol
+//! specification and supports the fixed newstyle handshake, structured replies, `base:allocation`, TLS, resize,
+//! multiple connections per export, and Unix and TCP sockets.
 //!
-//! *Flow.* `server` accepts → `handshake` → `transmission` on a data core, in the frames of `wire`.
+//! *Flow.* `server` accepts → `handshake` → `transmission` on a data core, using the frames defined in `wire`.
 //!
-//! *Invariants.* Whoever reaches a socket, and passes its TLS, may use all its exports. A writable export is its device's only writer. A
-//! removal is answered only after all I/O of the export has completed; an export goes with its device. A connection may use all that its
-//! device has now, whatever it was told; no client makes a device smaller.
+//! *Invariants.* Any client that can reach a socket and complete its TLS handshake may use all its exports. A writable
+//! export is the only writer of its bdev. Removing an export completes only after all its I/O has completed, and an
+//! export is removed with its bdev. A connection may access the bdev's current size, regardless of the size announced
+//! to it. Clients cannot shrink a bdev.
 
 mod handshake;
 mod server;
@@ -34,7 +36,7 @@ use tls::Tls;
 
 const NAME_BYTES_MAX: usize = 256;
 
-/// By address.
+/// NBD servers by address.
 #[derive(Default)]
 struct Servers(RefCell<BTreeMap<String, Server>>);
 
@@ -42,16 +44,16 @@ struct Servers(RefCell<BTreeMap<String, Server>>);
 #[serde(deny_unknown_fields)]
 struct Exported {
     address: String,
-    /// Empty for what a client gets that names nothing.
+    /// Export name. Empty for the default export.
     #[serde(default)]
     name: String,
     bdev_name: String,
     #[serde(default)]
     read_only: bool,
-    /// To which clients may grow the device, a logical volume.
+    /// Maximum size in MiB to which clients may expand the bdev, which must be a logical volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     max_size_in_mib: Option<u64>,
-    /// The same for all exports of an address.
+    /// TLS configuration. It must be the same for all exports at an address.
     #[serde(skip_serializing_if = "Option::is_none")]
     tls: Option<tls::Config>,
 }
@@ -70,7 +72,7 @@ struct Named {
     name: String,
 }
 
-/// Adds this module's methods.
+/// Registers this module's RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("addax_nbd_add_export", When::Runtime, |app, p| async move { add(&app, decode(p, decode_failed)?) });
     m.add(
@@ -109,7 +111,7 @@ fn add(app: &App, config: Exported) -> RpcResult {
     let (there, named) = (app.clone(), Named { address: address.clone(), name: name.clone() });
     let listener = move |event| {
         if event == BdevEvent::Removing {
-            // The registry tells of one that does not let go.
+            // The error is ignored because the registry logs descriptors that are not closed in time.
             there.core().spawn(remove(there.clone(), named.clone()).map(drop));
         }
     };

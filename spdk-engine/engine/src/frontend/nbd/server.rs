@@ -1,4 +1,4 @@
-//! A listening socket with its exports, on the control core. Handshakes happen here; then a connection moves to a data core.
+//! A listening socket and its exports, on the control core. After the handshake, a connection moves to a data core.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,22 +26,22 @@ use crate::reactor::wait::Waiters;
 
 /// Name of these listeners in the log.
 const KIND: &str = "NBD";
-/// Connections of all sockets that are in their handshake.
+/// Maximum number of connections in their handshake, across all sockets.
 const PENDING_MAX: usize = 256;
-/// Connections of one export.
+/// Maximum number of connections per export.
 const CONNECTIONS_MAX: usize = 16;
-/// The pause after each option, in which the core serves others.
+/// Pause after each option, which lets the core serve other work.
 const REST_NS: Nanos = NANOS_PER_MS / 10;
 
 struct Pending(Rc<Pool>);
 
-/// A device under a name.
+/// A bdev exported under a name.
 pub struct Export {
     pub config: Exported,
     pub connections: Cell<usize>,
     desc: Desc,
     left: Waiters,
-    /// Dropped to end all connections.
+    /// Dropped to close all connections.
     life: RefCell<Option<oneshot::Sender<()>>>,
     end: Shared<oneshot::Receiver<()>>,
 }
@@ -59,7 +59,7 @@ impl Export {
         })
     }
 
-    /// Ends its connections; ready when their I/O has completed.
+    /// Closes the export's connections and waits for their I/O to complete.
     pub async fn end(&self) {
         self.life.take();
         self.left.until(|| self.connections.get() == 0).await;
@@ -80,7 +80,7 @@ impl Export {
     async fn grow(&self, app: &App, bytes: u64) -> Result<(), Error> {
         let name = self.desc.entry().bdev.info().name;
         lvol::grow(app, &name, bytes).await.map_err(|error| {
-            tracing::debug!(name, bytes, error.message, "an NBD client's device does not grow");
+            tracing::debug!(name, bytes, error.message, "cannot expand the bdev for an NBD client");
             if error.message == nix::errno::Errno::ENOSPC.desc() { Error::NoSpace } else { Error::Io }
         })
     }
@@ -88,17 +88,17 @@ impl Export {
 
 type Exports = RefCell<BTreeMap<String, Rc<Export>>>;
 
-/// Listens until it is dropped.
+/// An NBD server. It listens until it is dropped.
 pub struct Server {
     pub exports: Rc<Exports>,
-    /// For connections that come from now on.
+    /// TLS configuration for new connections.
     pub tls: Option<Rc<RefCell<Rc<Tls>>>>,
     address: String,
     _accepting: RemoteHandle<()>,
 }
 
 impl Server {
-    /// Listens at an IP address with a port, or at the absolute path of a Unix socket.
+    /// Listens on an IP address and port, or on the absolute path of a Unix socket.
     pub fn start(app: &App, address: &str, tls: Option<Tls>) -> io::Result<Self> {
         let listener = match address.parse() {
             Ok(address) => app.net().listen(address)?,
@@ -125,11 +125,12 @@ async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>,
     let watched = Watched::new(&core, listener.raw());
     for number in 0.. {
         let stream = listener::accept(&core, KIND, &watched, || listener.accept()).await;
-        // A name that is given to another device meanwhile must not lead there.
+        // Capture the exports now, so that a name that is reassigned during the handshake does not lead to a different
+        // bdev.
         let known = exports.borrow().values().map(|export| (export.offer(), Rc::downgrade(export))).unzip();
         let tls = tls.as_ref().map(|tls| Rc::clone(&tls.borrow()));
         let served = connection(app.clone(), stream, known, tls, number);
-        core.spawn(served.map(|outcome| tracing::debug!(?outcome, "an NBD connection has ended")));
+        core.spawn(served.map(|outcome| tracing::debug!(?outcome, "NBD connection closed")));
     }
 }
 
@@ -157,6 +158,8 @@ async fn connection(
             let bdev = Arc::clone(&entry.bdev);
             core.call_async(on, move |core| transmission::settle(core.clone(), bdev))
         };
+        // Wait for the I/O of older connections on all cores first, so that it cannot overwrite the writes of a
+        // reconnected client.
         core.timeout(HANDSHAKE_NS, join_all(cores.into_iter().map(settle))).await.ok_or(ErrorKind::TimedOut)?;
         let chan = entry.open(&core).map_err(io::Error::other)?;
         transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, growths, end).await

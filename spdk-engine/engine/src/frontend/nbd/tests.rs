@@ -1,4 +1,4 @@
-//! The parsers, with input that is nearly right. Real clients are in the tests on real processes.
+//! Tests of the parsers with almost valid input. The integration tests cover real clients.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,7 +1,7 @@
-//! What an address asks of its clients' TLS: pre-shared keys, certificates, or either, as QEMU and libnbd have them.
+//! TLS configuration of an NBD address: pre-shared keys, certificates or both, compatible with QEMU and libnbd.
 //!
-//! *Invariants.* A client that names a known key has to have it; all others get the certificate, if there is one. Connections stay when
-//! the keys are read anew.
+//! *Invariants.* A client that offers a known PSK identity must have that key. All other clients get the certificate,
+//! if there is one. Reloading the keys does not affect established connections.
 
 use engine_tls::{Certificates, Key, Suite};
 use serde::{Deserialize, Serialize};
@@ -11,28 +11,28 @@ use crate::app::App;
 use crate::keyring::parsed;
 use crate::rpc::RpcError;
 
-/// Bytes of each file.
+/// Maximum size of each file in bytes.
 const FILE_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a pre-shared key.
+/// Allowed length of a pre-shared key in bytes.
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 16..=256;
 
-/// Names in the keyring.
+/// TLS configuration. Files are identified by their keyring names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Lines of `user:hexadecimal key`.
+    /// PSK file with lines of the form `user:hexadecimal key`.
     psk: Option<String>,
-    /// PEM, as are the next two.
+    /// Certificate chain. This file and the next two are in PEM format.
     certificate: Option<String>,
     key: Option<String>,
-    /// Who has to have issued the certificates of clients; without it they need none.
+    /// Certificate authorities for client certificates. If unset, clients need no certificate.
     authorities: Option<String>,
-    /// Clients may do without TLS.
+    /// Whether clients may connect without TLS.
     #[serde(default)]
     optional: bool,
 }
 
-/// What the names stood for when they were read.
+/// Keys and certificates loaded from a [`Config`].
 pub struct Tls {
     pub config: Config,
     pub certificates: Option<Certificates>,
@@ -40,7 +40,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads the keys; the error names the field.
+    /// Loads the keys. An error names the offending field.
     pub fn load(app: &App, config: &Config) -> Result<Self, RpcError> {
         let read =
             |field, name| parsed(app, field, name, FILE_BYTES_MAX, |pem| Ok::<_, String>(Zeroizing::new(pem.to_vec())));
@@ -58,18 +58,18 @@ impl Tls {
         Ok(Self { config: config.clone(), certificates, keys: keys.unwrap_or_default() })
     }
 
-    /// Whether nothing is told to a client without TLS.
+    /// Whether clients must use TLS.
     pub fn is_required(&self) -> bool {
         !self.config.optional
     }
 
-    /// The key of the first of a client's identities that has one.
+    /// Returns the key for the first known identity that a client offers.
     pub fn key_of(&self, identities: &[Vec<u8>]) -> Option<Key> {
         identities.iter().find_map(|identity| self.keys.iter().find(|key| key.identity == *identity)).cloned()
     }
 }
 
-/// Reads what `psktool` writes. No error repeats any part of it.
+/// Parses a key file in the format of `psktool`. Errors never include its contents.
 pub fn parse_keys(text: &[u8]) -> Result<Vec<Key>, String> {
     let key = |line: &[u8]| {
         let (user, digits) = line.split_at(line.iter().rposition(|byte| *byte == b':').filter(|at| *at > 0)?);
@@ -78,7 +78,7 @@ pub fn parse_keys(text: &[u8]) -> Result<Vec<Key>, String> {
         for [high, low] in pairs {
             secret.push((char::from(*high).to_digit(16)? << 4 | char::from(*low).to_digit(16)?) as u8);
         }
-        // The file cannot name a hash, and for such keys TLS 1.3 takes SHA-256.
+        // The file cannot specify a hash, and TLS 1.3 defaults to SHA-256 for such keys.
         KEY_BYTES.contains(&secret.len()).then(|| Key {
             identity: user.to_vec(),
             suite: Suite::Aes128GcmSha256,

@@ -1,9 +1,12 @@
-//! One connection after its handshake, on a data core: requests are executed side by side, and answered as they end.
+//! Transmission phase of one connection, on a data core. Requests run concurrently, and replies are sent in completion
+//! order.
 //!
-//! *Bounds.* Nothing is received while [`REQUESTS_MAX`] requests, or data of the size of the largest, are unanswered. Buffers are the
-//! connection's own, so that a slow client starves nobody. Data and replies have [`TRANSFER_NS`] each; an idle client may stay.
+//! *Bounds.* Receiving pauses while [`REQUESTS_MAX`] requests are outstanding, or while their data amounts to the
+//! maximum payload size. Each connection allocates its own buffers, so a slow client cannot starve others. Each payload
+//! and reply must be transferred within [`TRANSFER_NS`]. Idle clients are not disconnected.
 //!
-//! *When things fail.* A wrong request is answered, a wrong frame ends the connection. [`serve`] ends only after all its I/O.
+//! *Failures.* An invalid request gets an error reply, and a malformed frame closes the connection. [`serve`] returns
+//! only after all its I/O has completed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -26,18 +29,19 @@ use crate::reactor::wait::Waiters;
 
 const REQUESTS_MAX: u32 = 128;
 const TRANSFER_NS: Nanos = 30 * NANOS_PER_S;
-/// Bytes that are zeroed or trimmed by one I/O, as by the largest NVMe command.
+/// Maximum bytes that one I/O zeroes or trims, equal to the largest NVMe command.
 const CLEAR_BYTES: u64 = 32 << 20;
-/// How often one block status asks the device.
+/// Maximum number of extent lookups for one block status request.
 const LOOKS_MAX: usize = 1024;
 
-/// Asks the control core to grow the device to so many bytes. A connection has no more of them waiting than it has requests.
+/// Channel for requesting that the control core expand the bdev to a size in bytes. A connection's outstanding requests
+/// bound its length.
 pub type Growths = mpsc::Sender<(u64, oneshot::Sender<Result<(), Error>>)>;
 
 struct Reply {
     head: Vec<u8>,
     data: Option<BufSlice>,
-    /// Bytes of its request's buffer.
+    /// Size of the request's buffer in bytes.
     held: u32,
 }
 
@@ -46,13 +50,14 @@ struct Connection {
     chan: Chan,
     agreed: Agreed,
     growths: Growths,
-    /// The size that the client knows of. The device has more where it was rounded up, or grown by others.
+    /// The size known to the client. The bdev is larger if its size was rounded up or another user expanded it.
     known_bytes: Cell<u64>,
-    /// Requests without a reply on the wire, and their bytes.
+    /// Number and total buffer size of the requests whose reply has not been sent.
     unanswered: Cell<(u32, u32)>,
-    /// `None` ends the connection: its client keeps what is unanswered, and looks for the export again.
+    /// Replies to send. `None` closes the connection, so that the client reconnects and resends its outstanding
+    /// requests.
     replies: RefCell<VecDeque<Option<Reply>>>,
-    /// Numbers of the requests, in the order of their arrival.
+    /// Sequence numbers of the requests that are executing, assigned in arrival order.
     executing: RefCell<BTreeSet<u64>>,
     changed: Waiters,
 }
@@ -61,8 +66,8 @@ struct Connection {
 #[derive(Default)]
 struct Connections(RefCell<slab::Slab<Rc<Connection>>>);
 
-/// Ready when all has ended that connections of this core have begun on a device: a client that connects anew sends it again, and the
-/// first attempt must not land after what follows.
+/// Waits for all I/O that this core's connections have started on a bdev. A reconnecting client resends that I/O, and
+/// the first attempt must not overwrite later writes.
 pub async fn settle(core: Core, bdev: Arc<dyn Bdev>) {
     let all = core.local(Connections::default).0.borrow().clone();
     for (_, older) in all.into_iter().filter(|(_, older)| Arc::ptr_eq(older.chan.bdev(), &bdev)) {
@@ -72,7 +77,7 @@ pub async fn settle(core: Core, bdev: Arc<dyn Bdev>) {
     }
 }
 
-/// Serves a client until it leaves, or until `end`.
+/// Serves a client until it disconnects or `end` resolves.
 pub async fn serve(
     core: Core,
     socket: Socket,
@@ -147,7 +152,7 @@ impl Connection {
         }
     }
 
-    /// Most transfers end at once, and need no timer.
+    /// Applies the transfer timeout. Most transfers complete immediately, so the timer is created lazily.
     async fn in_time(&self, transfer: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         match select(pin!(transfer), pin!(async { self.core.sleep(TRANSFER_NS).await })).await {
             Either::Left((outcome, _)) => outcome,
@@ -171,7 +176,7 @@ impl Connection {
                 let mut rest = data.clone();
                 let start =
                     |piece: (u64, u64)| run(op, piece, smallvec::smallvec![rest.split_to((piece.1 * block) as usize)]);
-                // All of them, also after an error: none may land after the reply.
+                // Wait for all child I/Os, even after an error, so that none takes effect after the reply.
                 join_all(pieces(range, PIECE_BYTES / block).map(start)).await.into_iter().collect::<Result<(), _>>()?;
             }
             (Command::Io(op), None) => {
@@ -192,7 +197,7 @@ impl Connection {
             return Err(Error::Permission);
         }
         let (answer, answered) = oneshot::channel();
-        // Each clone has a place of its own in the channel.
+        // Each clone of the sender has its own guaranteed slot in the channel.
         self.growths.clone().try_send((bytes, answer)).map_err(|_| Error::Io)?;
         self.core.timeout(TRANSFER_NS, answered).await.and_then(Result::ok).ok_or(Error::Io)??;
         self.known_bytes.update(|known| known.max(bytes));

@@ -4,9 +4,9 @@ use nvme_wire::Status;
 
 use crate::bdev::IoOp;
 
-/// Bytes of data of one request.
+/// Maximum payload of one request in bytes.
 pub const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
-/// The number that `base:allocation` is given.
+/// Metadata context ID of `base:allocation`.
 pub const ALLOCATION_ID: u32 = 1;
 
 const REQUEST_MAGIC: u32 = 0x2560_9513;
@@ -18,13 +18,13 @@ const NO_HOLE: u16 = 2;
 const DONT_FRAGMENT: u16 = 4;
 const ONE_EXTENT: u16 = 8;
 
-/// The bytes of some numbers.
+/// Concatenates the big-endian bytes of the given numbers.
 macro_rules! fields {
     ($($number:expr),*) => { [$(&$number.to_be_bytes()[..]),*].concat() };
 }
 pub(super) use fields;
 
-/// Takes fields off the front; `None` when the bytes end before.
+/// Reads fields from the front of a byte slice. Methods return `None` if it is too short.
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -44,14 +44,14 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_be_bytes)
     }
 
-    /// A text behind its length.
+    /// Reads a length-prefixed string.
     pub fn text(&mut self) -> Option<&'a [u8]> {
         let length = self.u32()? as usize;
         self.0.split_off(..length)
     }
 }
 
-/// An export as a client is told it.
+/// Properties of an export that are announced to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
     pub name: String,
@@ -59,11 +59,11 @@ pub struct Offer {
     pub block_size: u32,
     pub read_only: bool,
     pub trims: bool,
-    /// To which a client may have it grown, if at all.
+    /// Maximum size to which a client may expand the export, or `None` if resizing is disabled.
     pub bytes_max: Option<u64>,
 }
 
-/// What a handshake has come to.
+/// Result of a handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Agreed {
     pub offer: Offer,
@@ -71,7 +71,7 @@ pub struct Agreed {
     pub allocation: bool,
 }
 
-/// Why a request fails, by its number on the wire.
+/// NBD error codes, with their wire values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Error {
     Permission = 1,
@@ -114,7 +114,8 @@ pub struct Request {
 impl Request {
     pub const SIZE: usize = 28;
 
-    /// `None` when there is no going on: it is no request, or more data follows it than may.
+    /// Parses a request header. Returns `None` if the connection cannot continue because the header is malformed or the
+    /// payload is too large.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader(bytes);
         reader.u32().filter(|magic| *magic == REQUEST_MAGIC)?;
@@ -135,12 +136,13 @@ impl Request {
         Some(Self { command, flags, cookie, offset, length })
     }
 
-    /// Whether its effect has to be durable before the reply.
+    /// Whether the request must be durable before the reply (FUA).
     pub fn is_forced(&self) -> bool {
         self.flags & FUA != 0
     }
 
-    /// Its first block and how many, if it may be executed on a device that has `blocks` now.
+    /// Validates the request against a bdev that currently has `blocks` blocks, and returns its first block and block
+    /// count.
     pub fn check(&self, Agreed { offer, allocation, .. }: &Agreed, blocks: u64) -> Result<(u64, u64), Error> {
         let (length, block) = (u64::from(self.length), u64::from(offer.block_size));
         let (flags, beyond) = match self.command {
@@ -167,7 +169,8 @@ impl Request {
         Ok((self.offset / block, length / block))
     }
 
-    /// Its reply, without the data of a read. A success brings the extents of a block status: bytes, and whether they are a hole.
+    /// Encodes the reply, without the data of a read. For a block status, a successful `outcome` holds the extents as
+    /// (bytes, is hole).
     pub fn reply(&self, structured: bool, outcome: Result<Vec<(u32, bool)>, Error>) -> Vec<u8> {
         const DONE: u16 = 1;
         const DATA: u16 = 1;

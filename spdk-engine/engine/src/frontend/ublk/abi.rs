@@ -1,4 +1,4 @@
-//! The structures and numbers of Linux's `ublk_cmd.h`, and what they mean here. No I/O.
+//! The structures and constants of Linux's `ublk_cmd.h`, and their conversions. No I/O.
 
 use nvme_wire::Status;
 use uuid::Uuid;
@@ -8,7 +8,7 @@ use crate::bdev::awaited::PIECE_BYTES;
 use crate::bdev::{IoOp, IoStatus};
 use crate::frontend::{CLEAR_SECTORS_MAX, Request, SECTOR_BYTES, Shape};
 
-/// Commands are numbered as ioctls are, with the size of their structure.
+/// Commands are encoded like ioctls, including the size of their structure.
 const fn command<T>(number: u32, writes: bool) -> u32 {
     (if writes { libc::_IOWR::<T>(b'u' as u32, number) } else { libc::_IOR::<T>(b'u' as u32, number) }) as u32
 }
@@ -27,16 +27,17 @@ pub const UPDATE_SIZE: u32 = command::<ControlCommand>(0x15, true);
 pub const FETCH: u32 = command::<IoCommand>(0x20, true);
 pub const COMMIT_AND_FETCH: u32 = command::<IoCommand>(0x21, true);
 
-/// The device outlives its server; what that had is sent again; data is read and written through the character device. Linux 6.5.
+/// User recovery, reissue of in-flight requests after recovery, and user copy through the character device. Requires
+/// Linux 6.5.
 pub const FEATURES_NEEDED: u64 = 1 << 3 | 1 << 4 | 1 << 7;
 /// The size of a running device can be changed. Linux 6.16.
 pub const CAN_RESIZE: u64 = 1 << 10;
 
-/// Added and not started, or stopped.
+/// Device state: added but not started, or stopped.
 pub const DEAD: u16 = 0;
-/// In place of a number: the kernel chooses.
+/// Device ID that lets the kernel choose one.
 pub const ANY_ID: u32 = u32::MAX;
-/// The table of each queue has room for so many requests.
+/// Number of descriptor slots in each queue's table.
 pub const DEPTH_OF_TABLES: usize = 4096;
 
 #[derive(Debug, Default, IntoBytes, Immutable)]
@@ -59,7 +60,7 @@ pub struct IoCommand {
     pub address: u64,
 }
 
-/// A device as the kernel keeps it.
+/// The kernel's information about a device.
 #[derive(Debug, Default, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Info {
@@ -72,34 +73,35 @@ pub struct Info {
     pub pid: i32,
     _pad_too: u32,
     pub features: u64,
-    /// The server's own; see [`mark`].
+    /// Server-defined flags; see [`mark`].
     pub mark: u64,
     _owner: [u32; 2],
     _reserved: [u64; 2],
 }
 
 impl Info {
-    /// Of a device to be added.
+    /// The information for adding a device.
     pub fn new(id: u32, (queues, depth): (u16, u16), uuid: Uuid) -> Self {
         let (features, io_bytes_max) = (FEATURES_NEEDED | CAN_RESIZE, PIECE_BYTES as u32);
         Self { queues, depth, io_bytes_max, id, features, mark: mark(uuid), ..Self::default() }
     }
 }
 
-/// What tells the device of a UUID from all others, those of other programs too. It outlives versions: never change it.
+/// The marker that distinguishes the device of a UUID from all others, including those of other programs. It must be
+/// stable across versions, so never change it.
 pub fn mark(uuid: Uuid) -> u64 {
     let key = blake3::derive_key("addax ublk device", uuid.as_bytes());
     u64::from_le_bytes(std::array::from_fn(|at| key[at]))
 }
 
-/// The basic parameters and those of discards.
+/// The basic and discard parameters of a device.
 #[derive(Debug, Default, Clone, Copy, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Params {
     bytes: u32,
     kinds: u32,
     attributes: u32,
-    /// Logical and physical block, best and least I/O.
+    /// Base-2 logarithms of the logical block, physical block, optimal I/O and minimum I/O sizes.
     shifts: [u8; 4],
     sectors_max: u32,
     _chunk_sectors: u32,
@@ -117,7 +119,7 @@ const READ_ONLY: u32 = 1;
 const CACHE_AND_FUA: u32 = 1 << 2 | 1 << 3;
 
 impl Params {
-    /// Of a disk. It always has a cache: the device that follows this one may.
+    /// The parameters of a disk. A write cache is always reported, because a later backing device may have one.
     pub fn new(shape: &Shape, sectors: u64) -> Self {
         let [logical, physical] = [shape.block_size, shape.physical_block_size].map(|bytes| bytes.ilog2() as u8);
         Self {
@@ -135,7 +137,7 @@ impl Params {
         }
     }
 
-    /// Whether a disk of `other` can stand behind a device that was started with these.
+    /// Checks that a disk with the parameters `other` can back a device that was started with these.
     pub fn admit(&self, other: &Self) -> Result<(), String> {
         let facts = |params: &Self| (params.shifts[0], params.attributes & READ_ONLY != 0);
         if facts(self) == facts(other) && self.sectors <= other.sectors {
@@ -160,7 +162,7 @@ pub struct Descriptor {
 }
 
 impl Descriptor {
-    /// None for an operation that is not known.
+    /// Returns `None` for an unknown operation.
     pub fn request(&self) -> Option<Request> {
         const FUA: u32 = 1 << 13;
         let op = match self.op_and_flags & 0xff {
@@ -175,7 +177,7 @@ impl Descriptor {
         Some(Request { op, sector: self.sector, bytes, durable: self.op_and_flags & FUA != 0 })
     }
 
-    /// What the kernel is told: the bytes moved, or a negative errno.
+    /// The result for the kernel: the number of bytes transferred, or a negative errno.
     pub fn result(&self, status: IoStatus) -> i32 {
         match self.request() {
             Some(Request { op: IoOp::Read | IoOp::Write { .. }, bytes, .. }) if status.is_success() => bytes as i32,
@@ -187,7 +189,7 @@ impl Descriptor {
     }
 }
 
-/// Where in the character device the data of a request is.
+/// The offset of a request's data in the character device.
 pub fn data_offset(queue: u16, tag: u16) -> u64 {
     0x8000_0000 + (u64::from(queue) << 41 | u64::from(tag) << 25)
 }

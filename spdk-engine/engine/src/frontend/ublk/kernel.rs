@@ -1,4 +1,4 @@
-//! The life of the kernel's devices, step by step: find, add, start, recover, remove. Errors name the device and the step.
+//! The lifecycle of kernel ublk devices: find, add, start, recover and remove. Errors name the device and the step.
 
 use std::io;
 use std::path::Path;
@@ -15,28 +15,29 @@ use crate::rpc::RpcError;
 /// Has an entry `ublkcN` for each device.
 const DEVICES: &str = "/sys/class/ublk-char";
 const COMMAND_NS: Nanos = 45 * NANOS_PER_S;
-/// How long the kernel is given to notice that a server has ended, and how often it is asked.
+/// Time allowed for the kernel to notice that a server has exited, and the poll interval.
 const NOTICE_NS: Nanos = 10 * NANOS_PER_S;
 const ASK_NS: Nanos = 10 * NANOS_PER_MS;
-/// How long the number of a removed device is waited for, which is free when its last user has closed it.
+/// Time to wait for the ID of a removed device to be released, which happens when its last user closes it.
 const RELEASE_NS: Nanos = 2 * NANOS_PER_S;
-/// A request never fails by its timeout. But it is only then that Linux 6.12 notices the death of a server which had all tags of a queue.
+/// A request never fails because of this timeout. But Linux 6.12 notices the crash of a server that held all tags of a
+/// queue only when it expires.
 const IO_TIMEOUT_MS: &str = "1000";
 
-/// The driver.
+/// A handle to the ublk driver.
 pub struct Kernel {
     core: Core,
     control: Control,
 }
 
-/// The refusal for a step that has failed.
+/// The RPC error for a failed step.
 pub fn failed(id: u32, step: &str, error: &io::Error) -> RpcError {
     let device = if id == abi::ANY_ID { "a new ublk device".to_owned() } else { format!("ublk device {id}") };
     refusal(error.raw_os_error().unwrap_or(libc::EIO), format!("{device}: {step}: {error}"))
 }
 
 impl Kernel {
-    /// Fails with `EOPNOTSUPP` and advice where ublk cannot be used.
+    /// Opens the driver. If ublk is unavailable, fails with `EOPNOTSUPP` and lists the requirements.
     pub async fn open(core: &Core) -> Result<Self, RpcError> {
         let lacks = |what: String| {
             let needs =
@@ -45,7 +46,7 @@ impl Kernel {
         };
         let control = Control::open(core).map_err(|error| lacks(format!("/dev/ublk-control: {error}")))?;
         let features = control.command((abi::GET_FEATURES, abi::ANY_ID, 0), 0_u64, COMMAND_NS).await;
-        let features = features.map_err(|error| lacks(format!("the driver tells no features: {error}")))?;
+        let features = features.map_err(|error| lacks(format!("cannot query the driver's features: {error}")))?;
         if features & abi::FEATURES_NEEDED != abi::FEATURES_NEEDED {
             return Err(lacks(format!("the driver has the features {features:#x}")));
         }
@@ -60,7 +61,7 @@ impl Kernel {
         self.control.command((abi::GET_INFO, id, 0), Info::default(), COMMAND_NS).await
     }
 
-    /// The device with the mark of a UUID.
+    /// Finds the device that has the marker of a UUID.
     pub async fn find(&self, uuid: Uuid) -> Result<Option<Info>, RpcError> {
         let listed = std::fs::read_dir(DEVICES).map_err(|error| refusal(libc::EIO, format!("{DEVICES}: {error}")))?;
         let number = |name: std::ffi::OsString| name.to_str()?.strip_prefix("ublkc")?.parse().ok();
@@ -68,15 +69,16 @@ impl Kernel {
             match self.info(id).await {
                 Ok(info) if info.mark == abi::mark(uuid) => return Ok(Some(info)),
                 Ok(_) => {}
-                // Gone meanwhile, or an unprivileged user's, which wants to be asked in another way.
+                // The device was removed in the meantime, or belongs to an unprivileged user and needs a different
+                // query.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL | libc::EPERM)) => {}
-                Err(error) => return Err(failed(id, "asking for it", &error)),
+                Err(error) => return Err(failed(id, "querying it", &error)),
             }
         }
         Ok(None)
     }
 
-    /// Makes a device that is not started yet. It may have fewer queues than were asked for.
+    /// Creates a device without starting it. It may have fewer queues than requested.
     pub async fn add(&self, wanted: Info, params: Params) -> Result<Info, RpcError> {
         let added = self.control.command((abi::ADD, wanted.id, 0), wanted, COMMAND_NS).await;
         let info = added.map_err(|error| failed(wanted.id, "adding it", &error))?;
@@ -87,13 +89,13 @@ impl Kernel {
         Ok(info)
     }
 
-    /// What a device was started with; `like` has the size of what is wanted.
+    /// Reads the parameters that a device was started with. `like` supplies the structure size.
     pub async fn params(&self, id: u32, like: Params) -> Result<Params, RpcError> {
         let got = self.control.command((abi::GET_PARAMS, id, 0), like, COMMAND_NS).await;
         got.map_err(|error| failed(id, "reading its parameters", &error))
     }
 
-    /// Shows the block device, once its queues are served. The kernel reads its partition table before it answers.
+    /// Exposes the block device once its queues are served. The kernel reads the partition table before it responds.
     pub async fn start(&self, id: u32) -> Result<(), RpcError> {
         self.tell(abi::START, id, std::process::id().into())
             .await
@@ -104,7 +106,7 @@ impl Kernel {
         Ok(())
     }
 
-    /// Repeats a step for as long as a server may be dying.
+    /// Retries a step while the previous server may still be exiting.
     async fn when_left(&self, id: u32, step: impl AsyncFn() -> io::Result<()>) -> Result<(), RpcError> {
         let end = self.core.now() + NOTICE_NS;
         loop {
@@ -122,28 +124,28 @@ impl Kernel {
         }
     }
 
-    /// Makes a device whose server has ended ready for another.
+    /// Prepares a device whose server has exited for a new server.
     pub async fn begin_recovery(&self, id: u32) -> Result<(), RpcError> {
         let begin = async || match self.tell(abi::START_RECOVERY, id, 0).await {
-            // A server that died in its recovery has done this step.
+            // A server that crashed during recovery has already done this step.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
             other => other,
         };
         self.when_left(id, begin).await
     }
 
-    /// Lets the requests go on, once the queues are served.
+    /// Resumes the device's requests once the queues are served.
     pub async fn end_recovery(&self, id: u32) -> Result<(), RpcError> {
         let ended = self.tell(abi::END_RECOVERY, id, std::process::id().into()).await;
         ended.map_err(|error| failed(id, "ending its recovery", &error))
     }
 
-    /// For a device with [`abi::CAN_RESIZE`].
+    /// Resizes a device that has [`abi::CAN_RESIZE`].
     pub async fn resize(&self, id: u32, sectors: u64) -> Result<(), RpcError> {
         self.tell(abi::UPDATE_SIZE, id, sectors).await.map_err(|error| failed(id, "changing its size", &error))
     }
 
-    /// Takes the block device away; what waits there fails.
+    /// Removes the block device. Its pending requests fail.
     pub async fn stop(&self, id: u32) -> Result<(), RpcError> {
         self.tell(abi::STOP, id, 0).await.map_err(|error| failed(id, "stopping it", &error))
     }
@@ -158,9 +160,9 @@ impl Kernel {
         }
     }
 
-    /// Removes a device that no living process serves.
+    /// Removes a device that no running process serves.
     pub async fn remove_left(&self, id: u32) -> Result<(), RpcError> {
-        // Only one can have it open.
+        // Only one process can have the character device open, so a successful open shows that the server is gone.
         self.when_left(id, async || std::fs::File::open(format!("/dev/ublkc{id}")).map(drop)).await?;
         self.stop(id).await?;
         self.delete(id).await

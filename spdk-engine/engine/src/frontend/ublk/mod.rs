@@ -1,12 +1,14 @@
-//! ublk: a device as `/dev/ublkbN` of the engine's own machine. Here are the disks and their methods.
+//! The ublk frontend, which exposes a device as `/dev/ublkbN` on the engine's machine. This module has the disks and
+//! their RPC methods.
 //!
-//! *Flow.* `kernel` makes or recovers the device on the control core → `server` serves its queues on the core of the disk's port.
+//! *Flow.* `kernel` creates or recovers the device on the control core → `server` serves its queues on the core of the
+//! disk's port.
 //!
-//! *Invariants.* The kernel's device outlives the process and holds its requests for the next; a disk outlives its device
-//! ([`crate::frontend`]). Each bears the mark of its UUID ([`abi::mark`]): there is at most one for a UUID, and one with another mark is
-//! never served or removed. Calls for one UUID take turns.
+//! *Invariants.* The kernel device outlives the process and holds its requests for the next one. A disk outlives its
+//! backing device ([`crate::frontend`]). Each kernel device carries the marker of its UUID ([`abi::mark`]). There is at
+//! most one per UUID, and a device with another marker is never served or removed. Calls for one UUID are serialized.
 //!
-//! *When things fail.* A start that fails leaves nothing. A recovery that fails leaves the device waiting.
+//! *Failures.* A failed start leaves nothing behind. A failed recovery leaves the device waiting for recovery.
 
 mod abi;
 mod kernel;
@@ -51,7 +53,7 @@ struct Disk {
     target: Rc<Target>,
     tether: Rc<Tether>,
     info: Info,
-    /// The size that the kernel shows.
+    /// The size that the kernel reports, in sectors.
     sectors: Cell<u64>,
 }
 
@@ -59,7 +61,7 @@ struct Disk {
 #[serde(deny_unknown_fields)]
 struct CreateTarget {
     cpumask: Option<String>,
-    /// Chooses between two ways of copying in SPDK; here there is one.
+    /// Selects one of two copy modes in SPDK. Ignored, because this engine has only one.
     #[serde(default, rename = "disable_user_copy")]
     _disable_user_copy: bool,
 }
@@ -87,10 +89,10 @@ struct Detach {
     uuid: Uuid,
 }
 
-/// What a call may do.
+/// The operation that an attach call requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wanted {
-    /// Make a device, or recover the one that an earlier process has made by the same call.
+    /// Create a device, or recover the one that an earlier process created with the same call.
     New,
     Recovered,
     Served,
@@ -126,7 +128,7 @@ pub fn register(m: &mut Methods) {
         detach(&app, numbered(&app, id)?.tether.shape.uuid).await
     });
     m.add("ublk_get_disks", When::Runtime, |app, p| async move {
-        // As in SPDK, 0 asks for all.
+        // As in SPDK, 0 selects all disks.
         let id = decode::<Numbered>(p, decode_failed)?.ublk_id.filter(|id| *id != 0);
         let chosen = id.map_or_else(|| Ok(disks(&app)), |id| numbered(&app, id).map(|disk| vec![disk]))?;
         Ok(chosen.iter().map(|disk| disk.describe()).collect())
@@ -147,10 +149,10 @@ pub fn register(m: &mut Methods) {
 
 fn target(app: &App) -> Result<Rc<Target>, RpcError> {
     let target = app.module(Ublk::default).target.borrow().clone();
-    target.ok_or_else(|| refusal(libc::ENODEV, "there is no ublk target: ublk_create_target makes it"))
+    target.ok_or_else(|| refusal(libc::ENODEV, "there is no ublk target: create it with ublk_create_target"))
 }
 
-/// The target, which is made unless it is there.
+/// Returns the target, creating it if necessary.
 async fn make_target(app: &App, cpumask: Option<&str>) -> Result<Rc<Target>, RpcError> {
     if let Ok(target) = target(app) {
         return Ok(target);
@@ -169,7 +171,8 @@ fn numbered(app: &App, id: u32) -> Result<Rc<Disk>, RpcError> {
     disks(app).into_iter().find(|disk| disk.info.id == id).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
-/// Does `work` with the disk of a UUID, after all that was asked for it before; each such work has deadlines.
+/// Runs `work` on the disk of a UUID, after all earlier work for that UUID. The wait is bounded, because all such work
+/// has timeouts.
 async fn in_turn<T>(app: &App, uuid: Uuid, work: impl AsyncFnOnce(Option<Rc<Disk>>) -> T) -> T {
     let ublk = app.module(Ublk::default);
     ublk.freed.until(|| !ublk.busy.borrow().contains(&uuid)).await;
@@ -182,7 +185,7 @@ async fn in_turn<T>(app: &App, uuid: Uuid, work: impl AsyncFnOnce(Option<Rc<Disk
 }
 
 impl Start {
-    /// Queues and their depth.
+    /// The validated queue count and depth.
     fn queues(&self) -> Result<(u16, u16), RpcError> {
         let within = |field, value, most| match value {
             1.. if value <= most => Ok(value),
@@ -192,7 +195,7 @@ impl Start {
         Ok((queues, within("queue_depth", self.queue_depth.unwrap_or(DEPTH), DEPTH_MAX)?))
     }
 
-    /// Refuses unless the device that its UUID has, if any, is the one that it means.
+    /// Checks that the UUID's existing kernel device, if any, is the one that the call refers to.
     fn check(&self, has: Option<u32>, wanted: Wanted) -> Result<(), RpcError> {
         let name = &self.bdev_name;
         match has {
@@ -226,7 +229,7 @@ async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: Wanted) ->
             target.kernel.remove_left(never_started.id).await?;
         }
         start.check(found.map(|info| info.id), wanted)?;
-        // By its UUID: the name may have passed to another meanwhile.
+        // Open by UUID, because the name may refer to another device by now.
         let tether = Tether::new(app, "ublk", &uuid.to_string(), start.read_only, &target.cores).await?;
         let served = match found {
             Some(info) => recover(app, &target.kernel, &tether, info).await,
@@ -249,7 +252,7 @@ async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: Wanted) ->
     Ok(disk)
 }
 
-/// Gives the device and its size in sectors.
+/// Adds and starts a device. Returns it with its size in sectors.
 async fn add(app: &App, kernel: &Kernel, tether: &Tether, wanted: Info) -> Result<(Info, u64), RpcError> {
     let params = Params::new(&tether.shape, tether.sectors());
     let info = kernel.add(wanted, params).await?;
@@ -263,7 +266,7 @@ async fn add(app: &App, kernel: &Kernel, tether: &Tether, wanted: Info) -> Resul
     }
 }
 
-/// Gives the device and its size in sectors.
+/// Recovers a device. Returns it with its size in sectors.
 async fn recover(app: &App, kernel: &Kernel, tether: &Tether, info: Info) -> Result<(Info, u64), RpcError> {
     let params = Params::new(&tether.shape, tether.sectors());
     let has = kernel.params(info.id, params).await?;
@@ -290,6 +293,7 @@ async fn let_go(app: &App, tether: &Tether) -> Result<(), RpcError> {
 /// Removes a device that this process serves.
 async fn remove(app: &App, kernel: &Kernel, tether: &Tether, id: u32) -> Result<(), RpcError> {
     let port = tether.port;
+    // The kernel cannot stop a device that has open requests, so fail them first.
     app.core().call(tether.core, move |core| server::refuse(core, port)).await;
     let stopped = kernel.stop(id).await;
     let closed = let_go(app, tether).await;
@@ -300,7 +304,7 @@ async fn remove(app: &App, kernel: &Kernel, tether: &Tether, id: u32) -> Result<
 async fn detach(app: &App, uuid: Uuid) -> RpcResult {
     let detached = in_turn(app, uuid, async |disk| {
         if let Some(disk) = disk {
-            // Whatever fails, it is not served any more; the next call finds what is left by its mark.
+            // The disk is no longer served even if a step fails. The next call finds any leftover device by its marker.
             let removed = remove(app, &disk.target.kernel, &disk.tether, disk.info.id).await;
             app.module(Ublk::default).disks.borrow_mut().remove(&uuid);
             return removed.map(|()| true);
@@ -312,13 +316,13 @@ async fn detach(app: &App, uuid: Uuid) -> RpcResult {
     detached.await.map(Value::Bool)
 }
 
-/// Shows a new size where the kernel can.
+/// Propagates a new size to the kernel, if it supports resizing.
 async fn follow_size(app: App, uuid: Uuid) {
     let follow = async |disk: Option<Rc<Disk>>| {
         let Some(disk) = disk.filter(|disk| disk.sectors.get() != disk.tether.sectors()) else { return };
         let (id, sectors) = (disk.info.id, disk.tether.sectors());
         if disk.info.features & abi::CAN_RESIZE == 0 {
-            return tracing::warn!(id, "before Linux 6.16 a ublk device keeps its size until it is started anew");
+            return tracing::warn!(id, "before Linux 6.16 a ublk device keeps its size until it is restarted");
         }
         match disk.target.kernel.resize(id, sectors).await {
             Ok(()) => disk.sectors.set(sectors),

@@ -1,10 +1,10 @@
 //! The queues of one device, on the core of its port.
 //!
-//! *Flow.* The ring is asked in each turn while it has traffic, and watched otherwise → port → the results of a turn go back in one
-//! system call, which also fetches the next requests.
+//! *Flow.* The ring is polled in each iteration while it has traffic, and watched otherwise → port → the results of an
+//! iteration are committed in one system call, which also fetches the next requests.
 //!
-//! *Invariants.* Each tag is either being fetched or open. The kernel cannot stop a device that has open requests, so [`refuse`] comes
-//! before that, and [`close`] after it.
+//! *Invariants.* Each tag is either being fetched or open. The kernel cannot stop a device that has open requests, so
+//! call [`refuse`] before stopping it, and [`close`] afterwards.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -20,14 +20,14 @@ use crate::bdev::IoStatus;
 use crate::frontend::{Client, Port, PortId};
 use crate::reactor::{Core, OnReady, Polled, WatchId};
 
-/// Requests that are taken before others on the core have their turn.
+/// Maximum number of requests taken before other work on the core runs.
 const BATCH: usize = 64;
 
 struct Server {
     port: Rc<Port>,
     queues: RefCell<Queues>,
     depth: u32,
-    /// By the number of a tag over all queues.
+    /// The open requests, indexed by tag number across all queues.
     open: Vec<Cell<Option<Descriptor>>>,
     is_refusing: Cell<bool>,
     turn_is_asked: Cell<bool>,
@@ -36,7 +36,7 @@ struct Server {
 #[derive(Default)]
 struct Servers(RefCell<HashMap<PortId, (Rc<Server>, WatchId)>>);
 
-/// Fetches on all tags of a device, which the kernel waits for before it starts or recovers it.
+/// Starts a fetch on every tag of a device. The kernel waits for that before it starts or recovers the device.
 pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
     if let Err(error) = sys::become_flusher() {
         tracing::warn!(%error, "without CAP_SYS_RESOURCE a ublk device can stall when memory is short");
@@ -56,7 +56,7 @@ pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
     Ok(())
 }
 
-/// Fails what is open, and all that comes.
+/// Fails all open and future requests.
 pub fn refuse(core: &Core, port: PortId) {
     let Some((server, _)) = core.local(Servers::default).0.borrow().get(&port).cloned() else { return };
     server.is_refusing.set(true);
@@ -64,7 +64,7 @@ pub fn refuse(core: &Core, port: PortId) {
     (0..server.open.len() as u32).for_each(|number| Rc::clone(&server).done(core, number, Status::INTERNAL_ERROR));
 }
 
-/// Lets the device go, without an answer to what is open.
+/// Stops serving the device without completing its open requests.
 pub fn close(core: &Core, port: PortId) {
     let Some((server, watch)) = core.local(Servers::default).0.borrow_mut().remove(&port) else { return };
     core.unwatch(watch);
@@ -72,7 +72,7 @@ pub fn close(core: &Core, port: PortId) {
 }
 
 impl Server {
-    /// Queue and tag.
+    /// Splits a tag number into queue and tag.
     fn place(&self, number: u32) -> (u16, u16) {
         ((number / self.depth) as u16, (number % self.depth) as u16)
     }

@@ -1,4 +1,4 @@
-//! The system calls of ublk: commands to the driver, and the queues of one device. Both are passed through an io_uring of their own.
+//! The system calls of ublk: driver commands, and the queues of one device. Each uses its own io_uring.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -29,8 +29,8 @@ impl Control {
         Ok(Self { core: core.clone(), file: File::options().read(true).write(true).open("/dev/ublk-control")? })
     }
 
-    /// One command for device `id`; gives `payload` as the driver has left it. The driver waits on a thread of the kernel, which is
-    /// interrupted after `limit_ns`.
+    /// Sends one command for device `id`, and returns `payload` as the driver left it. The driver blocks on a kernel
+    /// thread, which is interrupted after `limit_ns`.
     pub async fn command<T: FromBytes + IntoBytes + Copy>(
         &self,
         (op, id, data): (u32, u32, u64),
@@ -38,7 +38,7 @@ impl Control {
         limit_ns: Nanos,
     ) -> io::Result<T> {
         let mut ring = IoUring::<squeue::Entry128>::builder().build(1)?;
-        // Freed only after the completion: a command that is given up may still write there.
+        // Freed only after the completion, because an abandoned command may still write to it.
         let mut payload = ManuallyDrop::new(Box::new(payload));
         let (address, bytes) =
             (if size_of::<T>() == 0 { 0 } else { (&raw mut **payload) as u64 }, size_of::<T>() as u16);
@@ -58,7 +58,8 @@ impl Control {
     }
 }
 
-/// Tells the kernel that dirty pages are written through this thread: short of memory, it must not wait for just that.
+/// Marks this thread as an I/O flusher. Dirty pages are written back through it, so under memory pressure it must not
+/// wait for writeback.
 pub fn become_flusher() -> io::Result<()> {
     const PR_SET_IO_FLUSHER: libc::c_int = 57;
     let [on, unused]: [libc::c_ulong; 2] = [1, 0];
@@ -84,16 +85,17 @@ impl Queues {
                 .map_err(io::Error::other)
         };
         let tables = (0..queues).map(table).collect::<io::Result<_>>()?;
-        // Each request has at most one command under way, so neither side of the ring can run over.
+        // Each request has at most one command in flight, so neither side of the ring can overflow.
         Ok(Self { ring: IoUring::new((u32::from(queues) * u32::from(depth)).next_power_of_two())?, tables, file })
     }
 
-    /// Readable when [`Self::next`] has something.
+    /// A descriptor that is readable when [`Self::next`] has a result.
     pub fn raw(&self) -> RawFd {
         self.ring.as_raw_fd()
     }
 
-    /// Asks for the next request of a tag, after giving the `result` of its last. Nothing happens before [`Self::submit`].
+    /// Queues a fetch of a tag's next request, committing the `result` of its previous one. Takes effect at
+    /// [`Self::submit`].
     pub fn fetch(&mut self, (queue, tag): (u16, u16), result: Option<i32>) {
         let op = if result.is_some() { abi::COMMIT_AND_FETCH } else { abi::FETCH };
         let command = zerocopy::transmute!(IoCommand { queue, tag, result: result.unwrap_or(0), address: 0 });
@@ -103,12 +105,12 @@ impl Queues {
         assert!(pushed.is_ok(), "the ring has an entry for each tag");
     }
 
-    /// Hands the commands to the kernel; false if some have to be handed again.
+    /// Submits the queued commands. Returns false if some must be submitted again.
     pub fn submit(&mut self) -> bool {
         self.ring.submit().is_ok() && self.ring.submission().is_empty()
     }
 
-    /// A tag whose fetch has ended, and its request. After an error the tag is not used again.
+    /// The next tag whose fetch has completed, with its request. After an error, the tag is not used again.
     pub fn next(&mut self) -> Option<((u16, u16), io::Result<Descriptor>)> {
         let done = self.ring.completion().next()?;
         let at = ((done.user_data() >> 16) as u16, done.user_data() as u16);
@@ -123,12 +125,12 @@ impl Queues {
         Ok(zerocopy::transmute!(bytes))
     }
 
-    /// Copies data of a write, from `at` on.
+    /// Copies the data of a write request, starting at offset `at`.
     pub fn read(&self, (queue, tag): (u16, u16), at: u64, into: &mut [u8]) -> bool {
         self.file.read_exact_at(into, abi::data_offset(queue, tag) + at).is_ok()
     }
 
-    /// Copies data of a read to its place from `at` on.
+    /// Copies data into a read request, starting at offset `at`.
     pub fn write(&self, (queue, tag): (u16, u16), at: u64, data: &BufSlice) -> bool {
         let offset = (abi::data_offset(queue, tag) + at) as libc::off_t;
         // SAFETY: the handle keeps these bytes alive for the call, which only reads them.

@@ -1,7 +1,9 @@
-//! The block device of virtio 1.2 (section 5.2): its features, its configuration space, and requests out of descriptor chains (2.7).
+//! The virtio 1.2 block device (section 5.2): its features, its configuration space, and the parsing of requests from
+//! descriptor chains (2.7).
 //!
-//! *Invariants.* The guest may change its memory at any time. So each descriptor and header is read once, and only the copy is checked and
-//! used. No framing is assumed: a header or a status may share a descriptor with data. The work for a chain is bounded.
+//! *Invariants.* The guest may change its memory at any time. So each descriptor and header is read once, and only the
+//! copy is checked and used. No framing is assumed: a header or a status may share a descriptor with data. The work per
+//! chain is bounded.
 
 use nvme_wire::Status;
 use smallvec::SmallVec;
@@ -13,16 +15,17 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::bdev::{IoOp, IoStatus};
 use crate::frontend::{CLEAR_SECTORS_MAX, Request, SECTOR_BYTES, Shape};
 
-/// Queues of a device: all that vhost-user can name, since QEMU asks for one for each processor.
+/// Maximum number of queues per device. This is the vhost-user limit, because QEMU requests one queue per CPU.
 pub const QUEUES_MAX: u16 = 256;
-/// Descriptors of a queue, as in QEMU.
+/// Maximum number of descriptors per queue, as in QEMU.
 pub const QUEUE_SIZE_MAX: u16 = 1024;
 /// Bytes of a serial number.
 pub const SERIAL_BYTES: usize = 20;
 
-/// Segments of data that a driver is told to use at most: with header and status they fill a queue of QEMU's default size.
+/// The advertised maximum number of data segments. With the header and status, they fill a queue of QEMU's default
+/// size.
 const SEGMENTS_TOLD: u32 = 126;
-/// Descriptors of one request; there are drivers that count otherwise.
+/// Maximum number of descriptors per request. It exceeds the advertised limit, because some drivers count differently.
 const DESCRIPTORS_MAX: usize = 260;
 const DESCRIPTOR_BYTES: u32 = 16;
 const HEADER_BYTES: u64 = 16;
@@ -30,14 +33,14 @@ const HEADER_BYTES: u64 = 16;
 const SEG_MAX: u64 = 1 << 2;
 const READ_ONLY: u64 = 1 << 5;
 const BLK_SIZE: u64 = 1 << 6;
-/// A driver that does not take it expects every write to be durable.
+/// A driver that does not negotiate this feature expects every write to be durable.
 pub const FLUSH: u64 = 1 << 9;
 const TOPOLOGY: u64 = 1 << 10;
 const MQ: u64 = 1 << 12;
 const DISCARD: u64 = 1 << 13;
 const WRITE_ZEROES: u64 = 1 << 14;
 const INDIRECT: u64 = 1 << 28;
-/// Both sides say at which index they want to be notified.
+/// Each side publishes the index at which it wants to be notified.
 pub const EVENT_IDX: u64 = 1 << 29;
 const VERSION_1: u64 = 1 << 32;
 
@@ -48,7 +51,7 @@ pub fn features(shape: &Shape) -> u64 {
     SEG_MAX | BLK_SIZE | FLUSH | TOPOLOGY | MQ | INDIRECT | EVENT_IDX | VERSION_1 | changes | discards
 }
 
-/// The configuration space (5.2.4), as large as a peer may ask for.
+/// The configuration space (5.2.4), padded to the largest size that a peer may request.
 pub fn config(shape: &Shape, sectors: u64) -> [u8; 256] {
     let mut space = [0; 256];
     let mut put = |at: usize, bytes: &[u8]| space[at..at + bytes.len()].copy_from_slice(bytes);
@@ -83,7 +86,7 @@ impl From<IoStatus> for Answer {
     }
 }
 
-/// Places in the guest's memory, as one run of bytes.
+/// Guest memory segments, treated as one contiguous byte sequence.
 #[derive(Debug, Default)]
 pub struct Segments(SmallVec<[(GuestAddress, u32); 3]>);
 
@@ -92,7 +95,8 @@ impl Segments {
         self.0.iter().map(|(_, bytes)| u64::from(*bytes)).sum()
     }
 
-    /// Calls `visit` with each place of `bytes` from `at` on, and the range of them that it holds. True if all were there and it agreed.
+    /// Calls `visit` with the guest address and relative range of each segment that covers `bytes` bytes from offset
+    /// `at`. Returns true if the segments cover them all and every call returned true.
     pub fn visit(
         &self,
         mut at: u64,
@@ -117,7 +121,7 @@ impl Segments {
     }
 }
 
-/// What a chain asks for.
+/// The request that a chain encodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
     Io(Request),
@@ -154,7 +158,8 @@ impl Chain {
     /// Follows a chain in a table of `size` descriptors.
     ///
     /// # Errors
-    /// The rule that it breaks. It cannot be answered then, since it has no status byte that could be trusted.
+    /// The rule that the chain violates. The request cannot be completed then, because it has no trustworthy status
+    /// byte.
     pub fn walk(memory: &GuestMemoryMmap, table: GuestAddress, size: u16, head: u16) -> Result<Self, &'static str> {
         let (mut table, mut size, mut index, mut is_indirect) = (table, u32::from(size), head, false);
         let (mut readable, mut writable, mut is_writing) = (Segments::default(), Segments::default(), false);
@@ -191,7 +196,7 @@ impl Chain {
         Err("a chain that loops or is too long")
     }
 
-    /// Reads its header. Changes are `durable` for a driver that cannot flush.
+    /// Parses the request header. Set `durable` for a driver that cannot flush.
     pub fn wish(&self, memory: &GuestMemoryMmap, durable: bool) -> Wish {
         const MAY_UNMAP: u32 = 1;
         let (mut header, mut range) = (Header::default(), Range::default());
@@ -200,7 +205,7 @@ impl Chain {
         }
         let io = |op, sector: U64, bytes| Wish::Io(Request { op, sector: sector.get(), bytes, durable });
         let (op, flags) = match (header.kind.get(), self.readable.bytes() - HEADER_BYTES, self.writable.bytes()) {
-            // The used ring has 32 bits for what was written, with the status.
+            // The used ring has 32 bits for the written length, which includes the status byte.
             (0, 0, bytes) if bytes < u32::MAX.into() => return io(IoOp::Read, header.sector, bytes),
             (1, bytes, 0) => return io(IoOp::Write { fua: false }, header.sector, bytes),
             (4, 0, 0) => return io(IoOp::Flush, U64::ZERO, 0),
@@ -219,7 +224,7 @@ impl Chain {
         io(op, range.sector, u64::from(range.sectors.get()) * SECTOR_BYTES)
     }
 
-    /// Copies data of a write, from `at` on.
+    /// Copies the data of a write, starting at offset `at`.
     pub fn capture(&self, memory: &GuestMemoryMmap, at: u64, into: &mut [u8]) -> bool {
         self.readable.read(memory, HEADER_BYTES + at, into)
     }

@@ -1,10 +1,11 @@
-//! Which requests of a ring were taken and are not answered, in memory that the peer keeps for the next process.
+//! Tracks the in-flight requests of a ring, in shared memory that the peer keeps for the next process.
 //!
-//! *Why.* Requests end out of order, so the two indices of a ring do not say which are open. The layout is that of the protocol's
-//! "Inflight I/O tracking" for split rings, with batches of one.
+//! *Why.* Requests complete out of order, so the two indices of a ring do not identify the open ones. The layout is the
+//! protocol's "Inflight I/O tracking" for split rings, with batches of one.
 //!
-//! *Invariants.* Wherever the process dies, [`Inflight::recover`] gives exactly the requests that were taken and are not in the used
-//! ring. So the next one to take is the used index plus their number. Nothing that is read here is trusted.
+//! *Invariants.* Wherever the process crashes, [`Inflight::recover`] returns exactly the requests that were taken and
+//! are not in the used ring. So the next available index is the used index plus their count. Nothing that is read from
+//! this memory is trusted.
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 
@@ -20,12 +21,12 @@ const ENTRY_BYTES: u64 = 16;
 const ORDER_AT: u64 = 8;
 const VERSION: u16 = 1;
 
-/// Bytes for one ring, whatever size the guest gives it.
+/// Bytes reserved per ring, regardless of the size that the guest chooses.
 pub const RING_BYTES: u64 = (ENTRY_BYTES * (1 + QUEUE_SIZE_MAX as u64)).next_multiple_of(64);
 
 type Result<T> = std::result::Result<T, GuestMemoryError>;
 
-/// The notes of one ring.
+/// The in-flight log of one ring.
 #[derive(Debug)]
 pub struct Inflight {
     area: GuestMemoryMmap,
@@ -39,7 +40,7 @@ fn entry(head: u16) -> u64 {
 }
 
 impl Inflight {
-    /// Those of ring `index` in an area that begins at address 0.
+    /// The log of ring `index`, in an area that starts at address 0.
     pub fn new(area: GuestMemoryMmap, index: u32) -> Self {
         Self { area, start: u64::from(index) * RING_BYTES, count: 0 }
     }
@@ -52,8 +53,8 @@ impl Inflight {
         self.area.store(value, GuestAddress(self.start + at), Release)
     }
 
-    /// The heads that are open, oldest first, in a ring of `size` whose used index is `used`. None if the notes are new or of
-    /// another ring; they are then begun.
+    /// Returns the open heads, oldest first, of a ring with `size` entries and used index `used`. If the log is new or
+    /// belongs to another ring, initializes it and returns `None`.
     pub fn recover(&mut self, size: u16, used: u16) -> Result<Option<Vec<u16>>> {
         let behind = used.wrapping_sub(self.get(USED_AT)?);
         if self.get::<u16>(VERSION_AT)? != VERSION || self.get::<u16>(SIZE_AT)? != size || behind > 1 {
@@ -77,19 +78,19 @@ impl Inflight {
         Ok(Some(open.into_iter().map(|(_, head)| head).collect()))
     }
 
-    /// Before anything is done for a request.
+    /// Marks a request as in flight. Call this before processing the request.
     pub fn taken(&mut self, head: u16) -> Result<()> {
         self.count = self.count.wrapping_add(1);
         self.put(entry(head) + ORDER_AT, self.count)?;
         self.put(entry(head), 1_u8)
     }
 
-    /// Before a request goes into the used ring.
+    /// Call this before adding a request to the used ring.
     pub fn answering(&self, head: u16) -> Result<()> {
         self.put(LAST_HEAD_AT, head)
     }
 
-    /// After that, with the new used index.
+    /// Call this after adding a request to the used ring, with the new used index.
     pub fn answered(&self, head: u16, used: u16) -> Result<()> {
         self.put(entry(head), 0_u8)?;
         self.put(USED_AT, used)

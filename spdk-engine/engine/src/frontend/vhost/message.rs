@@ -5,24 +5,24 @@ use std::fs::File;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Bytes of the largest body: a part of the configuration space.
+/// Size of the largest body, which carries part of the configuration space.
 pub const BODY_BYTES_MAX: usize = 12 + 256;
-/// Regions of a memory table, and so descriptors of a message.
+/// Maximum number of regions in a memory table, and therefore of file descriptors in a message.
 pub const REGIONS_MAX: usize = 8;
 
-/// The feature that says that there are protocol features.
+/// The feature bit that announces protocol features.
 pub const HAS_PROTOCOL_FEATURES: u64 = 1 << 30;
-/// Several queues, acknowledgements, requests of the device, its configuration space, tracking of what is in flight.
+/// Multiple queues, reply acknowledgements, back-end requests, configuration space, and in-flight tracking.
 pub const PROTOCOL_FEATURES: u64 = 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12;
 
 const VERSION: u32 = 1;
 const VERSION_MASK: u32 = 3;
 const IS_REPLY: u32 = 4;
 const WANTS_REPLY: u32 = 8;
-/// In place of a descriptor.
+/// Flag that indicates that no file descriptor is attached.
 const NO_FILE: u64 = 0x100;
 
-/// What the device sends when its configuration space has changed.
+/// The message that the device sends when its configuration space has changed.
 pub const CONFIG_CHANGED: Header = Header { request: 2, flags: VERSION, size: 0 };
 
 #[derive(Debug, Default, Clone, Copy, FromBytes, IntoBytes, Immutable)]
@@ -34,7 +34,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// Bytes that follow it.
+    /// Validates the header and returns the size of the body.
     pub fn body_bytes(&self) -> Result<usize, String> {
         if self.flags & (VERSION_MASK | IS_REPLY) != VERSION || self.size as usize > BODY_BYTES_MAX {
             return Err(format!("{self:?}: requests of version 1 with at most {BODY_BYTES_MAX} bytes are allowed"));
@@ -42,12 +42,12 @@ impl Header {
         Ok(self.size as usize)
     }
 
-    /// Whether it is to be acknowledged if it has no answer of its own.
+    /// Whether the peer requests an acknowledgement of a message that has no reply.
     pub fn wants_reply(&self) -> bool {
         self.flags & WANTS_REPLY != 0
     }
 
-    /// Its answer, whole.
+    /// Encodes the complete reply.
     pub fn reply(&self, body: &[u8]) -> Vec<u8> {
         [Self { request: self.request, flags: VERSION | IS_REPLY, size: body.len() as u32 }.as_bytes(), body].concat()
     }
@@ -59,12 +59,12 @@ impl Header {
 pub struct Region {
     pub guest_address: u64,
     pub bytes: u64,
-    /// Where the peer has it: rings are named by such addresses.
+    /// The region's address in the peer process. Ring addresses use this address space.
     pub peer_address: u64,
     pub file_offset: u64,
 }
 
-/// Where the parts of a ring are, for the peer.
+/// The addresses of a ring's parts in the peer process.
 #[derive(Debug, Clone, Copy, FromBytes)]
 #[repr(C)]
 pub struct Addresses {
@@ -76,7 +76,7 @@ pub struct Addresses {
     _log: u64,
 }
 
-/// The memory in which requests in flight are noted.
+/// The shared memory area that tracks in-flight requests.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct InflightArea {
@@ -96,11 +96,11 @@ pub enum RingChange {
     Kick(File),
     Call(Option<File>),
     Enable(bool),
-    /// Stop, and say where.
+    /// Stop the ring and report its next available index.
     Stop,
 }
 
-/// What the peer wants.
+/// A request from the peer.
 #[derive(Debug)]
 pub enum Message {
     GetFeatures,
@@ -109,7 +109,7 @@ pub enum Message {
     GetQueues,
     SetMemory(Vec<(Region, File)>),
     Ring(u32, RingChange),
-    /// The socket for requests of the device.
+    /// The socket for back-end requests.
     SetChannel(File),
     GetConfig {
         offset: u32,
@@ -118,12 +118,12 @@ pub enum Message {
     },
     GetInflight(InflightArea),
     SetInflight(InflightArea, File),
-    /// Asks for nothing that this device does otherwise.
+    /// A request that needs no action from this device.
     Nothing,
 }
 
 impl Message {
-    /// None for a request that is unknown, or whose body or descriptors do not fit it.
+    /// Returns `None` if the request is unknown, or if its body or file descriptors are invalid.
     pub fn parse(request: u32, body: &[u8], files: Vec<File>) -> Option<Self> {
         let number = || u64::read_from_bytes(body).ok();
         let area = || InflightArea::read_from_bytes(body).ok();
@@ -134,7 +134,7 @@ impl Message {
         Some(match request {
             1 => Self::GetFeatures,
             2 => Self::SetFeatures(number()?),
-            // The owner, a descriptor for errors, the protocol features that are used.
+            // Set owner, reset owner, set the error descriptor, and set protocol features.
             3 | 4 | 14 | 16 => Self::Nothing,
             5 => {
                 let ([count, _], table) = <[u32; 2]>::read_from_prefix(body).ok()?;

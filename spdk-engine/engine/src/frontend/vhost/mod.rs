@@ -1,12 +1,13 @@
-//! vhost-user-blk: a device as a virtio disk of a virtual machine, whose queues the engine reads in the guest's own memory. Here are the
-//! controllers and their methods.
+//! The vhost-user-blk frontend, which exposes a device as a virtio disk of a virtual machine. The engine reads the
+//! queues directly in guest memory. This module has the controllers and their RPC methods.
 //!
-//! *Flow.* A controller listens → `session` follows the peer's `message`s on the control core → each `ring` runs on the core of the disk's
-//! port, reads requests by `blk`, and notes them in `inflight` for the next process.
+//! *Flow.* A controller listens → `session` handles the peer's `message`s on the control core → each `ring` runs on the
+//! core of the disk's port, parses requests with `blk`, and logs them in `inflight` for the next process.
 //!
-//! *Invariants.* A controller serves one peer at a time; the next waits. A connection becomes that peer by its first complete
-//! message, so idle connections block no other. A controller outlives its device ([`crate::frontend`]). The guest is not
-//! trusted. Whoever reaches the socket is: it may use the disk, and could end the engine by cutting memory short that it has shared.
+//! *Invariants.* A controller serves one peer at a time, and the next one waits. A connection becomes the peer with its
+//! first complete message, so idle connections block no other. A controller outlives its device ([`crate::frontend`]).
+//! The guest is not trusted. Any process that can reach the socket is trusted: it may use the disk, and could crash the
+//! engine by truncating memory that it has shared.
 
 mod blk;
 mod inflight;
@@ -52,7 +53,7 @@ const PENDING_MAX: usize = 256;
 /// The pause after each session.
 const REST_NS: Nanos = 10 * NANOS_PER_MS;
 
-/// Where the sockets of controllers are whose names are no absolute paths; the working directory unless it is set.
+/// The directory for the sockets of controllers whose names are not absolute paths. Defaults to the working directory.
 #[derive(Debug, Default)]
 pub struct SocketDir(pub RefCell<PathBuf>);
 
@@ -82,7 +83,7 @@ struct Create {
     readonly: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     transport: Option<String>,
-    /// Allows what is not offered: guests use split rings then.
+    /// Accepted but ignored. Packed rings are not offered, so guests use split rings.
     #[serde(default, skip_serializing, rename = "packed_ring")]
     _packed_ring: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -107,7 +108,7 @@ fn invalid() -> RpcError {
 
 /// Adds this module's methods.
 pub fn register(m: &mut Methods) {
-    // SPDK's methods have one code for all refusals.
+    // SPDK's methods use one error code for all failures.
     let as_spdk = |error: RpcError| RpcError::invalid_params(error.message);
     m.add("vhost_create_blk_controller", When::Runtime, move |app, p| async move {
         create(&app, decode(p, invalid)?).await.map(|_| json!(true)).map_err(as_spdk)

@@ -1,11 +1,13 @@
 //! One running virtqueue, on the core of its disk's port.
 //!
-//! *Flow.* A kick, or the end of a turn in which requests were answered → take what is available → port → status, used ring → one
-//! interrupt for the turn. An idle ring costs nothing.
+//! *Flow.* A kick, or the end of a poll iteration with completions → take the available requests → port → status, used
+//! ring → one interrupt per iteration. An idle ring uses no CPU.
 //!
-//! *Invariants.* A head is open at most once, which bounds the requests. After [`stop`] the guest's memory is not touched.
+//! *Invariants.* A head is open at most once, which bounds the number of requests. After [`stop`], guest memory is not
+//! accessed.
 //!
-//! *When things fail.* A ring whose driver breaks the rules takes nothing more until it is started again, as after a reset.
+//! *Failures.* If the driver violates the protocol, the ring takes no more requests until it is restarted, as after a
+//! reset.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -30,9 +32,9 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::wait::Waiters;
 use crate::reactor::{Core, OnReady, WatchId};
 
-/// Requests that are taken before others on the core have their turn.
+/// Maximum number of requests taken before other work on the core runs.
 const BATCH: usize = 64;
-/// How long a stop waits for requests that nobody would take up again.
+/// Time that a stop waits for requests that no later start could resubmit.
 const STOP_NS: Nanos = 30 * NANOS_PER_S;
 
 type Fault = Box<dyn Error>;
@@ -40,7 +42,7 @@ type Fault = Box<dyn Error>;
 /// All that a ring needs to run.
 pub struct Setup {
     pub memory: GuestMemoryMmap,
-    /// With the index at which the peer says to go on.
+    /// The queue, positioned at the index where the peer wants it to resume.
     pub queue: Queue,
     pub kick: Arc<File>,
     pub call: Option<Arc<File>>,
@@ -58,7 +60,7 @@ struct Ring {
     inflight: Option<RefCell<Inflight>>,
     durable: bool,
     serial: [u8; SERIAL_BYTES],
-    /// By head: its buffers, and the bytes that a success has written to them.
+    /// The open requests by head: their buffers, and the number of bytes written on success.
     open: RefCell<Vec<Option<(Chain, u32)>>>,
     is_taking: Cell<bool>,
     has_answered: Cell<bool>,
@@ -69,7 +71,7 @@ struct Ring {
 #[derive(Default)]
 struct Rings(RefCell<HashMap<(PortId, u32), (Rc<Ring>, WatchId)>>);
 
-/// Starts ring `index` of a disk, which must not be running: first what is open from before, then what is available.
+/// Starts ring `index` of a disk, which must not be running. Resubmits previously open requests before taking new ones.
 pub fn start(core: &Core, port: PortId, index: u32, setup: Setup) {
     let Setup { memory, mut queue, kick, call, inflight, features, serial } = setup;
     queue.set_event_idx(features & blk::EVENT_IDX != 0);
@@ -91,13 +93,14 @@ pub fn start(core: &Core, port: PortId, index: u32, setup: Setup) {
     let watch = core.watch(ring.kick.as_raw_fd(), Rc::clone(&ring) as _);
     core.local(Rings::default).0.borrow_mut().insert((port, index), (Rc::clone(&ring), watch));
     ring.check(ring.recover(core));
-    // A process that died may have owed an interrupt, and may have used up a kick.
+    // A crashed process may have omitted an interrupt, or consumed a kick.
     ring.interrupt();
     ring.ask_turn(core);
 }
 
-/// Stops a ring and gives the index of the next request to take. What is open and noted stays for the next start, so that this need not
-/// wait for a device; without notes it is waited for, and fails in the end.
+/// Stops a ring and returns the index of the next request to take. Open requests in the in-flight log are left for the
+/// next start, so the stop does not wait for the device. Without a log, it waits for them and fails those that time
+/// out.
 pub async fn stop(core: Core, port: PortId, index: u32) -> Option<u16> {
     let (ring, watch) = core.local(Rings::default).0.borrow_mut().remove(&(port, index))?;
     core.unwatch(watch);
@@ -170,7 +173,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Answers a head if it is open.
+    /// Completes the request at `head`, if it is open.
     fn answer(self: &Rc<Self>, core: &Core, head: u16, answer: Answer) -> Result<(), Fault> {
         let Some((chain, written)) = self.open.borrow_mut()[usize::from(head)].take() else { return Ok(()) };
         self.answers.wake();
@@ -192,7 +195,7 @@ impl Ring {
 
     fn interrupt(&self) {
         if let Some(mut call) = self.call.as_deref() {
-            // A counter that is full has an interrupt pending.
+            // A full counter means that an interrupt is already pending.
             let _ = call.write(&1_u64.to_ne_bytes());
         }
     }
@@ -212,7 +215,7 @@ impl Ring {
 
 impl OnReady for Ring {
     fn readable(self: Rc<Self>, core: &Core) {
-        // The ring says what there is to do, whatever was counted.
+        // The counter's value is irrelevant, because the ring shows the pending work.
         let _ = (&*self.kick).read(&mut [0; 8]);
         if self.is_taking.get() {
             self.check(self.take(core));

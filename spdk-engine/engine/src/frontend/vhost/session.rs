@@ -1,9 +1,12 @@
-//! One connection of a virtual machine's process, on the control core: what it has set up, and which rings run therefore.
+//! One connection from a virtual machine process, on the control core. It tracks the peer's setup and starts and stops
+//! rings accordingly.
 //!
-//! *Invariants.* A ring runs while it has memory, a size, addresses and a kick, and is enabled. Whatever changes of that stops it first, so
-//! that a data core only ever sees one [`Setup`]. No ring runs when [`Session::serve`] has ended.
+//! *Invariants.* A ring runs while it is enabled and has memory, a size, addresses and a kick descriptor. Any change to
+//! these stops it first, so a data core only ever sees one [`Setup`]. No ring runs after [`Session::serve`] has
+//! returned.
 //!
-//! *When things fail.* A message that is wrong, or not whole within [`MESSAGE_NS`], ends the connection. An idle peer may stay.
+//! *Failures.* An invalid message, or one that is incomplete after [`MESSAGE_NS`], ends the connection. An idle peer
+//! may stay connected.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -34,11 +37,11 @@ use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::socket::Watched;
 
 const MESSAGE_NS: Nanos = 10 * NANOS_PER_S;
-/// After so many messages the core serves others for a while.
+/// Number of messages after which the session pauses to let other work run.
 const BURST: usize = 32;
 const REST_NS: Nanos = NANOS_PER_MS / 10;
 
-/// What the peer has said of a ring.
+/// The peer's configuration of a ring.
 #[derive(Default)]
 struct Ring {
     size: u32,
@@ -49,7 +52,7 @@ struct Ring {
     enabled: Option<bool>,
 }
 
-/// What the peer has set up.
+/// The peer's configuration of the device.
 #[derive(Default)]
 struct Device {
     features: u64,
@@ -60,7 +63,7 @@ struct Device {
 }
 
 impl Device {
-    /// None while something is missing.
+    /// Returns `None` while the ring is disabled or not fully configured.
     fn setup(&self, index: u32, serial: [u8; SERIAL_BYTES]) -> io::Result<Option<Setup>> {
         let Some(ring @ Ring { addresses: Some(at), kick: Some(kick), .. }) = self.rings.get(&index) else {
             return Ok(None);
@@ -96,15 +99,15 @@ impl Device {
     }
 }
 
-/// See the module.
+/// A vhost-user session; see the module documentation.
 pub struct Session {
     core: Core,
     tether: Rc<Tether>,
     serial: [u8; SERIAL_BYTES],
     running: RefCell<Vec<u32>>,
-    /// For requests of the device.
+    /// The socket for back-end requests.
     channel: RefCell<Option<File>>,
-    /// The size that this peer has read or was asked to.
+    /// The size that this peer has read or was last notified of.
     sectors_told: Cell<Option<u64>>,
 }
 
@@ -114,24 +117,24 @@ impl Session {
         Self { core, tether, serial, running, channel, sectors_told }
     }
 
-    /// Rings that run.
+    /// Number of running rings.
     pub fn queues(&self) -> usize {
         self.running.borrow().len()
     }
 
-    /// Tells the peer to read the size again, unless it knows it. QEMU listens only while the device runs, and does not read it when it
-    /// reconnects; so this is also due whenever a ring starts.
+    /// Notifies the peer of a size change that it does not know yet. QEMU listens only while the device runs, and does
+    /// not reread the size when it reconnects. So this is also called whenever a ring starts.
     pub fn announce_size(&self) {
         let sectors = Some(self.tether.sectors());
         if let Some(channel) = self.channel.borrow().as_ref().filter(|_| self.queues() > 0)
             && self.sectors_told.replace(sectors) != sectors
             && let Err(error) = sys::send(channel, CONFIG_CHANGED.as_bytes(), None)
         {
-            tracing::warn!(%error, "a guest cannot be told of its disk's size");
+            tracing::warn!(%error, "cannot notify a guest of its disk's new size");
         }
     }
 
-    /// Serves a peer until it leaves, or until `end`.
+    /// Serves a peer until it disconnects or `end` resolves.
     pub async fn serve(&self, socket: UnixStream, end: impl Future) -> io::Result<()> {
         let watched = Watched::new(&self.core, socket.as_raw_fd());
         let (mut device, mut end) = (Device::default(), pin!(end));
@@ -157,7 +160,7 @@ impl Session {
         outcome
     }
 
-    /// None at the end of the stream.
+    /// Receives one message. Returns `None` at the end of the stream.
     async fn receive(&self, watched: &Watched, socket: &UnixStream) -> io::Result<Option<(Header, Message)>> {
         let (mut header, mut files) = (Header::default(), Vec::new());
         let first = watched.read(|| sys::receive(socket, header.as_mut_bytes(), &mut files)).await?;
@@ -175,7 +178,7 @@ impl Session {
         Ok(Some((header, Message::parse(header.request, &body, files).ok_or_else(wrong)?)))
     }
 
-    /// Gives the answer of a message that has one.
+    /// Handles a message and returns its reply, if it has one.
     async fn handle(&self, device: &mut Device, message: Message) -> io::Result<Option<(Vec<u8>, Option<File>)>> {
         let answer = |bytes: &[u8]| Ok(Some((bytes.to_vec(), None)));
         let offered = blk::features(&self.tether.shape) | HAS_PROTOCOL_FEATURES;
@@ -189,7 +192,7 @@ impl Session {
                 let space = blk::config(&self.tether.shape, self.tether.sectors());
                 let part = space.get(offset as usize..offset as usize + size as usize);
                 self.sectors_told.set(Some(self.tether.sectors()));
-                // An empty answer is the protocol's refusal.
+                // An empty reply signals an error in this protocol.
                 return answer(&part.map_or(Vec::new(), |part| [[offset, size, flags].as_bytes(), part].concat()));
             }
             Message::GetInflight(mut area) => {
@@ -200,7 +203,7 @@ impl Session {
                 self.channel.replace(Some(file));
                 return Ok(None);
             }
-            // QEMU passes on those of its own transport too.
+            // QEMU also passes the feature bits of its own transport.
             Message::SetFeatures(features) => device.features = features & offered,
             Message::SetMemory(mut table) => {
                 table.sort_by_key(|(region, _)| region.guest_address);
@@ -250,7 +253,7 @@ impl Session {
         }
     }
 
-    /// Starts one ring, or all, if they have what they need.
+    /// Starts one ring, or all, if they are fully configured.
     fn start(&self, device: &Device, only: Option<u32>) -> io::Result<()> {
         for index in device.rings.keys().copied().filter(|index| only.is_none_or(|only| only == *index)) {
             if let Some(setup) = device.setup(index, self.serial)? {

@@ -1,4 +1,4 @@
-//! The system calls and raw copies of vhost-user: descriptors over a socket, shared memory.
+//! The system calls and raw copies of vhost-user: file descriptor passing and shared memory.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -12,7 +12,8 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recv, recvmsg, sendmsg};
 use vm_memory::{FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, VolatileSlice};
 
-/// What Linux lets one message carry. With room for less, those that fit would be installed and not be told.
+/// Linux's limit on file descriptors per message. With a smaller buffer, those that fit would be installed but not
+/// reported, and would leak.
 const FILES_MAX: usize = 253;
 
 /// Receives bytes without blocking, and adds the descriptors that came with them to `files`.
@@ -22,7 +23,7 @@ pub fn receive(socket: &UnixStream, into: &mut [u8], files: &mut Vec<File>) -> i
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut room), flags)?;
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(fds) = control {
-            // SAFETY: the kernel has just installed these descriptors, and nobody else knows of them.
+            // SAFETY: the kernel has just installed these descriptors, and nothing else owns them.
             files.extend(fds.into_iter().map(|fd| unsafe { File::from_raw_fd(fd) }));
         }
     }
@@ -34,7 +35,7 @@ pub fn peek(socket: &UnixStream, into: &mut [u8]) -> io::Result<usize> {
     Ok(recv(socket.as_raw_fd(), into, MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_PEEK)?)
 }
 
-/// Sends a message whole and at once, or fails: a peer that does not read is not waited for.
+/// Sends a whole message without blocking, or fails. It never waits for a peer that does not read.
 pub fn send(socket: &impl AsRawFd, bytes: &[u8], file: Option<&File>) -> io::Result<()> {
     let fd = file.map(|file| [file.as_raw_fd()]);
     let control = fd.as_ref().map(|fd| ControlMessage::ScmRights(fd));
@@ -43,13 +44,13 @@ pub fn send(socket: &impl AsRawFd, bytes: &[u8], file: Option<&File>) -> io::Res
     if sent == bytes.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
 }
 
-/// Sees to it that a peer's descriptor cannot block a core.
+/// Makes a peer's descriptor non-blocking, so that it cannot stall a reactor.
 pub fn never_block(file: File) -> io::Result<File> {
     fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     Ok(file)
 }
 
-/// Zeroed memory to be shared, whose size nobody can change.
+/// Creates zeroed shared memory whose size is sealed.
 pub fn sealed_memory(bytes: u64) -> io::Result<File> {
     let file = File::from(memfd_create("addax-inflight", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);
     file.set_len(bytes)?;
@@ -57,7 +58,8 @@ pub fn sealed_memory(bytes: u64) -> io::Result<File> {
     Ok(file)
 }
 
-/// Maps a part of a file as memory at `address`. Beyond the end of a file an access would end the process, so that is refused.
+/// Maps part of a file as memory at `address`. A range beyond the end of the file is rejected, because accessing it
+/// would crash the process.
 pub fn map(file: File, offset: u64, bytes: u64, address: u64) -> io::Result<GuestRegionMmap> {
     let has = file.metadata()?.len();
     if offset.checked_add(bytes).is_none_or(|end| end > has) {
@@ -67,7 +69,7 @@ pub fn map(file: File, offset: u64, bytes: u64, address: u64) -> io::Result<Gues
     GuestRegionMmap::from_range(GuestAddress(address), bytes as usize, file).map_err(io::Error::other)
 }
 
-/// Copies a buffer into the guest; false if its memory has no such place.
+/// Copies a buffer into guest memory. Returns false if the range is not mapped.
 pub fn copy_to_guest(memory: &GuestMemoryMmap, to: GuestAddress, data: &BufSlice) -> bool {
     // SAFETY: the handle keeps the bytes alive for this call, and like all its users this one reaches them by raw copies only.
     let from = unsafe { VolatileSlice::new(data.as_mut_ptr(), data.len()) };

@@ -1,4 +1,4 @@
-//! Chains, rings and notes against a driver that is played here, honest or not.
+//! Tests of chains, rings and in-flight tracking against a simulated driver, both well-behaved and hostile.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -33,7 +33,7 @@ const HEADER: u64 = 0x1000;
 const DATA: u64 = 0x2000;
 const END: u64 = 0x10000;
 
-/// Two regions that touch within the first buffer of data.
+/// Two adjacent regions whose boundary is inside the first data buffer.
 fn memory() -> GuestMemoryMmap {
     GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 0x3000), (GuestAddress(0x3000), END as usize - 0x3000)]).unwrap()
 }
@@ -50,7 +50,7 @@ fn put_table(memory: &GuestMemoryMmap, first: u16, table: &[Raw]) {
     }
 }
 
-/// A header, and a range behind it.
+/// Writes a header, followed by a range.
 fn put_header(memory: &GuestMemoryMmap, at: u64, words: [u64; 4]) {
     memory.write_slice(&words.map(u64::to_le_bytes).concat(), GuestAddress(at)).unwrap();
 }
@@ -137,7 +137,8 @@ proptest! {
         prop_assert!(parsed.is_none() || ![12, 21, 32].contains(&request));
     }
 
-    /// Each event takes a head that is not open, or goes some steps of an answer to one that is, and then dies.
+    /// Each event either takes a head that is not open, or performs some of the completion steps of an open one and
+    /// then crashes.
     #[test]
     fn the_notes_know_what_is_open_wherever_the_process_dies(events in prop::collection::vec((0..SIZE, 0..4_u8), 0..80)) {
         let (area, mut open, mut used) = (area(), Vec::new(), u16::MAX - 5);
@@ -181,7 +182,7 @@ impl Rig {
         queue.try_set_avail_ring_address(GuestAddress(AVAILABLE)).unwrap();
         queue.try_set_used_ring_address(GuestAddress(USED)).unwrap();
         queue.set_ready(true);
-        // As QEMU after the death of its peer.
+        // QEMU does the same after its back end crashes.
         queue.set_next_avail(used(memory).len() as u16);
         let kick = Arc::new(File::from(OwnedFd::from(EventFd::from_flags(EfdFlags::EFD_NONBLOCK).unwrap())));
         let (memory, inflight) = (memory.clone(), area.map(|area| Inflight::new(area.clone(), 0)));
@@ -199,7 +200,8 @@ impl Rig {
     }
 }
 
-/// Offers requests of one block with the heads 0, 2, 4…: their kind and block. Each has its status behind its data or its header.
+/// Submits one-block requests, given as type and block, with heads 0, 2, 4… Each status byte follows the request's data
+/// or header.
 fn offer(memory: &GuestMemoryMmap, requests: &[(u64, u64)], heads: &[u16]) {
     for (number, (kind, lba)) in (0_u16..).zip(requests.iter().copied()) {
         let (at, head) = (DATA + 0x2000 * u64::from(number), 2 * number);
@@ -216,7 +218,7 @@ fn offer(memory: &GuestMemoryMmap, requests: &[(u64, u64)], heads: &[u16]) {
     memory.write_slice(zerocopy::IntoBytes::as_bytes(&ring[..]), GuestAddress(AVAILABLE)).unwrap();
 }
 
-/// Heads and bytes.
+/// The entries of the used ring, as head and length.
 fn used(memory: &GuestMemoryMmap) -> Vec<[u32; 2]> {
     let count: u16 = memory.read_obj(GuestAddress(USED + 2)).unwrap();
     (0..count.into()).map(|index: u64| memory.read_obj(GuestAddress(USED + 4 + 8 * index)).unwrap()).collect()

@@ -1,5 +1,6 @@
-//! Reservations that persist: SPDK's `ptpl_file`, replaced as a whole and durable before it counts. One that cannot be read, or that is
-//! another device's, is an error, never an absence: hosts that were fenced would write again.
+//! Persistent reservations in SPDK's `ptpl_file` format. The file is replaced atomically, and is durable before a
+//! change takes effect. A file that is unreadable or belongs to another device is an error. Treating it as absent would
+//! let fenced hosts write again.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -31,7 +32,7 @@ pub fn load(path: &Path, device: Uuid) -> io::Result<Reservations> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
-    // SPDK empties the file when nothing is to persist.
+    // SPDK truncates the file when there is nothing to persist.
     let stored = (!bytes.is_empty()).then(|| serde_json::from_slice::<Stored>(&bytes)).transpose()?;
     let Some(stored) = stored.filter(|stored| stored.ptpl) else { return Ok(Reservations::default()) };
     if stored.bdev_uuid.parse() != Ok(device) {

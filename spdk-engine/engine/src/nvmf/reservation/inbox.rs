@@ -1,4 +1,5 @@
-//! The reservation notifications of one controller (Base 2.0, 5.16.1.24), oldest first. Those that find it full are only counted.
+//! The reservation notifications of one controller (Base 2.0, 5.16.1.24), oldest first. When the queue is full, further
+//! notifications are only counted.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,14 +10,14 @@ const PAGES_MAX: usize = 255;
 
 #[derive(Debug, Default)]
 pub struct Inbox {
-    /// What the host does not want to hear, by namespace.
+    /// The host's notification mask for each namespace.
     pub masks: BTreeMap<u32, u32>,
     pages: VecDeque<NotificationLog>,
     count: u64,
 }
 
 impl Inbox {
-    /// Whether the host is to hear of it.
+    /// Queues a notification. Returns false if the host has masked it.
     pub fn put(&mut self, nsid: u32, kind: u8) -> bool {
         if self.masks.get(&nsid).is_some_and(|mask| ReservationMask(*mask).silences(kind)) {
             return false;

@@ -1,14 +1,16 @@
-//! Reservations: hosts that share a namespace fence each other.
+//! NVMe reservations, which let hosts that share a namespace fence each other.
 //!
-//! *Flow.* A command goes from its data core to the namespace's [`Keeper`] on the control core: `rules` → `file` → every data core →
-//! notifications → the answer. Data cores check I/O against their own copy.
+//! *Flow.* A command goes from its data core to the namespace's [`Keeper`] on the control core: `rules` → `file` →
+//! every data core → notifications → completion. Data cores check I/O against their own copy of the state.
 //!
-//! *Invariants.* One change at a time for each namespace. It is durable, if it persists, and known to every core before it is answered;
-//! Preempt and Abort also waits for all that the preempted hosts had begun. A device that other processes may serve has
-//! reservations only if they are kept [`outside`]: those would not know of them otherwise.
+//! *Invariants.* Each namespace has one change in progress at a time. Before the command completes, the change is
+//! durable (if it persists) and known to every core. Preempt and Abort also waits for all commands that the preempted
+//! hosts had started. A device that other processes may serve supports reservations only if they are stored
+//! [`outside`], because those processes would not see them otherwise.
 //!
-//! *When things fail.* A change that cannot be stored in time is answered with an error and not made; after a restart it may count.
-//! One that is kept outside stays proposed, and holds from when it is confirmed, without notifications; no other comes before it.
+//! *Failures.* A change that cannot be stored in time fails and is not applied, but may take effect after a restart. An
+//! externally stored change stays proposed and blocks other changes. It takes effect when it is confirmed, without
+//! notifications.
 
 mod file;
 mod inbox;
@@ -41,10 +43,10 @@ pub use inbox::Inbox;
 use rules::Notices;
 pub use rules::Reservations;
 
-/// Deadline of each wait of a change.
+/// Timeout of each wait during a change.
 const WAIT_NS: Nanos = 10 * NANOS_PER_S;
 
-/// Whether a reservation keeps a host from a command. What is not known to read counts as a write.
+/// Whether a reservation forbids a host's command. Any command that is not known to be read-only counts as a write.
 pub fn conflicts(state: &Reservations, host: Uuid, opcode: u8) -> bool {
     match opcode {
         io::RESERVATION_REGISTER | io::RESERVATION_REPORT | io::RESERVATION_ACQUIRE | io::RESERVATION_RELEASE => false,
@@ -58,10 +60,10 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
     let keys = match command {
         IoCommand::ReservationReport { extended: false, .. } => return Err(Status::HOST_ID_FORMAT),
         IoCommand::ReservationReport { .. } => Ok([0; 2]),
-        // All hosts without an identifier would be one.
+        // Hosts without a host ID would be indistinguishable.
         _ if queue.host.is_nil() => return Err(Status::COMMAND_SEQUENCE_ERROR),
         IoCommand::ReservationRelease(_) => ReleaseData::parse(&data.to_vec()).map(|data| [data.crkey, 0]),
-        // That of Register is laid out alike.
+        // The data of Register has the same layout.
         _ => AcquireData::parse(&data.to_vec()).map(|data| [data.crkey, data.prkey]),
     };
     let (keys, key, host) = (keys.map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?, queue.key, queue.host);
@@ -98,7 +100,7 @@ async fn notify(
                 controller.raise(core, AsyncEvent::ReservationLog);
             }
         }
-        // Also those of an earlier attempt, which had no time to wait for them.
+        // This includes hosts preempted by an earlier attempt that timed out while waiting for them.
         if aborts.is_some_and(|state| state.key_of(Uuid::from_bytes(controller.hostid())).is_none()) {
             fenced.extend(controller.queues());
         }
@@ -124,14 +126,15 @@ fn report(state: &Reservations, subsystem: &Subsystem) -> Vec<u8> {
     header.encode().into_iter().chain(entries).collect()
 }
 
-/// Where the reservations of a namespace are kept beside this process.
+/// Where the reservations of a namespace are stored, in addition to this process's memory.
 #[derive(Debug, Clone, Default)]
 pub enum Keeping {
     #[default]
     Nowhere,
-    /// Those that are to persist.
+    /// Reservations that must persist through power loss are stored in this file.
     File(PathBuf),
-    /// All, by whoever hears these events; with what it has kept so far.
+    /// All reservations are stored by the consumer of these events. The second field is the state that it has stored so
+    /// far.
     Outside(Rc<EventRing>, Reservations),
 }
 
@@ -142,7 +145,7 @@ pub struct Keeper {
     device: Uuid,
     name: String,
     state: RefCell<Arc<Reservations>>,
-    /// What waits to be kept outside, and how many such changes have been.
+    /// The change that is waiting to be stored externally, and the number of changes confirmed so far.
     proposed: RefCell<Option<Reservations>>,
     confirmed: Cell<u64>,
     busy: Cell<bool>,
@@ -150,7 +153,7 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// With what was kept; none for a device that cannot have reservations.
+    /// Loads the stored state. Returns `None` for a device that cannot support reservations.
     pub fn open(bdev: &dyn Bdev, keeping: Keeping) -> Result<Option<Rc<Self>>, BdevError> {
         let device = bdev.info().uuid;
         let state = match (&keeping, bdev.has_other_paths()) {
@@ -184,7 +187,7 @@ impl Keeper {
         Arc::clone(&self.state.borrow())
     }
 
-    /// What I/O has to be checked against; none while nobody holds the namespace.
+    /// The state that I/O must be checked against, or `None` while no host holds a reservation.
     pub fn in_force(&self) -> Option<Arc<Reservations>> {
         Some(self.state()).filter(|state| state.held.is_some())
     }
@@ -229,7 +232,7 @@ impl Keeper {
         })
     }
 
-    /// Waits until the change is confirmed.
+    /// Proposes a change to the external store, and waits until it is confirmed.
     async fn propose(&self, core: &Core, events: &EventRing, next: Reservations) -> Result<(), Status> {
         let before = self.confirmed.get();
         self.busy.set(true);
@@ -240,12 +243,12 @@ impl Keeper {
             .ok_or(Status::COMMAND_INTERRUPTED)
     }
 
-    /// The change that waits to be kept outside.
+    /// The change that is waiting to be stored externally.
     pub fn proposed(&self) -> Option<Reservations> {
         self.proposed.borrow().clone()
     }
 
-    /// `kept` is durable outside: it holds from now on, if it is what was proposed.
+    /// Confirms that `kept` is durable in the external store. It takes effect now if it matches the proposed change.
     pub async fn confirm(
         self: &Rc<Self>,
         core: &Core,
@@ -258,12 +261,12 @@ impl Keeper {
         self.confirmed.set(self.confirmed.get() + 1);
         self.busy.set(false);
         self.idle.wake();
-        // Its command may have been given up.
+        // The command that proposed the change may have timed out, so update the cores here.
         self.tell_cores(core, subsystem, nsid).await
     }
 
     async fn tell_cores(self: &Rc<Self>, core: &Core, subsystem: &Subsystem, nsid: u32) -> Result<(), Status> {
-        // The number may be another namespace's by now.
+        // The NSID may belong to another namespace by now.
         subsystem.keeper(nsid).filter(|now| Rc::ptr_eq(now, self)).ok_or(Status::INVALID_NAMESPACE)?;
         let tell = |to| {
             let (id, state) = (subsystem.id, self.in_force());

@@ -1,22 +1,22 @@
-//! Reservations that are kept outside of this process, for a device that another one may serve next: what its keeper is told.
+//! The exchange format for externally stored reservations, used for a device that another process may serve next.
 //!
-//! A namespace begins with `addax_reservations` of `nvmf_subsystem_add_ns`. A change is proposed by an event `reservations` that names
-//! the device; the keeper reads it by `addax_nvmf_get_reservations`, makes it durable, and says so by
-//! `addax_nvmf_confirm_reservations`. Only then it holds. All of the state is kept, whether hosts want it to persist or not: a
-//! change of path is no loss of power.
+//! A namespace starts with the `addax_reservations` parameter of `nvmf_subsystem_add_ns`. A `reservations` event that
+//! names the device proposes a change. The external store reads it with `addax_nvmf_get_reservations`, makes it
+//! durable, and calls `addax_nvmf_confirm_reservations`. Only then does the change take effect. The whole state is
+//! stored, whether or not hosts requested persistence, because a path change is not a power loss.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::rules::{Registrant, Reservations};
 
-/// [`Reservations`] as JSON. Keys are hexadecimal, since not every reader of JSON keeps 64 bits.
+/// [`Reservations`] as JSON. Keys are hexadecimal strings, because some JSON parsers lose 64-bit precision.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Told {
     generation: u32,
     persists: bool,
-    /// 0 while nobody holds the namespace.
+    /// The reservation type, or 0 while no host holds a reservation.
     #[serde(rename = "type")]
     kind: u8,
     holder: Option<Uuid>,

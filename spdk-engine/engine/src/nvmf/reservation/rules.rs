@@ -1,7 +1,7 @@
-//! Who has registered with a namespace and who holds it: the rules of Base 2.0, 8.19, as a value without I/O.
+//! The registrants and reservation holder of a namespace: the rules of Base 2.0, 8.19, as a value type without I/O.
 //!
-//! *Invariants.* The holder is a registrant; with a type for all registrants any of them stands for all. A host is registered at most
-//! once. A refused request changes nothing.
+//! *Invariants.* The holder is a registrant. With an All Registrants type, any one of them represents all. A host is
+//! registered at most once. A rejected request changes nothing.
 
 use nvme_wire::IoCommand;
 use nvme_wire::Status;
@@ -12,7 +12,7 @@ use nvme_wire::reservation::{
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// Hosts that may register with one namespace.
+/// Maximum number of registrants per namespace.
 pub const REGISTRANTS_MAX: usize = 16;
 
 const CONFLICT: Status = Status::RESERVATION_CONFLICT;
@@ -33,11 +33,11 @@ pub struct Reservations {
     pub held: Option<(ReservationType, Uuid)>,
 }
 
-/// Hosts, each with the kind of notification that it gets.
+/// Pairs of a host and the notification type that it receives.
 pub type Notices = Vec<(Uuid, u8)>;
 
 impl Reservations {
-    /// What was kept, if it is a state that can be; `kind` is 0 while nobody holds the namespace.
+    /// Validates and restores a stored state. `kind` is 0 if no host holds a reservation.
     pub fn restore(registrants: Vec<Registrant>, kind: u8, holder: Option<Uuid>) -> Result<Self, String> {
         let state = Self { registrants, ..Self::default() };
         let hosts: std::collections::BTreeSet<Uuid> = state.registrants.iter().map(|one| one.host_uuid).collect();
@@ -62,7 +62,7 @@ impl Reservations {
             .is_some_and(|(kind, holder)| holder == host || (kind.is_all_registrants() && self.key_of(host).is_some()))
     }
 
-    /// Whether the host may read, or write.
+    /// Whether the host may read or, if `writes` is set, write.
     pub fn allows(&self, host: Uuid, writes: bool) -> bool {
         self.held.is_none_or(|(kind, holder)| {
             holder == host
@@ -71,7 +71,7 @@ impl Reservations {
         })
     }
 
-    /// The state after a command of `host`, which gives its current key and the new or preempted one.
+    /// The state after a command from `host`. The keys are the host's current key and the new or preempted key.
     pub fn after(&self, host: Uuid, command: IoCommand, [key, other]: [u64; 2]) -> Result<(Self, Notices), Status> {
         let mut next = self.clone();
         let mut notices = match command {
@@ -133,7 +133,7 @@ impl Reservations {
         }
     }
 
-    /// 8.19.7.
+    /// Preempts a reservation or registration (Base 2.0, 8.19.7).
     fn preempt(&mut self, host: Uuid, kind: ReservationType, victim: u64) -> Result<Notices, Status> {
         self.generation = self.generation.wrapping_add(1);
         let taken =

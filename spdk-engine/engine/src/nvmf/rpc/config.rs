@@ -1,5 +1,5 @@
-//! What `save_config` keeps of the target, in SPDK's order: options, transport, then each subsystem with its hosts
-//! and namespaces, then all listeners (so that hosts find everything at once), referrals last.
+//! The target's part of `save_config`, in SPDK's order: options, transport, each subsystem with its hosts and
+//! namespaces, all listeners, and referrals. Listeners come late so that hosts never see a partial configuration.
 
 use serde_json::{Value, json};
 
@@ -84,7 +84,7 @@ fn save_listeners(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
         match (listener.is_secure, subsystem.allow_any_host.get()) {
             (false, _) => {}
             (true, false) => params["secure_channel"] = json!(true),
-            // Says the same, and is not refused where any host is allowed.
+            // Equivalent to `secure_channel`, but not rejected when any host is allowed.
             (true, true) => params["sock_impl"] = json!("ssl"),
         }
         entries.push(entry("nvmf_subsystem_add_listener", params));

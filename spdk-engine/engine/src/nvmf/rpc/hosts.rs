@@ -21,7 +21,7 @@ struct Add {
     keys: KeyNames,
 }
 
-/// Strict: a misspelt key would take the host's key away.
+/// Unknown fields are rejected, because a misspelled field would remove the host's key.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SetKeys {
@@ -57,9 +57,9 @@ struct AllowAny {
     allow_any_host: bool,
 }
 
-/// How long a removal waits when the caller does not say.
+/// Default timeout of a host removal.
 const REMOVE_MS: i64 = 15_000;
-/// The longest wait: an hour stands for "no limit".
+/// Maximum timeout. One hour stands in for "no limit".
 const REMOVE_MS_MAX: i64 = 3_600_000;
 
 fn internal_error() -> RpcError {
@@ -73,15 +73,15 @@ pub fn register(methods: &mut Methods) {
         let subsystem = named_subsystem(&target, &add.nqn)?;
         let names = (add.keys.dhchap_key.as_deref(), add.keys.dhchap_ctrlr_key.as_deref());
         let terms = dhchap_terms(&app, (&add.host, &add.nqn), names, target.dhchap.borrow().clone())?;
-        // SPDK's code for it.
+        // SPDK uses the same error code.
         let psk = keyring::psk(&app, (&add.host, &add.nqn), add.psk.as_deref())
             .map_err(|error| RpcError::internal(error.message))?;
         let host = Nqn::new(&add.host).map_err(|error| {
-            tracing::warn!(%error, "host refused");
+            tracing::warn!(%error, "cannot add host");
             internal_error()
         })?;
         target.add_host(&subsystem, host).map_err(|error| {
-            tracing::warn!(%error, "host refused");
+            tracing::warn!(%error, "cannot add host");
             internal_error()
         })?;
         let keys = subsystem.keys_of(&add.host).ok_or_else(internal_error)?;
@@ -120,7 +120,7 @@ pub fn register(methods: &mut Methods) {
         };
         let limit = limit_ms as Nanos * NANOS_PER_MS;
         target.remove_host(&subsystem, &host, limit).await.map_err(|error| {
-            tracing::warn!(%error, host = %host, "removal of a host");
+            tracing::warn!(%error, host = %host, "cannot remove host");
             match error {
                 SubsystemError::DrainTimeout(_) => RpcError::internal("Timeout reached during host removal"),
                 _ => internal_error(),

@@ -92,7 +92,7 @@ struct TargetOnly {
 
 fn address(id: &TransportId) -> Result<Address, RpcError> {
     id.parse().map_err(|error| {
-        tracing::warn!(%error, "address refused");
+        tracing::warn!(%error, "invalid address");
         invalid_parameters()
     })
 }
@@ -107,7 +107,7 @@ pub fn register(methods: &mut Methods) {
         }
         let sock_impl = add.sock_impl.as_deref();
         if !matches!(sock_impl, None | Some("posix" | "uring" | "ssl")) || target.transport().is_none() {
-            tracing::warn!(sock_impl, "listener refused: it needs a TCP transport, and sock_impl posix, uring or ssl");
+            tracing::warn!(sock_impl, "cannot add listener: it needs a TCP transport, and sock_impl posix, uring or ssl");
             return Err(invalid_parameters());
         }
         let state = add.ana_state.map_or(AnaState::Optimized, AnaState::from);
@@ -130,7 +130,7 @@ pub fn register(methods: &mut Methods) {
         let address = address(&set.listen_address)?;
         let done = subsystem.set_ana_state(app.core(), address, set.anagrpid, set.ana_state.into());
         done.map_err(|error| {
-            tracing::warn!(%error, "ANA state refused");
+            tracing::warn!(%error, "cannot set ANA state");
             RpcError::internal("error setting ANA state: -22")
         })?;
         Ok(json!(true))

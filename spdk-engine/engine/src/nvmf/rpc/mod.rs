@@ -1,7 +1,7 @@
-//! RPC methods `nvmf_*`.
+//! The `nvmf_*` RPC methods.
 //!
-//! *Invariants.* Names, parameters, results and error texts are SPDK's. A refused call has changed nothing; what SPDK's
-//! fixed text does not tell goes to the log.
+//! *Invariants.* Names, parameters, results and error texts match SPDK's. A rejected call changes nothing. Details that
+//! SPDK's fixed error text omits are logged.
 
 mod config;
 mod hosts;
@@ -47,8 +47,8 @@ fn named_subsystem(target: &Target, nqn: &str) -> Result<Rc<Subsystem>, RpcError
     target.subsystem(nqn).ok_or_else(missing)
 }
 
-/// SPDK's answer to most refusals; the reason goes to the log.
+/// Logs the reason and returns the error that SPDK uses for most rejected calls.
 fn refused(error: &SubsystemError) -> RpcError {
-    tracing::warn!(%error, "call refused");
+    tracing::warn!(%error, "RPC call rejected");
     invalid_parameters()
 }

@@ -67,7 +67,7 @@ pub fn register(methods: &mut Methods) {
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
         if namespace.no_auto_visible {
-            tracing::warn!("namespace refused: per-host visibility is not supported");
+            tracing::warn!("cannot add namespace: per-host visibility is not supported");
             return Err(invalid_parameters());
         }
         let params = NamespaceParams {

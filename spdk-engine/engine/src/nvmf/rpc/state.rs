@@ -1,4 +1,4 @@
-//! What is connected: controllers, queue pairs, counters.
+//! RPC methods that report controllers, queue pairs and statistics.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ struct TargetOnly {
 /// Time is counted in nanoseconds.
 const TICK_RATE: u64 = 1_000_000_000;
 
-/// The poll group of a core; admin queues live on the control core, beside them all.
+/// The name of a core's poll group. Admin queues run on the control core, outside all poll groups.
 fn group_name(core: CoreId) -> String {
     match core {
         CONTROL => "app_thread".into(),

@@ -61,7 +61,7 @@ fn default_wzsl() -> u8 {
     12
 }
 
-/// Most namespaces of one subsystem.
+/// Maximum number of namespaces per subsystem.
 const NAMESPACES_MAX: u32 = 65_536;
 
 #[derive(Deserialize)]
@@ -85,7 +85,7 @@ pub fn register(methods: &mut Methods) {
         check(&create)?;
         let refused = || RpcError::internal(format!("Unable to create subsystem {}", create.nqn));
         let nqn = Nqn::new(&create.nqn).map_err(|error| {
-            tracing::warn!(%error, "subsystem refused");
+            tracing::warn!(%error, "cannot create subsystem");
             refused()
         })?;
         if create.passthrough || create.enable_nssr {

@@ -42,8 +42,8 @@ struct RetryDelays {
     crdt3: u16,
 }
 
-/// Members that `nvmf_set_config` may have. Most steer what this target does not have: passthrough to local drives,
-/// masks of poll groups. They are kept and saved.
+/// Parameters of `nvmf_set_config`. Most configure features that this target lacks, such as passthrough to local drives
+/// and poll group masks. They are stored and included in the saved configuration.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SetConfig {
@@ -53,7 +53,7 @@ struct SetConfig {
     _admin_cmd_passthru: Option<Value>,
     #[serde(rename = "poll_groups_mask")]
     _poll_groups_mask: Option<String>,
-    /// The older form: words between commas.
+    /// The legacy form: a comma-separated list.
     discovery_filter: Option<String>,
     discovery_filters: Option<Vec<Filter>>,
     dhchap_digests: Option<Vec<Hash>>,
@@ -79,7 +79,7 @@ pub fn register(methods: &mut Methods) {
             return Err(RpcError::internal("Transport type 'TCP' already exists"));
         }
         if !options.is_valid(app.core().pool().max_len()) {
-            tracing::warn!(?options, "transport options refused");
+            tracing::warn!(?options, "invalid transport options");
             return Err(RpcError::internal("Failed to create transport."));
         }
         target.set_transport(options);

@@ -1,7 +1,7 @@
-//! Buffers of the pool that wait for a host's data.
+//! Per-host quota of outstanding R2T buffers, which are pool buffers that wait for a host's data.
 //!
-//! *Invariants.* All connections of a host together have been asked for no more than a quarter of the pool's buffers, and one more for
-//! each core. A connection that ends gives its part back.
+//! *Invariants.* Across all its connections, a host has outstanding R2Ts for at most a quarter of the pool's buffers,
+//! plus one per core. A connection releases its share when it ends.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -9,22 +9,22 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use addax_hugepages::BufPool;
 
-/// All buffers of one size, and what a host may owe of that.
+/// Fixed-point value for all buffers of one size, and a host's quota of it.
 const WHOLE: u32 = 1 << 24;
 const MOST: u32 = WHOLE / 4;
 
-/// What a host owes, on all cores.
+/// A host's quota usage across all cores.
 #[derive(Debug, Clone, Default)]
 pub struct Account(Arc<AtomicU32>);
 
-/// What one connection owes; without an account there is no bound.
+/// One connection's quota usage. Without an account, it is unlimited.
 #[derive(Debug, Default)]
 pub(super) struct Debt {
     account: Option<Account>,
     own: u32,
 }
 
-/// The part of the pool that a buffer for `len` bytes is.
+/// The fraction of the pool that one buffer of `len` bytes represents.
 fn share(pool: &BufPool, len: usize) -> u32 {
     WHOLE / pool.count(len).max(1)
 }
@@ -34,7 +34,7 @@ impl Debt {
         Self { account: Some(account), own: 0 }
     }
 
-    /// Whether nothing more may be asked for.
+    /// Whether the quota is exhausted, so that no further R2T may be sent.
     pub(super) fn is_full(&self) -> bool {
         self.account.as_ref().is_some_and(|account| account.0.load(Relaxed) >= MOST)
     }

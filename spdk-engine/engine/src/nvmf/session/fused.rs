@@ -1,10 +1,11 @@
-//! Fused commands (Base 2.0, 3.4.2): two that follow each other in the queue and are given out as one.
+//! Fused commands (Base 2.0, 3.4.2): two consecutive commands of a queue that are dispatched as one.
 //!
-//! *Invariants.* Pairs are made in the order of arrival, whenever their data comes. The first is a Compare, and given out when both have their data;
-//! the second is never given out by itself, its owner takes it by [`Session::take_second`].
+//! *Invariants.* Commands are paired in order of arrival, regardless of when their data arrives. The first is a
+//! Compare, and is dispatched when both have their data. The second is never dispatched by itself; the owner fetches it
+//! with [`Session::take_second`].
 //!
-//! *When things fail.* A half without the other is answered with Missing Fused, one whose other half has failed with Failed Fused;
-//! each only when the data that was asked for has come.
+//! *Failures.* An unpaired half completes with Missing Fused, and a half whose partner failed completes with Failed
+//! Fused. In both cases, the completion waits for any data that was already requested.
 
 use nvme_wire::Status;
 use nvme_wire::command::{Fuse, opcode};
@@ -12,11 +13,11 @@ use nvme_wire::command::{Fuse, opcode};
 use super::slots::Stage;
 use super::{Queue, Session};
 
-/// The verdict of a half that has nothing against it: it waits for the other.
+/// The placeholder status of a valid half that is waiting for its partner.
 const WAITS: Status = Status::SUCCESS;
 
 impl Session {
-    /// A command has arrived that is fused, or follows a first half.
+    /// Handles a command that is fused, or that follows a first half.
     pub(super) fn pair(&mut self, index: u16) {
         let fuse = self.slots.get(index).sqe.fuse();
         let mut first = self.lone.take();
@@ -42,7 +43,7 @@ impl Session {
         (slot.verdict, slot.partner, slot.waited_s) = (Some(verdict), first, 0);
     }
 
-    /// A command that has a verdict has its data, or needs none any more.
+    /// Handles a command with a predetermined status, once its data has arrived or is no longer needed.
     #[cold]
     pub(super) fn conclude(&mut self, index: u16, verdict: Status) {
         let partner = self.slots.get(index).partner;
@@ -63,14 +64,14 @@ impl Session {
         }
     }
 
-    /// Undoes a pair; the other half.
+    /// Dissolves a pair and returns the other half.
     fn part(&mut self, index: u16) -> Option<u16> {
         let partner = self.slots.get_mut(index).partner.take()?;
         self.slots.get_mut(partner).partner = None;
         Some(partner)
     }
 
-    /// The second half of a command that was given out; it executes from now on and is to be completed.
+    /// Takes the second half of a dispatched command. It now counts as executing, and the caller must complete it.
     pub fn take_second(&mut self, first: u16) -> Option<u16> {
         let second = self.part(first)?;
         self.slots.get_mut(second).stage = Stage::Executing;

@@ -1,20 +1,22 @@
-//! One NVMe/TCP connection of the target as a state machine without I/O: bytes in, commands out; completions in, bytes
-//! out.
+//! The sans-I/O state machine of one NVMe/TCP connection of the target. It turns bytes into commands, and completions
+//! into bytes.
 //!
-//! *What it is.* The owner of a [`Session`] receives into [`Session::target`], reports with [`Session::received`], takes
-//! commands from [`Session::next_command`] until there is none, answers each with [`Session::complete`], and sends what
-//! [`Session::output`] holds. A session can move between cores at any time.
+//! The owner of a [`Session`] receives into [`Session::target`], reports the count with [`Session::received`], takes
+//! commands from [`Session::next_command`] until there are none, completes each with [`Session::complete`], and sends
+//! the contents of [`Session::output`]. A session can move between cores at any time.
 //!
-//! *Flow of a command.* whole capsule → slot → (buffer → R2T → H2CData | data left where it is | buffer) → [`Session::next_command`] →
-//! [`Session::complete`] → (C2HData) → response. One R2T per command covers all of its data.
+//! *Flow of a command.* whole capsule → slot → (buffer → R2T → H2CData | data left in place | buffer) →
+//! [`Session::next_command`] → [`Session::complete`] → (C2HData) → response. One R2T per command covers all of its
+//! data.
 //!
-//! *Invariants.* At most as many commands are outstanding as the queue is deep. Commands that wait for a buffer get one
-//! in the order of their arrival, as long as the session holds no more of them than are free and its host does not owe too much data
-//! (`debt`). Only I/O queues that were let in use the pool. Nothing is parsed while more than [`OUTPUT_BYTES_MAX`] wait for the socket.
+//! *Invariants.* The number of outstanding commands never exceeds the queue depth. Commands get buffers in order of
+//! arrival, as long as the session holds no more buffers than are free and its host is within its buffer quota
+//! (`debt`). Only authorized I/O queues use the pool. Nothing is parsed while more than [`OUTPUT_BYTES_MAX`] are
+//! waiting for the socket.
 //!
-//! *When things fail.* A peer that breaks the protocol gets a termination request: [`Fault::Terminated`]; nothing more
-//! is parsed, and the owner waits for the peer to close. A wrong data digest fails its command only. More commands
-//! than the queue is deep, or a termination request from the host, end the connection at once: [`Fault::Broken`].
+//! *Failures.* A peer that violates the protocol gets a termination request ([`Fault::Terminated`]). Nothing more is
+//! parsed, and the owner waits for the peer to close. A data digest mismatch fails only its command. Exceeding the
+//! queue depth, or a termination request from the host, ends the connection immediately ([`Fault::Broken`]).
 
 mod buffer_quota;
 mod fused;
@@ -39,26 +41,26 @@ pub use tx::{Output, Pieces};
 
 /// Output beyond which no further command is taken from the input.
 pub const OUTPUT_BYTES_MAX: usize = 4 << 20;
-/// Rest of a payload from which on it is received straight into the command's buffer.
+/// Minimum remaining payload that is received directly into the command's buffer.
 const DIRECT_BYTES_MIN: u32 = 4096;
 
 /// Bytes of the longest capsule: header, padding to the largest alignment, data of an admin command, digests.
 const CAPSULE_BYTES_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + (8 << 10) + 4;
-/// Bytes received at once while data that an R2T asked for is on its way.
+/// Maximum bytes per receive into the input buffer while R2T data is outstanding.
 const INPUT_BESIDE_DATA: usize = 1 << 10;
 
-/// Commands that a peer may send before it is let in, and the bytes of each.
+/// Maximum number of commands that an unauthenticated peer may send, and the maximum data bytes of each.
 const STRANGER_COMMANDS: u8 = 32;
 const STRANGER_BYTES: u32 = 4096;
-/// Output of an admin queue beyond which no more data is given to its host.
+/// Pending output of an admin queue above which commands that return data are rejected.
 const ADMIN_OUTPUT_BYTES: usize = 256 << 10;
 /// Bytes that a peer may still send after a termination request.
 const IGNORED_BYTES_MAX: usize = 1 << 20;
 
-/// What the transport allows.
+/// Limits set by the transport options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Commands outstanding before a Connect has said how deep the queue is.
+    /// Maximum outstanding commands until a Connect sets the queue depth.
     pub depth: u16,
     /// Bytes of one command's data.
     pub max_io: u32,
@@ -66,7 +68,7 @@ pub struct Limits {
     pub in_capsule: u32,
     /// The same for admin and Fabrics commands.
     pub in_capsule_control: u32,
-    /// Whether a successful read may do without a response capsule.
+    /// Whether a successful read may omit the response capsule.
     pub c2h_success: bool,
 }
 
@@ -79,12 +81,12 @@ enum Queue {
     Io,
 }
 
-/// Where to receive to.
+/// The destination of the next receive.
 #[derive(Debug)]
 pub enum Target<'a> {
     /// Plain memory.
     Scratch(&'a mut [u8]),
-    /// Straight into a command's buffer, and what comes after it into plain memory.
+    /// Directly into a command's buffer. Any following bytes go to plain memory.
     Payload(BufSlice, &'a mut [u8]),
     /// Nothing is to be received now: too much output is waiting.
     Paused,
@@ -93,9 +95,9 @@ pub enum Target<'a> {
 /// Why a session takes no more commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// A termination request was queued; the peer is to close.
+    /// A termination request was queued, and the peer is expected to close.
     Terminated(TermError),
-    /// The connection is to be closed at once.
+    /// The connection must be closed immediately.
     Broken(Reason),
 }
 
@@ -104,26 +106,26 @@ pub enum Fault {
 pub enum Reason {
     #[error("the host sent a termination request: {0}")]
     PeerTerminated(TermError),
-    #[error("the host sent more commands than the queue is deep")]
+    #[error("the host exceeded the queue depth")]
     Overrun,
-    #[error("the host goes on sending after a termination request")]
+    #[error("the host keeps sending after a termination request")]
     Flood,
     #[error("the target closes the queue")]
     Stopped,
 }
 
-/// What has become of a command that was to be aborted.
+/// The outcome of an attempt to abort a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Abort {
-    /// There is none.
+    /// No such command is outstanding.
     Unknown,
-    /// It will never execute, and is answered now or when its data has come.
+    /// The command will never execute. It completes now, or when its data has arrived.
     Condemned,
-    /// It was given out, in this slot.
+    /// The command in this slot was already dispatched.
     Executing(u16),
 }
 
-/// The answer to a command.
+/// The completion of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Completion {
     pub status: Status,
@@ -175,21 +177,21 @@ pub struct Session {
     output: Output,
     payload: Option<Payload>,
     slots: Slots,
-    /// Bytes of the present target that lie in a command's buffer.
+    /// Bytes of the current receive target that are in a command's buffer.
     direct: usize,
-    /// Commands whose data was asked for by an R2T and has not come whole.
+    /// Number of commands whose R2T data has not fully arrived.
     receiving: u32,
     starved: VecDeque<u16>,
     ready: VecDeque<u16>,
     fault: Option<Fault>,
-    /// Answers are dropped: nobody is to hear them.
+    /// Completions are dropped instead of sent.
     muted: bool,
-    /// Commands left to a peer that was not let in yet.
+    /// Number of commands that an unauthenticated peer may still send.
     stranger: Option<u8>,
-    /// The last command, if it is the first half of a fused pair; or whether it was, and has failed.
+    /// The last command, if it is the first half of a fused pair. `first_failed` is set if it was one and has failed.
     lone: Option<u16>,
     first_failed: bool,
-    /// One of these three is set: the next command is more than a matter of routine.
+    /// One of the three fields above is set, so the next command cannot take the fast path.
     is_wary: bool,
     /// Whether commands get buffers of the pool.
     uses_pool: bool,
@@ -234,7 +236,7 @@ impl Session {
         }
     }
 
-    /// Moves the session out, to another core. What stays behind is stopped and empty.
+    /// Moves the session out, for transfer to another core. Leaves a stopped, empty session behind.
     #[must_use]
     pub fn take(&mut self) -> Self {
         let husk = Self {
@@ -266,37 +268,38 @@ impl Session {
         std::mem::replace(self, husk)
     }
 
-    /// A stranger may send a few small commands, and gets no buffer of the pool: those are for hosts that were let in.
+    /// Marks the peer as unauthenticated or not. An unauthenticated peer may send a few small commands, and gets no
+    /// pool buffers.
     pub fn set_stranger(&mut self, is: bool) {
         self.stranger = is.then_some(STRANGER_COMMANDS);
         self.is_wary |= is;
         self.uses_pool = !is && self.queue != Queue::Admin;
     }
 
-    /// Books the data that is asked for from now on to a host's account.
+    /// Charges future R2T buffers to a host's quota.
     pub fn set_account(&mut self, account: Account) {
         self.debt = Debt::of(account);
     }
 
-    /// Whether commands wait for the host: for their data, or for their other half.
+    /// Whether any command is waiting for the host to send its data or its fused partner.
     #[must_use]
     pub fn is_owed(&self) -> bool {
         self.receiving > 0 || self.lone.is_some()
     }
 
-    /// A second has passed; for how many a command has waited for the host.
+    /// Advances the wait timers by one second, and returns the longest wait for the host in seconds.
     pub fn age(&mut self) -> u8 {
         self.slots.age()
     }
 
-    /// Whether others may be waiting for the buffers that the session has.
+    /// Whether other connections may be waiting for the buffers that this session holds.
     #[must_use]
     pub fn is_pressed(&self) -> bool {
         let is_scarce = |len| self.pool.free(len) < self.pool.count(len) / 2;
         self.debt.is_full() || is_scarce(1) || is_scarce(self.limits.max_io as usize)
     }
 
-    /// Why no more commands are taken, if so.
+    /// The reason that the session accepts no more commands, if any.
     #[must_use]
     pub fn fault(&self) -> Option<Fault> {
         self.fault
@@ -308,19 +311,19 @@ impl Session {
         !self.starved.is_empty()
     }
 
-    /// Whether so much output waits that no command is taken.
+    /// Whether so much output is pending that no command is accepted.
     #[must_use]
     pub fn is_clogged(&self) -> bool {
         self.output.bytes() > OUTPUT_BYTES_MAX
     }
 
-    /// Commands given out by [`Self::next_command`] and not completed.
+    /// Number of commands returned by [`Self::next_command`] and not yet completed.
     #[must_use]
     pub fn executing(&self) -> usize {
         self.slots.used().filter(|(index, s)| s.stage == Stage::Executing && !self.ready.contains(index)).count()
     }
 
-    /// What is to be sent.
+    /// The pending output.
     pub fn output(&mut self) -> &mut Output {
         &mut self.output
     }
@@ -331,19 +334,20 @@ impl Session {
         &self.slots.get(slot).sqe
     }
 
-    /// Bytes that it moves.
+    /// The transfer length of a command, in bytes.
     #[must_use]
     pub fn transfer_len(&self, slot: u16) -> u32 {
         self.slots.get(slot).len
     }
 
-    /// Its data: what was received, or where to put what is to be sent. `None` when it has none.
+    /// The data buffer of a command, which holds received data or takes the data to send. `None` if the command has no
+    /// data.
     #[must_use]
     pub fn data(&self, slot: u16) -> Option<&BufSlice> {
         self.slots.get(slot).data.as_ref()
     }
 
-    /// Puts other data in the place of what a read would have filled; false when it is not as long.
+    /// Replaces the buffer of a read with `data`. Returns false if the lengths differ.
     pub fn lend(&mut self, slot: u16, data: &BufSlice) -> bool {
         let slot = self.slots.get_mut(slot);
         let fits = slot.len as usize == data.len() && slot.direction == Direction::ControllerToHost;
@@ -353,7 +357,7 @@ impl Session {
         fits
     }
 
-    /// Where to receive to.
+    /// Returns the destination of the next receive.
     pub fn target(&mut self) -> Target<'_> {
         if self.fault.is_some() {
             // Only the end of the stream is of interest now.
@@ -377,12 +381,13 @@ impl Session {
             return Target::Payload(rest, self.input.space());
         }
         let space = self.input.space();
-        // What an R2T asked for is not to pass through the input: only the header that announces it.
+        // Keep the receive short, so that only the H2CData header passes through the input buffer and the data goes
+        // directly to the command's buffer.
         let most = if self.receiving > 0 { space.len().min(INPUT_BESIDE_DATA) } else { space.len() };
         Target::Scratch(&mut space[..most])
     }
 
-    /// So many bytes were put where [`Self::target`] said.
+    /// Records that `count` bytes were received into [`Self::target`].
     pub fn received(&mut self, count: usize) {
         let direct = std::mem::take(&mut self.direct).min(count);
         if let Some(payload) = &mut self.payload {
@@ -408,7 +413,7 @@ impl Session {
         }
     }
 
-    /// Parses one step; false when more bytes are needed.
+    /// Parses one step. Returns false if more bytes are needed.
     fn advance(&mut self) -> Result<bool, TermError> {
         if let Some(payload) = self.payload {
             return Ok(self.advance_payload(payload));
@@ -427,10 +432,10 @@ impl Session {
         }
     }
 
-    /// Takes a command capsule once all of it is there; false when more bytes are needed.
+    /// Accepts a command capsule once it is complete. Returns false if more bytes are needed.
     fn take_capsule(&mut self, sqe: &Sqe, layout: &Layout) -> Result<bool, TermError> {
         let whole = layout.plen as usize;
-        // A longer one is refused for its length, below.
+        // An oversized capsule is rejected below.
         if self.input.unread().len() < whole && whole <= CAPSULE_BYTES_MAX {
             return Ok(false);
         }
@@ -482,7 +487,7 @@ impl Session {
         sgl.check(self.limits.max_io, in_capsule, layout.data_len)?;
         self.slots.get_mut(index).len = sgl.length();
         match sgl {
-            // Data in the capsule that the command does not speak of.
+            // The capsule carries data that the command's SGL does not describe.
             Sgl::Transport { .. } if layout.data_len > 0 => Err(TermError::field(4)),
             Sgl::InCapsule { length: 1.., .. } => {
                 self.take_in_capsule(index, layout);
@@ -516,7 +521,8 @@ impl Session {
         Ok(())
     }
 
-    /// Data of strangers and of admin queues, which anybody can have by discovery.
+    /// Allocates a buffer outside the pool for an unauthenticated connection or an admin queue, which any peer can
+    /// obtain through discovery.
     #[cold]
     fn take_beside_pool(&mut self, index: u16, length: u32) {
         let to_host = self.slots.get(index).direction == Direction::ControllerToHost;
@@ -577,7 +583,7 @@ impl Session {
         Ok(())
     }
 
-    /// Takes data of a PDU out of the input; false when more bytes are needed.
+    /// Consumes the data of a PDU from the input. Returns false if more bytes are needed.
     fn advance_payload(&mut self, mut payload: Payload) -> bool {
         let skip = (payload.skip as usize).min(self.input.unread().len());
         self.input.consume(skip);
@@ -630,7 +636,7 @@ impl Session {
         }
     }
 
-    /// The command has all it needs: it is given out, or answered when the answer is certain.
+    /// Dispatches a command that has all its data, or completes it if its status is already determined.
     fn make_ready(&mut self, index: u16) {
         match self.slots.get(index).verdict {
             Some(verdict) => self.conclude(index, verdict),
@@ -638,7 +644,7 @@ impl Session {
         }
     }
 
-    /// Gives buffers to the commands that wait for them, in order. True when one got its buffer.
+    /// Assigns buffers to waiting commands, in order. Returns true if any command got one.
     pub fn retry_buffers(&mut self) -> bool {
         let mut any = false;
         while let Some(index) = self.starved.front().copied() {
@@ -647,7 +653,7 @@ impl Session {
             if slot.direction != Direction::ControllerToHost && self.debt.is_full() {
                 break;
             }
-            // A queue has no more buffers than are left for others: a slow device cannot take them all.
+            // A queue holds no more buffers than remain free for others, so a slow device cannot exhaust the pool.
             if self.slots.pooled() > self.pool.free(len) {
                 break;
             }
@@ -660,7 +666,7 @@ impl Session {
         any
     }
 
-    /// The command can be executed, or its data asked for.
+    /// Continues a command that has its buffer: dispatches it, or requests its data with an R2T.
     #[inline]
     fn has_buffer(&mut self, index: u16) {
         let slot = self.slots.get_mut(index);
@@ -690,8 +696,8 @@ impl Session {
         self.drop_unstarted();
     }
 
-    /// Takes no more commands and forgets those that were not given out. What executes is still to be completed, and
-    /// is answered.
+    /// Stops accepting commands and drops those that were not dispatched. Executing commands must still be completed,
+    /// and their responses are sent.
     pub fn drain(&mut self) {
         if self.fault.is_none() {
             self.fault = Some(Fault::Broken(Reason::Stopped));
@@ -699,7 +705,7 @@ impl Session {
         self.drop_unstarted();
     }
 
-    /// As [`Self::drain`], and sends nothing any more.
+    /// Like [`Self::drain`], but also discards all output.
     pub fn stop(&mut self) {
         self.drain();
         self.muted = true;
@@ -724,13 +730,13 @@ impl Session {
         }
     }
 
-    /// Answers a command. Its slot is free afterwards.
+    /// Completes a command and frees its slot.
     pub fn complete(&mut self, index: u16, completion: Completion) {
         let sqhd = if self.flow_control { self.sq_head } else { 0 };
         self.complete_with(index, completion, sqhd);
     }
 
-    /// Answers a Connect: the connection becomes a queue of `sqsize` + 1 entries.
+    /// Completes a Connect. The connection becomes a queue of `sqsize` + 1 entries.
     pub fn complete_connect(&mut self, index: u16, admin: bool, sqsize: u16, flow_control: bool, dw0: u32) {
         self.queue = if admin { Queue::Admin } else { Queue::Io };
         self.set_stranger(nvme_wire::fabrics::ConnectResponse::from_dw0(dw0).auth_required);
@@ -782,10 +788,10 @@ impl Session {
         }
     }
 
-    /// Aborts a command unless it was given out.
+    /// Aborts a command unless it was already dispatched.
     pub fn abort(&mut self, cid: u16) -> Abort {
         let Some(index) = self.find(cid) else { return Abort::Unknown };
-        // A pair that is whole is given out together.
+        // A complete pair is dispatched together.
         let executes = |index| self.slots.get(index).stage == Stage::Executing;
         if executes(index) || self.slots.get(index).partner.is_some_and(executes) {
             return Abort::Executing(index);
@@ -804,7 +810,8 @@ impl Session {
         self.slots.used().find(|(_, slot)| slot.sqe.cid.get() == cid).map(|(index, _)| index)
     }
 
-    /// Answers a command that was not given out: now, or after the data that it has asked for, which must still find its slot.
+    /// Fails a command that was not dispatched. If an R2T is outstanding, the completion waits for the data, which must
+    /// still find its slot.
     fn condemn(&mut self, index: u16, status: Status) {
         let slot = self.slots.get_mut(index);
         slot.verdict = Some(status);

@@ -1,18 +1,17 @@
-//! Input of one connection: a buffer from which many PDUs are parsed per receive, and from which the data of small
-//! writes is handed on without a copy.
+//! Input buffer of one connection. Many PDUs are parsed per receive, and the data of small writes is passed on without
+//! a copy.
 //!
-//! *Invariants.* The unread bytes are contiguous, and there is always room for the rest of the largest capsule once
-//! [`Input::space`] was called. At most [`SPARES`] + 1 buffers exist: when the parts that were handed out hold all the
-//! others, the next part is copied instead ([`Input::part`]). So a slow device pins a bounded amount, whatever the host
-//! sends.
+//! *Invariants.* The unread bytes are contiguous, and after [`Input::space`] there is always space for the rest of the
+//! largest capsule. At most [`SPARES`] + 1 buffers exist. When shared slices pin all the other buffers, the next slice
+//! is copied instead ([`Input::part`]). So a slow device pins a bounded amount of memory, whatever the host sends.
 
 use addax_hugepages::{Buf, BufPool, BufSlice, Intake};
 
 /// Bytes of a buffer: a dozen full command capsules.
 pub const INPUT_BYTES: usize = 66 << 10;
-/// Room that is always there: the largest capsule and then some.
+/// Minimum free space: the largest capsule plus a margin.
 const ROOM_MIN: usize = 16 << 10;
-/// Buffers beside the present one.
+/// Number of buffers in addition to the current one.
 const SPARES: usize = 3;
 
 /// Bytes received and not parsed yet.
@@ -30,7 +29,7 @@ impl Input {
         Self::of(INPUT_BYTES)
     }
 
-    /// A buffer without room.
+    /// An input buffer of zero capacity.
     pub fn empty() -> Self {
         Self::of(0)
     }
@@ -39,17 +38,17 @@ impl Input {
         Self { buffer: Intake::new(bytes), head: 0, tail: 0, spares: Vec::new() }
     }
 
-    /// What has been received and not parsed.
+    /// The bytes that have been received and not parsed.
     pub fn unread(&self) -> &[u8] {
         self.buffer.bytes(self.head, self.tail)
     }
 
-    /// The first `count` unread bytes have been parsed.
+    /// Marks the first `count` unread bytes as parsed.
     pub fn consume(&mut self, count: usize) {
         self.head = (self.head + count).min(self.tail);
     }
 
-    /// Forgets everything unread.
+    /// Discards all unread bytes.
     pub fn clear(&mut self) {
         self.head = self.tail;
     }
@@ -72,7 +71,7 @@ impl Input {
         self.spares.len() < SPARES || self.spares.iter().any(|s| !s.is_held())
     }
 
-    /// Where the next bytes go.
+    /// The free space for the next receive.
     pub fn space(&mut self) -> &mut [u8] {
         if self.head == self.tail && self.head > 0 && self.buffer.restart() {
             self.head = 0;
@@ -90,7 +89,7 @@ impl Input {
             let free = self.spares.iter_mut().position(|s| s.restart());
             let mut next = match free {
                 Some(index) => self.spares.swap_remove(index),
-                // Parts are shared only while there is one more buffer to be had.
+                // Slices are shared only while another buffer is available, so this stays within the limit.
                 None => Intake::new(self.buffer.len()),
             };
             next.room(0)[..unread].copy_from_slice(self.unread());
@@ -100,7 +99,7 @@ impl Input {
         self.tail = unread;
     }
 
-    /// So many bytes were put into [`Self::space`].
+    /// Records that `count` bytes were written to [`Self::space`].
     pub fn filled(&mut self, count: usize) {
         self.tail = (self.tail + count).min(self.buffer.len());
     }
@@ -120,8 +119,8 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// Whatever is handed on keeps its bytes, however long it is held and however the stream is cut; and the number
-        /// of buffers stays bounded.
+        /// A slice keeps its contents regardless of how long it is held and how the stream is split, and the number of
+        /// buffers stays bounded.
         #[test]
         fn parts_keep_their_bytes(records in prop::collection::vec((1usize..8300, 0usize..200), 1..200), cut in 1usize..70_000) {
             let pool = pool();

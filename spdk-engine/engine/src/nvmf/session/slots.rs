@@ -7,7 +7,7 @@ use addax_hugepages::BufSlice;
 use nvme_wire::command::Direction;
 use nvme_wire::{Sqe, Status};
 
-/// How far a command has come.
+/// The processing stage of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     Free,
@@ -17,7 +17,7 @@ pub enum Stage {
     Receiving,
     /// Half of a fused pair that has its data.
     Paired,
-    /// Given to the owner of the session.
+    /// Dispatched to the owner of the session.
     Executing,
 }
 
@@ -32,11 +32,11 @@ pub struct Slot {
     /// Bytes received so far.
     pub received: u32,
     pub data: Option<BufSlice>,
-    /// Its data took a buffer of the pool.
+    /// Whether its data uses a pool buffer.
     pub pooled: bool,
-    /// The answer, when it is certain before the command was executed.
+    /// The status, if it is determined before the command executes.
     pub verdict: Option<Status>,
-    /// The other half of a fused pair, until they are given out or answered.
+    /// The other half of a fused pair, until the pair is dispatched or completed.
     pub partner: Option<u16>,
     /// Seconds for which it has waited for the host.
     pub waited_s: u8,
@@ -65,7 +65,7 @@ pub struct Slots {
     table: Vec<Slot>,
     free: Vec<u16>,
     depth: usize,
-    /// Commands whose data took a buffer of the pool.
+    /// Number of commands whose data uses a pool buffer.
     pooled: u32,
 }
 
@@ -103,7 +103,7 @@ impl Slots {
         Some(index)
     }
 
-    /// Gives a slot back.
+    /// Frees a slot.
     pub fn release(&mut self, index: u16) {
         let slot = self.get_mut(index);
         if slot.stage != Stage::Free {
@@ -132,7 +132,7 @@ impl Slots {
         self.pooled += 1;
     }
 
-    /// Buffers of the pool that the commands have.
+    /// Number of pool buffers that the commands hold.
     pub fn pooled(&self) -> u32 {
         self.pooled
     }
@@ -144,7 +144,7 @@ impl Slots {
         (slot.stage != Stage::Free).then_some(index)
     }
 
-    /// A second has passed for those that wait for the host; the longest wait.
+    /// Adds one second to each command that is waiting for the host, and returns the longest wait.
     pub fn age(&mut self) -> u8 {
         let waiting = self.table.iter_mut().filter(|slot| matches!(slot.stage, Stage::Receiving | Stage::Paired));
         waiting.fold(0, |longest, slot| {

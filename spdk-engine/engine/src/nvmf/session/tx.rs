@@ -1,7 +1,7 @@
-//! Output of one connection: headers and payloads in order, sent many at a time.
+//! Output queue of one connection: headers and payloads in order, sent in batches.
 //!
-//! *Invariants.* Consecutive header bytes form one piece. A payload's buffer is held until its last byte was taken by
-//! the socket. In the steady state nothing is allocated.
+//! *Invariants.* Consecutive header bytes form one segment. A payload's buffer is held until the socket has accepted
+//! its last byte. Nothing is allocated in the steady state.
 
 use std::collections::VecDeque;
 
@@ -10,15 +10,15 @@ use smallvec::SmallVec;
 
 use crate::reactor::net::{MAX_PIECES, Piece};
 
-/// Pieces of one vectored send.
+/// The segments of one vectored send.
 pub type Pieces<'a> = SmallVec<[Piece<'a>; MAX_PIECES]>;
 
-/// Sent header bytes that may stay in front of the scratch memory before it is moved together.
+/// Number of sent header bytes at the front of the scratch buffer above which it is compacted.
 const COMPACT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 enum Item {
-    /// So many bytes of the scratch memory.
+    /// A number of bytes in the scratch buffer.
     Header(usize),
     Payload(BufSlice),
 }
@@ -42,7 +42,7 @@ impl Output {
         self.bytes == 0
     }
 
-    /// Forgets everything.
+    /// Discards all pending output.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
@@ -81,7 +81,7 @@ impl Output {
         pieces
     }
 
-    /// The socket took the first `count` bytes.
+    /// Records that the socket accepted the first `count` bytes.
     pub fn sent(&mut self, mut count: usize) {
         self.bytes -= count.min(self.bytes);
         while let Some(item) = self.items.front_mut() {
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// Whatever is queued comes out once and in order, however the socket cuts it.
+        /// Queued bytes are sent exactly once and in order, regardless of partial writes.
         #[test]
         fn order_and_completeness(parts in prop::collection::vec((any::<bool>(), 1usize..300), 1..100),
                                   cuts in prop::collection::vec(1usize..700, 1..50)) {

@@ -1,4 +1,4 @@
-//! Commands that are stopped where they wait, and what the error log says of them.
+//! Aborting commands at each point where they can wait, and the resulting error log entries.
 
 use nvme_wire::admin::{AdminCommand, GetLogPage};
 use nvme_wire::command::BlockRange;
@@ -15,7 +15,7 @@ fn write(lba: u64) -> Sqe {
     IoCommand::Write(BlockRange::new(lba, 1)).to_sqe(0, 1, Sgl::in_capsule(512))
 }
 
-/// Sends a command, and sees to it that the target has taken it.
+/// Sends a command and waits until the target has received it.
 fn begin(queue: &mut Queue, sqe: Sqe, data: &[u8]) -> u16 {
     let cid = queue.send(sqe, data);
     assert!(queue.run(IoCommand::Flush.to_sqe(0, 9, Sgl::NONE), &[]).0.status().is(Status::INVALID_NAMESPACE));
@@ -31,7 +31,7 @@ fn next(queue: &mut Queue) -> (u16, Status) {
     (cqe.cid.get(), cqe.status())
 }
 
-/// One write in a second.
+/// An engine limited to one write per second.
 fn limited() -> Engine {
     let engine = Engine::with_namespace();
     engine.ok("addax_set_qos", json!({ "name": "M0", "limits": { "w_ios_per_sec": 1 } }));

@@ -1,4 +1,4 @@
-//! Admin commands, properties, events, discovery, and the RPC views of it all.
+//! Admin commands, properties, events, discovery, and the RPC methods that report them.
 
 use nvme_wire::admin::{AdminCommand, GetFeatures, GetLogPage, SetFeatures, cns};
 use nvme_wire::ana::{AnaLog, AnaState};
@@ -23,7 +23,7 @@ fn identify_tells_what_is_there() {
     let data = ControllerData::parse(&page).unwrap();
     assert_eq!((data.sn.as_str(), data.mn.as_str(), data.cntlid), ("S1", "SPDK bdev Controller", controller.cntlid));
     assert_eq!((data.max_transfer(), data.in_capsule_data(), data.nn), (Some(131_072), 4096, 32));
-    // A cache although this namespace has none: the next one may.
+    // A write cache is reported although this namespace has none, because a later one may.
     assert_eq!((data.oncs, data.fuses, data.has_ana(), data.has_write_cache()), (0x1AD, 1, true, true));
     let (_, page) = controller.admin.identify(cns::NAMESPACE, 1);
     let namespace = NamespaceData::parse(&page).unwrap();
@@ -127,7 +127,7 @@ fn ana_states_are_reported_and_enforced() {
     assert_eq!(AnaLog::parse(&bytes).unwrap().state_of(1), Some(AnaState::Inaccessible));
     let read = nvme_wire::IoCommand::Read(nvme_wire::command::BlockRange::new(0, 1));
     assert_eq!(queue.io(read, 512, &[]).0.status(), Status::ANA_INACCESSIBLE);
-    // Each change is told, once the page was read.
+    // After the page is read, the next change is reported again.
     let request = AdminCommand::AsyncEventRequest.to_sqe(0, 0, Sgl::NONE);
     let told = |controller: &mut Controller| {
         controller.admin.send(request, &[]);

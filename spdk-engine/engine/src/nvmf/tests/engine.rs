@@ -23,13 +23,13 @@ use crate::reactor::message::Mailbox;
 use crate::rpc::{Methods, RpcError};
 use crate::start::{StartConfig, run};
 
-/// Longest wait for anything; only a broken engine reaches it.
+/// Timeout of every wait. Only a broken engine reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.addax:replica:test";
 pub const HOST: &str = "nqn.2026-11.io.addax:engine:test:1:1";
 pub const BLOCKS: u64 = 2048;
 
-/// What the control core keeps for the tests.
+/// Test state on the control core.
 struct Kept {
     app: App,
     methods: Methods,
@@ -43,7 +43,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// An engine with a transport and the subsystem [`SUBSYSTEM`], which listens and admits nobody.
+    /// An engine with a transport and the subsystem [`SUBSYSTEM`], which has a listener and allows no hosts.
     pub fn start() -> Self {
         let (send, receive) = mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -107,7 +107,7 @@ impl Engine {
         self.on_control(move |app| app.registry().find(name).unwrap().stats.total().read.ops)
     }
 
-    /// Waits for what the engine brings about by itself.
+    /// Waits until `done` returns true.
     pub fn until(&self, done: impl Fn() -> bool) {
         let began = std::time::Instant::now();
         while !done() {
@@ -147,7 +147,7 @@ impl Engine {
         receive.recv_timeout(PATIENCE).unwrap()
     }
 
-    /// Starts a call; its answer comes by the channel.
+    /// Starts an RPC call and returns the channel for its response.
     pub fn begin(&self, method: &'static str, params: Value) -> mpsc::Receiver<Result<Value, RpcError>> {
         let (send, receive) = mpsc::channel();
         self.mail.post(move |core| {
@@ -203,7 +203,7 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         self.mail.post(Core::stop);
-        // One that a failed test has found hanging is not waited for.
+        // Do not join the thread after a test failure, because it may be hung.
         if let Some(thread) = self.thread.take().filter(|_| !std::thread::panicking()) {
             assert!(thread.join().is_ok(), "the engine panicked");
         }
@@ -228,7 +228,7 @@ fn info(name: &str) -> BdevInfo {
     }
 }
 
-/// Lets the I/O of a [`Gated`] device end, or holds it.
+/// Controls whether the I/O of a [`Gated`] device completes or is held.
 #[derive(Debug, Clone)]
 pub struct Gate(Arc<AtomicBool>);
 

@@ -1,4 +1,4 @@
-//! Who may connect, and that what was taken away can do nothing more.
+//! Host access control, and fencing of removed hosts, namespaces and listeners.
 
 use std::sync::mpsc::TryRecvError;
 
@@ -19,7 +19,7 @@ fn read() -> Sqe {
 fn hanging(controller: &Controller, qid: u16) -> Queue {
     let mut queue = controller.io_queue(qid);
     queue.send(read(), &[]);
-    // Its answer shows that the read before it has reached the device.
+    // The completion of the flush shows that the preceding read has reached the device.
     let flush = IoCommand::Flush.to_sqe(0, 9, Sgl::NONE);
     queue.send(flush, &[]);
     assert!(queue.wait().unwrap().0.status().is(Status::INVALID_NAMESPACE));
@@ -167,7 +167,7 @@ fn a_new_connection_waits_for_what_the_old_one_brought_in() {
     }
     gate.open();
     assert_ne!(connecting.join().unwrap(), old.cntlid);
-    // The old connection is closed meanwhile, unless its answer comes soon.
+    // The old connection is closed in the meantime, unless its completion arrives first.
     assert!(queue.wait().is_none_or(|(cqe, _)| cqe.status() == Status::SUCCESS));
 }
 
@@ -179,7 +179,7 @@ fn a_host_comes_back_while_io_of_its_lost_connections_is_under_way() {
     let addr = engine.addr;
     let old = Controller::connect_as(HOST, addr, false, 0);
     let queue = hanging(&old, 1);
-    // The host is killed. What it had sent is executed, and waited for, by a core that goes on to serve others.
+    // The host is killed. Its commands still execute and are awaited, while the core continues to serve other hosts.
     drop((old, queue));
     let (send, connected) = std::sync::mpsc::channel();
     let connecting = std::thread::spawn(move || send.send(connect_status(addr, HOST)));

@@ -1,4 +1,4 @@
-//! Compare and Write as one.
+//! Fused Compare and Write.
 
 use nvme_wire::command::{BlockRange, Fuse};
 use nvme_wire::{IoCommand, Sgl, Sqe, Status};
@@ -21,7 +21,7 @@ fn statuses<const N: usize>(queue: &mut Queue, commands: [(Sqe, &[u8]); N]) -> [
     cids.map(|cid| answers.iter().find(|cqe| cqe.cid.get() == cid).unwrap().status())
 }
 
-/// Whether `old` was there and is replaced.
+/// Compares with `old` and writes `new`. Returns whether the data was replaced.
 fn swap(queue: &mut Queue, old: &[u8], new: &[u8]) -> bool {
     // The data of the second comes first.
     let pair = [(half(Fuse::First, Sgl::transport(512)), old), (half(Fuse::Second, Sgl::in_capsule(512)), new)];
@@ -77,7 +77,7 @@ fn hosts_on_all_cores_count_without_losing_a_step() {
     assert_eq!(read(&mut controller.io_queue(5)), [80; 512]);
 }
 
-/// Whichever comes first, the plain write is what stays: the pair either does not find its zeroes, or is overwritten.
+/// In either order, the plain write wins: the pair either fails to find zeroes or is overwritten.
 #[test]
 fn no_write_comes_between_the_two_not_even_by_a_queue_that_is_new() {
     let engine = Engine::with_delay(300_000, 0);
@@ -91,7 +91,7 @@ fn no_write_comes_between_the_two_not_even_by_a_queue_that_is_new() {
         let reads = engine.reads("M0");
         std::thread::scope(|scope| {
             scope.spawn(|| assert!(swap(&mut queue, &old, &[1; 512])));
-            // The old data has been read, and is on its slow way up.
+            // The old data has been read, and the delay device is holding its completion.
             while engine.reads("M0") == reads {}
             assert_eq!(other.io_queue(qid).io(write, 512, &last).0.status(), Status::SUCCESS);
         });

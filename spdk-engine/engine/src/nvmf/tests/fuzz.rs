@@ -1,8 +1,9 @@
-//! A hostile host on a live target: PDUs in plausible order, some of them mutated, on several connections at once.
+//! A hostile host against a live target: PDUs in a plausible order, some of them mutated, on several concurrent
+//! connections.
 //!
-//! Whatever it sends, the target must answer by the protocol, give back every buffer, connection and controller, and serve another
-//! host's verified I/O. What is sent follows from a seed and from the target's answers. `ADDAX_FUZZ_PDUS` says how many are sent,
-//! `ADDAX_FUZZ_SEED` with which seed to begin.
+//! Whatever the host sends, the target must follow the protocol, release every buffer, connection and controller, and
+//! serve another host's verified I/O. The input is derived from a seed and from the target's responses.
+//! `ADDAX_FUZZ_PDUS` sets the number of PDUs, and `ADDAX_FUZZ_SEED` the first seed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{ErrorKind, Read, Write};
@@ -28,12 +29,12 @@ const HOSTS: [&str; 3] = ["nqn.2026-11.io.addax:host:a", "nqn.2026-11.io.addax:h
 const KEYED: &str = "nqn.2026-11.io.addax:host:keyed";
 const C2H_TERM_REQ: u8 = 3;
 const DEPTH: u16 = 64;
-/// PDUs of one seed at most.
+/// Maximum number of PDUs per seed.
 const ROUND_PDUS: u64 = 1500;
-/// How long an answer is waited for that may never come.
+/// Time to wait for a response that may never come.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// One connection. Its errors only end it.
+/// One connection. An error only ends that connection.
 struct Peer {
     stream: TcpStream,
     link: Link,
@@ -101,7 +102,7 @@ impl Fuzzer {
         self.send(peer, &Pdu::CapsuleCmd(sqe), data);
     }
 
-    /// Takes what has come, after waiting a moment for it if `waits`; false when there was nothing.
+    /// Reads the available input, after a short wait if `waits` is set. Returns false if there was none.
     fn listen(&mut self, peer: &mut Peer, waits: bool) -> bool {
         let mut bytes = [0; 1 << 16];
         peer.stream.set_nonblocking(!waits).unwrap();
@@ -127,7 +128,7 @@ impl Fuzzer {
             peer.inbox.drain(..layout.plen as usize);
             match pdu {
                 Pdu::IcResp(response) => {
-                    // A mutated ICReq has asked for something else.
+                    // A mutated ICReq requested different parameters.
                     let asked = (peer.request.hpda, peer.request.header_digest, peer.request.data_digest);
                     peer.is_over = asked != (response.cpda, response.header_digest, response.data_digest)
                         || peer.link.established(&peer.request, &response).is_err();
@@ -254,7 +255,7 @@ impl Fuzzer {
         self.command(peer, sqe, &data);
     }
 
-    /// Sends all or a part of what was asked for.
+    /// Sends all or part of the data requested by an R2T.
     fn pay(&mut self, peer: &mut Peer) -> Option<()> {
         let mut r2t = peer.asked.swap_remove_front(self.rng.usize(..peer.asked.len().max(1)))?;
         let datal =
@@ -285,7 +286,7 @@ impl Fuzzer {
         }
     }
 
-    /// One controller, until its admin connection is over.
+    /// Fuzzes one controller until its admin connection ends.
     fn round(&mut self) -> Option<()> {
         let names = (if self.chance(8) { DISCOVERY_NQN } else { PREY }, self.pick(&[&HOSTS[..2], &HOSTS[..]].concat()));
         let end = self.tally.pdus + ROUND_PDUS;
@@ -317,7 +318,7 @@ impl Fuzzer {
     }
 }
 
-/// Writes and reads on both data cores until it is told to stop; how often.
+/// Writes and reads on both data cores until it is stopped. Returns the number of rounds.
 fn bystander(addr: SocketAddr, stop: &AtomicBool) -> u64 {
     let controller = Controller::connect(addr);
     let mut queues = [1, 2, 3, 4].map(|qid| controller.io_queue(qid));
@@ -352,7 +353,7 @@ fn add_prey(engine: &Engine, key: &std::path::Path) {
     engine.ok("nvmf_subsystem_add_host", json!({ "nqn": PREY, "host": KEYED, "dhchap_key": "k" }));
 }
 
-/// Stops the bystander, also when the fuzzer has found something.
+/// Stops the bystander on drop, including when the fuzzer panics.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {

@@ -14,7 +14,7 @@ fn ask(queue: &mut Queue, slba: u64, blocks: u32, room: u32, key: [u8; 16]) -> (
     (cqe.status(), data)
 }
 
-/// What a host that has the data says.
+/// The expected hashes, computed from the data.
 fn expected(data: &[u8], key: &[u8; 16]) -> Vec<u8> {
     let key = blake3::derive_key(KEY_CONTEXT, key);
     data.chunks(4096).flat_map(|unit| blake3::keyed_hash(&key, unit).as_bytes()[..HASH_SIZE].to_vec()).collect()
@@ -31,7 +31,7 @@ fn hashes_are_those_of_the_data_under_the_key() {
     }
     data[64 * 512..128 * 512].fill(0);
     queue.io(IoCommand::WriteZeroes { range: BlockRange::new(64, 64), deallocate: false }, 0, &[]);
-    // More than one piece, from the middle, and with room that is left over.
+    // More than one chunk, from the middle of the device, into an oversized buffer.
     let (status, hashes) = ask(&mut queue, 8, 504, 63 * 16, KEY);
     assert_eq!(status, Status::SUCCESS);
     assert!(hashes == expected(&data[8 * 512..], &KEY));

@@ -83,11 +83,12 @@ impl Queue {
         if !data.is_empty() && self.link.data_digest() {
             bytes.extend_from_slice(&nvme_wire::crc32c(data).to_le_bytes());
         }
-        // The target may have closed; the next receive tells.
+        // The target may have closed the connection. The next receive detects that.
         let _ = self.stream.write_all(&bytes);
     }
 
-    /// Sends a command; `data` goes by R2T, or in the capsule when the command says so. Gives its identifier.
+    /// Sends a command and returns its command ID. `data` is sent after an R2T, or in the capsule if the SGL specifies
+    /// that.
     pub fn send(&mut self, mut sqe: Sqe, data: &[u8]) -> u16 {
         self.next_cid = self.next_cid.wrapping_add(1);
         let cid = self.next_cid;
@@ -101,7 +102,7 @@ impl Queue {
         cid
     }
 
-    /// Sends the data that is asked for.
+    /// Sends the data requested by an R2T.
     pub fn answer(&mut self, r2t: &R2t) {
         let whole = self.writes.remove(&r2t.cid).unwrap();
         let part = &whole[r2t.r2to as usize..(r2t.r2to + r2t.r2tl) as usize];
@@ -128,7 +129,7 @@ impl Queue {
         }
     }
 
-    /// Waits until the target closes; completions before that are forgotten.
+    /// Waits until the target closes the connection, and discards any completions.
     pub fn wait_closed(&mut self) {
         while self.wait().is_some() {}
     }

@@ -120,10 +120,10 @@ fn what_waited_for_buffers_is_executed_without_another_word_from_the_host() {
     let (engine, gate) = Engine::with_gate();
     let controller = Controller::connect(engine.addr);
     let mut queue = controller.io_queue(1);
-    // More than there are large buffers for, and more than one turn moves.
+    // This exceeds both the number of large buffers and the byte limit of one poll iteration.
     let read = IoCommand::Read(BlockRange::new(0, BYTES / 512)).to_sqe(0, 1, Sgl::transport(BYTES));
     let cids: BTreeSet<u16> = (0..30).map(|_| queue.send(read, &[])).collect();
-    // Its answer shows that the reads before it were taken.
+    // The completion of the flush shows that the preceding reads were received.
     queue.send(IoCommand::Flush.to_sqe(0, 9, Sgl::NONE), &[]);
     assert!(queue.wait().unwrap().0.status().is(Status::INVALID_NAMESPACE));
     gate.open();

@@ -1,4 +1,4 @@
-//! What one host, one listener and all strangers may have.
+//! Limits per host, per listener and for unauthenticated connections.
 
 use nvme_wire::admin::{AdminCommand, GetLogPage, SetFeatures};
 use nvme_wire::command::BlockRange;

@@ -78,7 +78,7 @@ fn preempt_and_abort_tells_the_loser_and_waits_for_its_writes() {
     assert_eq!(loser.admin(AdminCommand::AsyncEventRequest, 0, 0).0.dw0.get(), AsyncEvent::ReservationLog.dw0());
     let page = AdminCommand::GetLogPage(GetLogPage { lid: lid::RESERVATION, bytes: 64, ..GetLogPage::default() });
     assert_eq!(NotificationLog::parse(&loser.admin(page, 0, 64).1).unwrap().kind, notification::REGISTRATION_PREEMPTED);
-    // A later command is answered first.
+    // A later command completes first.
     std::thread::sleep(Duration::from_millis(50));
     assert_eq!(ask(&mut queues[1], REGISTER, 0, [0, 2]), Status::SUCCESS);
     gate.open();
@@ -141,7 +141,7 @@ fn what_is_kept_outside_holds_once_it_is_confirmed_and_in_the_next_process() {
         assert_eq!((&told["events"][0]["type"], &told["events"][0]["name"]), (&json!("reservations"), &json!("M0")));
         let confirm =
             |kept| engine.ok("addax_nvmf_confirm_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1, "kept": kept }));
-        // A late word about another change confirms nothing.
+        // A late confirmation of a different change has no effect.
         confirm(kept);
         assert_eq!(access(&mut queues), ["rw"; 3]);
         kept = engine.ok("addax_nvmf_get_reservations", json!({ "nqn": SUBSYSTEM, "nsid": 1 }))["proposed"].take();

@@ -1,4 +1,4 @@
-//! Peers that were not let in cost little, and keep nobody out.
+//! Unauthenticated peers use few resources and cannot lock out hosts.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -47,7 +47,7 @@ fn handshakes_that_are_wrong_or_endless_are_ended_and_those_that_stall_are_count
     for hello in [&endless[..], b"\x16\x03\x01\x00\x05\x01\x00\x00\x01x", b"\x16GET / HTTP/1.1"] {
         let _ = begin(hello).read_to_end(&mut Vec::new());
     }
-    // Not by the deadline, which would have ended the older ones first.
+    // The timeout did not close it, because the timeout would have closed the older connections first.
     assert!(engine.on_control(|app| target(app).stats().unassociated) >= stalled.len());
     assert_eq!(Controller::connect(engine.addr).io_queue(1).io(IoCommand::Flush, 0, &[]).0.status(), Status::SUCCESS);
     drop(stalled);

@@ -1,45 +1,46 @@
-//! Checksums of the volume's blocks in memory: what they must hold, as far as that is known.
+//! In-memory table of the expected checksums of the volume's blocks.
 //!
-//! *What it is.* A table without I/O: for some regions a *page* with one checksum for each few blocks. The page of a
-//! *live* region (see [`crate::bitmap`]) is in memory only, and the disks get it before the region's bit clears. Those of
-//! other regions are read when somebody reads the region, and a bounded number of them is kept.
+//! The table performs no I/O. It holds a *page* of checksums for some regions. The page of an active region (see
+//! [`crate::wib`]) exists only in memory, and is saved before the region's bit is cleared. Pages of other regions are
+//! loaded when the region is read, and a bounded number of them are cached.
 //! ```text
-//! nothing ──read──▶ unread ──page found, or none──▶ read, cold ──forgotten when others need the room──▶ nothing
-//!    │                │                                  │
-//!    └──first write───┴──────────▶ live ◀────────────────┘   what was not written since is *untouched*: as the disks say
+//! absent ──read──▶ unread ──page found, or none──▶ loaded, cold ──evicted──▶ absent
+//!    │               │                                  │
+//!    └──first write──┴─────────▶ active ◀───────────────┘   unwritten entries are *untouched*: the on-disk value applies
 //! ```
-//! So a write reads no page. What is untouched is filled in when somebody reads it, or when the region cools.
+//! A write therefore never loads a page. Untouched entries are filled in when they are read or when the region cools.
 //!
-//! *Invariants.* A checksum is that of what every member holds, or it is unknown. Of a range under a write nobody asks
-//! (rule 3). What is covered partly by a write is unknown; unknown blocks are checked against nothing.
+//! *Invariants.* A checksum either matches the data of every in-sync replica or is unknown. A range with an in-flight
+//! write is never queried (rule 3). A partially written checksum block is unknown, and unknown blocks are not verified.
 //!
-//! *Cost.* A write or a read looks up one number for each region, and one for each checksum.
+//! *Cost.* A read or write performs one lookup per region and one per checksum.
 //!
-//! *When things fail.* A range whose write failed is unknown. A page that cannot be read says that all is unknown.
+//! *Failures.* The range of a failed write is unknown. So is every entry of an unreadable page.
 
 use std::collections::VecDeque;
 
 use crate::format::{Geometry, PageId, RegionBits, Stamp, SumsArea, encode_page};
 
-/// Nothing is claimed.
+/// Marks a checksum as unknown.
 pub(crate) const UNKNOWN: u32 = 0;
-/// As the page on the disks says.
+/// Marks an entry whose value is in the on-disk page.
 const UNTOUCHED: u32 = 1;
 
-/// How checksums are kept.
+/// Checksum options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SumOptions {
-    /// They lie beside the data, and reads are compared. Else only a scrub computes them, to tell where members differ.
+    /// Whether checksums are stored alongside the data and reads are verified. Otherwise, only a scrub computes them,
+    /// to find differences between replicas.
     pub kept: bool,
-    /// Blocks that one covers: a power of two, at most a region.
+    /// Number of blocks per checksum: a power of two, at most the region size.
     pub blocks: u32,
-    /// The checksum of so many blocks of zeroes.
+    /// Checksum of `blocks` zero blocks.
     pub zero: u32,
-    /// Regions whose checksums are kept in memory beside those of live ones.
+    /// Number of cached pages, in addition to those of active regions.
     pub cached_regions: u32,
 }
 
-/// The checksum of some bytes: CRC-32C, but never one of the numbers that mean something else.
+/// Returns the CRC-32C of `bytes`, remapped to avoid the reserved values 0 and 1.
 #[must_use]
 pub fn checksum(bytes: &[u8]) -> u32 {
     match crc_fast::crc32_iscsi(bytes) {
@@ -48,10 +49,10 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     }
 }
 
-/// What a comparison came to.
+/// Result of a verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// Nothing speaks against it.
+    /// No mismatch was found.
     Fine,
     Wrong,
     /// A page has to be read first.
@@ -68,39 +69,39 @@ enum Values {
 struct Page {
     region: u32,
     values: Values,
-    /// The stamp that a page on the disks must have to say what is untouched; `None` when nothing is.
+    /// Generation that an on-disk page must have to supply the untouched entries, or `None` if there are none.
     base: Option<Stamp>,
     live: bool,
-    /// It is wanted, or being read.
+    /// A load is queued or in flight.
     queued: bool,
-    /// Somebody looked at it since it was last passed over.
+    /// Reference bit for clock eviction.
     used: bool,
 }
 
-/// See the module's documentation.
+/// The checksum table. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Sums {
     pub(crate) options: SumOptions,
     pub(crate) area: SumsArea,
     tag: u32,
-    /// Blocks of a checksum, and checksums of a region, as powers of two.
+    /// Base-2 logarithm of the blocks per checksum. `region_shift` is that of the checksums per region.
     unit_shift: u32,
     region_shift: u32,
-    /// Place of a region in `pages` plus one.
+    /// For each region, its index in `pages` plus one, or 0 if it has no page.
     index: Vec<u32>,
     pages: Vec<Option<Page>>,
     free: Vec<u32>,
-    /// Pages that are not live, and where to look for one to forget.
+    /// Number of pages of inactive regions. `hand` is the position of the eviction clock.
     cold: u32,
     hand: usize,
     wanted: VecDeque<u32>,
-    /// Regions for which a disk may have a page with the present stamp. This is complete for live regions: their stamps are this
-    /// engine's, so only this table can have produced such a page.
+    /// Regions for which a disk may have a page with the current generation. The set is complete for active regions,
+    /// because their generations belong to this engine, so only this table can have produced such a page.
     paged: RegionBits,
 }
 
 impl Sums {
-    /// `None` when a region is no multiple of what a checksum covers.
+    /// Creates the table. Returns `None` if the region size is not a multiple of the checksum size.
     pub(crate) fn new(geometry: &Geometry, options: SumOptions, tag: u32) -> Option<Self> {
         let area = SumsArea::new(geometry, options.blocks);
         let fits = options.blocks.is_power_of_two() && geometry.region_blocks() >= u64::from(options.blocks);
@@ -148,7 +149,7 @@ impl Sums {
         self.forget_cold();
     }
 
-    /// Forgets pages that nobody looked at for longest, until there are no more than allowed.
+    /// Evicts pages that were not used recently until the cache is within its limit.
     fn forget_cold(&mut self) {
         let mut steps = self.pages.len() * 2;
         while self.cold > self.options.cached_regions && steps > 0 {
@@ -165,9 +166,10 @@ impl Sums {
         }
     }
 
-    /// A region becomes live by a write; it had one stamp and has another now, or the same.
+    /// Marks a region as active because of a write. `before` and `now` are its old and new generations, which may be
+    /// equal.
     pub(crate) fn heat(&mut self, region: u32, before: Stamp, now: Stamp) {
-        // No stamp is given twice: under a new one no disk has a page.
+        // Generations are never reused, so no disk has a page with a new one.
         if before != now {
             self.paged.remove(region);
         }
@@ -180,7 +182,7 @@ impl Sums {
         self.insert(Page { region, values, base, live: true, queued: false, used: true });
     }
 
-    /// A region becomes live of whose blocks nothing is known.
+    /// Marks a region as active and all its checksums as unknown.
     pub(crate) fn heat_unknown(&mut self, region: u32) {
         self.heat(region, Stamp::UNKNOWN, Stamp::UNKNOWN);
         if let Some(page) = self.page_mut(region) {
@@ -188,7 +190,7 @@ impl Sums {
         }
     }
 
-    /// A region is not live any more.
+    /// Marks a region as inactive.
     pub(crate) fn cool(&mut self, region: u32) {
         if let Some(page) = self.page_mut(region).filter(|p| p.live) {
             page.live = false;
@@ -197,7 +199,7 @@ impl Sums {
         }
     }
 
-    /// Somebody needs the checksums of a region that has this stamp.
+    /// Requests the checksums of a region with the given generation.
     pub(crate) fn want(&mut self, region: u32, stamp: Stamp) {
         if self.page(region).is_none() {
             let (values, base) = (Values::Same(UNTOUCHED), Some(stamp));
@@ -216,7 +218,8 @@ impl Sums {
         self.wanted.pop_front()
     }
 
-    /// What a page on the disks has to be to say what is untouched in a region; `None` when nothing is.
+    /// Returns the identity that an on-disk page must have to supply a region's untouched entries, or `None` if there
+    /// are none.
     pub(crate) fn base(&self, region: u32) -> Option<PageId> {
         let stamp = self.page(region)?.base?;
         Some(PageId { region, stamp, tag: self.tag })
@@ -227,7 +230,7 @@ impl Sums {
         self.page(region).is_some_and(|p| p.base.is_none())
     }
 
-    /// All checksums of some regions are in memory.
+    /// Whether all checksums of a range of regions are in memory.
     #[inline]
     pub(crate) fn are_read(&mut self, (first, last): (u32, u32)) -> bool {
         (first..=last).all(|region| match self.page_mut(region) {
@@ -239,7 +242,7 @@ impl Sums {
         })
     }
 
-    /// The page on the disks was read; `None` when no disk has one that counts.
+    /// Merges a page that was loaded from disk. `found` is `None` if no disk has a valid page.
     pub(crate) fn merge(&mut self, region: u32, found: Option<Vec<u32>>) {
         let Some(page) = self.page_mut(region) else { return };
         page.queued = false;
@@ -252,6 +255,7 @@ impl Sums {
             (Values::Same(_), _) => {}
             (Values::Each(values), found) => {
                 let found = found.unwrap_or_default();
+                // Only untouched entries are filled, because the others were written after the on-disk page.
                 for (i, value) in values.iter_mut().enumerate().filter(|(_, value)| **value == UNTOUCHED) {
                     *value = found.get(i).copied().unwrap_or(UNKNOWN);
                 }
@@ -259,7 +263,7 @@ impl Sums {
         }
     }
 
-    /// Checksums that lie wholly in a range: the first, and the one behind the last.
+    /// Returns the half-open range of checksum indices that lie entirely within a block range.
     fn whole(&self, lba: u64, blocks: u32) -> (u64, u64) {
         let unit = 1u64 << self.unit_shift;
         ((lba + unit - 1) >> self.unit_shift, (lba + u64::from(blocks)) >> self.unit_shift)
@@ -285,7 +289,8 @@ impl Sums {
         }
     }
 
-    /// What a write that has its range puts there: the checksums that lie wholly in it. Its regions are live.
+    /// Records the checksums that lie entirely within a write. The write must hold its range lock, and its regions must
+    /// be active.
     #[inline]
     pub(crate) fn note(&mut self, lba: u64, blocks: u32, sums: &[u32]) {
         let (first, end) = self.whole(lba, blocks);
@@ -295,7 +300,7 @@ impl Sums {
         }
     }
 
-    /// Checksums that a range covers partly.
+    /// Marks the checksums that a range covers only partially as unknown.
     fn forget_ends(&mut self, lba: u64, blocks: u32) {
         let mask = (1u64 << self.unit_shift) - 1;
         let end = lba + u64::from(blocks);
@@ -304,7 +309,7 @@ impl Sums {
         }
     }
 
-    /// All blocks of a range are zero, or nobody knows what they are.
+    /// Marks all blocks of a range as zero or as unknown.
     pub(crate) fn fill(&mut self, lba: u64, blocks: u32, is_zero: bool) {
         let value = if is_zero { self.options.zero } else { UNKNOWN };
         self.forget_ends(lba, blocks);
@@ -324,7 +329,7 @@ impl Sums {
         }
     }
 
-    /// The checksum at a place; `None` when the page has to be read first.
+    /// Returns the checksum at an index, or `None` if the page must be loaded first.
     fn get(&self, at: u64) -> Option<u32> {
         let (region, i) = self.locate(at);
         let value = match &self.page(region)?.values {
@@ -334,7 +339,7 @@ impl Sums {
         (value != UNTOUCHED).then_some(value)
     }
 
-    /// Compares what was read of a range: the checksums that lie wholly in it.
+    /// Verifies the checksums that lie entirely within a range that was read.
     #[inline]
     pub(crate) fn check(&self, lba: u64, blocks: u32, sums: &[u32]) -> Check {
         let (first, end) = self.whole(lba, blocks);
@@ -350,13 +355,13 @@ impl Sums {
         found
     }
 
-    /// The checksums that lie wholly in a range, whose pages were read.
+    /// Returns the checksums that lie entirely within a range. Their pages must be loaded.
     pub(crate) fn list(&self, lba: u64, blocks: u32) -> Vec<u32> {
         let (first, end) = self.whole(lba, blocks);
         (first..end).map(|at| self.get(at).unwrap_or(UNKNOWN)).collect()
     }
 
-    /// All members hold the same there, and nobody knew.
+    /// Stores a previously unknown checksum on which all in-sync replicas agree.
     pub(crate) fn learn(&mut self, lba: u64, place: usize, sum: u32) {
         self.put(self.whole(lba, 0).0 + place as u64, sum);
     }
@@ -369,12 +374,12 @@ impl Sums {
         })
     }
 
-    /// The page of a region whose checksums are all in memory, as disks are to have it; `None` when they need none.
+    /// Encodes the page of a region whose checksums are all in memory. Returns `None` if no page needs to be written.
     pub(crate) fn encode(&self, region: u32, stamp: Stamp) -> Option<Vec<u8>> {
         let page = self.page(region)?;
         let id = PageId { region, stamp, tag: self.tag };
         match &page.values {
-            // Nearly always a range that was deallocated as a whole: not worth a write.
+            // This is almost always a fully deallocated region, which is not worth a write.
             Values::Same(_) if !self.paged.contains(region) => None,
             Values::Same(same) => {
                 let same = if *same == UNTOUCHED { UNKNOWN } else { *same };
@@ -384,7 +389,7 @@ impl Sums {
         }
     }
 
-    /// Disks may have a page with the region's present stamp from now on.
+    /// Records that disks may now have a page with the region's current generation.
     pub(crate) fn paged(&mut self, region: u32) {
         self.paged.insert(region);
     }

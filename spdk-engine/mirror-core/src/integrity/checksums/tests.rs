@@ -1,4 +1,4 @@
-//! The table against a volume that is one array, with pages on a disk that is another.
+//! Tests of the checksum table against a model with one array for the volume and one for the on-disk pages.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ const UNIT: u32 = 2;
 const REGION: u64 = 8;
 const ZERO: u32 = 77;
 
-/// What a host did.
+/// An operation of the model.
 #[derive(Debug, Clone)]
 enum Step {
     Write(u64, u32, u32),
@@ -21,7 +21,7 @@ enum Step {
     Fail(u64, u32),
     Read(u64, u32),
     Cool(u32),
-    /// The engine dies: the next one knows what is on the disks.
+    /// The engine crashes, and the next one has only the on-disk state.
     Crash,
 }
 
@@ -43,7 +43,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct World {
     geometry: Geometry,
     sums: Sums,
-    /// What each block holds, and whether that must be known.
+    /// Content of each block.
     blocks: Vec<u32>,
     known: Vec<bool>,
     live: Vec<bool>,
@@ -56,7 +56,7 @@ fn sums(geometry: &Geometry) -> Sums {
     Sums::new(geometry, SumOptions { kept: true, blocks: UNIT, zero: ZERO, cached_regions: 2 }, 5).unwrap()
 }
 
-/// One checksum tells two blocks apart.
+/// Returns a model checksum that covers two blocks.
 fn sum(blocks: &[u32]) -> u32 {
     if blocks.iter().all(|b| *b == 0) { ZERO } else { blocks.iter().fold(7, |all, b| all * 1009 + b) }
 }
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Reads pages that are wanted, as the core does.
+    /// Loads requested pages, as the mirror does.
     fn load(&mut self, region: u32) {
         self.sums.want(region, self.stamps[region as usize]);
         while let Some(region) = self.sums.next_wanted() {
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Nothing must be known of a region any more.
+    /// Allows the checksums of a region to be unknown.
     fn unknown(&mut self, region: u32) {
         let (from, to) = self.geometry.range_of(region);
         self.known[from as usize..to as usize].fill(false);
@@ -172,7 +172,7 @@ impl World {
                 self.sums = sums(&self.geometry);
                 for region in 0..self.geometry.regions() {
                     if std::mem::take(&mut self.live[region as usize]) {
-                        // Its bit was set: it is stamped anew and made equal.
+                        // The bit was set, so the region gets a new generation and is resynchronized.
                         self.stamps[region as usize] = Stamp::new(Epoch(self.epoch), 0);
                         self.unknown(region);
                     }

@@ -1,15 +1,15 @@
-//! The shortest way of host I/O through the core, for the usual case.
+//! The fast path for common-case host I/O.
 //!
-//! *What it is.* In the quiet state (see [`crate::io::steady_state`]) nearly every input is one of two: a read or write whose range
-//! overlaps nothing and whose regions are live, or a leg's success that either is not the last one or answers the host
-//! without setting anything else free. These need neither queues nor a list of actions: [`Mirror::quick_host`] and
-//! [`Mirror::quick_done`] say in one value what follows. A runner may call them itself, before [`Mirror::apply`] with the same
-//! input; `apply` begins with them, too.
+//! In the steady state (see [`crate::quiet`]), nearly every input is one of two kinds. The first is a read or write
+//! that overlaps nothing and whose regions are active. The second is a successful leg completion that unblocks nothing
+//! but its own command. Neither needs queues or an action list, so [`Core::quick_host`] and [`Core::quick_done`] return
+//! the outcome as a single value. A driver may call them directly and fall back to [`Core::apply`], which also tries
+//! them first.
 //!
-//! *Invariants.* They do exactly what `apply` would do without them (`tests` hold them against it), or nothing at all and
-//! say `None`: each looks at everything first and changes the state only when it will go through with it.
+//! *Invariants.* Each function either has exactly the effect of the slow path (`tests` compares them), or does nothing
+//! and returns `None`. It checks all conditions before it changes any state.
 //!
-//! *When things fail.* Whatever fails is no usual case: `None`.
+//! *Failures.* Any failure returns `None` and takes the slow path.
 
 use crate::events::{HostId, IoId, LegId, Nanos, Op};
 use crate::io::host::{HostOp, Stage};
@@ -25,23 +25,23 @@ pub struct Sent {
 }
 
 impl Sent {
-    /// The legs, each with the number of its I/O, in the order in which they are to be sent.
+    /// Returns the legs and their I/O IDs in submission order.
     pub fn ios(self) -> impl Iterator<Item = (LegId, IoId)> {
         self.legs.iter().map(move |leg| (leg, self.ids.on(leg)))
     }
 }
 
-/// What a leg's success leads to.
+/// Outcome of a successful leg completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answered {
-    /// Nothing yet.
+    /// The command still waits for other legs.
     Waits,
-    /// This host command has succeeded and is to be answered.
+    /// This host command has succeeded and must be completed.
     Host(HostId),
 }
 
 impl Mirror {
-    /// Takes a host command if it is a usual one: it is to be sent to these legs at once.
+    /// Accepts a host command on the fast path, and returns the legs to send it to immediately.
     #[inline(always)]
     pub fn quick_host(&mut self, now: Nanos, id: HostId, op: Op, lba: u64, blocks: u32) -> Option<Sent> {
         let end = lba.checked_add(u64::from(blocks)).filter(|end| *end <= self.num_blocks)?;
@@ -64,9 +64,11 @@ impl Mirror {
             let regions = wib.geometry.regions_of(lba, blocks);
             if op == Op::Read {
                 if wib.sums.as_mut().is_some_and(|sums| !sums.are_read(regions)) {
-                    return None; // Their pages are asked for.
+                    return None; // The slow path loads their checksum pages.
                 }
             } else {
+                // This is the last check, because it counts the write if it succeeds, and there is no fallback after
+                // that.
                 marked = wib.begin_write(regions, now);
                 if !marked {
                     return None;
@@ -86,7 +88,8 @@ impl Mirror {
         Some(Sent { legs, ids })
     }
 
-    /// Takes the success of a leg's I/O if it is a usual one. An I/O that was sent more than `late_after` ago is none.
+    /// Handles a successful leg completion on the fast path. An I/O that was sent more than `late_after` ago takes the
+    /// slow path.
     #[inline(always)]
     pub fn quick_done(&mut self, now: Nanos, leg: LegId, io: IoId, late_after: Nanos) -> Option<Answered> {
         if !self.is_quick(now) {
@@ -107,6 +110,8 @@ impl Mirror {
         if ends && !self.may_answer(now, op) {
             return None;
         }
+        // All checks have passed. State must not change before this point, because the slow path processes the input
+        // again.
         self.now = now;
         let entry = self.io.answered(place, leg);
         self.legs.book_answered(leg, entry, Ok(()));
@@ -119,7 +124,8 @@ impl Mirror {
         Some(Answered::Waits)
     }
 
-    /// Nobody waits for the command's range, its members carry the record, and a read's lease is far from its end.
+    /// Whether a command can complete on the fast path: nothing waits for its range, and the record is stored (write)
+    /// or half of the lease remains (read).
     #[inline(always)]
     fn may_answer(&self, now: Nanos, op: &HostOp) -> bool {
         let holds = match op.op {
@@ -132,7 +138,7 @@ impl Mirror {
         holds && op.lock.is_some_and(|key| self.locks.is_alone(key))
     }
 
-    /// Ends a command for whose range nobody waits.
+    /// Completes a command whose range has no waiters.
     #[inline(always)]
     fn end_alone(&mut self, slot: u32) -> Option<HostId> {
         let op = self.host.remove(slot)?;

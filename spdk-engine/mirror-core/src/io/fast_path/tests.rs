@@ -1,4 +1,4 @@
-//! The quick way and the general one give the same actions, whatever comes in.
+//! Checks that the fast path and the slow path produce the same actions for any input.
 
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ fn params(bits: bool) -> OpenParams {
     }
 }
 
-/// What waits for an answer.
+/// An outstanding request.
 #[derive(Debug, Clone)]
 enum Asked {
     Io(LegId, IoId),
@@ -126,8 +126,7 @@ impl Asked {
     }
 }
 
-/// One core that goes the quick way, one that goes the general way in the quiet state, and one that always takes the full
-/// pass.
+/// Three mirrors: one uses the fast path, one uses only the steady-state path, and one always runs the full pass.
 struct Three {
     cores: [Mirror; 3],
     now: Nanos,
@@ -158,7 +157,7 @@ impl Three {
         }
         let [quick, general, full] = all;
         assert_eq!(quick, general, "{input:?}");
-        // In the quiet state nobody asks to be woken; the deadline stands.
+        // The steady state requests no wake-ups, because the deadline does not change.
         let but_wakes = |list: &[Action]| -> Vec<Action> {
             list.iter().filter(|a| !matches!(a, Action::WakeAt { .. })).cloned().collect()
         };

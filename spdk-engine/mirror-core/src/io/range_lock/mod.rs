@@ -1,43 +1,43 @@
-//! Range locks: who may touch which blocks at the same time (rules 2 and 3).
+//! Range locks, which order overlapping I/O (rules 2 and 3).
 //!
-//! *What it is.* A table of ranges, each a reader, a writer or a copy. A range waits for every *earlier* range that
-//! it conflicts with, so waiting is first come first served and cannot deadlock. One exception: copies do not queue
-//! behind commands of hosts that are themselves waiting; those wait for the copy instead. Such a command may be waiting
-//! for something that needs the copy (a new replica while the volume is frozen, members being made equal), and a copy
-//! passes each block once, so it starves nobody. A copy waits only for commands that run, and those wait for no range.
+//! Each range in the table belongs to a read, a write or a copy. A range waits for every *earlier* range that it
+//! conflicts with, so locks are granted in arrival order and cannot deadlock. The one exception is that copies overtake
+//! host commands that are themselves waiting. Such a command may depend on the copy (a rebuild while the volume is
+//! frozen, or a resync). A copy visits each block once, so it cannot starve hosts. It waits only for running commands,
+//! which wait for no range.
 //!
-//! | | Read | Copy | Equalise | Write | Settled |
+//! | | Read | Copy | Resync | Write | Settled |
 //! |---|---|---|---|---|---|
 //! | **Read** | – | – | waits | waits | waits |
 //! | **Copy** | – | – | waits | waits | – |
-//! | **Equalise** | waits | waits | waits | waits | waits |
+//! | **Resync** | waits | waits | waits | waits | waits |
 //! | **Write** | waits | waits | waits | waits | waits |
 //!
-//! A command of a host that was granted can be put on *hold*: it keeps its place before those behind it, but counts as
-//! waiting, so copies pass it. That is how it waits for the bits of its regions (see `marks`).
+//! A granted host command can be put on *hold*. It stays ahead of later commands but counts as waiting, so copies
+//! overtake it. Commands wait for their write-intent bits in this state (see `marks`).
 //!
-//! *Settled* is a write that is the same on all healthy members and waits only for its acknowledgement: hosts must
-//! not see it yet, but copying it is right. Without it a frozen volume could not be healed by a new replica, as its
-//! copy would wait for the frozen write.
+//! A write is *settled* when all healthy in-sync replicas have it and only its acknowledgement is outstanding. Hosts
+//! must not see it yet, but it may be copied. Without this state, a new replica could not unfreeze a volume, because
+//! its rebuild would wait for the frozen write.
 //!
-//! *Cost.* A range that overlaps no other one is granted and given back without a look at the others (see
-//! [`crate::io::range_filter`]). Else they are all looked at (at most `max_inflight` plus copies): a linear scan over a dense array.
-//! No allocation once the arrays have grown to their bound.
+//! *Cost.* A range that overlaps no other is granted and released without a scan (see [`crate::crowd`]). Otherwise the
+//! cost is a linear scan of a dense array of at most `max_inflight` commands plus the copies. Nothing is allocated once
+//! the arrays have reached their maximum size.
 //!
-//! *When things fail.* A key that is not live is ignored by `release` and `settle` (they return nothing granted).
+//! *Failures.* `release` and `settle` ignore a stale key and grant nothing.
 
 use crate::io::range_filter::Crowd;
 
-/// What a range is held for.
+/// Purpose of a range lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockKind {
     /// Host read.
     Read,
     /// Host write, unmap, zeroes.
     Write,
-    /// A window that is being copied to a joiner.
+    /// A window that is being copied to a rebuild target.
     Copy,
-    /// A window that is being made equal on all members.
+    /// A window that is being resynchronized on all in-sync replicas.
     Equalise,
 }
 
@@ -67,11 +67,11 @@ impl From<LockKind> for Held {
     }
 }
 
-/// Names a live range.
+/// Handle of a range in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LockKey {
     seq: u64,
-    /// Where its position is kept.
+    /// Index into `positions`.
     slot: u32,
 }
 
@@ -83,7 +83,7 @@ struct Range<T> {
     end: u64,
     held: Held,
     blockers: u32,
-    /// Another live range has overlapped it at some time.
+    /// Another range has overlapped this one at some time.
     met: bool,
     owner: T,
 }
@@ -102,7 +102,7 @@ fn conflicts(earlier: Held, later: Held) -> bool {
     }
 }
 
-/// Which rules a table ignores; only for planted bugs.
+/// Conflicts that the table ignores. Used only for injected bugs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Ignore {
     pub(crate) writes_vs_writes: bool,
@@ -121,22 +121,23 @@ impl Ignore {
     }
 }
 
-/// The table. `T` names the owner of a range and is given back when the range is granted.
+/// The range lock table. `T` identifies the owner of a range and is returned when the range is granted.
 #[derive(Debug)]
 pub struct RangeLocks<T> {
     ranges: Vec<Range<T>>,
-    /// Positions in `ranges` by slot, and slots that are free.
+    /// Position in `ranges` of each slot.
     positions: Vec<u32>,
     free: Vec<u32>,
     crowd: Crowd,
     next_seq: u64,
-    /// Ranges granted by one release, to be put in order of arrival.
+    /// Ranges granted by one release, to be sorted by arrival.
     fresh: Vec<(u64, T)>,
     ignore: Ignore,
 }
 
 impl<T: Copy> RangeLocks<T> {
-    /// An empty table with room for `capacity` ranges, most of which touch few pieces of `1 << granule_shift` blocks.
+    /// Creates an empty table for `capacity` ranges. Most ranges should span few granules of `1 << granule_shift`
+    /// blocks.
     #[must_use]
     pub fn new(capacity: usize, granule_shift: u32) -> Self {
         Self {
@@ -155,36 +156,38 @@ impl<T: Copy> RangeLocks<T> {
         self.ignore = ignore;
     }
 
-    /// Asks for `[start, end)`. Returns the key and whether it is granted at once; otherwise a later `release` or
-    /// `settle` reports its owner.
+    /// Requests `[start, end)`. Returns the key and whether the lock was granted immediately. Otherwise, a later
+    /// `release` or `settle` reports its owner.
     pub fn acquire(&mut self, start: u64, end: u64, kind: LockKind, owner: T) -> (LockKey, bool) {
         let held = Held::from(kind);
+        // Checked before the insertion, or the range would conflict with itself.
         let blockers = if self.crowd.is_free(start, end) { None } else { self.count_blockers(start, end, held) };
         let key = self.insert(start, end, held, blockers, owner);
         (key, blockers.is_none_or(|count| count == 0))
     }
 
-    /// Takes `[start, end)`, which is free.
+    /// Locks `[start, end)`, which must be free.
     #[inline]
     pub(crate) fn acquire_free(&mut self, start: u64, end: u64, kind: LockKind, owner: T) -> LockKey {
-        debug_assert!(self.is_free(start, end), "it may have to wait");
+        debug_assert!(self.is_free(start, end), "the range overlaps another one");
         self.insert(start, end, kind.into(), None, owner)
     }
 
-    /// Whether `[start, end)` overlaps no live range, so that it is granted at once.
+    /// Whether `[start, end)` overlaps no range in the table and would be granted immediately.
     #[must_use]
     #[inline(always)]
     pub fn is_free(&self, start: u64, end: u64) -> bool {
         self.crowd.is_free(start, end) || self.meets_none(start, end)
     }
 
-    /// The filter doubts one of sixty random writes at depth 32, and a look at all ranges costs less than the general way.
+    /// Scans all ranges. The filter gives a false positive for one in 60 random writes at queue depth 32, and a scan is
+    /// cheaper than the slow path.
     #[cold]
     fn meets_none(&self, start: u64, end: u64) -> bool {
         !self.ranges.iter().any(|range| range.overlaps(start, end))
     }
 
-    /// Whether it is certain that nothing waits for this live range, nor it for anything.
+    /// Whether this range is certain to neither block nor wait for another.
     #[must_use]
     #[inline(always)]
     pub fn is_alone(&self, key: LockKey) -> bool {
@@ -231,8 +234,8 @@ impl<T: Copy> RangeLocks<T> {
         gone
     }
 
-    /// How many live ranges a new one must wait for; `None` when it overlaps none. Commands that wait and let it pass wait for
-    /// it from now on.
+    /// Returns how many ranges a new range must wait for, or `None` if it overlaps none. Waiting commands that it
+    /// overtakes now wait for it.
     fn count_blockers(&mut self, start: u64, end: u64, held: Held) -> Option<u32> {
         let mut blockers = None;
         for range in self.ranges.iter_mut().filter(|r| r.overlaps(start, end)) {
@@ -242,7 +245,7 @@ impl<T: Copy> RangeLocks<T> {
                 continue;
             }
             if !held.is_host() && range.held.is_host() && range.blockers > 0 {
-                range.blockers += 1; // A waiting command lets the copy pass.
+                range.blockers += 1; // The copy overtakes a waiting command.
             } else {
                 *blockers += 1;
             }
@@ -250,10 +253,10 @@ impl<T: Copy> RangeLocks<T> {
         blockers
     }
 
-    /// Gives a range back, granted or not. Owners of ranges that are granted by it are appended to `granted` in
-    /// order of arrival.
+    /// Releases a granted or waiting range. Appends the owners of newly granted ranges to `granted` in arrival order.
     pub fn release(&mut self, key: LockKey, granted: &mut Vec<T>) {
         let Some(position) = self.position(key) else { return };
+        // Read before the removal, which invalidates the key.
         let alone = self.is_alone(key);
         let gone = self.remove(position);
         if !alone {
@@ -261,10 +264,10 @@ impl<T: Copy> RangeLocks<T> {
         }
     }
 
-    /// Gives back a range that is alone: nobody is granted by it.
+    /// Releases a range that has never overlapped another, so no other range is granted.
     #[inline(always)]
     pub(crate) fn release_alone(&mut self, key: LockKey) {
-        debug_assert!(self.is_alone(key), "somebody may wait for it");
+        debug_assert!(self.is_alone(key), "another range may be waiting for this one");
         if let Some(position) = self.position(key) {
             self.remove(position);
         }
@@ -281,7 +284,7 @@ impl<T: Copy> RangeLocks<T> {
         self.unblock(before, Some(Held::Settled), granted);
     }
 
-    /// Puts a granted command of a host on hold. Copies that wait for it may be granted, and it waits for them then.
+    /// Puts a granted host command on hold. Copies that wait for it may be granted, and it then waits for them.
     pub fn hold(&mut self, key: LockKey, granted: &mut Vec<T>) {
         let Some(position) = self.position(key) else { return };
         let Range { start, end, held, blockers, .. } = self.ranges[position];
@@ -289,7 +292,8 @@ impl<T: Copy> RangeLocks<T> {
             return;
         }
         let mut passed = 0;
-        // Copies before it were released when it was granted, so those that are here came later and wait for it.
+        // Earlier copies were released before the command was granted, so all remaining ones arrived later and wait for
+        // it.
         for range in self.ranges.iter_mut().filter(|r| !r.held.is_host() && r.overlaps(start, end)) {
             if self.ignore.must_wait(held, range.held) {
                 passed += 1;
@@ -299,11 +303,12 @@ impl<T: Copy> RangeLocks<T> {
                 }
             }
         }
+        // The extra blocker represents the hold itself, and `unhold` removes it.
         self.ranges[position].blockers = 1 + passed;
         self.grant_fresh(granted);
     }
 
-    /// Ends a hold; the command is granted when no copy is passing it.
+    /// Ends a hold. The command is granted once the copies that overtook it are released.
     pub fn unhold(&mut self, key: LockKey, granted: &mut Vec<T>) {
         let Some(position) = self.position(key) else { return };
         let range = &mut self.ranges[position];
@@ -320,12 +325,12 @@ impl<T: Copy> RangeLocks<T> {
         granted.extend(self.fresh.drain(..).map(|(_, owner)| owner));
     }
 
-    /// Later ranges no longer wait for `before`, or only as far as they would for `after`.
+    /// Unblocks ranges that waited for `before`, except those that also conflict with `after`.
     fn unblock(&mut self, before: Range<T>, after: Option<Held>, granted: &mut Vec<T>) {
         let ignore = self.ignore;
         for range in self.ranges.iter_mut().filter(|r| r.overlaps(before.start, before.end)) {
-            // Between a copy and a host: whichever ran first is waited for, whatever the order of arrival. A command
-            // that does not run has let all copies pass; one that runs has none left before it.
+            // Between a copy and a host command, whichever ran first blocks the other, regardless of arrival order. A
+            // waiting command has been overtaken by all copies, and a running command has no copy ahead of it.
             let waits_for_it = match (before.held.is_host(), range.held.is_host()) {
                 (false, true) => range.blockers > 0,
                 (true, false) => before.blockers == 0,
@@ -346,7 +351,7 @@ impl<T: Copy> RangeLocks<T> {
         self.grant_fresh(granted);
     }
 
-    /// Whether a live range is granted.
+    /// Whether a range is granted.
     #[must_use]
     pub fn is_granted(&self, key: LockKey) -> bool {
         self.position(key).is_some_and(|at| self.ranges[at].blockers == 0)
@@ -358,13 +363,13 @@ impl<T: Copy> RangeLocks<T> {
         self.ranges.get(position).is_some_and(|r| r.seq == key.seq).then_some(position)
     }
 
-    /// Live ranges, granted or waiting.
+    /// Returns the number of ranges, granted or waiting.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ranges.len()
     }
 
-    /// Whether no range is live.
+    /// Whether the table is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()

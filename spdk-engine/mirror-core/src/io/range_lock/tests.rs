@@ -1,4 +1,4 @@
-//! Range locks against a naive list, and the rules one by one.
+//! Tests of the range locks against a naive model, and of individual rules.
 
 use super::*;
 use proptest::prelude::*;

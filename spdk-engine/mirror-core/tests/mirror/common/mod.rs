@@ -1,4 +1,4 @@
-//! A bench around one core: gives inputs, keeps what was asked for and not yet answered.
+//! Test harness for one mirror. It feeds inputs and tracks outstanding requests.
 
 pub mod opening;
 
@@ -95,7 +95,7 @@ pub fn params(in_sync: &[&str], rebuilding: &[&str], min: u32) -> OpenParams {
     }
 }
 
-/// Blocks of a region in volumes with meta areas.
+/// Region size in blocks for volumes with metadata areas.
 pub const REGION: u64 = 4;
 
 pub fn geometry() -> Geometry {
@@ -108,7 +108,7 @@ pub fn regions(set: &[u32]) -> RegionBits {
     bits
 }
 
-/// All replicas have a meta area; these regions are inherited.
+/// Returns parameters in which all replicas have a metadata area and the given regions are dirty.
 pub fn with_bits(in_sync: &[&str], rebuilding: &[&str], min: u32, inherited: &[u32]) -> OpenParams {
     let mut params = params(in_sync, rebuilding, min);
     params.meta =
@@ -119,7 +119,7 @@ pub fn with_bits(in_sync: &[&str], rebuilding: &[&str], min: u32, inherited: &[u
 }
 
 impl Meta {
-    /// The regions that a write of bits says.
+    /// Returns the regions that are set in a bitmap write.
     pub fn bits(&self) -> Option<Vec<u32>> {
         match &self.op {
             MetaOp::Write { block: 2, data } => Some(decode_bits(&geometry(), data).0.iter().collect()),
@@ -135,7 +135,7 @@ impl Meta {
     }
 }
 
-/// A question for hashes.
+/// A hash request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HashAsked {
     pub leg: LegId,
@@ -150,30 +150,30 @@ pub struct Bench {
     pub ios: Vec<Io>,
     pub metas: Vec<Meta>,
     pub hashes: Vec<HashAsked>,
-    /// Questions for checksums.
+    /// Outstanding checksum requests.
     pub sums: Vec<HashAsked>,
     pub done: Vec<(HostId, HostResult)>,
     pub swaps: Vec<SwapAsked>,
     pub drops: Vec<(LegId, DropReason)>,
     pub resets: Vec<LegId>,
-    /// How expansions ended.
+    /// Results of expansions.
     pub expansions: Vec<(u64, Result<(), ExpandError>)>,
     pub events: Vec<Event>,
     pub stopped: Option<StopReason>,
     pub closed: bool,
-    /// Snapshots that members are to take.
+    /// Snapshots that the replicas must take.
     pub held: Vec<(SnapshotId, Vec<ReplicaId>)>,
-    /// Snapshots that ended.
+    /// Results of snapshots.
     pub snapshots: Vec<(SnapshotId, Result<TreeVersion, SnapshotError>)>,
-    /// Heads that members are to make.
+    /// Heads that the replicas must prepare.
     pub ready: Vec<(HeadId, Vec<ReplicaId>)>,
-    /// Reverts that ended.
+    /// Results of reverts.
     pub reverts: Vec<(HeadId, Result<TreeVersion, RevertError>)>,
     pub wake: Option<Nanos>,
-    /// Probes of the lease; answered at once unless `hold_probes`.
+    /// Lease probes. They complete immediately unless `hold_probes` is set.
     pub probes: Vec<Io>,
     pub hold_probes: bool,
-    /// The meta area of each leg.
+    /// The metadata area of each leg.
     pub disks: BTreeMap<LegId, Vec<u8>>,
     next_host: u64,
 }
@@ -183,7 +183,7 @@ impl Bench {
         Self::with_disks(params, BTreeMap::new())
     }
 
-    /// With meta areas that hold something.
+    /// Creates a harness with existing metadata areas.
     pub fn with_disks(params: OpenParams, disks: BTreeMap<LegId, Vec<u8>>) -> Self {
         let mut bench = Self {
             core: Mirror::open(params).unwrap(),
@@ -214,7 +214,7 @@ impl Bench {
         bench
     }
 
-    /// Members only, available mode.
+    /// Creates a harness in available mode with only in-sync replicas.
     pub fn of(members: &[&str]) -> Self {
         Self::new(params(members, &[], 1))
     }
@@ -278,7 +278,7 @@ impl Bench {
         self.host(Op::Read, lba, blocks)
     }
 
-    /// Ends one I/O on a meta area.
+    /// Completes one metadata I/O.
     pub fn finish_meta(&mut self, meta: &Meta, result: Result<(), LegError>) {
         self.metas.retain(|other| other.io != meta.io);
         let (leg, io) = (meta.leg, meta.io);
@@ -301,7 +301,7 @@ impl Bench {
         }
     }
 
-    /// Ends all I/O on meta areas until there is none.
+    /// Completes metadata I/O until none is outstanding.
     pub fn settle_meta(&mut self) {
         for _ in 0..1000 {
             match self.metas.first().cloned() {
@@ -322,7 +322,7 @@ impl Bench {
         self.settle_meta();
     }
 
-    /// Completes the superblock writes of a checkpoint, and leaves the writes of bits that follow it in flight.
+    /// Completes the superblock writes of a checkpoint, and leaves the subsequent bitmap writes in flight.
     pub fn confirm_checkpoint(&mut self) {
         assert!(self.metas.iter().any(|meta| meta.superblock().is_some()), "no checkpoint is being written");
         assert!(self.bit_writes().is_empty(), "a bit changes before the checkpoint is confirmed");
@@ -331,7 +331,7 @@ impl Bench {
         }
     }
 
-    /// The bits that are being written: leg and regions.
+    /// Returns the leg and the regions of each in-flight bitmap write.
     pub fn bit_writes(&self) -> Vec<(u32, Vec<u32>)> {
         self.metas.iter().filter_map(|m| m.bits().map(|bits| (m.leg.0, bits))).collect()
     }
@@ -350,7 +350,7 @@ impl Bench {
         self.input(Input::LegDone { leg: io.leg, io: io.io, result });
     }
 
-    /// Ends a host command's I/O on one leg.
+    /// Completes a host command's I/O on one leg.
     pub fn reply(&mut self, id: HostId, leg: u32, result: Result<(), LegError>) {
         let io = self.ios_of(id).into_iter().find(|io| io.leg == LegId(leg));
         self.finish(io.unwrap_or_else(|| panic!("{id:?} has nothing in flight on leg {leg}")), result);
@@ -362,7 +362,7 @@ impl Bench {
         }
     }
 
-    /// Ends everything in flight with success until nothing is.
+    /// Completes I/O successfully until none is outstanding.
     pub fn settle_io(&mut self) {
         for _ in 0..10_000 {
             match self.ios.first().copied() {
@@ -423,7 +423,7 @@ impl Bench {
         self.ios.iter().filter(|io| matches!(io.payload, Payload::Copy(_))).copied().collect()
     }
 
-    /// Answers a question with a hash for each block.
+    /// Completes a hash request with one hash per block.
     pub fn finish_hashes(&mut self, asked: HashAsked, of: impl Fn(u64) -> u8) {
         self.hashes.retain(|other| other.io != asked.io);
         let all = asked.lba..asked.lba + u64::from(asked.blocks);
@@ -436,7 +436,7 @@ impl Bench {
     }
 }
 
-/// The superblock of a member, as an engine of that epoch left it.
+/// Returns the superblock of an in-sync replica as written by an engine of `epoch`.
 pub fn superblock(name: &str, epoch: u64, instance: &str) -> Superblock {
     Superblock {
         volume: VolumeId::new("v").unwrap(),
@@ -452,14 +452,14 @@ pub fn superblock(name: &str, epoch: u64, instance: &str) -> Superblock {
     }
 }
 
-/// Open, with bits and superblocks everywhere.
+/// Returns an open mirror whose replicas all have a bitmap and a superblock.
 pub fn opened(in_sync: &[&str], inherited: &[u32]) -> Bench {
     let mut b = Bench::new(with_bits(in_sync, &[], 1, inherited));
     b.start();
     b
 }
 
-/// Makes a region live, without a write in flight.
+/// Makes a region active, without leaving a write in flight.
 pub fn warm(b: &mut Bench, region: u32) {
     let w = b.write(u64::from(region) * REGION, 1);
     b.settle_meta();

@@ -1,4 +1,4 @@
-//! A bench around one opener: gives inputs, keeps the last actions.
+//! Test harness for one opener. It feeds inputs and keeps the latest actions.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ pub struct Bench {
     pub opener: Opener,
     pub now: u64,
     pub out: Vec<OpenAction>,
-    /// Replicas say that they have a meta area.
+    /// Whether replicas report a metadata area.
     pub meta: bool,
-    /// But not these.
+    /// Replicas that report no metadata area regardless of `meta`.
     pub without_meta: Vec<&'static str>,
 }
 
@@ -23,12 +23,12 @@ impl Bench {
         Self::with(&[])
     }
 
-    /// These engines, and all before each of them, are known to have ended.
+    /// Creates a harness in which these engines and all their predecessors are known to have terminated.
     pub fn with(dead: &[&str]) -> Self {
         Self::told(dead, None)
     }
 
-    /// Told what the last attempt left behind.
+    /// Creates a harness with the state left by a failed attempt.
     pub fn told(dead: &[&str], in_vain: Option<RaisedInVain>) -> Self {
         let params = OpenerParams {
             volume: VolumeId::new("v").unwrap(),
@@ -49,7 +49,7 @@ impl Bench {
         bench
     }
 
-    /// Up to the raised epoch.
+    /// Runs an open until the epoch is raised.
     pub fn raised(record: &Config) -> Self {
         let mut bench = Self::new();
         bench.record(record.clone());
@@ -101,7 +101,7 @@ impl Bench {
         self.input(OpenInput::Tick);
     }
 
-    /// Connects every leg that is asked for, then returns what the core gets.
+    /// Connects every requested leg and returns the mirror's open parameters.
     pub fn connect(&mut self) -> OpenParams {
         self.connect_all().unwrap()
     }
@@ -122,12 +122,12 @@ impl Bench {
         self.ready()
     }
 
-    /// The promotes are over.
+    /// Whether the activation phase has ended.
     pub fn goes_on(&self) -> bool {
         self.out.iter().any(|a| matches!(a, OpenAction::Connect { .. }))
     }
 
-    /// How many meta areas are asked for.
+    /// Returns the number of requested metadata reads.
     pub fn bits_asked(&self) -> usize {
         self.out.iter().filter(|a| matches!(a, OpenAction::ReadMeta { .. })).count()
     }
@@ -136,7 +136,7 @@ impl Bench {
         self.input(OpenInput::MetaRead { leg: LegId(leg), result });
     }
 
-    /// The meta areas of these cannot be read, however often they are promoted anew.
+    /// Fails every metadata read of these replicas, including those after a reactivation.
     pub fn unreadable(&mut self, legs: &[(u32, &str)]) {
         for attempt in 0..4 {
             if attempt > 0 {

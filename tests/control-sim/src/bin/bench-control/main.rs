@@ -1,7 +1,8 @@
-//! The control plane's benchmark: three real managers with their share of a large cluster, whose other nodes are modelled.
+//! Control-plane benchmark: three real managers handle their share of a large cluster whose other nodes are simulated.
 //!
-//! The managers are processes of `addax`, so their CPU time and memory are their own. The API server is the embedded one, in this
-//! process and in memory; it, the agents and the other nodes share the machine with them, so times are upper bounds.
+//! The managers are separate `addax` processes, so their CPU time and memory are measured in isolation. The embedded
+//! API server runs in this process, in memory. It shares the machine with the managers, as do the agents and the
+//! simulated nodes, so the measured times are upper bounds.
 
 mod model;
 mod report;
@@ -24,33 +25,33 @@ use tokio::process::{Child, Command};
 
 use model::{Model, REAL, node_name, volume_name};
 
-/// Of each phase.
+/// Timeout of each phase.
 const PATIENCE: Duration = Duration::from_secs(900);
 
 #[derive(Parser)]
 #[command(about, after_help = "Example: bench-control --addax target/release/addax --volumes 1000 --doublings 0")]
 struct Args {
-    /// The program whose managers are measured.
+    /// Path of the `addax` binary whose managers are measured.
     #[arg(long)]
     addax: PathBuf,
-    /// Nodes of the cluster.
+    /// Number of nodes in the cluster.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(3..=999))]
     nodes: u16,
-    /// Volumes of the largest cluster, with three replicas each.
+    /// Number of volumes in the largest cluster. Each volume has three replicas.
     #[arg(long, default_value_t = 10_000)]
     volumes: usize,
-    /// How many clusters come before it, each half as large as the next.
+    /// Number of smaller clusters to measure first, each half the size of the next.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(0..=10))]
     doublings: u8,
-    /// Seconds at rest.
+    /// Duration of the idle measurement, in seconds.
     #[arg(long, default_value_t = 12)]
     idle: u64,
-    /// Folder for the report.
+    /// Output directory for the report.
     #[arg(long, default_value = "target/bench")]
     out: PathBuf,
 }
 
-/// Of one cluster; of the managers always the worst.
+/// Results for one cluster size. Per-manager values are those of the worst manager.
 #[derive(Debug, Default, Serialize)]
 struct Figures {
     volumes: usize,
@@ -179,7 +180,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) -> Result<()> {
     Ok(())
 }
 
-/// Waits for two seconds in which nothing is written and the managers have little to read; when they began.
+/// Waits for a two-second window with no writes and little manager CPU usage, and returns the start of that window.
 async fn rest(model: &Model, managers: &[Child]) -> Result<Instant> {
     let began = Instant::now();
     loop {
@@ -192,7 +193,7 @@ async fn rest(model: &Model, managers: &[Child]) -> Result<Instant> {
     }
 }
 
-/// Copies of new volumes that one thread places in a second.
+/// Measures how many replicas of new volumes one thread schedules per second.
 fn placements(observed: &Observed) -> Result<f64> {
     const VOLUMES: usize = 2000;
     let (settings, spec, began) = (observed.settings_in_force(), VolumeSpec::with_size(model::SIZE), Instant::now());

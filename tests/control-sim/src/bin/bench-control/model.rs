@@ -1,6 +1,7 @@
-//! The rest of the cluster: its objects, and what its managers would write, put straight into the API server's store.
+//! The simulated rest of the cluster. Its objects, and the writes that its managers would make, go directly into the
+//! API server's store.
 //!
-//! Volume `i` is attached on node `i % nodes`, and has its copies there and on the two nodes behind it.
+//! Volume `i` is attached on node `i % nodes`, and has its replicas on that node and the next two.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,21 +17,22 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-/// The first so many nodes have real managers.
+/// Number of nodes with real managers. These are the first nodes.
 pub const REAL: usize = 3;
-/// Bytes of a volume, and of a disk.
+/// Size of a volume in bytes.
 pub const SIZE: i64 = 1 << 30;
 const DISK: i64 = 1 << 46;
 const LEASES: &str = "leases.coordination.k8s.io";
 const HOST: &str = "nqn.2014-08.org.example:host";
-/// Between the attachments of two volumes: each is ten writes, and an API server with etcd does a few thousand in a second.
+/// Interval between two volume attachments. Each takes ten writes, and an API server backed by etcd handles a few
+/// thousand per second.
 const ATTACH_PACE: Duration = Duration::from_millis(5);
 
 pub fn node_name(node: usize) -> String {
     format!("node-{node:03}")
 }
 
-/// As long as Kubernetes makes them.
+/// Returns a volume name of the same length as those that Kubernetes generates.
 pub fn volume_name(volume: usize) -> String {
     format!("pvc-{}", uuid(&[&volume.to_string()]))
 }
@@ -70,7 +72,7 @@ impl Model {
             .unwrap_or_default()
     }
 
-    /// Makes an object, or patches it.
+    /// Creates or patches an object.
     async fn put(&self, plural: &str, name: &str, patch: Value) -> Result<()> {
         let (resource, version, kind) = match KINDS.iter().find(|info| info.plural == plural) {
             Some(info) => (format!("{plural}.{GROUP}"), format!("{GROUP}/{VERSION}"), info.kind),
@@ -93,12 +95,12 @@ impl Model {
         }
     }
 
-    /// A volume's copies, with their nodes.
+    /// Returns the names and nodes of a volume's replicas.
     fn copies(&self, volume: usize) -> [(String, usize); 3] {
         [0, 1, 2].map(|copy| (format!("{}-r-{copy:08}", volume_name(volume)), (volume + copy) % self.nodes))
     }
 
-    /// All nodes, and all volumes, detached.
+    /// Creates all nodes and all volumes. The volumes are detached.
     pub async fn populate(&self, fleet: &Fleet) -> Result<()> {
         let mut held = vec![Vec::new(); self.nodes];
         for index in 0..self.volumes {
@@ -171,19 +173,19 @@ impl Model {
         self.renew(name).await
     }
 
-    /// A lease without a holder counts as a sign of life, and can be taken at once.
+    /// A lease without a holder counts as a heartbeat and can be acquired immediately.
     async fn renew(&self, node: &str) -> Result<()> {
         let spec =
             json!({"holderIdentity": "", "leaseDurationSeconds": 12, "renewTime": format!("{:.6}", Timestamp::now())});
         self.put("leases", node, json!({"metadata": {"labels": {LABEL_NODE: node}}, "spec": spec})).await
     }
 
-    /// The lease of a manager that was killed need not be waited for: that is a setting, and no work.
+    /// Releases the lease of a killed manager. Waiting for it to expire would measure a setting rather than work.
     pub async fn expire(&self, node: usize) -> Result<()> {
         self.renew(&node_name(node)).await
     }
 
-    /// Every modelled node renews every four seconds.
+    /// Renews the lease of each simulated node every four seconds.
     pub async fn renew_leases(self) -> Result<()> {
         let mut turn = tokio::time::interval(Duration::from_secs(4).div_f64((self.nodes - REAL).max(1) as f64));
         for node in (REAL..self.nodes).cycle() {
@@ -193,7 +195,8 @@ impl Model {
         Ok(())
     }
 
-    /// Every volume gets its ticket; for the modelled nodes, all that follows is written too.
+    /// Adds an attachment ticket to every volume. For simulated nodes, also makes the writes that their managers would
+    /// make.
     pub async fn attach_all(&self) -> Result<()> {
         let mut turn = tokio::time::interval(ATTACH_PACE);
         for index in 0..self.volumes {
@@ -242,7 +245,7 @@ impl Model {
         Ok(())
     }
 
-    /// Whether all volumes of the real managers are attached, by engines of at least that epoch.
+    /// Returns whether all volumes of the real managers are attached by engines at `epoch` or later.
     pub fn serves(&self, epoch: u64) -> bool {
         (0..self.volumes).filter(|index| index % self.nodes < REAL).map(volume_name).all(|volume| {
             let engine = self.get("engines", &addax_api::name::engine_name(&volume));
@@ -256,12 +259,12 @@ impl Model {
         Ok(listed.entries.into_iter().map(|(_, entry)| entry))
     }
 
-    /// How many objects of Addax's kinds were written after a revision.
+    /// Counts the Addax objects that were written after `revision`.
     pub fn writes_since(&self, revision: u64) -> Result<usize> {
         KINDS.iter().map(|info| Ok(self.all(info.plural)?.filter(|entry| entry.revision > revision).count())).sum()
     }
 
-    /// What the scheduler looks at.
+    /// Returns the observed state that the scheduler reads.
     pub fn observed(&self) -> Result<Observed> {
         let mut observed = Observed::default();
         for entry in self.all("nodes")? {

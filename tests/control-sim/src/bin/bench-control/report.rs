@@ -1,4 +1,4 @@
-//! The figures as Markdown, as HTML with plots, and as JSON.
+//! Benchmark results as Markdown, HTML with plots, and JSON.
 
 use std::path::Path;
 

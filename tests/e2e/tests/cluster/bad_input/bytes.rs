@@ -1,4 +1,4 @@
-//! Bytes that are no requests, to the sockets of a data plane: the RPC socket and the NVMe/TCP port.
+//! Malformed input to the sockets of a data plane: the RPC socket and the NVMe/TCP port.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,16 +9,16 @@ use std::time::Duration;
 use e2e::cluster::Random;
 use serde_json::Value;
 
-/// Bounds each wait for an answer.
+/// Timeout for each response.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Connections with random bytes to each port.
 const RANDOM_CONNECTIONS: u64 = 40;
 
-/// Length of an initialise-connection request.
+/// Length of an ICReq.
 const IC_BYTES: usize = 128;
 
-/// Requests, and code and words of the error that answers them.
+/// Requests, each with the expected error code and message text.
 const REQUESTS: &[(&str, i64, &str)] = &[
     ("garbage", -32700, "Parse error"),
     ("\"x\"", -32700, "Parse error"),
@@ -51,7 +51,7 @@ const REQUESTS: &[(&str, i64, &str)] = &[
 
 /// Sends every malformed request to the socket, then a good one.
 pub fn refuse_rpc(socket: &Path) {
-    // Stays half sent while everything else goes on.
+    // This request stays incomplete during the rest of the test.
     let mut half = UnixStream::connect(socket).unwrap();
     half.write_all(b"{\"jsonrpc\": \"2.0\", \"id\": 1, \"met").unwrap();
     for (request, code, words) in REQUESTS {
@@ -60,7 +60,7 @@ pub fn refuse_rpc(socket: &Path) {
         assert_eq!(answer["error"]["code"], *code, "{request}: {answer}");
         assert!(answer["error"]["message"].as_str().unwrap().contains(words), "{request}: {answer}");
     }
-    // Without end, nested without end, and longer than any request.
+    // Unterminated, endlessly nested, and oversized requests.
     assert_eq!(ask(socket, b"{"), b"");
     for request in ["[".repeat(100_000), format!("{{\"method\": \"{}", "x".repeat(40 << 20))] {
         let answer = ask(socket, request.as_bytes());
@@ -70,7 +70,7 @@ pub fn refuse_rpc(socket: &Path) {
     assert!(String::from_utf8_lossy(&version).contains("result"));
 }
 
-/// Everything that comes back for some bytes. The engine may hang up before it has read all of them.
+/// Sends bytes and returns the whole response. The engine may disconnect before it has read them all.
 fn ask(socket: &Path, request: &[u8]) -> Vec<u8> {
     let mut stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -83,12 +83,12 @@ fn ask(socket: &Path, request: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The header that all PDUs have.
+/// The PDU common header.
 fn header(kind: u8, flags: u8, header_bytes: u8, data_offset: u8, bytes: u32) -> Vec<u8> {
     [&[kind, flags, header_bytes, data_offset][..], &bytes.to_le_bytes()].concat()
 }
 
-/// An initialise-connection request whose fields after the header start with `fields`.
+/// An ICReq whose fields after the header start with `fields`.
 fn connect_pdu(header: Vec<u8>, fields: &[u8]) -> Vec<u8> {
     let mut pdu = [header, fields.to_vec()].concat();
     pdu.resize(IC_BYTES, 0);
@@ -104,7 +104,7 @@ fn padded(mut pdu: Vec<u8>, bytes: usize) -> Vec<u8> {
     pdu
 }
 
-/// What is wrong, whether it comes after a good start, the bytes, and the fatal error status of the answer.
+/// Malformed PDUs: description, whether it follows a valid ICReq, the bytes, and the expected fatal error status.
 fn pdus() -> Vec<(&'static str, bool, Vec<u8>, u16)> {
     const FIELD: u16 = 1;
     const SEQUENCE: u16 = 2;
@@ -127,7 +127,7 @@ fn pdus() -> Vec<(&'static str, bool, Vec<u8>, u16)> {
     ]
 }
 
-/// Sends every malformed PDU to the port; each is answered by a termination that says what is wrong.
+/// Sends every malformed PDU to the port. Each must get a termination request with the right status.
 pub fn refuse_pdus(address: &SocketAddr) {
     for (what, started, pdu, status) in pdus() {
         let mut stream = if started { start(address) } else { open(address) };
@@ -140,13 +140,13 @@ pub fn refuse_pdus(address: &SocketAddr) {
     for _ in 0..RANDOM_CONNECTIONS {
         let mut stream = if random.below(2) == 0 { open(address) } else { start(address) };
         let bytes: Vec<u8> = (0..=random.below(4096)).map(|_| random.below(256) as u8).collect();
-        // The engine may hang up before it has read all.
+        // The engine may disconnect before it has read everything.
         let _ = stream.write_all(&bytes).and_then(|()| stream.flush());
     }
     drop(start(address));
 }
 
-/// Connections that stop in the middle, to be held open.
+/// Opens connections that stall in mid-message, for the caller to hold.
 pub fn half_open(address: &SocketAddr) -> Vec<TcpStream> {
     let mut held: Vec<TcpStream> = (0..16).map(|_| open(address)).collect();
     held[1].write_all(&[0]).unwrap();
@@ -164,7 +164,7 @@ fn open(address: &SocketAddr) -> TcpStream {
     stream
 }
 
-/// A connection with a good start.
+/// A connection after a valid ICReq.
 fn start(address: &SocketAddr) -> TcpStream {
     let mut stream = open(address);
     stream.write_all(&good_connect()).unwrap();

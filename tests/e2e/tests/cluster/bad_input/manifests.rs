@@ -1,4 +1,4 @@
-//! Objects that the API refuses, sent raw with strict field validation and by `kubectl`.
+//! Objects that the API rejects, sent both directly with strict field validation and through `kubectl`.
 
 use std::path::Path;
 
@@ -8,10 +8,10 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use serde_json::{Value, json};
 
-/// Where all objects are.
+/// The URL prefix of all objects.
 pub const ROOT: &str = "/apis/addax.io/v1alpha1/namespaces/addax-system";
 
-/// The API by plain requests.
+/// A client that sends raw API requests.
 pub struct Api {
     runtime: tokio::runtime::Runtime,
     client: Client,
@@ -30,7 +30,7 @@ impl Api {
         Ok(Self { runtime, client })
     }
 
-    /// Sends a request; status and body of the answer.
+    /// Sends a request and returns the status and body of the response.
     pub fn send(&self, method: &str, path: &str, content_type: &str, body: &str) -> (u16, String) {
         let request = http::Request::builder().method(method).uri(path).header("content-type", content_type);
         let request = request.body(Body::from(body.as_bytes().to_vec())).unwrap();
@@ -64,7 +64,7 @@ impl Api {
         serde_json::from_str(&text).unwrap()
     }
 
-    /// The message with which a request is refused.
+    /// The message with which a request is rejected.
     fn refused(&self, method: &str, path: &str, content_type: &str, body: &str) -> String {
         let (status, text) = self.send(method, path, content_type, body);
         assert!((400..500).contains(&status), "{method} {path} {body}: {status} {text}");
@@ -83,7 +83,7 @@ fn object(kind: &str, name: &str, spec: &Value) -> Value {
     json!({ "apiVersion": "addax.io/v1alpha1", "kind": kind, "metadata": { "name": name }, "spec": spec })
 }
 
-/// Manifests, each with words of the message that refuses it.
+/// Invalid manifests, each with part of the expected error message.
 fn manifests() -> Vec<(Value, &'static str)> {
     const MIB: i64 = 1 << 20;
     let with = |name: &str, value: Value| {
@@ -123,7 +123,7 @@ fn manifests() -> Vec<(Value, &'static str)> {
     ]
 }
 
-/// Changes of what is there, each with words of the message that refuses it.
+/// Invalid changes to existing objects, each with part of the expected error message.
 fn changes() -> Vec<(&'static str, Value, &'static str)> {
     vec![
         ("volumes/data", json!({ "spec": { "size": 1 << 20 } }), "size cannot shrink"),
@@ -138,9 +138,9 @@ fn changes() -> Vec<(&'static str, Value, &'static str)> {
             json!({ "metadata": { "resourceVersion": "1" }, "spec": { "minInSync": 2 } }),
             "has been modified",
         ),
-        ("volumes/data/status", json!({ "status": { "config": { "epoch": 0 } } }), "epoch never falls"),
+        ("volumes/data/status", json!({ "status": { "config": { "epoch": 0 } } }), "epoch must not decrease"),
         ("volumes/data/status", json!({ "status": { "config": { "inSync": [] } } }), "should have at least 1 items"),
-        ("volumes/data/status", json!({ "status": { "config": null } }), "once there, cannot be taken away"),
+        ("volumes/data/status", json!({ "status": { "config": null } }), "cannot be removed once it is set"),
         ("volumeattachments/data", json!({ "spec": { "volume": "other" } }), "volume cannot change"),
         ("volumes/none", json!({ "spec": { "minInSync": 2 } }), "volumes.addax.io \"none\" not found"),
     ]

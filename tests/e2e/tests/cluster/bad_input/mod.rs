@@ -1,5 +1,5 @@
-//! Bad input of every kind to a living cluster: each is refused with a message that says what is wrong, and nothing has
-//! changed afterwards, neither any object nor any byte, while a load with verification goes on all the time.
+//! Invalid input of every kind to a running cluster under a verifying load. Each input is rejected with a message that
+//! explains the problem, and changes no object and no data.
 
 mod bytes;
 mod manifests;
@@ -16,10 +16,10 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 const VOLUME: &str = "data";
-/// Objects of every kind whose state counts.
+/// The kinds whose objects must not change.
 const KINDS: [&str; 8] =
     ["volumes", "engines", "replicas", "snapshots", "nodes", "volumeattachments", "instancemanagers", "settings"];
-/// The background load; it ends by a signal.
+/// The background load, which is stopped by a signal.
 const LOAD: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--time", "1h"];
 
 /// A name that is too long for anything.
@@ -31,39 +31,39 @@ const LONGEST: &str = match std::str::from_utf8(&[b'x'; 257]) {
     Err(_) => "",
 };
 
-/// Command lines, and the words of their refusal.
+/// Invalid command lines, each with part of the expected error message.
 const COMMANDS: &[(&[&str], &str)] = &[
-    (&["volume", "create", "x", "--size", "0"], "multiple of 1 MiB, from 1 MiB to 64 TiB, is allowed"),
-    (&["volume", "create", "x", "--size", "1048577"], "multiple of 1 MiB, from 1 MiB to 64 TiB, is allowed"),
-    (&["volume", "create", "x", "--size", "1000"], "multiple of 1 MiB, from 1 MiB to 64 TiB, is allowed"),
-    (&["volume", "create", "x", "--size", "65TiB"], "multiple of 1 MiB, from 1 MiB to 64 TiB, is allowed"),
-    (&["volume", "create", "x", "--size", "-1048576"], "\"-1048576\" is not a size: a whole number"),
-    (&["volume", "create", "x", "--size", "-5GiB"], "\"-5GiB\" is not a size: a whole number"),
-    (&["volume", "create", "x", "--size", "1.5GiB"], "\"1.5GiB\" is not a size: a whole number"),
-    (&["volume", "create", "x", "--size", "much"], "\"much\" is not a size: a whole number"),
-    (&["volume", "create", "x", "--size", ""], "\"\" is not a size: a whole number"),
-    (&["volume", "create", "x", "--size", "99999999999999TiB"], "larger than any volume can be"),
+    (&["volume", "create", "x", "--size", "0"], "multiple of 1 MiB, from 1 MiB to 64 TiB"),
+    (&["volume", "create", "x", "--size", "1048577"], "multiple of 1 MiB, from 1 MiB to 64 TiB"),
+    (&["volume", "create", "x", "--size", "1000"], "multiple of 1 MiB, from 1 MiB to 64 TiB"),
+    (&["volume", "create", "x", "--size", "65TiB"], "multiple of 1 MiB, from 1 MiB to 64 TiB"),
+    (&["volume", "create", "x", "--size", "-1048576"], "\"-1048576\" is not a size: expected an integer"),
+    (&["volume", "create", "x", "--size", "-5GiB"], "\"-5GiB\" is not a size: expected an integer"),
+    (&["volume", "create", "x", "--size", "1.5GiB"], "\"1.5GiB\" is not a size: expected an integer"),
+    (&["volume", "create", "x", "--size", "much"], "\"much\" is not a size: expected an integer"),
+    (&["volume", "create", "x", "--size", ""], "\"\" is not a size: expected an integer"),
+    (&["volume", "create", "x", "--size", "99999999999999TiB"], "exceeds the maximum size"),
     (&["volume", "create", "x"], "--size"),
-    (&["volume", "create", "x", "--size", "63TiB"], "x: copy 1 of 3 has no room, so nothing was declared"),
+    (&["volume", "create", "x", "--size", "63TiB"], "volume x was not created because replica 1 of 3 cannot be scheduled"),
     (&["volume", "create", "x", "--size", "63TiB"], "must stay free"),
-    (&["volume", "create", "x", "--size", "8MiB", "--replicas", "4"], "at most one for each of the 3 nodes is allowed"),
+    (&["volume", "create", "x", "--size", "8MiB", "--replicas", "4"], "the cluster has only 3 nodes"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "0"], "0 is not in 1..=20"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "-1"], "-1 is not in 1..=20"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "21"], "21 is not in 1..=20"),
     (
         &["volume", "create", "x", "--size", "8MiB", "--replicas", "2", "--min-in-sync", "3"],
-        "at most --replicas, which is 2",
+        "must not exceed --replicas, which is 2",
     ),
     (&["volume", "create", "x", "--size", "8MiB", "--min-in-sync", "0"], "0 is not in 1..=20"),
     (&["volume", "create", "x", "--size", "8MiB", "--colour", "red"], "unexpected argument '--colour'"),
     (&["volume", "create", VOLUME, "--size", "8MiB"], "volume \"data\" already exists"),
     (&["volume", "create", VOLUME, "--size", "8MiB", "--no-wait"], "\"data\" already exists"),
-    (&["volume", "create", "UPPER", "--size", "8MiB"], "'UPPER' may hold only lower-case letters, digits and '-'"),
-    (&["volume", "create", "--size", "8MiB", "--", "-a"], "'-a' may hold only lower-case letters"),
+    (&["volume", "create", "UPPER", "--size", "8MiB"], "'UPPER' must contain only lower-case letters, digits and '-'"),
+    (&["volume", "create", "--size", "8MiB", "--", "-a"], "'-a' must contain only lower-case letters"),
     (&["volume", "create", "a-", "--size", "8MiB"], "must begin and end with a letter or digit"),
-    (&["volume", "create", "a_b", "--size", "8MiB"], "'a_b' may hold only lower-case letters"),
-    (&["volume", "create", "a.b", "--size", "8MiB"], "'a.b' may hold only lower-case letters"),
-    (&["volume", "create", "../x", "--size", "8MiB"], "'../x' may hold only lower-case letters"),
+    (&["volume", "create", "a_b", "--size", "8MiB"], "'a_b' must contain only lower-case letters"),
+    (&["volume", "create", "a.b", "--size", "8MiB"], "'a.b' must contain only lower-case letters"),
+    (&["volume", "create", "../x", "--size", "8MiB"], "'../x' must contain only lower-case letters"),
     (&["volume", "create", "", "--size", "8MiB"], "a name must not be empty"),
     (
         &["volume", "create", "a-name-that-is-longer-than-fifty-two-letters-are-together", "--size", "8MiB"],
@@ -71,22 +71,22 @@ const COMMANDS: &[(&[&str], &str)] = &[
     ),
     (
         &["volume", "attach", VOLUME, "--node", "node-2"],
-        "volume data is attached to node-1: move it, or detach it first",
+        "volume data is attached to node-1: use `addax volume move`, detach it first",
     ),
     (&["volume", "attach", VOLUME, "--node", "node-9"], "node \"node-9\" does not exist"),
     (&["volume", "attach", "none", "--node", "node-1"], "volume \"none\" does not exist"),
     (
         &["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", "me"],
-        "\"me\" is not an NQN: nqn.yyyy-mm.domain:name",
+        "\"me\" is not an NQN: expected nqn.yyyy-mm.domain:name",
     ),
     (&["volume", "rm", VOLUME, "--yes"], "volume data is attached to node-1: detach it first"),
-    // Without a terminal nobody confirms.
+    // Without a terminal, the confirmation prompt fails.
     (&["volume", "rm", VOLUME], "data: not removed"),
     (&["volume", "rm", "none", "--yes"], "volume \"none\" does not exist"),
     (&["volume", "detach", "none"], "volume \"none\" does not exist"),
     (&["volume", "show", "none"], "volume \"none\" does not exist"),
     (&["snapshot", "create", "none"], "volume \"none\" does not exist"),
-    (&["snapshot", "create", VOLUME, "--name", "UPPER"], "'UPPER' may hold only lower-case letters, digits and '-'"),
+    (&["snapshot", "create", VOLUME, "--name", "UPPER"], "'UPPER' must contain only lower-case letters, digits and '-'"),
     (&["snapshot", "create", VOLUME, "--name", ""], "a name must not be empty"),
     (&["snapshot", "create", VOLUME, "--name", LONG], "at most 63 are allowed"),
     (&["snapshot", "create", VOLUME, "--description", LONGEST], "at most 256 are allowed"),
@@ -94,15 +94,15 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["snapshot", "list", "none"], "volume \"none\" does not exist"),
     (&["snapshot", "tree", "none"], "volume \"none\" does not exist"),
     (&["snapshot", "delete", "none", "--yes"], "snapshot \"none\" does not exist"),
-    // Without a terminal nobody confirms.
+    // Without a terminal, the confirmation prompt fails.
     (&["snapshot", "delete", "none"], "none: not deleted"),
     (&["node", "show", "none"], "node \"none\" does not exist"),
     (&["volume", "ls", "-o", "xml"], "[possible values: table, json, yaml]"),
-    (&["up", "--nodes", "5"], "has 3 nodes: --nodes 5 is not allowed for it"),
+    (&["up", "--nodes", "5"], "has 3 nodes: --nodes 5 is not allowed for an existing cluster"),
     (&["agent", "--node", "node-9"], "node \"node-9\" is not in this cluster"),
 ];
 
-/// Config files of the engine, and the words of their refusal.
+/// Invalid engine config files, each with part of the expected error message.
 const CONFIG_FILES: &[(&str, &str)] = &[
     ("", "EOF while parsing"),
     ("{\"subsystems\": [", "EOF while parsing"),
@@ -206,19 +206,20 @@ fn address(node: &str, port: u16) -> std::net::SocketAddr {
     ([127, 0, 0, last], port).into()
 }
 
-/// What is declared cannot be refused for the sake of the moment: it waits and says why, and harms nothing meanwhile.
+/// A valid spec is not rejected because of the current cluster state. It stays pending with a reason and has no harmful
+/// effect.
 #[test]
 fn what_cannot_be_now_waits_with_a_reason() {
     let cluster = LocalCluster::up(3).unwrap();
     let api = Api::new(&cluster.dir().join("kubeconfig")).unwrap();
     let volumes = format!("{}/volumes", manifests::ROOT);
 
-    // More copies than nodes.
+    // More replicas than nodes.
     api.create(&volumes, &manifests::volume("wide", &json!({ "size": 8 << 20, "numberOfReplicas": 4 })));
     let wide = cluster.wait("wide", "refused a place", |v| condition(v, "Scheduled")["status"] == "False").unwrap();
     let message = condition(&wide, "Scheduled")["message"].to_string();
     assert!(
-        message.contains("no place for a copy of 8 MiB") && message.contains("already holding a copy"),
+        message.contains("no eligible disk for a replica of 8 MiB") && message.contains("already holding a replica"),
         "{message}"
     );
     let replicas = api.get(&format!("{}/replicas", manifests::ROOT));
@@ -240,7 +241,7 @@ fn what_cannot_be_now_waits_with_a_reason() {
     assert_eq!(told, format!("the volume is {advice}"));
     api.patch(&attachment, &json!({ "spec": { "tickets": { "other": null } } }));
 
-    // Deleted while attached: it goes on serving until it is detached.
+    // A volume that is deleted while attached keeps serving until it is detached.
     api.delete(&format!("{volumes}/{VOLUME}"));
     let blocked = cluster.wait(VOLUME, "told of", |v| condition(v, "DeletionBlocked")["status"] == "True").unwrap();
     let message = condition(&blocked, "DeletionBlocked")["message"].to_string();
@@ -287,7 +288,7 @@ fn an_engine_refuses_a_malformed_config_file_and_ends() {
     assert!(!folder.path().join("rpc.sock").exists(), "the socket is left");
 }
 
-/// Runs an engine that has to end by itself with an error; what it says.
+/// Runs an engine that must exit with an error, and returns its output.
 fn engine_ends(folder: &Path, config: &Path) -> String {
     let log = folder.join("log");
     let mut child = Command::new(program("addax-engine").unwrap())

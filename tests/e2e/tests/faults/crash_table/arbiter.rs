@@ -1,4 +1,4 @@
-//! An arbiter that is away, late, or old.
+//! A membership store that is unavailable, slow or stale.
 
 use std::fs;
 use std::path::Path;
@@ -10,8 +10,8 @@ use nix::sys::signal::Signal;
 
 use super::scene::{MIXED, PATIENCE, Scene, in_sync, node, number, turn};
 
-/// Row 11: nobody reaches the arbiter. I/O goes on beyond the time of a lease, which comes from the members; a member that
-/// fails then stops it, until the arbiter is back.
+/// Row 11: the membership store is unreachable. I/O continues beyond the lease duration, because the replicas grant the
+/// lease. If a replica then fails, I/O stops until the store is reachable again.
 #[test]
 fn row_11_the_arbiter_is_unreachable() {
     let cluster = turn();
@@ -34,8 +34,9 @@ fn row_11_the_arbiter_is_unreachable() {
     scene.finish(load);
 }
 
-/// Rule 7, else: add(C) times out, a re-read shows no C, writes are acknowledged without it, the queued request commits
-/// {A, C}, A dies, C opens. The request that adds C is kept on its way until the engine has settled it, and then let go.
+/// Without rule 7: add(C) times out, a reread shows no C, writes are acknowledged without C, the delayed request
+/// commits {A, C}, A fails, and C is opened. The test delays the request that adds C until the engine has resolved its
+/// outcome, and then releases it.
 #[test]
 fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     let cluster = turn();
@@ -52,7 +53,8 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     let unsettled = scene.record();
     assert_eq!(in_sync(&unsettled), 2, "{unsettled:#}");
     scene.tell("the request that adds node-2's copy is on its way");
-    // Whether the copy is added by another request or given up, the record is what the engine has.
+    // Whether another request adds the replica or the attempt is abandoned, the membership record matches the engine's
+    // state.
     let settled = scene.wait_mirror("settled", |mirror| {
         mirror["pending_update"].is_null()
             && mirror["config"]["config_number"].as_u64() > Some(number(&unsettled, "configNumber"))
@@ -75,8 +77,8 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     scene.finish(load);
 }
 
-/// The same with the answer instead of the request: the loss of a member is recorded, and the engine hears nothing of it. It
-/// acknowledges nothing until it has settled that.
+/// The same with the response delayed instead of the request: the loss of a replica is recorded, but the engine is not
+/// notified. It acknowledges nothing until it has resolved the outcome.
 #[test]
 fn else_rule_07_an_answer_that_is_lost_is_settled() {
     let cluster = turn();
@@ -97,7 +99,7 @@ fn objects(cluster: &LocalCluster) -> std::path::PathBuf {
     cluster.dir().join("api/objects.log")
 }
 
-/// Kills everything, and starts it with another state of the API server.
+/// Kills all processes and restarts them with another state of the API server.
 fn restore(cluster: &LocalCluster, from: &Path) {
     cluster.kill_all(|_| {}).unwrap();
     cluster.restore_store(from).unwrap();
@@ -120,8 +122,9 @@ fn back_up(cluster: &LocalCluster, to: &Path) {
     cluster.wait_api().unwrap();
 }
 
-/// Row 8, and rule 21, else: the arbiter is restored from an old copy, by which a copy that missed acknowledged writes is in
-/// sync. The members know better, so nobody opens the volume; with the true record all is there.
+/// Row 8, and without rule 21: the membership store is restored from an old backup, in which a replica that missed
+/// acknowledged writes is in sync. The replicas have newer metadata, so the volume is not opened. With the current
+/// record, all data is available.
 #[test]
 fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
     let cluster = turn();
@@ -143,8 +146,8 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
     let quick = ["--phase", "check", "--written-only", "--bs", "64k", "--ctrl-loss-timeout", "8s"];
     let done = scene.target.verify(&scene.log, &quick).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(3), "it is served by an old record: {done:#?}");
-    scene.wait_log("node-1-agent", "the record is an old copy");
-    // The managers, all killed, first wait for their leases.
+    scene.wait_log("node-1-agent", "the record is stale");
+    // All managers were killed, so the new ones first wait for the old leases to expire.
     scene.wait("not attached any more", |found| found["status"]["robustness"] != "healthy");
     scene.tell("refused");
     restore(&scene.cluster, &new);
@@ -152,8 +155,8 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
     scene.finish_idle();
 }
 
-/// Rule 22: a copy without a record is never deleted by itself. The arbiter forgets a volume, everything is started again,
-/// and its copies are still there when the arbiter remembers.
+/// Rule 22: a replica without a membership record is never deleted automatically. The store loses a volume and all
+/// processes restart. The replicas still exist when the volume's objects are restored.
 #[test]
 fn else_rule_22_copies_without_a_record_are_kept() {
     let cluster = turn();
@@ -169,7 +172,7 @@ fn else_rule_22_copies_without_a_record_are_kept() {
     let found = scene.cluster.cli(&["volume", "ls"]).unwrap();
     assert!(!found.contains("rule22"), "{found}");
     scene.tell("forgotten");
-    // Longer than managers and agents take to look at everything once more.
+    // Longer than managers and agents take for a full reconcile.
     std::thread::sleep(Duration::from_secs(5));
     let images = scene.cluster.images("rule22", &[]).unwrap();
     assert_eq!(images.len(), 3, "a copy is gone");

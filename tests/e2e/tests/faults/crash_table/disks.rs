@@ -1,7 +1,7 @@
-//! Disks that hang, answer late, or fail.
+//! Disks that hang, respond late or fail.
 //!
-//! *What it is.* A node's disk is a remote namespace, whose target is a data plane of the test's own ([`Shelf`]): a file under
-//! a `delay` and an `error` device.
+//! *What it is.* A node's disk is a remote namespace, served by a data plane that the test controls ([`Shelf`]): a file
+//! under a `delay` and an `error` device.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::scene::{HOT, Scene, Turn, in_sync, turn};
 
 const SHELF_BYTES: u64 = 512 << 20;
 
-/// A disk of a node that the test can hurt.
+/// A node's disk into which the test can inject faults.
 struct Shelf {
     engine: Engine,
     file: PathBuf,
@@ -26,7 +26,7 @@ struct Shelf {
 }
 
 impl Shelf {
-    /// Makes it, under a name of its own, and gives it to a node.
+    /// Creates the disk under a unique name and adds it to a node.
     fn give(cluster: &Turn, node: &'static str, disk: &str) -> Self {
         let net = cluster.net().unwrap();
         let engine = Engine::start_in(&net.file(SHELF), &["-s", "128"]).unwrap();
@@ -41,7 +41,7 @@ impl Shelf {
         let at = engine.export_at("EE_D", &nqn, (address(SHELF).unwrap(), 4420).into()).unwrap();
         let place = format!("{at}/{nqn}");
         let create = ["disk", "create", node, disk, "--nvme", &place];
-        // Nobody can see that it is empty.
+        // The node cannot verify that the remote namespace is empty.
         let refused = cluster.command(&create).unwrap().output().unwrap();
         assert!(!refused.status.success());
         let seen = cluster.json(&["disk", "show", node, disk]).unwrap();
@@ -54,7 +54,7 @@ impl Shelf {
         Pid::from_raw(i32::try_from(self.engine.pid().unwrap()).unwrap())
     }
 
-    /// What is written takes so long.
+    /// Sets the write latency.
     fn delay_writes(&self, delay: Duration) {
         for kind in ["avg_write", "p99_write"] {
             let latency = json!({"delay_bdev_name": "D", "latency_type": kind, "latency_us": delay.as_micros() as u64});
@@ -67,7 +67,7 @@ impl Shelf {
         self.engine.rpc("bdev_error_inject_error", errors).unwrap();
     }
 
-    /// Reads that the shelf has answered, with an error or not.
+    /// Number of reads that the disk has completed, with or without an error.
     fn reads(&self) -> u64 {
         let stats = self.engine.rpc("bdev_get_iostat", json!({"names": ["EE_D"]})).unwrap();
         stats["bdevs"][0]["num_read_ops"].as_u64().unwrap()
@@ -78,20 +78,21 @@ impl Shelf {
         self.engine.rpc("bdev_error_inject_error", clear).unwrap();
     }
 
-    /// A volume with a copy on it and on the other nodes.
+    /// A volume with a replica on this disk and on each other node.
     fn scene(&self, cluster: Turn, volume: &str) -> Scene {
         let mut scene = Scene::on(cluster, volume, &[(self.node, "disk-1")], 3, &[]);
         scene.more_disks.push(self.file.clone());
         scene
     }
 
-    /// Takes it away; the volume is gone. Before the next test's turn, whose disk may be reached at the same address.
+    /// Removes the disk after its volume is deleted. This must precede the next test, whose disk may use the same
+    /// address.
     fn take_away(self, cluster: &Turn) {
         cluster.cli(&["disk", "remove", self.node, &self.disk]).unwrap();
     }
 }
 
-/// Row 10: the source of a rebuild cannot be read. Another member can.
+/// Row 10: the source of a rebuild is unreadable, but another in-sync replica is readable.
 #[test]
 fn row_10_the_source_of_a_rebuild_has_read_errors() {
     let cluster = turn();
@@ -110,9 +111,9 @@ fn row_10_the_source_of_a_rebuild_has_read_errors() {
     shelf.take_away(&scene.finish(load));
 }
 
-/// Rule 13, else (ghost write): a disk hangs with W1 in flight, its copy is ejected, the same engine connects again and
-/// rebuilds W2, then W1 lands on top. Here the disk hangs by a `delay` device, and the copy loses its session with writes in
-/// the disk by the death of its data plane.
+/// Without rule 13 (ghost write): a disk hangs with W1 in flight, its replica is ejected, the same engine reconnects
+/// and rebuilds W2, and then W1 overwrites it. Here a `delay` device makes the disk hang, and killing the replica's
+/// data plane ends its session while writes are still in the disk.
 #[test]
 fn else_rule_13_a_disk_that_hangs_brings_nothing_old() {
     let cluster = turn();
@@ -126,15 +127,15 @@ fn else_rule_13_a_disk_that_hangs_brings_nothing_old() {
     scene.wait("without node-2's copy", |found| in_sync(found) == 2);
     scene.wait_writes(300);
     scene.cluster.start_node("node-2").unwrap();
-    // Attempts to open the disk, to promote and to rebuild meet one that hangs.
+    // Attempts to open the disk, to activate the replica and to rebuild it hit the hanging disk.
     std::thread::sleep(Duration::from_secs(2));
     shelf.delay_writes(Duration::ZERO);
     scene.wait_whole();
     shelf.take_away(&scene.finish(load));
 }
 
-/// Rule 12: a disk hangs behind a data plane that lives and gives signs of life. Its copy is slower than all others, and is
-/// left out; nobody has to kill anything.
+/// Rule 12: a disk hangs behind a data plane that still responds to keep-alives. Its replica is slower than all others
+/// and is ejected, without any process being killed.
 #[test]
 fn rule_12_a_disk_that_hangs_behind_a_live_data_plane_is_left_out() {
     let cluster = turn();
@@ -151,7 +152,7 @@ fn rule_12_a_disk_that_hangs_behind_a_live_data_plane_is_left_out() {
     shelf.take_away(&scene.finish(load));
 }
 
-/// The same by a target that is stopped with writes on their way, which lands them when it goes on.
+/// The same with a target that is stopped with writes in flight and applies them when it resumes.
 #[test]
 fn else_rule_13_writes_that_a_hung_disk_lands_late_are_overwritten() {
     let cluster = turn();

@@ -1,4 +1,4 @@
-//! Engines that die in the worst moment, or are replaced while they live.
+//! Engines that crash at the worst moment, or are replaced while still running.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -12,10 +12,10 @@ use nix::sys::signal::Signal;
 
 use super::scene::{HOT, MIXED, PATIENCE, Scene, in_sync, number, turn};
 
-/// Disks that keep copies off the node of the engine.
+/// Disks to exclude, so that no replica is on the engine's node.
 const NOT_THERE: [(&str, &str); 1] = [("node-1", "disk-1")];
 
-/// Row 3: the engine dies with writes in flight, again and again.
+/// Row 3: the engine crashes repeatedly with writes in flight.
 #[test]
 fn row_03_the_engine_dies_with_writes_in_flight() {
     let cluster = turn();
@@ -30,8 +30,8 @@ fn row_03_the_engine_dies_with_writes_in_flight() {
     scene.finish(load);
 }
 
-/// Row 4: the engine dies between the failure of B and the swap. B is still in sync by the record, and rightly: nothing was
-/// acknowledged without it.
+/// Row 4: the engine crashes between the failure of B and the membership update. The record correctly still lists B as
+/// in sync, because no write was acknowledged without it.
 #[test]
 fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     let cluster = turn();
@@ -52,7 +52,7 @@ fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     scene.finish(load);
 }
 
-/// Row 5: the engine and its agent die after the swap, before anybody who survives has heard of it.
+/// Row 5: the engine and its agent crash after the membership update, before any surviving replica has learned of it.
 #[test]
 fn row_05_the_engine_dies_between_the_record_and_the_survivors_superblocks() {
     let cluster = turn();
@@ -83,8 +83,9 @@ fn reads(scene: &Scene, log: &Path) -> bool {
     done.code == Some(0)
 }
 
-/// Row 6, and rule 16, else: an engine that is cut off and replaced goes on to serve old data from the member that nobody
-/// has fenced, its own. It acknowledges nothing, and reads nothing when the new engine acknowledges its first write.
+/// Row 6, and without rule 16 (read lease): an engine that is partitioned and replaced keeps serving stale data from
+/// its local replica, which was not fenced. The old engine must acknowledge no writes, and must serve no reads once the
+/// new engine acknowledges its first write.
 #[test]
 fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_old() {
     let cluster = turn();
@@ -104,7 +105,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
     std::thread::scope(|scope| {
         let (scene, begin) = (&scene, Instant::now());
         let old = scope.spawn(move || {
-            // Copies of the log: what the new engine's host will add is not to be known here.
+            // Use copies of the log, which must not include the later writes through the new engine.
             let log = scene.log.with_extension("old");
             std::fs::copy(&scene.log, &log).unwrap();
             let mut last = begin;
@@ -145,8 +146,8 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
     scene.finish_idle();
 }
 
-/// Rule 2, else: A applies W1, W2 and B applies W2, W1, both acknowledged; A ≠ B for ever. Two hosts' worth of connections
-/// write the same few blocks at once.
+/// Without rule 2: A applies W1, W2 and B applies W2, W1, both are acknowledged, and A and B differ permanently. The
+/// connections of two hosts write the same few blocks concurrently.
 #[test]
 fn else_rule_02_overlapping_writes_leave_equal_copies() {
     let cluster = turn();
@@ -159,14 +160,14 @@ fn else_rule_02_overlapping_writes_leave_equal_copies() {
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     let report: serde_json::Value = serde_json::from_slice(&done.stdout).unwrap();
     assert!(report["total"]["ios"].as_u64() > Some(100), "{report:#}");
-    // The judge knows nothing of what was written so far, and of all that it writes now.
+    // The verifier has no record of the earlier writes, but logs all that it writes from now on.
     let load = scene.load(&["--rw", "randrw", "--bs", "4k", "--offset", "1M", "--range", "64k", "--qd", "32"]);
     scene.end_load(load);
     scene.finish_idle();
 }
 
-/// Rule 3, else: read new from A, A dies, read old from B. The same blocks are read and written all the time while members
-/// answer late and die, and then the engine does.
+/// Without rule 3: a read returns new data from A, A fails, and a read returns old data from B. The same blocks are
+/// read and written continuously while replicas respond late and crash, and then the engine crashes.
 #[test]
 fn else_rule_03_no_read_returns_what_is_taken_back() {
     let cluster = turn();
@@ -175,7 +176,7 @@ fn else_rule_03_no_read_returns_what_is_taken_back() {
     for (late, die) in [("node-2", "node-3"), ("node-3", "node-2")] {
         let asleep = scene.engine(late);
         LocalCluster::signal(&[asleep], Signal::SIGSTOP).unwrap();
-        // Shorter than what makes it leave: writes wait, and reads of what they write.
+        // Too short to eject the replica. Writes wait, and so do reads of the same blocks.
         std::thread::sleep(Duration::from_millis(400));
         LocalCluster::signal(&[scene.engine(die)], Signal::SIGKILL).unwrap();
         LocalCluster::signal(&[asleep], Signal::SIGCONT).unwrap();
@@ -187,8 +188,8 @@ fn else_rule_03_no_read_returns_what_is_taken_back() {
     scene.finish(load);
 }
 
-/// Rule 10, else: a joiner that does not have everything is opened alone. The engine never hears that its joiner was added,
-/// the other member dies with the engine, and the joiner is all there is.
+/// Without rule 10: an incomplete rebuild target is opened alone. The engine never learns that its rebuild target was
+/// added to the in-sync set, the other replica crashes with the engine, and only the rebuild target remains.
 #[test]
 fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
     let cluster = turn();
@@ -219,7 +220,8 @@ fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
     scene.finish(load);
 }
 
-/// Rule 15, else: a member that was not promoted is still in the record when a write is acknowledged without it.
+/// Without rule 15: a replica that was not activated is still in the membership record when a write is acknowledged
+/// without it.
 #[test]
 fn else_rule_15_who_is_not_promoted_leaves_before_anything_is_answered() {
     let cluster = turn();
@@ -241,8 +243,9 @@ fn else_rule_15_who_is_not_promoted_leaves_before_anything_is_answered() {
     scene.finish(load);
 }
 
-/// Rule 18, else: members differ after a crash, a read returns one of the values, and the other one after the death of the
-/// member that gave it. Writes reach one member only, then the engine dies; all is read; then each member in turn is away.
+/// Without rule 18: replicas differ after a crash, a read returns one value, and after that replica fails, a read
+/// returns the other. Here writes reach only one replica and the engine crashes. All data is read, and then each
+/// replica in turn is unavailable.
 #[test]
 fn else_rule_18_what_was_read_after_a_crash_stays() {
     let cluster = turn();

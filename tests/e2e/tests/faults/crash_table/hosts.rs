@@ -1,4 +1,4 @@
-//! Hosts whose connections break while what they sent is still on its way.
+//! Hosts whose connections break while their I/O is still in flight.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use nix::sys::signal::Signal;
 
 use super::scene::{HOT, Scene, turn};
 
-/// Rule 17, else: a write of a lost connection lands on top of its retry, or of what came after. Writes wait in the engine
-/// for a member that is asleep; the host gives their connection up and sends them again; then the member wakes.
+/// Without rule 17: a write from a lost connection overwrites its own retry or a later write. Here writes wait in the
+/// engine for a stopped replica, the host abandons the connection and resends them, and then the replica resumes.
 #[test]
 fn else_rule_17_writes_of_a_lost_connection_land_before_their_retry_or_never() {
     let cluster = turn();
@@ -24,7 +24,7 @@ fn else_rule_17_writes_of_a_lost_connection_land_before_their_retry_or_never() {
         scene.wait_writes(200);
     }
     scene.tell("slow four times");
-    // The engine learns nothing of the end of these connections: it still has them when the host is back.
+    // The engine does not see these connections close, so it still holds them when the host reconnects.
     for _ in 0..2 {
         net.cut(HOST_PLACE, "node-1").unwrap();
         std::thread::sleep(Duration::from_millis(900));

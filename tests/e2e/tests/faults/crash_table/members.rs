@@ -1,4 +1,4 @@
-//! Copies that die, return, are cut off, and are rebuilt.
+//! Replicas that crash, return, are partitioned and are rebuilt.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use nix::sys::signal::Signal;
 use super::scene::{HOT, MIXED, Scene, in_sync, node, number, rebuilding, turn};
 use e2e::cluster::LocalCluster;
 
-/// Row 1: B dies, writes go on at the others once B is out of the record, B returns and is rebuilt.
+/// Row 1: B crashes, writes continue on the others once B is removed from the membership record, and B returns and is
+/// rebuilt.
 #[test]
 fn row_01_a_member_dies_and_returns() {
     let cluster = turn();
@@ -23,7 +24,7 @@ fn row_01_a_member_dies_and_returns() {
     scene.finish(load);
 }
 
-/// Row 9: a copy that is being rebuilt dies in the middle; it is in sync at no time before it is whole.
+/// Row 9: a rebuild target crashes during the rebuild. It never counts as in sync before the rebuild is complete.
 #[test]
 fn row_09_a_rebuild_target_dies_in_the_middle() {
     let cluster = turn();
@@ -44,8 +45,8 @@ fn row_09_a_rebuild_target_dies_in_the_middle() {
     scene.finish(load);
 }
 
-/// Row 12: the only copy is cut off and returns, then its data plane dies and returns: the same set, the same epoch, and no
-/// record of it is needed.
+/// Row 12: the only replica is partitioned and returns, and then its data plane crashes and returns. The in-sync set
+/// and the epoch do not change, and no membership update is needed.
 #[test]
 fn row_12_the_last_member_is_unreachable_and_returns() {
     let cluster = turn();
@@ -66,8 +67,8 @@ fn row_12_the_last_member_is_unreachable_and_returns() {
     scene.finish(load);
 }
 
-/// Rule 6, else: acknowledged writes are lost with the members that alone have them. While the arbiter cannot record that a
-/// member is gone, nothing at all is acknowledged, although two members are well.
+/// Without rule 6: acknowledged writes are lost with the only replicas that have them. While the membership store
+/// cannot record the loss of a replica, no write is acknowledged, although two replicas are healthy.
 #[test]
 fn else_rule_06_nothing_is_acknowledged_before_the_loss_is_recorded() {
     let cluster = turn();
@@ -89,8 +90,9 @@ fn else_rule_06_nothing_is_acknowledged_before_the_loss_is_recorded() {
     scene.finish(load);
 }
 
-/// Rule 6 (strict), else: `S` = {A} frozen, A dies, B holds everything and is refused. Here `S` stays {A, B} while nothing
-/// is acknowledged; after the death of both and of the engine it opens with whoever returns.
+/// Without rule 6 (strict): the in-sync set is frozen at {A}, A fails, and B has all data but is rejected. Here the set
+/// stays {A, B} while nothing is acknowledged. After both replicas and the engine crash, the volume opens with
+/// whichever replica returns.
 #[test]
 fn else_rule_06_strict_freezes_and_refuses_nobody_who_has_everything() {
     let cluster = turn();
@@ -113,8 +115,8 @@ fn else_rule_06_strict_freezes_and_refuses_nobody_who_has_everything() {
     scene.finish(load);
 }
 
-/// Rule 12: when most members look bad at once, the engine is the suspect. It waits and ejects nobody, also when it finds them
-/// out one after the other: a connection without I/O is found dead later than one with.
+/// Rule 12: when most replicas appear to fail together, the engine suspects itself. It waits and ejects no replica,
+/// even if it detects the failures one after another: an idle connection times out later than a busy one.
 #[test]
 fn rule_12_an_engine_that_is_cut_off_from_most_members_ejects_nobody() {
     let cluster = turn();
@@ -129,7 +131,7 @@ fn rule_12_an_engine_that_is_cut_off_from_most_members_ejects_nobody() {
         let legs = mirror["legs"].as_array().map_or(&[][..], Vec::as_slice);
         legs.iter().filter(|leg| leg["state"] == "lost").count() == 2
     });
-    // Longer than one that is lost alone is waited for.
+    // Longer than the wait before a single lost replica is ejected.
     scene.assert_silence(Duration::from_secs(4));
     let during = scene.record();
     assert_eq!(during["status"]["config"], before["status"]["config"], "somebody was ejected");
@@ -139,7 +141,7 @@ fn rule_12_an_engine_that_is_cut_off_from_most_members_ejects_nobody() {
     scene.finish(load);
 }
 
-/// The same in one direction only: what the engine sends arrives, the answers do not.
+/// The same in one direction only: the engine's requests arrive, but the responses do not.
 #[test]
 fn a_member_whose_answers_vanish_leaves_and_returns() {
     let cluster = turn();
@@ -154,7 +156,7 @@ fn a_member_whose_answers_vanish_leaves_and_returns() {
     scene.finish(load);
 }
 
-/// A data plane that is stopped and goes on: it leaves, its late writes do no harm, and it is rebuilt.
+/// A data plane is stopped and resumed. Its replica is ejected, its late writes do no harm, and it is rebuilt.
 #[test]
 fn a_member_that_is_stopped_leaves_and_returns() {
     let cluster = turn();
@@ -169,7 +171,8 @@ fn a_member_that_is_stopped_leaves_and_returns() {
     scene.finish(load);
 }
 
-/// Rule 23: managers may be away. A member is lost while none runs; the engine's agent swaps by itself.
+/// Rule 23: managers may be unavailable. A replica is lost while no manager runs, and the engine's agent updates the
+/// membership itself.
 #[test]
 fn else_rule_23_a_member_fails_while_no_manager_runs() {
     let cluster = turn();

@@ -1,7 +1,7 @@
-//! What the tests share: the cluster, and a volume under a load that judges.
+//! Shared fixtures: the cluster, and a volume under a verifying load.
 //!
-//! *Invariants.* At the beginning of a scene everything runs and nothing is cut, held or stopped. The cluster is removed
-//! when this process ends, however it ends.
+//! *Invariants.* At the start of a scene, all processes run and nothing is partitioned, delayed or stopped. The cluster
+//! is removed when this process exits for any reason.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -15,17 +15,17 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-/// How long anything may take that a test waits for.
+/// Timeout for anything that a test waits for.
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Reads and writes all over the volume, until the load is ended.
+/// Reads and writes across the whole volume.
 pub const MIXED: [&str; 8] = ["--rw", "randrw", "--mix", "30", "--bs", "16k", "--qd", "16"];
 /// Reads and writes of the same few blocks: they overlap all the time.
 pub const HOT: [&str; 10] = ["--rw", "randrw", "--mix", "50", "--bs", "8k", "--qd", "32", "--range", "256k"];
 
 const NODES: u32 = 3;
-/// Kills what has the cluster's folder among its arguments, and removes that. The variable keeps the shell itself, whose
-/// arguments are this text, from being taken for one.
+/// Kills all processes with the cluster's directory in their arguments, and removes the directory. The path is in a
+/// variable, so that the shell, whose arguments contain this script, does not match itself.
 const CLEAN_UP: &str = r#"
 for turn in 1 2 3 4 5 6 7 8 9 10; do
   for process in /proc/[0-9]*; do
@@ -43,7 +43,7 @@ struct Shared {
 
 static SHARED: Mutex<Option<Shared>> = Mutex::new(None);
 
-/// The cluster, for one test at a time.
+/// Exclusive access to the shared cluster.
 pub struct Turn {
     guard: MutexGuard<'static, Option<Shared>>,
 }
@@ -59,13 +59,13 @@ impl Deref for Turn {
 impl Drop for Turn {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            // Nobody knows in what state it is. Its end prints its logs.
+            // The cluster's state is unknown. Dropping it prints its logs.
             self.guard.take();
         }
     }
 }
 
-/// The cluster with everything running.
+/// Acquires the shared cluster, with all processes running.
 pub fn turn() -> Turn {
     let mut guard = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(shared) = &*guard {
@@ -98,7 +98,7 @@ pub fn number(volume: &Value, name: &str) -> u64 {
     volume["status"]["config"][name].as_u64().unwrap()
 }
 
-/// A volume with three copies, or with copies on some nodes only, attached to a node.
+/// An attached volume with three replicas, or with replicas on only some nodes.
 pub struct Scene {
     pub cluster: Turn,
     pub volume: String,
@@ -106,27 +106,27 @@ pub struct Scene {
     pub log: PathBuf,
     copies: usize,
     disabled: Vec<(String, String)>,
-    /// More files on which copies are.
+    /// Additional disk files that hold replicas.
     pub more_disks: Vec<PathBuf>,
     began: Instant,
     _logs: tempfile::TempDir,
 }
 
 impl Scene {
-    /// With a copy on every node, served by `node-1`.
+    /// Creates a volume with a replica on every node, served by `node-1`.
     pub fn new(cluster: Turn, volume: &str) -> Self {
         Self::on(cluster, volume, &[], 3, &[])
     }
 
-    /// With copies that are not on the given disks, made with more arguments, served by `node-1`.
+    /// Creates a volume with the additional arguments `more` and no replica on the disks `not`, served by `node-1`.
     pub fn on(cluster: Turn, volume: &str, not: &[(&str, &str)], copies: usize, more: &[&str]) -> Self {
         let began = Instant::now();
         not.iter().for_each(|(node, disk)| drop(cluster.cli(&["disk", "disable", node, disk]).unwrap()));
         let count = copies.to_string();
         let create = ["volume", "create", volume, "--size", "64MiB", "--replicas", &count];
-        // Nodes that have just come say only after a moment that they and their disks are ready.
+        // Newly started nodes take a moment to report that they and their disks are ready.
         while let Err(error) = cluster.cli(&[&create[..], more].concat()) {
-            assert!(error.to_string().contains("has no room") && began.elapsed() < PATIENCE, "{error:#}");
+            assert!(error.to_string().contains("cannot be scheduled") && began.elapsed() < PATIENCE, "{error:#}");
             std::thread::sleep(Duration::from_millis(100));
         }
         let target = cluster.attach(volume, "node-1", 60).unwrap();
@@ -139,12 +139,12 @@ impl Scene {
         scene
     }
 
-    /// Says when what was reached.
+    /// Prints a milestone with its time.
     pub fn tell(&self, what: &str) {
         println!("{:6.2} s  {what}", self.began.elapsed().as_secs_f64());
     }
 
-    /// Starts a load that runs until it is ended, and waits until it writes.
+    /// Starts a load that runs until it is stopped, and waits until it writes.
     pub fn load(&self, kind: &[&str]) -> Load {
         let load = self.target.verify(&self.log, &[&["--phase", "write", "--time", "10m"], kind].concat()).unwrap();
         self.wait_writes(200);
@@ -156,7 +156,7 @@ impl Scene {
         std::fs::metadata(&self.log).map_or(0, |data| data.len())
     }
 
-    /// Waits for so many acknowledgements more.
+    /// Waits for `count` more acknowledgements.
     pub fn wait_writes(&self, count: u64) {
         // The log is compacted beyond 64 MiB only, which no test here reaches.
         let wanted = self.acknowledged() + count * addax_perf::verify::record::RECORD_BYTES as u64;
@@ -167,7 +167,7 @@ impl Scene {
         }
     }
 
-    /// Waits until nothing has been acknowledged for so long.
+    /// Waits until no write has been acknowledged for `length`.
     pub fn wait_silence(&self, length: Duration) {
         let until = Instant::now() + PATIENCE;
         let (mut seen, mut since) = (self.acknowledged(), Instant::now());
@@ -181,14 +181,14 @@ impl Scene {
         }
     }
 
-    /// Asserts that nothing is acknowledged for so long, from now on.
+    /// Asserts that no write is acknowledged during the next `length`.
     pub fn assert_silence(&self, length: Duration) {
         let before = self.acknowledged();
         std::thread::sleep(length);
         assert_eq!(self.acknowledged(), before, "something was acknowledged");
     }
 
-    /// Ends a load, which must have seen no error and nothing wrong.
+    /// Stops a load, which must have seen no error or mismatch.
     pub fn end_load(&self, mut load: Load) {
         assert!(load.is_running(), "the host has given up: {:#?}", load.finish());
         load.signal(Signal::SIGTERM).unwrap();
@@ -199,7 +199,7 @@ impl Scene {
         self.tell(&format!("the load has ended: {} reconnects", write["reconnects"]));
     }
 
-    /// The volume, once it is as wanted.
+    /// Waits until the volume satisfies a condition, and returns it.
     pub fn wait(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let found = self.cluster.wait(&self.volume, what, holds).unwrap();
         self.tell(what);
@@ -213,13 +213,13 @@ impl Scene {
         volume
     }
 
-    /// The mirror as the engine on `node-1` has it; null while there is none.
+    /// The mirror's state in the engine on `node-1`, or null if there is none.
     pub fn mirror(&self) -> Value {
         let name = json!({"name": format!("v.{}", self.volume)});
         self.cluster.rpc("node-1", "addax_mirror_get", name).map_or(Value::Null, |mut found| found[0].take())
     }
 
-    /// Waits until the mirror is as wanted.
+    /// Waits until the mirror satisfies a condition.
     pub fn wait_mirror(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -233,7 +233,7 @@ impl Scene {
         }
     }
 
-    /// Waits until a program has logged the words about this volume.
+    /// Waits until a process has logged `words` about this volume.
     pub fn wait_log(&self, program: &str, words: &str) {
         let log = self.cluster.dir().join("log").join(format!("{program}.log"));
         let until = Instant::now() + PATIENCE;
@@ -251,8 +251,8 @@ impl Scene {
         self.tell(&format!("killed the data plane of {node}"));
     }
 
-    /// Kills the data plane of a node and the agent that would start it again, until none is left. The manager lives: the next
-    /// one would have to wait for its lease to run out.
+    /// Kills a node's data plane and the agent that would restart it. The manager keeps running, because a new one
+    /// would have to wait for its lease to expire.
     pub fn kill_node(&self, node: &str) {
         let managers = self.cluster.processes_of_role(node, "manager");
         let until = Instant::now() + PATIENCE;
@@ -279,7 +279,7 @@ impl Scene {
         self.tell(&format!("killed the manager of {node}"));
     }
 
-    /// Kills node-2 while the answer to node-1's record of that is kept from node-1, and waits until it is.
+    /// Kills node-2, and waits until the response to node-1's resulting membership update has been intercepted.
     pub fn lose_a_member_unheard(&self) -> &Door {
         self.stop_manager("node-1");
         let door = self.cluster.door("node-1").unwrap();
@@ -289,7 +289,8 @@ impl Scene {
         door
     }
 
-    /// Stops the manager of a node, so that its agent alone writes through the node's door. The scene's end lets it go on.
+    /// Stops a node's manager, so that only its agent writes through the node's proxy. It is resumed at the end of the
+    /// scene.
     pub fn stop_manager(&self, node: &str) {
         LocalCluster::signal(&self.manager(node), Signal::SIGSTOP).unwrap();
     }
@@ -300,7 +301,7 @@ impl Scene {
         found
     }
 
-    /// Starts what does not run and waits until all copies are in sync.
+    /// Starts missing processes and waits until all replicas are in sync.
     pub fn wait_whole(&self) {
         for number in 1..=NODES {
             LocalCluster::signal(&self.cluster.processes_of_role(&node(number), "manager"), Signal::SIGCONT).unwrap();
@@ -310,14 +311,14 @@ impl Scene {
         self.tell("healthy again");
     }
 
-    /// Reads everything that was written, and judges it.
+    /// Reads and verifies all written data.
     pub fn check(&self) {
         self.target.check(&self.log, &[]).unwrap();
         self.tell("read back");
     }
 
-    /// The end of every scene: all is read back, the copies come in sync, all is read again, the copies are equal on their
-    /// disks. Then the volume is removed. Gives the cluster back, still for this test alone.
+    /// Ends a scene: verifies all data, waits until the replicas are in sync, verifies again, compares the replicas on
+    /// disk, and deletes the volume. Returns the cluster, still locked for this test.
     pub fn finish(self, load: Load) -> Turn {
         self.end_load(load);
         self.check();

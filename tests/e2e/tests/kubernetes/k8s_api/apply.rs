@@ -1,4 +1,4 @@
-//! Server-side apply by several managers, between other writes. The owners of every field are compared, too.
+//! Server-side apply by several field managers, interleaved with other writes. Field ownership is compared too.
 
 use addax_api::MIB;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! One request to two API servers, and what each made of it.
+//! Sends the same request to two API servers and compares the responses.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,21 +12,21 @@ use serde_json::{Value, json};
 pub const JSON: &str = "application/json";
 pub const MERGE: &str = "application/merge-patch+json";
 pub const JSON_PATCH: &str = "application/json-patch+json";
-/// How `kubectl get` asks for lists.
+/// The `Accept` header with which `kubectl get` requests lists.
 pub const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
-/// What a server made of a request.
+/// A server's response to a request.
 #[derive(Clone, Default)]
 struct Answer {
     code: u16,
     reason: String,
     message: String,
-    /// The fields that are refused.
+    /// The rejected fields.
     fields: BTreeSet<String>,
     warnings: BTreeSet<String>,
-    /// The object, without what differs from server to server.
+    /// The object, without server-specific fields.
     object: Value,
-    /// Who owns which of its fields, for requests that name a manager.
+    /// Field ownership, for requests that name a field manager.
     owners: Value,
 }
 
@@ -35,8 +35,8 @@ impl Answer {
         self.code < 300
     }
 
-    /// Whether the answer gives what controllers and people go by as the real server's does; the wording of refusals
-    /// is not part of it.
+    /// Whether the response matches the real server's in everything that controllers and users rely on. The wording of
+    /// errors is ignored.
     fn is_like(&self, real: &Self) -> bool {
         (self.code, &self.reason, &self.warnings, &self.object)
             == (real.code, &real.reason, &real.warnings, &real.object)
@@ -88,7 +88,7 @@ impl Call {
                 Ok(Answer { owners: owners(&body), ..answer(code, warnings, body) })
             }
             Ok(body) => Ok(answer(code, warnings, body)),
-            // Plain text, as the real server answers for paths that it does not know.
+            // The real server responds to unknown paths with plain text.
             Err(_) => Ok(Answer { code, warnings, message: String::from_utf8(body.to_vec())?, ..Answer::default() }),
         }
     }
@@ -131,20 +131,20 @@ fn refused_fields(causes: &Value) -> BTreeSet<String> {
     let text = |cause: &Value, key: &str| cause[key].as_str().unwrap_or_default().to_owned();
     causes
         .iter()
-        // The real server says so beside every refusal by a rule that came first.
+        // The real server adds this cause whenever an earlier rule rejected the object.
         .filter(|cause| !text(cause, "message").contains("some validation rules were not checked"))
         .map(|cause| text(cause, "field"))
-        // What it calls the whole object.
+        // The real server's name for the whole object.
         .map(|field| if field == "<nil>" { String::new() } else { field })
         .collect()
 }
 
-/// Takes away the wording of the columns, and the ages.
+/// Removes column descriptions and ages.
 fn strip_table(table: &mut Value) {
     let mut ages = Vec::new();
     for (i, column) in table["columnDefinitions"].as_array_mut().into_iter().flatten().enumerate() {
         column["description"] = Value::Null;
-        // The embedded server says `string` of dates, which is what the cells are.
+        // The embedded server reports date columns as `string`, which is the type of their cells.
         if column["type"] == "date" {
             column["type"] = json!("string");
         }
@@ -160,7 +160,7 @@ fn strip_table(table: &mut Value) {
     }
 }
 
-/// Takes away what differs from server to server.
+/// Removes server-specific fields.
 fn strip(object: &mut Value) {
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.retain(|key, _| {
@@ -169,12 +169,12 @@ fn strip(object: &mut Value) {
     }
 }
 
-/// A request, and whether it must be let through.
+/// A request, and whether it must be accepted.
 pub struct Step {
     what: String,
     call: Call,
     accepted: bool,
-    /// In what the embedded server is known to differ.
+    /// A known difference of the embedded server.
     differs: Option<&'static str>,
 }
 

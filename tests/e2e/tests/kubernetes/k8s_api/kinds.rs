@@ -1,4 +1,4 @@
-//! Requests about every other kind, Addax's and the built-in ones that the embedded API server has, and reads.
+//! Reads, and requests for all other kinds: those of Addax and the built-in ones that the embedded API server supports.
 
 use addax_api::{MIB, NAMESPACE};
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ fn create(kind: &str, plural: &str, name: &str, spec: Value) -> Call {
     Call::new("POST", path(plural) + "?fieldValidation=Strict", JSON, &body)
 }
 
-/// The status of a node whose disk holds copies.
+/// The status of a node whose disk holds replicas.
 fn holds(copies: Value) -> Call {
     let path = path("nodes") + "/n1/status?fieldValidation=Strict";
     let disk = json!({"scheduledReplicas": copies});
@@ -28,7 +28,7 @@ fn change(plural: &str, name: &str, spec: Value) -> Call {
     Call::new("PATCH", path(plural) + "/" + name + "?fieldValidation=Strict", MERGE, &json!({"spec": spec}))
 }
 
-/// The kinds of Addax beside volumes.
+/// The kinds of Addax other than volumes.
 pub fn ours() -> Vec<Step> {
     let replica = |name: &str, spec: Value| create("Replica", "replicas", name, spec);
     let engine = |name: &str, spec: Value| create("Engine", "engines", name, spec);
@@ -226,7 +226,7 @@ pub fn built_in() -> Vec<Step> {
     ]
 }
 
-/// Reads of what the steps before have left.
+/// Reads of the objects that the earlier steps created.
 pub fn reads() -> Vec<Step> {
     let list = |query: &str| Call::get(path("replicas") + query);
     let table = |plural: &str| Call { accept: TABLE, ..Call::get(path(plural)) };

@@ -1,7 +1,7 @@
-//! The definitions under `deploy/crds` on a real kube-apiserver, which also shows that the embedded API server
-//! answers as the real one does: the same requests go to both, and status code, reason, warnings and stored objects
-//! must be the same. Of a refused object the embedded one may name fewer fields, because the real one goes on with
-//! rules on objects that it has already refused. Where they differ otherwise the tables say so.
+//! Tests the CRDs in `deploy/crds` on a real kube-apiserver, and checks that the embedded API server responds in the
+//! same way. Both get the same requests, and the status code, reason, warnings and stored objects must match. For a
+//! rejected object, the embedded server may list fewer fields, because the real one keeps evaluating rules after the
+//! first failure. The tables note any other differences.
 
 mod apply;
 mod exchange;

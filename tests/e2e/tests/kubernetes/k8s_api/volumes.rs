@@ -1,4 +1,4 @@
-//! Requests about volumes: what a manifest, a change and an arbiter record may say.
+//! Requests for volumes: validation of manifests, changes and membership records.
 
 use addax_api::{MIB, NAMESPACE};
 use serde_json::{Value, json};
@@ -249,7 +249,7 @@ fn record(change: Value) -> Value {
     record
 }
 
-/// Writes of the arbiter record of one volume, in order.
+/// Updates of one volume's membership record, in order.
 pub fn records() -> Vec<Step> {
     let name = "recorded";
     let config = |change: Value| patch_status(name, &json!({"config": record(change)}));

@@ -1,5 +1,5 @@
-//! The chart on a real kube-apiserver that holds everybody to their roles. There is no kubelet here (`make test TIER=kubelet` has one): the
-//! test starts the programs of two nodes itself, with the arguments and the accounts that the chart gives them.
+//! The chart on a real kube-apiserver that enforces RBAC. There is no kubelet (`make test TIER=kubelet` has one), so
+//! the test itself starts the processes of two nodes, with the arguments and service accounts from the chart.
 
 mod permissions;
 
@@ -22,7 +22,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 const EVERYTHING: &str = "-f tests/e2e/tests/kubernetes/k8s_chart/everything.yaml";
-/// Names and addresses, which no other test has.
+/// Node names and addresses that no other test uses.
 const NODES: [(&str, &str); 2] = [("a", "127.0.9.1"), ("b", "127.0.9.2")];
 const SECRET: &str = "secrets/addax-ca";
 const HOST: &str = "nqn.2026-11.io.addax:host:test";
@@ -79,7 +79,7 @@ impl Site {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What stands for the root of a node's file system.
+    /// The directory that represents the root of a node's file system.
     fn root(&self, node: &str) -> PathBuf {
         self.folder.path().join(node)
     }
@@ -137,19 +137,19 @@ impl Site {
         Some(Pid::from_raw(serde_json::from_slice::<Value>(&known).ok()?["pid"].as_i64()? as i32))
     }
 
-    /// Opens the volume at a node, which takes the agent of the other one, and closes it again.
+    /// Opens the volume on a node, which requires the other node's agent, and closes it again.
     fn serves(&self, node: &str) {
         self.cli(&format!("volume attach v --node {node} --host-nqn {HOST}"));
         self.objects.status("volumes/v", json!({"state": "attached", "robustness": "healthy"}));
         self.cli("volume detach v");
     }
 
-    /// All objects with "addax" in their kind, namespace or name. Events go by their age.
+    /// All objects with "addax" in their kind, namespace or name. Events expire by themselves.
     fn ours(&self) -> Vec<String> {
         let kinds = self.kubectl("api-resources --verbs=list,delete -o name");
         let kinds: Vec<&str> = kinds.lines().filter(|kind| !kind.starts_with("events")).collect();
         let columns = "custom-columns=API:.apiVersion,KIND:.kind,SPACE:.metadata.namespace,NAME:.metadata.name";
-        // A kind may go between the two questions.
+        // A kind may be removed between the two requests.
         let all = self.kubectl.run(&["get", &kinds.join(","), "-A", "-o", columns], "");
         let all = all.unwrap_or_else(|error| format!("addax: {error}"));
         all.lines().filter(|line| line.contains("addax")).map(str::to_owned).collect()
@@ -184,7 +184,8 @@ impl Drop for Site {
     }
 }
 
-/// The server takes all that the chart can make, and the examples. Of other projects' kinds it knows only the names.
+/// The server accepts everything that the chart can render, and the examples. It knows other projects' kinds only by
+/// name.
 fn dry_runs(site: &Site) {
     for (group, kind, plural, scope) in [
         ("monitoring.coreos.com", "ServiceMonitor", "servicemonitors", "Namespaced"),
@@ -205,10 +206,10 @@ fn dry_runs(site: &Site) {
     let everything = site.helm(&format!("template addax ./deploy {EVERYTHING} -a snapshot.storage.k8s.io/v1"));
     let apply = "apply -n addax-system --server-side --dry-run=server --validate=strict --warnings-as-errors";
     let line = format!("{apply} -f - -f {ROOT}/deploy/examples -f {ROOT}/deploy/manifests.yaml");
-    // New kinds are served a moment after they were made.
+    // New kinds are served shortly after their creation.
     wait(|| site.kubectl.run(&line.split(' ').collect::<Vec<_>>(), &everything), Result::is_ok).unwrap();
 
-    // Where pods are to be restricted, the server warns of each workload that is not.
+    // With the restricted Pod Security level, the server warns about each workload that violates it.
     site.kubectl("label namespace addax-system pod-security.kubernetes.io/warn=restricted");
     let is_restricted = |file| {
         let part = site.helm(&format!("template addax ./deploy {EVERYTHING} -s templates/{file}.yaml"));
@@ -298,7 +299,7 @@ fn rotation(site: &Site) {
     site.objects.patch(SECRET, json!({"stringData": {"rotate-at": jiff::Timestamp::now().to_string()}}));
     site.objects.until(SECRET, json!({"data": {"tls.crt": before["next.crt"]}}));
     for (node, _) in NODES {
-        for (role, words) in [("agent", "the agent is up"), ("manager", "the lease of this node is held")] {
+        for (role, words) in [("agent", "the agent is up"), ("manager", "acquired the lease of this node")] {
             wait(
                 || site.log(node, role),
                 |log| log.split_once("were replaced").is_some_and(|(_, since)| since.contains(words)),
@@ -310,7 +311,7 @@ fn rotation(site: &Site) {
     assert_eq!(NODES.map(|(node, _)| site.data_plane(node)), planes);
 }
 
-/// The container's first process brings a dead agent back, which finds its data plane.
+/// The container's first process restarts a crashed agent, which reconnects to its data plane.
 fn death_of_an_agent(site: &Site, keeper: u32) {
     let child = || {
         let is_child = |pid: &i32| {
@@ -330,7 +331,7 @@ fn death_of_an_agent(site: &Site, keeper: u32) {
     assert_eq!(site.data_plane("b"), plane);
 }
 
-/// A budget's guard is there, comes back, and cannot be evicted until its node can go.
+/// A PodDisruptionBudget's guard pod exists, is recreated, and cannot be evicted until its node can be drained.
 fn drain(site: &Site) {
     let (guard, ready) =
         ("pods/addax-guard-b", json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));
@@ -353,7 +354,7 @@ fn drain(site: &Site) {
 fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     let mut site = Site::begin();
     dry_runs(&site);
-    // The disk of a machine for tests may be nearly full, and its processors busy.
+    // The test machine may have a nearly full disk and busy CPUs.
     let values =
         "firstDiskSize=1GiB,settings.storage-minimal-available-percentage=0,settings.node-lease-duration-seconds=60";
     site.helm(&format!("install addax ./deploy --set {values},monitoring.tlsSecret=metrics"));

@@ -1,5 +1,6 @@
-//! The programs on a real kube-apiserver: webhooks with their certificate, the table of manifests (which the embedded API server
-//! has to answer alike), conversion, and the ways out: repair with all of Addax down, upgrade checks, uninstallation.
+//! The binaries on a real kube-apiserver: webhooks and their certificate, the table of manifests (to which the embedded
+//! API server must respond identically), conversion, repair while all of Addax is down, upgrade checks and
+//! uninstallation.
 
 use std::process::{Child, Command, Stdio};
 
@@ -13,7 +14,7 @@ const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kubernetes/k8s_w
 const SECRET: &str = "secrets/addax-webhook";
 const WEBHOOK: &str = "127.0.0.1:19443";
 
-/// A real API server with all that `deploy/` has, and the programs of the node `n.example`.
+/// A real API server with everything in `deploy/`, and the processes of the node `n.example`.
 struct Site {
     programs: Vec<Child>,
     objects: Objects,
@@ -30,7 +31,7 @@ impl Site {
         let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
         objects.runtime.block_on(install_definitions(&objects.client)).unwrap();
         api.start_controllers().unwrap();
-        // No Service leads anywhere here.
+        // Services are not routed here.
         let by_url = |text: String, path| {
             let service = format!("service: {{ name: addax-webhook, namespace: addax-system, path: /{path} }}");
             text.replace(&service, &format!("url: https://{WEBHOOK}/{path}"))
@@ -112,7 +113,7 @@ impl Drop for Site {
     }
 }
 
-/// Why a server refuses a line of the table, without who says so.
+/// The reason why a server rejects a line of the table, without the name of the rejecting component.
 fn refusal(server: &Objects, line: &str) -> Option<String> {
     const UNCHECKED: &str = ", <nil>: Invalid value: null: some validation rules were not checked because the object was invalid; \
         correct the existing errors to complete validation]";
@@ -166,7 +167,7 @@ fn objects_are_completed_and_converted(server: &Objects) {
 
 fn the_certificate_rotates_without_a_gap(site: &Site) {
     let trusted = || site.objects.get("validators/addax-webhook")["webhooks"][0]["clientConfig"]["caBundle"].take();
-    // After three, nothing of the first Secret is left.
+    // After three rotations, nothing of the first Secret remains.
     for _ in 0..3 {
         let before = trusted();
         let next = site.objects.patch(SECRET, json!({"stringData": {"rotate-at": jiff::Timestamp::now()}}))["data"]["next.crt"].take();
@@ -234,7 +235,7 @@ fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled(
 
     site.cli("pre-upgrade").unwrap();
     site.cli("post-upgrade").unwrap();
-    // A node of a later release, which is lost with a copy on it.
+    // A node that runs a later release is lost while it holds a replica.
     objects.create("nodes/lost", json!({"spec": {}}));
     objects.patch("nodes/lost/status", json!({"status": {"version": "9.0.0"}}));
     let spec = json!({"volumeName": "v", "nodeID": "lost", "diskID": "d", "size": 16_777_216});

@@ -1,4 +1,4 @@
-//! What can happen in a world, and what follows.
+//! The transitions of a world.
 
 use mirror_core::{
     EngineIncarnation, Epoch, HostId, Input, LegError, LegId, Op, OpenInput, OpenWaits, Opener, OpenerParams,
@@ -8,7 +8,7 @@ use mirror_core::{
 use super::*;
 
 impl World {
-    /// Everything that can happen now.
+    /// Returns all choices that are currently enabled.
     pub fn choices(&self) -> Vec<Choice> {
         let mut all = Vec::new();
         if self.violation.is_some() {
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Makes one of [`World::choices`] happen.
+    /// Executes one of [`World::choices`].
     pub fn take(&mut self, choice: Choice) {
         match choice {
             Choice::Start(e) => self.start(e),
@@ -175,7 +175,7 @@ impl World {
         }
     }
 
-    /// The session ends; what the disk has of it may land until the next session has drained it.
+    /// Ends a session. Its pending disk write may still be applied until the next session drains it.
     pub(super) fn lose(&mut self, e: usize, leg: LegId) {
         let Some(state) = self.process(e).legs.get_mut(&leg) else { return };
         state.up = false;
@@ -189,7 +189,8 @@ impl World {
         }
     }
 
-    /// Ends and drains the older session, makes epoch and instance durable (rule 13). False when a newer one is there.
+    /// Ends and drains the older session, and persists the epoch and instance (rule 13). Returns false if a newer
+    /// engine has fenced the replica.
     fn admit(&mut self, e: usize, r: usize) -> bool {
         let (epoch, instance) = (self.process(e).epoch, self.process(e).instance.clone());
         let replica = &mut self.replicas[r];
@@ -249,7 +250,7 @@ impl World {
         }
     }
 
-    /// For the beginning: the first engine's bits are on the disks.
+    /// Applies the first engine's pending bitmap writes, to set up the initial state.
     pub(super) fn land_all_bits(&mut self) {
         while let Some(r) = (0..self.replicas.len()).find(|r| !self.replicas[*r].keeping.is_empty()) {
             self.land_bits(r);
@@ -291,7 +292,7 @@ impl World {
         }
     }
 
-    /// The arbiter's compare-and-swap.
+    /// Executes a compare-and-swap in the membership store.
     fn execute(&mut self, i: usize) -> SwapOutcome {
         let request = &self.requests[i];
         if self.record.version() != request.expect {

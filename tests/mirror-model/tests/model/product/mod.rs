@@ -1,12 +1,13 @@
-//! The product's own opener and core, tried in every order that a small world allows.
+//! Exhaustive exploration of the product's own opener and mirror state machine in a small world.
 //!
-//! *How.* Neither can be copied, so a state is the list of choices that lead to it, walked again from the start. Two
-//! lists that end in the same state (as text, without numbers that are only names) are one. The search ends when no
-//! new state is found, so a test that passes has looked at all of them.
+//! *Method.* Neither type can be cloned, so a state is represented by the list of choices that leads to it, and is
+//! replayed from the start. Two lists are merged if they end in the same state, compared as text without arbitrary IDs.
+//! The search ends when it finds no new state, so a passing test has explored all of them.
 //!
-//! *What is looked at.* Every replica of the recorded `S` has every acknowledged write; no read returns less than was
-//! acknowledged or read before it began; the engine that owns the epoch reads from members only; one that was replaced
-//! acknowledges nothing new; the arbiter is given lawful records only; no rollback is reported, as none happens here.
+//! *Checks.* Every replica in the recorded `S` has every acknowledged write. No read returns an older value than was
+//! acknowledged or read before it began. The engine that owns the epoch reads only from in-sync replicas. A superseded
+//! engine acknowledges no new write. The membership store receives only valid records. No rollback is reported, because
+//! none happens here.
 
 mod world;
 
@@ -18,7 +19,7 @@ use world::{Bounds, Choice, Happened, World};
 
 struct Found {
     states: usize,
-    /// Most choices on the shortest way to a state.
+    /// Maximum length of the shortest trace to any state.
     depth: usize,
     happened: BTreeSet<Happened>,
     violation: Option<(String, Vec<Choice>)>,
@@ -30,7 +31,7 @@ fn walk(bounds: Bounds, way: &[Choice]) -> World {
     world
 }
 
-/// Every state that can be reached, or the shortest way to one that breaks something.
+/// Explores every reachable state, or returns the shortest trace to a violation.
 fn explore(bounds: Bounds) -> Found {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let mut known = HashSet::new();
@@ -77,7 +78,7 @@ const BASE: Bounds = Bounds {
 const JOIN: Bounds = Bounds { members: 1, joins: 1, ..BASE };
 const BITS: Bounds = Bounds { bits: true, reads: 2, times: 0, ..BASE };
 
-/// What must happen in every world; a takeover rebuilds in the available mode.
+/// Events that must occur in every world. In the available mode, a takeover leads to a rebuild.
 const ALWAYS: [Happened; 5] =
     [Happened::Acknowledged, Happened::AcknowledgedAfterTakeover, Happened::Read, Happened::Opened, Happened::Stopped];
 

@@ -1,4 +1,4 @@
-//! What a runner does with the actions of openers and cores.
+//! The driver that executes the actions of the openers and mirror state machines.
 
 use mirror_core::{
     Action, Event, HostId, HostResult, Input, IoId, LegId, MetaOp, MetaUnreadable, Mirror, Op, OpenAction, OpenEvent,
@@ -8,7 +8,7 @@ use mirror_core::{
 use super::*;
 
 impl World {
-    /// Hands over inputs until none is left.
+    /// Delivers queued inputs until none is left.
     pub(super) fn settle_feed(&mut self) {
         while let Some(feed) = self.feed.pop_front() {
             match feed {
@@ -110,13 +110,13 @@ impl World {
             }
             Action::Event(Event::RolledBack { rollback, .. }) => self.fail(format!("a false alarm: {rollback}")),
             Action::Event(_) | Action::Progress { .. } | Action::Closed => {}
-            // Nobody asks for snapshots here, nor for a revert or more room.
+            // These tests request no snapshots, reverts or expansions.
             Action::SnapshotHeld { .. } | Action::SnapshotDone { .. } => {}
             Action::RevertReady { .. } | Action::RevertDone { .. } | Action::ExpandDone { .. } => {}
         }
     }
 
-    /// Writes go to the disk and land when they are told to; everything else is done at once.
+    /// Writes stay pending on the disk until a later choice applies them. All other I/O completes immediately.
     fn leg_io(&mut self, e: usize, leg: LegId, io: IoId, op: Op, payload: Payload) {
         let Some(r) = self.process(e).legs.get(&leg).map(|l| l.replica) else { return };
         if self.replicas[r].session != Some((e, leg)) {
@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    /// What a leg's meta area holds, if its session is there.
+    /// Reads a leg's metadata area, if its session is open.
     fn meta_bytes(&mut self, e: usize, leg: LegId, block: u64, blocks: u32) -> Option<Arc<[u8]>> {
         let r = self.process(e).legs.get(&leg)?.replica;
         let from = usize::try_from(block).ok()? * META_BLOCK_BYTES;
@@ -157,7 +157,7 @@ impl World {
         (self.replicas[r].session == Some((e, leg))).then(|| Arc::from(bytes))
     }
 
-    /// Superblocks are written at once, bits when they are told to.
+    /// Superblock writes complete immediately. Bitmap writes stay pending until a later choice applies them.
     fn meta_io(&mut self, e: usize, leg: LegId, io: IoId, op: MetaOp) {
         let Some(r) = self.process(e).legs.get(&leg).map(|l| l.replica) else { return };
         if self.replicas[r].session != Some((e, leg)) {
@@ -207,7 +207,7 @@ impl World {
         self.floor = self.floor.max(value);
     }
 
-    /// The state as text in which numbers are left out that have no meaning but to be different.
+    /// Returns the state as text, without IDs whose only purpose is to be unique.
     pub fn text(&self) -> String {
         let mut text = String::with_capacity(8192);
         let counts = (self.now, self.instances, self.written, self.reads, self.breaks, self.unheard, self.joins);
@@ -220,7 +220,7 @@ impl World {
     }
 }
 
-/// Leaves out numbers of I/O and swaps, and puts the table of I/O in flight in order.
+/// Removes the IDs of I/Os and membership updates, and sorts the table of in-flight I/O.
 fn without_names(text: &str) -> String {
     const NAMES: [&str; 6] = ["IoId(", "SwapId(", "generation: ", "next_swap: ", "next_cas: ", "turn: "];
     let mut out = String::with_capacity(text.len());

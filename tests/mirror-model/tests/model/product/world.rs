@@ -1,12 +1,14 @@
-//! The product's opener and core in a world small enough to try every order: one block, a few replicas, two engines.
+//! The product's opener and mirror state machine in a world that is small enough to explore exhaustively: one block, a
+//! few replicas and two engines.
 //!
-//! *What it is.* The duties of a runner, and around them what can be put in any order: writes that land, promotes,
-//! swaps that are executed heard or unheard, connections that break, engines that die and start, time that passes.
-//! What nobody can notice the order of (reads, flushes, probes, sessions) is answered at once.
+//! *What it is.* A driver, and the events that can occur in any order: writes reaching the disk, fencing, membership
+//! updates with or without a response, broken connections, engine crashes and starts, and the passing of time.
+//! Operations whose order is unobservable (reads, flushes, probes, sessions) complete immediately.
 //!
-//! *Time.* All of the product's waits are shorter than one step of [`Choice::TimePasses`], and nothing is due before.
+//! *Time.* All of the product's timeouts are shorter than one step of [`Choice::TimePasses`], and none expires without
+//! such a step.
 //!
-//! *When something breaks,* [`World::violation`] says what; nothing is possible after it.
+//! *Failures.* [`World::violation`] describes a violation. No choice is enabled after one.
 
 #[path = "happening.rs"]
 mod happening;
@@ -23,10 +25,10 @@ use mirror_core::{
     MetaInit, Mirror, Op, OpenInput, OpenParams, Opener, Options, PlantedBug, ReplicaId, SwapId, VolumeId,
 };
 
-/// One step of time: longer than the lease, its margin and every other wait.
+/// Length of one time step. It exceeds the lease, its margin and every other timeout.
 const STEP: u64 = 100;
 
-/// How far it goes.
+/// Bounds of the exploration.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
     pub replicas: usize,
@@ -74,7 +76,7 @@ enum Job {
 struct Leg {
     replica: usize,
     up: bool,
-    /// Sent on a session that a newer engine has ended.
+    /// I/O that was sent on a session that a newer engine has ended.
     stuck: Vec<IoId>,
 }
 
@@ -86,7 +88,8 @@ struct Process {
     legs: BTreeMap<LegId, Leg>,
     promotes: Vec<usize>,
     values: BTreeMap<HostId, u64>,
-    /// For a read what it must at least return, for a write whether a newer engine served when it began.
+    /// Per host command: for a read, the minimum value that it must return; for a write, whether a newer engine was
+    /// serving when it began.
     begun: BTreeMap<HostId, (Op, u64, bool)>,
     copies: Vec<u64>,
     wake: u64,
@@ -111,11 +114,11 @@ impl Process {
 #[derive(Debug)]
 struct DiskIo {
     value: u64,
-    /// Who hears of it; nobody when the session has ended.
+    /// Recipient of the completion, or `None` if the session has ended.
     owner: Option<(usize, LegId, IoId)>,
 }
 
-/// A meta area; as text it is what it says, not its bytes.
+/// A metadata area. Its `Debug` output shows the decoded contents rather than the bytes.
 #[derive(Default)]
 struct Area(Vec<u8>);
 
@@ -136,7 +139,7 @@ impl std::fmt::Debug for Area {
     }
 }
 
-/// Blocks of the bitmap; as text likewise.
+/// Blocks of the bitmap. The `Debug` output is also decoded.
 struct Bits(Arc<[u8]>);
 
 impl std::fmt::Debug for Bits {
@@ -145,7 +148,7 @@ impl std::fmt::Debug for Bits {
     }
 }
 
-/// How many regions are set, of the one that there is.
+/// Counts the regions whose bit is set. There is only one region.
 fn set_bits(bytes: &[u8]) -> u32 {
     decode_bits(&Geometry::for_volume(1, 512).unwrap(), bytes).0.count()
 }
@@ -164,9 +167,9 @@ struct Replica {
     instance: Option<EngineIncarnation>,
     session: Option<(usize, LegId)>,
     disk: Option<DiskIo>,
-    /// Superblocks and bits; empty when it keeps none.
+    /// Superblocks and write-intent bitmap, or empty if the replica has no metadata area.
     meta: Area,
-    /// Bits on their way to the disk, in order.
+    /// Pending bitmap writes, in order.
     keeping: Vec<MetaWrite>,
 }
 
@@ -175,7 +178,7 @@ struct Request {
     swap: SwapId,
     expect: ConfigVersion,
     next: Config,
-    /// Who waits for the answer.
+    /// The engine that is waiting for the response.
     waits: Option<usize>,
     executed: bool,
 }
@@ -185,7 +188,7 @@ enum Feed {
     Opener(usize, OpenInput),
 }
 
-/// What happened, to tell a check that did nothing.
+/// Coverage events, used to detect a vacuous check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Happened {
     Acknowledged,
@@ -237,7 +240,8 @@ impl std::fmt::Debug for Feed {
 }
 
 impl World {
-    /// An engine serves at epoch 1; members hold value 1, which was acknowledged, the others hold 0.
+    /// Creates the initial world: an engine serves at epoch 1, in-sync replicas have the acknowledged value 1, and the
+    /// others have 0.
     pub fn new(bounds: Bounds) -> Self {
         let instance = EngineIncarnation::new("e1").unwrap();
         let members: Vec<usize> = (0..bounds.members).collect();
@@ -335,7 +339,7 @@ impl World {
             prefer_local: false,
             lease_ns: STEP / 2,
             lease_hold_ns: 100 * STEP,
-            // Here whoever does not answer is lost.
+            // In this model, an unresponsive replica is treated as lost rather than hung.
             hung_ns: u64::MAX / 2,
             region_blocks: 0,
             live_regions_max: 1,

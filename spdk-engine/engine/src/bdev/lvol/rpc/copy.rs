@@ -1,7 +1,7 @@
-//! Shallow copies: the clusters of a read-only volume's own, to another device, in the background.
+//! Shallow copy: copies the clusters that a read-only volume owns to another bdev, in the background.
 //!
-//! *Invariants.* The target is claimed while it is written. An outcome is kept until it was read once, and at most
-//! [`KEPT_MAX`] of them are.
+//! *Invariants.* The target is claimed while it is written. A result is kept until it has been read once, and at most
+//! [`KEPT_MAX`] results are kept.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,10 +20,10 @@ use crate::bdev::registry::{Access, Desc};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Outcomes kept that nobody has read.
+/// Maximum number of unread results.
 const KEPT_MAX: usize = 1024;
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_start_shallow_copy", When::Runtime, |app, p| async move { start(&app, p).await });
     m.add("bdev_lvol_check_shallow_copy", When::Runtime, |app, p| async move { check(&app, p) });
@@ -37,7 +37,7 @@ struct Copies {
 
 struct Copy {
     progress: Arc<Progress>,
-    /// The errno it ended with, 0 for success; none while it runs.
+    /// The resulting errno, 0 on success, or `None` while the copy is running.
     ended: Cell<Option<i32>>,
 }
 
@@ -48,7 +48,7 @@ struct Progress {
 }
 
 impl Copies {
-    /// The number of the next copy; one that does not begin has one, too, as in SPDK.
+    /// Allocates an operation ID. As in SPDK, a copy that fails to start also consumes one.
     fn next_id(&self) -> u32 {
         self.last.set(self.last.get().wrapping_add(1).max(1));
         self.last.get()

@@ -1,13 +1,15 @@
-//! Methods by which snapshots are compared, and a disk gets those that it missed, which SPDK lacks.
+//! Addax extensions for comparing snapshots and for copying missed snapshots to a disk. SPDK has no equivalent.
 //!
-//! `addax_lvol_get_difference` tells a part of the clusters at which a snapshot may differ from another one, or from zeroes. It reads no data.
+//! `addax_lvol_get_difference` returns one batch of the clusters in which a snapshot may differ from another snapshot,
+//! or from zeroes. It reads no data.
 //!
-//! `addax_lvol_copy_difference` copies a part of what makes a snapshot differ from another one onto a device, and answers when that is
-//! durable there. The caller drives it part by part, so a copy can be resumed anywhere, by any source. It keeps the node's limit on
-//! rebuilds: an answer comes no sooner than the limit allows for what was copied.
+//! `addax_lvol_copy_difference` copies one batch of the difference between two snapshots to a bdev, and responds once
+//! the data is durable there. The caller drives the copy batch by batch, so it can be resumed at any point and from any
+//! source. The response is delayed as needed to respect the node's rebuild rate limit.
 //!
-//! `addax_lvol_rebase` puts a snapshot beneath a volume that goes on to read as it did, also while it is written. It copies so many
-//! clusters at most and says how many are left, as nobody can take a snapshot of the volume meanwhile.
+//! `addax_lvol_rebase` makes a snapshot the parent of a volume without changing the volume's contents, even while the
+//! volume is being written. Each call copies a bounded number of clusters and returns how many remain, because the
+//! volume cannot be snapshotted during the call.
 
 use std::rc::Rc;
 
@@ -23,14 +25,14 @@ use crate::bdev::registry::Access;
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("addax_lvol_get_difference", When::Runtime, |app, p| async move { get(&app, p).await });
     m.add("addax_lvol_copy_difference", When::Runtime, |app, p| async move { copy(&app, p).await });
     m.add("addax_lvol_rebase", When::Runtime, |app, p| async move { rebase(&app, p).await });
 }
 
-/// Another volume of the same store.
+/// Looks up a volume that must be in the same lvstore.
 fn beside(lvols: &Lvols, store: &Rc<LvolStore>, name: &str) -> Result<BlobId, RpcError> {
     let (other, volume) = find_volume(lvols, name)?;
     if Rc::ptr_eq(store, &other) { Ok(volume.blob()) } else { Err(late(libc::EINVAL)) }

@@ -12,7 +12,7 @@ use crate::bdev::lvol::stores::Lvols;
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcResult, When};
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("addax_lvol_get_label", When::Runtime, |app, p| async move { get(&app, p).await });
     m.add("addax_lvol_set_label", When::Runtime, |app, p| async move { set(&app, p).await });

@@ -1,7 +1,7 @@
-//! The `bdev_lvol_*` methods of SPDK, and Addax's `addax_lvol_*`.
+//! SPDK's `bdev_lvol_*` methods and Addax's `addax_lvol_*` methods.
 //!
-//! *Errors.* As SPDK's: what is checked at once answers with the negated errno, what fails later with -32602 (a deletion:
-//! -32603) and the errno's text.
+//! *Errors.* As in SPDK, an error found during initial validation has the negated errno as its code. A later failure
+//! has code -32602 (-32603 for a deletion) and the errno's description.
 
 mod copy;
 mod difference;
@@ -21,10 +21,10 @@ pub use self::volume_calls::grow;
 use super::stores::{LvolStore, Lvols, Volume};
 use crate::rpc::{Methods, RpcError};
 
-/// Longest name of a store or volume, in bytes.
+/// Maximum length of an lvstore or volume name, in bytes.
 const NAME_BYTES_MAX: usize = lvol_core::NAME_MAX;
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     store_calls::register(m);
     volume_calls::register(m);
@@ -43,13 +43,13 @@ struct Rename {
     new_name: String,
 }
 
-/// What fails after it has begun.
+/// Logs and converts the error of an operation that failed after it had started.
 fn failed(error: &Error) -> RpcError {
     tracing::warn!(%error, "lvol call failed");
     late(error.errno())
 }
 
-/// -32602 with the text of an errno.
+/// Returns error -32602 with the description of an errno.
 fn late(errno: i32) -> RpcError {
     RpcError::invalid_params(nix::errno::Errno::from_raw(errno).desc())
 }
@@ -58,7 +58,7 @@ fn check_name(name: &str) -> Result<(), i32> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX { Err(libc::EINVAL) } else { Ok(()) }
 }
 
-/// The store by UUID or by name; exactly one must be given.
+/// Looks up an lvstore by UUID or by name. Exactly one must be given.
 fn find_store(lvols: &Lvols, uuid: Option<&str>, name: Option<&str>) -> Result<Rc<LvolStore>, RpcError> {
     let found = match (uuid, name) {
         (Some(uuid), None) => uuid.parse::<Uuid>().ok().and_then(|uuid| lvols.store_with_uuid(uuid)),
@@ -68,7 +68,7 @@ fn find_store(lvols: &Lvols, uuid: Option<&str>, name: Option<&str>) -> Result<R
     found.filter(|s| !s.is_closing()).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
-/// The volume whose device has that name.
+/// Looks up a volume by bdev name.
 fn find_volume(lvols: &Lvols, name: &str) -> Result<(Rc<LvolStore>, Rc<Volume>), RpcError> {
     lvols.volume_named(name).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }

@@ -1,4 +1,4 @@
-//! Methods that change what a volume rests on: read-only, inflate, decouple, another parent.
+//! RPC methods that set a volume read-only, inflate it, decouple it from its parent or change its parent.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use crate::bdev::lvol::stores::Lvols;
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcResult, When};
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_set_read_only", When::Runtime, |app, p| async move { change(&app, p, Change::ReadOnly).await });
     m.add("bdev_lvol_inflate", When::Runtime, |app, p| async move { change(&app, p, Change::Inflate).await });
@@ -22,7 +22,7 @@ pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_set_parent_bdev", When::Runtime, |app, p| async move { set_parent_bdev(&app, p).await });
 }
 
-/// What a call without further parameters does.
+/// Operations whose only parameter is the volume name.
 enum Change {
     ReadOnly,
     Inflate,

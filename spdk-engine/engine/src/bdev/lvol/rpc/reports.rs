@@ -1,4 +1,4 @@
-//! Methods that tell of stores and volumes.
+//! RPC methods that report on lvstores and volumes.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use crate::bdev::lvol::stores::{LvolStore, Lvols};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_get_lvstores", When::Runtime, |app, p| async move { get_stores(&app, p).await });
     m.add("bdev_lvol_get_lvols", When::Runtime, |app, p| async move { get_volumes(&app, p).await });
@@ -33,7 +33,7 @@ struct WhoseVolumes {
     lvs_name: Option<String>,
 }
 
-/// All stores, or the one that is named; an empty object names none and is refused.
+/// Returns the named lvstore, or all of them if there are no parameters. An empty parameter object is rejected.
 fn wanted(lvols: &Lvols, which: Option<(Option<String>, Option<String>)>) -> Result<Vec<Rc<LvolStore>>, RpcError> {
     match which {
         None => Ok(lvols.stores()),
@@ -92,7 +92,7 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
     Ok(Value::Array(list))
 }
 
-/// The volume of a device's name, the volumes of a store by UUID or name, or, with nothing given, all.
+/// Selects one volume by bdev name, or the volumes of an lvstore by its UUID or name. Defaults to all volumes.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Space {
@@ -101,8 +101,8 @@ struct Space {
     lvs_name: Option<String>,
 }
 
-/// Bytes that volumes take: `allocated` of their own, `shared` with a snapshot of their chain, `exclusive` what a
-/// deletion would give back.
+/// Reports space usage in bytes: `allocated` is owned by the volume, `shared` is shared with a snapshot in its chain,
+/// and `exclusive` would be freed by deleting it.
 async fn get_space(app: &App, params: Option<Value>) -> RpcResult {
     let request: Space = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);

@@ -1,4 +1,4 @@
-//! Methods about stores: create, delete, rename, grow.
+//! RPC methods that create, delete, rename and grow lvstores.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -11,12 +11,12 @@ use crate::bdev::lvol::stores::{Lvols, OpenError};
 use crate::rpc::params::{decode, decode_failed};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
 
-/// Bytes of a cluster when none is given.
+/// Default cluster size in bytes.
 const CLUSTER_BYTES: u32 = 4 << 20;
-/// Metadata pages per cluster in percent when none is given.
+/// Default number of metadata pages per cluster, in percent.
 const MD_RATIO: u32 = 100;
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_create_lvstore", When::Runtime, |app, p| async move { create(&app, p).await });
     m.add("bdev_lvol_rename_lvstore", When::Runtime, |app, p| async move { rename(&app, p).await });
@@ -38,7 +38,7 @@ struct Create {
     num_md_pages_per_cluster_ratio: u32,
     #[serde(default, deserialize_with = "crate::rpc::params::whole")]
     md_page_size: u32,
-    /// Bytes to which the store must be able to grow.
+    /// Size in bytes to which the lvstore must be able to grow.
     #[serde(default)]
     addax_max_size: u64,
 }
@@ -78,7 +78,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         Ok(store) => Ok(json!(store.shared.uuid.to_string())),
         Err(OpenError::Device(error)) => Err(error.into()),
         Err(error) => {
-            tracing::warn!(%error, "an lvolstore could not be made");
+            tracing::warn!(%error, "cannot create the lvstore");
             Err(late(error.errno()))
         }
     }

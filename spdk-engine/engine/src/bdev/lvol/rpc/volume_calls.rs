@@ -1,4 +1,4 @@
-//! Methods that make and delete volumes, and change their names and sizes.
+//! RPC methods that create, delete, rename and resize volumes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::rpc::{Methods, RpcError, RpcResult, When};
 
 const MIB: u64 = 1 << 20;
 
-/// Adds the methods.
+/// Registers the RPC methods.
 pub fn register(m: &mut Methods) {
     m.add("bdev_lvol_create", When::Runtime, |app, p| async move { create(&app, p).await });
     m.add("bdev_lvol_snapshot", When::Runtime, |app, p| async move { snapshot(&app, p).await });
@@ -63,12 +63,12 @@ async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(true))
 }
 
-/// Bytes of a size in MiB.
+/// Converts MiB to bytes.
 fn bytes_of(mib: u64) -> Result<u64, i32> {
     mib.checked_mul(MIB).ok_or(libc::ENOSPC)
 }
 
-/// Takes up the volumes that an operation has made or changed; the first one's device name is the answer.
+/// Applies the volumes that an operation created or changed, and returns the bdev name of the first as the RPC result.
 pub(super) fn applied(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolume>) -> Value {
     let mut names = Vec::new();
     for new in volumes {
@@ -78,7 +78,7 @@ pub(super) fn applied(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolu
     json!(names.first())
 }
 
-/// Describes the volumes that are (still) there.
+/// Describes those of the given volumes that still exist.
 pub(super) fn describe(owned: &Owned, blobs: &[Option<BlobId>]) -> Vec<NewVolume> {
     let lvols = blobs.iter().flatten().filter_map(|blob| owned.store.lvol(*blob));
     lvols.map(|lvol| owned.describe(&lvol)).collect()
@@ -235,22 +235,22 @@ async fn resize(app: &App, params: Option<Value>) -> RpcResult {
     resize_in_turn(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?, true).await
 }
 
-/// Makes a volume at least so large.
+/// Expands a volume to at least `bytes`.
 ///
 /// # Errors
-/// As `bdev_lvol_resize`.
+/// Same as `bdev_lvol_resize`.
 pub async fn grow(app: &App, name: &str, bytes: u64) -> Result<(), RpcError> {
     resize_in_turn(app, name, bytes, false).await.map(drop)
 }
 
-/// The volumes whose size is being changed, by the names of their devices.
+/// bdev names of the volumes that are being resized.
 #[derive(Default)]
 struct Resizing {
     names: RefCell<BTreeSet<String>>,
     ended: Waiters,
 }
 
-/// One at a time for a volume: beside a larger one, what looked like growth would cut it down.
+/// Serializes the resizes of a volume. Otherwise an expansion could shrink the volume after a concurrent, larger one.
 async fn resize_in_turn(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
     let name = app.registry().find(name).ok_or_else(|| RpcError::errno(libc::ENODEV))?.bdev.info().name;
     let resizing = app.module(Resizing::default);
@@ -272,7 +272,7 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) ->
         return Ok(json!(true));
     }
     if shrinks && app.registry().is_open(&bdev.name) {
-        // SPDK answers the same, but has cut the volume down by then.
+        // SPDK returns the same error, but only after it has already shrunk the volume.
         return Err(late(libc::EBUSY));
     }
     let blob = volume.blob();
@@ -290,7 +290,7 @@ pub(super) struct Name {
     pub(super) name: String,
 }
 
-/// A volume by its device's name, or, when it is degraded, by its UUID or its alias.
+/// Looks up a volume by bdev name or, if it is degraded, by UUID or alias.
 fn find_any(lvols: &Lvols, name: &str) -> Option<(Rc<LvolStore>, Rc<Volume>)> {
     if let Some(found) = lvols.volume_named(name) {
         return Some(found);
@@ -337,7 +337,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
             Ok(json!(true))
         }
         Err(error) => {
-            tracing::warn!(%error, "a volume could not be deleted; it gets its device back");
+            tracing::warn!(%error, "cannot delete the volume; registering its bdev again");
             lvols.register(&store, &volume);
             Err(refused(error.errno()))
         }

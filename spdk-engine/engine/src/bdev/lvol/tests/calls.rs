@@ -1,4 +1,4 @@
-//! The methods' parameters, answers and refusals.
+//! Tests of the RPC methods' parameters, responses and errors.
 
 use nvme_wire::Status;
 use serde_json::json;
@@ -207,7 +207,7 @@ fn a_snapshot_is_copied_in_parts_and_put_beneath_a_volume() {
         let held = read.await.unwrap().unwrap();
         assert!(held[..5 * CLUSTER].iter().all(|byte| *byte == 0) && held[5 * CLUSTER..] == bytes);
 
-        // A volume that rests on nothing is put over it.
+        // Rebase a volume that has no parent onto the snapshot.
         e.create("w", 4, true).await;
         assert_eq!(e.write(DATA[1], "w", CLUSTER_BLOCKS, pattern(9, 512)).await, Status::SUCCESS);
         let over = json!({ "lvol_name": "lvs/w", "parent_name": "lvs/s2", "max_clusters": 3 });

@@ -1,4 +1,4 @@
-//! What is read is what was written, through maps, chains and pieces.
+//! Tests that reads return the written data across cluster maps, snapshot chains and split I/O.
 
 use nvme_wire::Status;
 use serde_json::json;
@@ -20,7 +20,7 @@ fn a_thin_volume_takes_clusters_as_it_is_written() {
             assert_eq!(e.read(core, "v", lba - 8, 4096).await, vec![0; 4096], "the rest of a new cluster");
         }
         assert_eq!(e.lvol("v").await["num_allocated_clusters"], 2);
-        // Across clusters, some there and some not, in buffers that end elsewhere.
+        // Span allocated and unallocated clusters, with buffers that are not aligned to cluster boundaries.
         let long = pattern(2, 4 * CLUSTER);
         assert_eq!(e.write(DATA[1], "v", CLUSTER_BLOCKS / 2, long.clone()).await, Status::SUCCESS);
         assert_eq!(e.read(DATA[0], "v", CLUSTER_BLOCKS / 2, long.len()).await, long);
@@ -56,7 +56,7 @@ fn snapshots_and_clones_keep_what_they_show() {
         assert_eq!(e.read(DATA[1], "v", 0, MIB).await, one);
         assert_eq!(e.write(DATA[1], "v", CLUSTER_BLOCKS, two.clone()).await, Status::SUCCESS);
         e.snapshot("v", "s2").await;
-        // A part of a cluster: the rest is copied from the chain.
+        // Write part of a cluster. The rest is copied from the chain.
         assert_eq!(e.write(DATA[0], "v", 2 * CLUSTER_BLOCKS + 3, three.clone()).await, Status::SUCCESS);
         let mut second = one.clone();
         second[CLUSTER..2 * CLUSTER].copy_from_slice(&two);
@@ -74,7 +74,7 @@ fn snapshots_and_clones_keep_what_they_show() {
         assert!(!refused.is_success(), "a snapshot was written");
         assert_eq!(e.write(DATA[0], "c", 0, three.clone()).await, Status::SUCCESS);
         assert_eq!(e.read(DATA[1], "s1", 0, MIB).await, one);
-        // The clone of s2 inherits; what is seen stays.
+        // The clone of s2 inherits its clusters, so the visible data does not change.
         e.delete("s2").await;
         assert_eq!(e.read(DATA[0], "v", 0, MIB).await, now);
         e.ok("bdev_lvol_inflate", json!({ "name": "lvs/v" })).await;
@@ -143,7 +143,7 @@ fn a_full_store_says_so_and_goes_on_once_there_is_room() {
             let status = e.write(core, "full", free * CLUSTER_BLOCKS, pattern(9, 4096)).await;
             assert!(status.is(Status::CAPACITY_EXCEEDED), "{status}");
         }
-        // What has its clusters goes on.
+        // Writes to allocated clusters still succeed.
         assert_eq!(e.write(DATA[1], "full", 8, pattern(7, 4096)).await, Status::SUCCESS);
         assert_eq!(e.write(DATA[1], "other", 8, pattern(7, 4096)).await, Status::SUCCESS);
         assert_eq!(e.plain(DATA[0], "full", IoOp::Unmap, 0, CLUSTER_BLOCKS).await, Status::SUCCESS);

@@ -1,11 +1,11 @@
-//! Stores that come and go with their devices.
+//! Tests of the lvstore lifecycle as bdevs are added and removed.
 
 use nvme_wire::Status;
 use serde_json::json;
 
 use super::*;
 
-/// A file as device `F`.
+/// Attaches a file as bdev `F`.
 async fn attach(e: &Engine, path: &std::path::Path) {
     e.ok("bdev_uring_create", json!({ "name": "F", "filename": path, "block_size": BLOCK })).await;
 }
@@ -119,7 +119,7 @@ fn clones_of_an_external_device_come_and_go_with_it() {
         }
         e.ok("bdev_malloc_create", external()).await;
         e.ok("bdev_wait_for_examine", Value::Null).await;
-        // Another medium with the same identity: that is what a name is worth.
+        // The external device is matched only by its identity, so a new device with the same one is accepted.
         assert_eq!(e.read(DATA[0], "c", 0, CLUSTER).await, vec![0; CLUSTER]);
         assert_eq!(e.read(DATA[0], "c", CLUSTER_BLOCKS + 4, 4096).await, own);
         e.ok("bdev_lvol_inflate", json!({ "name": "lvs/c" })).await;

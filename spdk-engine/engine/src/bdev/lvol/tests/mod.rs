@@ -1,7 +1,7 @@
-//! Volumes in an engine of one control core and two data cores; here is what the tests share.
+//! Shared test helpers: an engine with one control core and two data cores.
 //!
-//! [`data`] has reads and writes, [`calls`] the methods, [`storm`] and [`seeded`] I/O beside every operation, [`life`] stores that come
-//! and go.
+//! [`data`] tests reads and writes, [`calls`] the RPC methods, [`storm`] and [`seeded`] I/O concurrent with every
+//! operation, and [`life`] the lvstore lifecycle.
 
 mod calls;
 mod data;
@@ -25,11 +25,11 @@ use crate::rpc::{Methods, RpcResult};
 use crate::start::{StartConfig, run};
 use crate::testing::io::{bufs, start};
 
-/// Far beyond what anything here takes; only to end a test that hangs.
+/// Generous timeout that only serves to end a hung test.
 const PATIENCE_NS: u64 = 120 * NANOS_PER_S;
 const DATA: [CoreId; 2] = [CoreId(1), CoreId(2)];
 const BLOCK: usize = 512;
-/// Bytes of a cluster in these tests.
+/// Cluster size in these tests, in bytes.
 const CLUSTER: usize = 64 << 10;
 const CLUSTER_BLOCKS: u64 = (CLUSTER / BLOCK) as u64;
 const MIB: usize = 1 << 20;
@@ -140,7 +140,7 @@ impl Engine {
         self.app.registry().find(name).unwrap_or_else(|| panic!("no device {name}"))
     }
 
-    /// Works with a channel to a volume of the store `lvs` on a data core.
+    /// Runs a function on a data core, with a channel to a volume of the lvstore `lvs`.
     async fn on<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         core: CoreId,

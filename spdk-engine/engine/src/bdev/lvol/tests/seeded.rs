@@ -1,5 +1,6 @@
-//! Random programs on a disk that answers late and in any order, on cores that take turns on one thread: each run is told
-//! by its seed. What is read is what was written; a snapshot holds what was there when it was taken.
+//! Random operation sequences on a disk that completes I/O late and out of order. All cores are interleaved on one
+//! thread, so the seed determines the run. Reads must return the written data, and a snapshot must contain the data
+//! from the time it was taken.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,10 +14,10 @@ use crate::testing::disk::Medium;
 use crate::testing::{Handle, Pending, World, uuid};
 
 const BLOCK: u32 = 4096;
-/// Bytes of a cluster: four blocks.
+/// Cluster size in bytes: four blocks.
 const CLUSTER: u64 = 4 * BLOCK as u64;
 const DISK_BLOCKS: u64 = 8192;
-/// Blocks of the volume that the program writes.
+/// Size in blocks of the volume under test.
 const BLOCKS: u64 = 128;
 const CORES: u32 = 2;
 
@@ -37,11 +38,11 @@ fn world() -> World {
     })
 }
 
-/// A write, clear or read under way.
+/// An in-flight write, clear or read.
 struct Flight {
     lba: u64,
     blocks: u64,
-    /// What the blocks hold afterwards; none for a read.
+    /// The byte that the blocks contain afterwards, or `None` for a read.
     byte: Option<u8>,
     pending: Rc<Pending>,
 }
@@ -52,7 +53,7 @@ impl Flight {
     }
 }
 
-/// A snapshot: what each block may hold, until it was read once; then what it does hold.
+/// Model of a snapshot: the possible contents of each block until the first read, and the actual contents afterwards.
 struct Taken {
     name: String,
     may: Vec<Vec<u8>>,
@@ -189,7 +190,7 @@ impl Program {
         let Some(answer) = self.call.as_ref().and_then(|call| call.take()) else { return };
         self.call = None;
         self.calls += u64::from(answer.is_ok());
-        // A decouple of a volume that has no parent any more is refused; nothing else is.
+        // The only call that may fail is decoupling a volume that no longer has a parent.
         if let Err(error) = &answer {
             assert!(self.taking.is_none() && error.code == -32602, "seed {}: {error:?}", self.seed);
         }
@@ -198,7 +199,7 @@ impl Program {
         }
     }
 
-    /// Reads all snapshots: a new one holds what it may, an old one what it held.
+    /// Reads all snapshots. A new one must have one of its possible contents, and an old one must be unchanged.
     fn check_snapshots(&mut self) {
         for index in 0..self.snapshots.len() {
             let name = format!("s/{}", self.snapshots[index].name);
@@ -268,7 +269,7 @@ fn what_is_read_is_what_was_written_whatever_happens_beside_it() {
         calls += program.calls;
         drop(program);
 
-        // The machine stops without notice; a new one finds all of it.
+        // Crash the machine. After a restart, all data must be intact.
         medium.late_ns.store(0, std::sync::atomic::Ordering::Relaxed);
         let mut again = world();
         again.add_disk("D", &medium);

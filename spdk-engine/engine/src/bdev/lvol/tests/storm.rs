@@ -1,4 +1,5 @@
-//! Every operation with I/O running on both data cores: nothing fails, nothing is lost, nothing shows through.
+//! Runs every operation concurrently with I/O on both data cores, and checks that no I/O fails, no write is lost and no
+//! stale data is exposed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,13 +9,13 @@ use serde_json::json;
 
 use super::*;
 
-/// Blocks written at once.
+/// Blocks per write.
 const UNIT_BLOCKS: u64 = 8;
 const UNIT: usize = UNIT_BLOCKS as usize * BLOCK;
 /// I/O in flight per core.
 const DEPTH: usize = 8;
 
-/// A generator that repeats for a seed.
+/// A seeded pseudo-random number generator.
 struct Random(u64);
 
 impl Random {
@@ -37,7 +38,7 @@ async fn work(core: Core, chan: Chan, clusters: u64, lane: u64, seed: u64, stop:
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
         round += 1;
-        // Units of one round differ, so that they may be in flight together.
+        // The units of one round are distinct, so they can be in flight concurrently.
         let first = random.next(units);
         let chosen: Vec<u64> = (0..DEPTH as u64).map(|i| (first + i * 7) % units).collect();
         let mut waits = Vec::new();
@@ -80,7 +81,7 @@ async fn operate(e: &Engine, rounds: u32) {
         e.ok("bdev_lvol_rename", json!({ "old_name": format!("lvs/{}", name("c")), "new_name": name("d") })).await;
         e.delete(&name("d")).await;
         match round % 4 {
-            // Deletions merge into the volume, oldest and youngest first.
+            // Deleted snapshots are merged into the volume. Start with the oldest and the newest.
             0 => {
                 e.delete(&name("s")).await;
                 e.delete(&name("t")).await;

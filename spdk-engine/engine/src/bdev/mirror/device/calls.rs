@@ -1,9 +1,10 @@
-//! Calls of the agent that the core answers in its time: a begin, answered with who is to do its part, and a commit.
+//! Two-phase agent calls that the state machine completes asynchronously: a begin, which returns the replicas that must
+//! take part, and a commit.
 //!
-//! *Invariants.* Each call is answered once. At most one call waits per name.
+//! *Invariants.* Each call gets one response. At most one call is pending per name.
 //!
-//! *When things fail.* A call whose mirror goes away ends without an answer, which its caller takes for one of unknown
-//! outcome: the record tells. An agent that says nothing more is not waited for: the core ends what was begun by itself.
+//! *Failures.* If the mirror is destroyed, a call ends without a response. The caller treats the outcome as unknown and
+//! consults the membership record. If the agent never follows up, the state machine times out the operation.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,13 +12,13 @@ use std::fmt::Display;
 use futures::channel::oneshot;
 use mirror_core::{ReplicaId, TreeVersion};
 
-/// What waits for the core.
+/// A call that waits for the state machine.
 enum Waiter<E> {
     Begin(oneshot::Sender<Result<Vec<ReplicaId>, E>>),
     Commit(oneshot::Sender<Result<TreeVersion, E>>),
 }
 
-/// The calls that wait, by what they are about.
+/// Pending calls, by snapshot or head ID.
 pub(super) struct Calls<K, E>(BTreeMap<K, Waiter<E>>);
 
 impl<K, E> Default for Calls<K, E> {
@@ -27,7 +28,7 @@ impl<K, E> Default for Calls<K, E> {
 }
 
 impl<K: Ord + Display, E: Display> Calls<K, E> {
-    /// Ends all calls without an answer.
+    /// Drops all pending calls without responding.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -44,21 +45,21 @@ impl<K: Ord + Display, E: Display> Calls<K, E> {
         receiver
     }
 
-    /// What was begun has come so far that these members may do their part.
+    /// Completes a pending begin with the replicas that may now take part.
     pub(super) fn ready(&mut self, id: &K, members: Vec<ReplicaId>) {
         if let Some(Waiter::Begin(sender)) = self.0.remove(id) {
             let _ = sender.send(Ok(members));
         }
     }
 
-    /// It is recorded, or there will be no such thing.
+    /// Completes the pending call once the operation has been recorded or has failed.
     pub(super) fn done(&mut self, id: &K, result: Result<TreeVersion, E>) {
         match (self.0.remove(id), result) {
             (Some(Waiter::Begin(sender)), Err(error)) => drop(sender.send(Err(error))),
             (Some(Waiter::Commit(sender)), result) => drop(sender.send(result)),
-            // Its time was over while the agent was busy with the replicas.
-            (_, Err(error)) => tracing::warn!(name = %id, %error, "given up while nobody waited"),
-            (_, Ok(version)) => tracing::info!(name = %id, %version, "recorded while nobody waited"),
+            // The operation timed out while the agent was working on the replicas.
+            (_, Err(error)) => tracing::warn!(name = %id, %error, "operation failed while no call was pending"),
+            (_, Ok(version)) => tracing::info!(name = %id, %version, "operation was recorded while no call was pending"),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! The call of the agent that makes a volume larger, and what the core answers to it (rule 20).
+//! The agent's expansion call and the state machine's response to it (rule 20).
 //!
-//! *Invariants.* One call waits at a time; it is answered once.
+//! *Invariants.* At most one call is pending, and it gets one response.
 //!
-//! *When things fail.* A call whose mirror goes away ends without an answer: the record tells whether it has the size.
+//! *Failures.* If the mirror is destroyed, the call ends without a response. The membership record then shows whether
+//! the volume was expanded.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,15 +15,15 @@ use super::Device;
 use crate::reactor::Core;
 use crate::reactor::driver::Nanos;
 
-/// The answer to a call.
+/// Result of an expansion.
 type Answer = Result<(), ExpandError>;
 
-/// The call that waits, with the size that it asked for.
+/// The pending call and the size that it requested.
 #[derive(Default)]
 pub(super) struct Expansions(Option<(u64, oneshot::Sender<Answer>)>);
 
 impl Expansions {
-    /// Ends the call without an answer.
+    /// Drops the pending call without responding.
     pub(super) fn clear(&mut self) {
         self.0 = None;
     }
@@ -30,13 +31,14 @@ impl Expansions {
     pub(super) fn done(&mut self, num_blocks: u64, result: Answer) {
         match self.0.take_if(|(asked, _)| *asked == num_blocks) {
             Some((_, sender)) => drop(sender.send(result)),
-            None => tracing::info!(num_blocks, ?result, "an expansion for which nobody waits has ended"),
+            None => tracing::info!(num_blocks, ?result, "expansion finished while no call was pending"),
         }
     }
 }
 
 impl Device {
-    /// These replicas have room for the size; the answer comes when hosts may see it.
+    /// Expands the volume, given the replicas in `grown` that already have the new size. The receiver resolves once
+    /// hosts may see that size.
     pub fn expand(
         self: &Rc<Self>,
         core: &Core,

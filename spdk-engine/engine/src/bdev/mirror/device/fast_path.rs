@@ -1,16 +1,16 @@
-//! Data on its way to the legs and back: what happens for every I/O.
+//! The mirror's per-I/O data path.
 //!
-//! *What it is.* A [`Port`] is a leg's channel and whom to tell of its answers; the tag of an I/O there is the core's own
-//! number, so there is no table in between. The usual I/O takes the core's quick way (`mirror_core::Mirror::quick_host`):
-//! it is sent to all its legs in one go, and answers are counted without a list of actions. What is not usual goes through
-//! [`Device::input_at`]. The commands of a turn are all decided before the first is sent: copies of data in between would
-//! push the core's tables out of the processor's cache.
+//! A [`Port`] is a leg's channel together with its completion sink. An I/O's tag is the state machine's own I/O ID, so
+//! no lookup table is needed. Common I/O takes the fast path (`mirror_core::Core::quick_host`): it is submitted to all
+//! its legs in one step, and completions are counted without an action list. All other I/O goes through
+//! [`Device::input_at`]. All commands of a poll iteration are decided before the first is submitted, because copying
+//! data in between would evict the state machine's tables from the CPU cache.
 //!
-//! *Invariants.* What was decided is sent before anything that the core asks for later, and before a leg is reset.
-//! A port lives as long as its leg, and as long as anything is in flight on it. Nothing that is submitted
-//! ends before the submit returns, so the tables may be looked at meanwhile.
+//! *Invariants.* Decided I/O is submitted before any later action of the state machine, and before a leg is reset. A
+//! port lives as long as its leg exists or it has I/O in flight. No I/O completes before its submit call returns, so
+//! the tables may stay borrowed during that call.
 //!
-//! *When things fail.* See [`super`]: an answer that is late or no success is judged there.
+//! *Failures.* Late and failed completions are handled in [`super`].
 
 use std::rc::Rc;
 
@@ -21,14 +21,15 @@ use super::{Device, LATE_NS, LegRun, Part, SEND_DECIDED};
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, share};
 use crate::reactor::Core;
 
-/// A leg's channel for data.
+/// A leg's data channel.
 pub(super) struct Port {
     device: Rc<Device>,
     leg: LegId,
     chan: Chan,
 }
 
-/// What a leg is told. Holes read as zeroes on every replica (rule 5): an unmap is told as zeroes, which frees space too.
+/// Maps an operation to the one sent to a leg. Holes must read as zeroes on every replica (rule 5), so an unmap becomes
+/// a write-zeroes, which also frees space.
 pub(super) fn leg_op(op: Op) -> IoOp {
     match op {
         Op::Read => IoOp::Read,
@@ -55,7 +56,7 @@ impl Device {
         }
     }
 
-    /// Takes an I/O of a host that has its place in `hosts`.
+    /// Starts a host I/O that is already stored in `hosts`.
     pub(super) fn begin(self: &Rc<Self>, core: &Core, id: HostId, op: Op, (lba, blocks): (u64, u32)) {
         let now = self.advance(core.now());
         let sent = self.machine.borrow_mut().quick_host(now, id, op, lba, blocks);
@@ -74,7 +75,7 @@ impl Device {
         }
     }
 
-    /// Sends what the core has decided by its quick way.
+    /// Submits the I/O that the state machine accepted on the fast path.
     pub(super) fn send_decided(self: &Rc<Self>, core: &Core) {
         for (id, op, sent) in self.decided.borrow_mut().drain(..) {
             self.send_host(core, id, op, sent);
@@ -125,9 +126,9 @@ impl Device {
         self.admit_waiting(core);
     }
 
-    /// An answer that is not a usual one.
+    /// Handles a completion that cannot take the fast path.
     fn data_done(self: &Rc<Self>, core: &Core, leg: LegId, io: IoId, status: IoStatus) {
-        // Of an I/O that the core does not know any more nobody asks when it was sent.
+        // The submission time is irrelevant for an I/O that the state machine no longer tracks.
         let known = self.machine.borrow().sent_at(leg, io);
         let sent = known.unwrap_or_else(|| core.now());
         self.run_done(core, LegRun { leg, io, part: Part::Data, sent, asked: 0 }, status);

@@ -1,12 +1,12 @@
-//! Hashes of the blocks of a mirror's legs, by which a rebuild finds what differs.
+//! Block hashes of a mirror's legs, which a rebuild uses to find the blocks that differ.
 //!
-//! *What it is.* The question goes out on the channel that carries the leg's data: a remote replica answers it by itself
-//! (`nvme_wire::hash`), a local one is read and hashed here (`crate::bdev::hash`).
+//! Hash requests use the leg's data channel. A remote replica computes the hashes itself (`nvme_wire::hash`). A local
+//! one is read and hashed here (`crate::bdev::hash`).
 //!
-//! *Invariants.* All legs are asked under one key. It is drawn anew when a rebuild begins; questions that are under way then
-//! are answered under the old one, so that what is compared differs and is copied: a waste, never a lie.
+//! *Invariants.* All legs use the same key, which is regenerated when a rebuild starts. Requests in flight at that
+//! point use the old key, so their hashes mismatch and the blocks are copied. This wastes work but is never incorrect.
 //!
-//! *When things fail.* A replica that does not know the question answers "other", and gets whole regions.
+//! *Failures.* A replica that does not support hashing returns the error "other", and whole regions are copied to it.
 
 use std::rc::Rc;
 
@@ -19,14 +19,14 @@ use super::{Device, Part};
 use crate::bdev::IoOp;
 use crate::reactor::Core;
 
-const _: () = assert!(HASH_BYTES == HASH_SIZE, "what a replica tells is what the core compares");
+const _: () = assert!(HASH_BYTES == HASH_SIZE, "replicas and the mirror state machine must use the same hash size");
 
-/// Blocks of one hash.
+/// Returns the number of blocks covered by one hash.
 pub(in crate::bdev::mirror) fn hash_blocks(block_size: u32) -> u32 {
     (HASH_UNIT / block_size).max(1)
 }
 
-/// A key that nobody can guess: 122 random bits.
+/// Generates an unpredictable key with 122 random bits.
 pub(super) fn fresh_key() -> BufSlice {
     let key: [u8; KEY_SIZE] = Uuid::new_v4().into_bytes();
     Buf::copy_of(&key).into_slice()

@@ -1,14 +1,13 @@
-//! The node's limit on rebuilds, shared by its mirrors.
+//! The node's rebuild rate limit, shared by its mirrors.
 //!
-//! *What it is.* One number of bytes per second for the process, the lower one of `--rebuild-mib-per-s` and what its agent
-//! tells (`addax_set_rebuild_limit`), and a count of mirrors that rebuild.
-//! Each of these gets an equal part, told to its core, which holds to it (`mirror_core`'s pace). Mirrors are on several data
-//! cores: what they share is atomic.
+//! The limit is the lower of `--rebuild-mib-per-s` and the value that the agent sets with `addax_set_rebuild_limit`.
+//! Each rebuilding mirror gets an equal share, which its state machine enforces with the rebuild throttle of
+//! `mirror_core`. Mirrors run on several data cores, so the shared state is atomic.
 //!
-//! *Invariants.* A mirror is counted at most once, and not after it is gone. Between a mirror's begin and the next window of
-//! the others the sum may be above the limit: by one window each.
+//! *Invariants.* A mirror is counted at most once, and not after it is dropped. When a mirror starts to rebuild, the
+//! others adjust their shares at their next copy window, so the total may exceed the limit by one window each.
 //!
-//! *When things fail.* Nothing here does. A mirror whose rebuild stands still keeps its part.
+//! *Failures.* None. A mirror whose rebuild is stalled keeps its share.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,34 +19,35 @@ use mirror_core::Input;
 use super::Device;
 use crate::reactor::Core;
 
-/// See the module.
+/// The process-wide rebuild rate limit. See the module documentation.
 #[derive(Debug, Default)]
 pub struct RebuildLimit {
-    /// Bytes in a second by the command line, and by RPC; 0: any number.
+    /// Limit from the command line in bytes per second. The next field is the limit set by RPC. 0 means unlimited.
     given: u64,
     told: AtomicU64,
     rebuilding: AtomicU64,
 }
 
 impl RebuildLimit {
-    /// So many MiB in a second; 0: any number.
+    /// Creates a limit of `mib_per_s` MiB/s. 0 means unlimited.
     #[must_use]
     pub fn new(mib_per_s: u32) -> Self {
         Self { given: u64::from(mib_per_s) << 20, ..Self::default() }
     }
 
-    /// So many bytes in a second from the next window on, unless the command line allows less; 0: any number.
+    /// Sets the limit in bytes per second, effective from the next copy window. A lower command-line limit takes
+    /// precedence. 0 means unlimited.
     pub fn set(&self, bytes_per_s: u64) {
         self.told.store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// The limit that holds.
+    /// Returns the effective limit.
     #[must_use]
     pub fn bytes_per_s(&self) -> Option<u64> {
         [self.given, self.told.load(Ordering::Relaxed)].into_iter().filter(|limit| *limit > 0).min()
     }
 
-    /// How long somebody else on the node may take at least to copy that much, in nanoseconds.
+    /// Returns the minimum time in nanoseconds that an additional copy operation on this node must take for `bytes`.
     #[must_use]
     pub fn time_for(&self, bytes: u64) -> u64 {
         let sharing = self.rebuilding.load(Ordering::Relaxed).saturating_add(1);
@@ -55,14 +55,14 @@ impl RebuildLimit {
         u64::try_from(u128::from(bytes) * u128::from(sharing) * 1_000_000_000 / u128::from(limit)).unwrap_or(u64::MAX)
     }
 
-    /// The part of each mirror that rebuilds.
+    /// Returns the share of each rebuilding mirror.
     fn part(&self) -> u64 {
         let sharing = self.rebuilding.load(Ordering::Relaxed).max(1);
         self.bytes_per_s().map_or(0, |limit| (limit / sharing).max(1))
     }
 }
 
-/// A mirror's part.
+/// One mirror's share of the limit.
 #[derive(Debug)]
 pub(super) struct Share {
     limit: Arc<RebuildLimit>,
@@ -83,7 +83,7 @@ impl Share {
         };
     }
 
-    /// What the core is to be told, when it is something new.
+    /// Returns the share if it has changed since it was last passed to the state machine.
     fn news(&self) -> Option<u64> {
         let part = self.limit.part();
         (self.told.replace(part) != part).then_some(part)
@@ -97,7 +97,7 @@ impl Drop for Share {
 }
 
 impl Device {
-    /// A window is copied: others may have begun or ended since the last one.
+    /// Updates the share for each copy window, because other rebuilds may have started or ended since the previous one.
     pub(super) fn look_at_share(self: &Rc<Self>, core: &Core) {
         if let Some(bytes_per_s) = self.share.news() {
             let device = Rc::clone(self);
@@ -105,7 +105,7 @@ impl Device {
         }
     }
 
-    /// A leg's rebuild, or a scrub, has begun or ended.
+    /// Updates whether this mirror counts as rebuilding. Called when a rebuild or a scrub starts or ends.
     pub(super) fn count_rebuilds(&self) {
         let rebuilds = self.legs.borrow().values().any(|leg| leg.state == "rebuilding");
         let rebuilds = rebuilds || self.machine.borrow().is_scrubbing();

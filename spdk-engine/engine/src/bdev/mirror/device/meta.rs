@@ -1,12 +1,13 @@
-//! The meta areas of a mirror's legs.
+//! I/O on the metadata areas of a mirror's legs.
 //!
-//! *What it is.* A leg may have a second channel, to the namespace beside its data. It uses the same queue of the same
-//! session, so it is fenced and lost with that, and only the data's channel is watched.
+//! A leg may have a second channel, to its metadata namespace. It shares the queue and the session of the data channel,
+//! so both are fenced and lost together and only the data channel is watched.
 //!
-//! *Invariants.* A meta write is answered when it is durable: it goes out with force unit access and, where the device
-//! has a volatile cache, is followed by a flush, since not every target heeds the former.
+//! *Invariants.* A metadata write completes only when it is durable. It is sent with forced unit access. If the device
+//! has a volatile cache, a flush follows, because not every target honors that flag.
 //!
-//! *When things fail.* A leg without a meta area answers "other", which makes it leave or go on without.
+//! *Failures.* A leg without a metadata area returns the error "other", after which it is either dropped or continues
+//! without metadata.
 
 use std::rc::Rc;
 
@@ -21,9 +22,9 @@ use crate::reactor::Core;
 /// The channels to a replica.
 #[derive(Clone)]
 pub struct LegChans {
-    /// To its data.
+    /// Channel to the data.
     pub data: Chan,
-    /// To its meta area, if it has one.
+    /// Channel to the metadata area, if there is one.
     pub meta: Option<Chan>,
 }
 
@@ -57,7 +58,7 @@ impl Device {
         }
     }
 
-    /// Makes a meta write durable that has arrived; false when it is so already.
+    /// Flushes a completed metadata write. Returns false if no flush is needed.
     pub(super) fn flush_meta(self: &Rc<Self>, core: &Core, leg: LegId, io: IoId) -> bool {
         let chan = self.legs.borrow().get(&leg).and_then(|l| l.chans.meta.clone());
         let Some(chan) = chan.filter(|chan| chan.bdev().info().write_cache) else { return false };

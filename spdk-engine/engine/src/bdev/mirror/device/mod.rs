@@ -1,21 +1,22 @@
-//! One mirror on its home core: carries out what the core decides.
+//! Driver of one mirror on its home core. It performs the actions that the mirror state machine requests.
 //!
-//! *What it is.* The runner of `mirror_core::Mirror` as that crate's `events` module asks of one: it turns I/O of hosts
-//! into inputs, actions into I/O on legs, timers and messages to the control core, and gives every outcome back.
+//! This is the driver of `mirror_core::Core` described in that crate's `events` module. It turns host I/O into inputs,
+//! turns actions into leg I/O, timers and messages to the control core, and feeds every result back.
 //!
-//! *Invariants.* All of it runs on the home core. Payload is captured by the target before it comes here; each leg's I/O
-//! holds its own handles to the buffers, so they live as long as any leg may read them. Every swap is answered exactly
-//! once: by the agent, or as unknown after [`SWAP_DEADLINE_NS`].
+//! *Invariants.* All code runs on the home core. The target captures the payload before it arrives here. Each leg I/O
+//! holds its own handles to the buffers, so they stay alive while any leg may read them. Every membership update is
+//! resolved exactly once: by the agent, or as unknown after [`SWAP_DEADLINE_NS`].
 //!
-//! *Waking late.* A process that was stopped (SIGSTOP, a frozen machine) finds answers in its sockets that arrived before
-//! another engine took the volume over. An answer older than [`LATE_NS`] therefore counts only after the leg has answered
-//! a read on the same session: a promote has ended that session, so nothing is acknowledged after a takeover.
+//! *Late completions.* A process that was suspended (SIGSTOP, a frozen machine) can find completions in its sockets
+//! that arrived before another engine took over the volume. A completion that took longer than [`LATE_NS`] therefore
+//! counts only after a probe read succeeds on the same session. Fencing ends that session, so nothing is acknowledged
+//! after a takeover.
 //!
-//! *More than the core takes.* While a volume stands still hosts go on to send, more than the core keeps in flight. What it
-//! calls busy waits here, in order, and is told again when there is room: hosts repeat a busy command a few times only, and
-//! then fail it.
+//! *Backpressure.* While a volume is stalled, hosts keep sending more I/O than the state machine accepts. I/O that it
+//! rejects as busy is queued here in order and resubmitted when there is capacity, because hosts retry a busy command
+//! only a few times before failing it.
 //!
-//! *When things fail.* A leg whose channel does not exist any more answers "gone".
+//! *Failures.* I/O to a leg whose channel no longer exists fails as "gone".
 
 mod calls;
 mod departures;
@@ -54,21 +55,21 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
 use crate::reactor::{CONTROL, Core};
 
-/// How long the agent may take to answer a swap before it counts as unknown.
+/// Time that the agent has to respond to a membership update before its outcome counts as unknown.
 pub const SWAP_DEADLINE_NS: Nanos = 15 * NANOS_PER_S;
 
-/// An answer that comes later than this may have waited for this process to wake, long after another engine took over: it
-/// proves what the leg did, and nothing about who may tell it now.
+/// A completion that takes longer than this may have been pending while the process was suspended and another engine
+/// took over. It shows that the leg performed the I/O, but not that this engine still owns the replica.
 const LATE_NS: Nanos = NANOS_PER_S;
-/// Questions after late answers; a leg that is just slow must get through in the end.
+/// Maximum number of probe reads after a late completion, so that a leg that is merely slow still makes progress.
 const QUESTIONS_MAX: u32 = 3;
-/// Pause between two tellings of a leg's progress.
+/// Minimum interval between rebuild progress events of a leg.
 const PROGRESS_NS: Nanos = NANOS_PER_S / 5;
-/// Most I/O of hosts that waits for room in the core.
+/// Maximum number of host I/Os that wait for capacity in the state machine.
 const WAITING_MAX: usize = 1 << 16;
-/// Tag of an I/O whose outcome nobody waits for.
+/// Tag of an I/O whose result is ignored.
 const NO_RUN: u64 = u64::MAX;
-/// Tag of no I/O: the commands of this turn have come, and are to be sent.
+/// Pseudo-tag which signals that all commands of this poll iteration have arrived and can be submitted.
 const SEND_DECIDED: u64 = u64::MAX - 1;
 
 /// The mirrors whose home is this core, by name.
@@ -76,7 +77,7 @@ const SEND_DECIDED: u64 = u64::MAX - 1;
 pub struct Table(RefCell<HashMap<String, Rc<Device>>>);
 
 impl Table {
-    /// The mirror of that name on this core.
+    /// Looks up a mirror on this core by name.
     pub fn find(core: &Core, name: &str) -> Option<Rc<Device>> {
         core.local(Self::default).0.borrow().get(name).cloned()
     }
@@ -90,7 +91,7 @@ impl Table {
     }
 }
 
-/// How far a mirror's life has come.
+/// Lifecycle state of a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Open,
@@ -100,7 +101,7 @@ pub enum State {
 }
 
 impl State {
-    /// The word in RPC answers.
+    /// Returns the name used in RPC responses.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -116,13 +117,13 @@ struct Leg {
     replica: String,
     chans: LegChans,
     state: &'static str,
-    /// Of the replica (rule 1), and the one that its next session will find, when that is another one.
+    /// Boot ID of the replica (rule 1). `next_instance` is the one that the next session will find, if it differs.
     instance: String,
     next_instance: Option<String>,
     copied: u64,
-    /// Its session was ended because it did not complete I/O.
+    /// Whether the session was ended because the leg did not complete I/O.
     hung: bool,
-    /// When progress was last told.
+    /// Time of the last progress event.
     told: Nanos,
 }
 
@@ -132,16 +133,16 @@ struct PendingSwap {
     timer: TimerId,
 }
 
-/// What an I/O on a leg is about.
+/// Purpose of a leg I/O.
 enum Part {
     Data,
-    /// A write from a copy buffer, with its first block.
+    /// A write from a copy buffer, with its starting LBA.
     Copy(BufSlice, u64),
     MetaRead(BufSlice),
     Hashes(BufSlice),
-    /// What a scrub asked for, from a block on.
+    /// A read for a scrub, with its starting LBA.
     Sums(BufSlice, u64),
-    /// A write, with the flush that is still to come if the device has a volatile cache.
+    /// A metadata write. A flush follows if the device has a volatile cache.
     MetaWrite,
     MetaFlush,
 }
@@ -150,9 +151,9 @@ struct LegRun {
     leg: LegId,
     io: IoId,
     part: Part,
-    /// When it, or the question that follows a late answer, was sent.
+    /// Submission time of the I/O, or of the probe read that followed a late completion.
     sent: Nanos,
-    /// Questions asked about it so far.
+    /// Number of probe reads sent so far.
     asked: u32,
 }
 
@@ -160,59 +161,59 @@ struct LegRun {
 pub struct Device {
     name: String,
     block_size: u32,
-    /// The volume has chosen checksums; without, the core is not even asked about them.
+    /// Whether checksums are enabled for the volume. If not, the state machine is never consulted about them.
     wants_sums: bool,
     machine: RefCell<mirror_core::Mirror>,
     hosts: RefCell<Slab<Io>>,
-    /// Those of them that the core has taken, and that are not sent yet.
+    /// Host I/Os that the state machine has accepted but that are not submitted yet.
     decided: RefCell<Vec<(HostId, Op, Sent)>>,
-    /// I/O of hosts for which the core had no room.
+    /// Host I/Os that wait for capacity in the state machine.
     waiting: RefCell<VecDeque<Io>>,
-    /// What waits is being told again.
+    /// Set while waiting I/O is being resubmitted, to prevent recursion.
     admitting: Cell<bool>,
     legs: RefCell<BTreeMap<LegId, Leg>>,
-    /// For their data, by number.
+    /// Data ports of the legs, indexed by leg number.
     ports: RefCell<Vec<Option<Rc<Port>>>>,
-    /// What is in flight to meta areas, and questions after late answers.
+    /// In-flight metadata I/O and probe reads.
     runs: RefCell<Slab<LegRun>>,
-    /// One per slot of the core, made at its first use and kept: a window's data lives here between its read and its
-    /// writes, whatever else joins or leaves meanwhile.
+    /// One buffer per copy slot of the state machine, allocated on first use and then kept. It holds a window's data
+    /// between the read and the writes, even if legs join or leave in the meantime.
     copy_buffers: RefCell<HashMap<CopySlot, BufSlice>>,
-    /// Under which legs are asked for hashes now.
+    /// Current key for hash requests to the legs.
     hash_key: RefCell<BufSlice>,
-    /// Of the node's limit on rebuilds.
+    /// This mirror's share of the node's rebuild rate limit.
     share: Share,
     swap: RefCell<Option<PendingSwap>>,
     wake: Cell<Option<TimerId>>,
     /// Blocks written by copies, over all legs.
     copied: Cell<u64>,
     state: Cell<State>,
-    /// The latest time the core was told; it never goes back.
+    /// The latest time passed to the state machine. It never decreases.
     latest: Cell<Nanos>,
-    /// Room for the actions of an input.
+    /// Reusable buffer for the actions of one input.
     actions: RefCell<Vec<Action>>,
-    /// Taken down: late completions change nothing any more.
+    /// Set once the mirror is destroyed. Late completions are then ignored.
     dead: Cell<bool>,
     closing: RefCell<Vec<futures::channel::oneshot::Sender<()>>>,
-    /// What was found of damage.
+    /// Detected data corruption.
     findings: RefCell<sums::Findings>,
     /// Why replicas left.
     departures: RefCell<departures::Departures>,
-    /// The latest rollback that was found on each replica, as in RPC answers.
+    /// The latest rollback detected on each replica, formatted for RPC responses.
     rollbacks: RefCell<BTreeMap<String, Value>>,
-    /// Calls about snapshots that wait.
+    /// Pending snapshot calls.
     snapshots: RefCell<snapshot::Snapshots>,
-    /// The call that makes it larger.
+    /// The pending expansion call.
     expansions: RefCell<expand::Expansions>,
-    /// Calls about reverts that wait.
+    /// Pending revert calls.
     reverts: RefCell<revert::Reverts>,
 }
 
 impl Device {
-    /// Starts a mirror over open channels, one per leg of `params`.
+    /// Starts a mirror on open channels, one per leg of `params`.
     ///
     /// # Errors
-    /// What contradicts itself in the parameters.
+    /// Fails if the parameters are inconsistent.
     pub fn open(
         core: &Core,
         name: String,
@@ -281,7 +282,7 @@ impl Device {
         let weak = Rc::downgrade(self);
         let watcher = Rc::new(move |core: &Core, path: PathState| {
             let Some(device) = weak.upgrade() else { return };
-            // Changes of a path may be told from inside a submit: the core takes them from the loop.
+            // A path change can be reported from within a submit, so defer it to avoid re-entering the state machine.
             core.defer(move |core| device.path_changed(core, leg, path));
         });
         chans.data.watch_path(core, watcher);
@@ -309,8 +310,8 @@ impl Device {
         }
     }
 
-    /// Adds a connected replica that is to be rebuilt, under the first free number from `first` on (so that a number is
-    /// not used again soon); false when all are taken.
+    /// Adds a connected replica as a rebuild target. It gets the first free leg number from `first` on, so that numbers
+    /// are not reused soon. Returns false if all numbers are in use.
     pub fn add_leg(
         self: &Rc<Self>,
         core: &Core,
@@ -332,8 +333,8 @@ impl Device {
         true
     }
 
-    /// The next session of a replica's leg finds this instance: what was not flushed before is lost if it is another one
-    /// than now (rule 1). False without such a leg.
+    /// Sets the boot ID that the next session of a replica's leg will find. If it differs from the current one,
+    /// unflushed writes are lost (rule 1). Returns false if the replica has no leg.
     pub fn set_instance(self: &Rc<Self>, core: &Core, replica: &str, instance: &str) -> bool {
         let found = {
             let mut legs = self.legs.borrow_mut();
@@ -343,13 +344,13 @@ impl Device {
         };
         let (id, changed) = found;
         if changed && !self.machine.borrow().status().lost.contains(&id) {
-            // A session that seems to be there is of a time that is over.
+            // A session that still appears to be up belongs to the previous incarnation.
             self.reset_leg(core, id);
         }
         true
     }
 
-    /// No host is left that was attached before the mirror was made (rule 1).
+    /// Reports that all hosts that were attached before the mirror was created have detached (rule 1).
     pub fn hosts_detached(self: &Rc<Self>, core: &Core) {
         self.input(core, Input::HostsDetached);
     }
@@ -359,7 +360,8 @@ impl Device {
         self.input(core, Input::ReplicaCount { count });
     }
 
-    /// Takes a replica out in order, also one that is being rebuilt and has no leg. False when it is neither.
+    /// Removes a replica gracefully, including a rebuild target that has no leg. Returns false if the replica is
+    /// unknown.
     pub fn remove_leg(self: &Rc<Self>, core: &Core, replica: &str) -> bool {
         let leg = self.legs.borrow().iter().find(|(_, l)| l.replica == replica).map(|(id, _)| *id);
         if let Some(leg) = leg {
@@ -372,7 +374,7 @@ impl Device {
         true
     }
 
-    /// The agent's answer to a swap; false when no such swap is waiting.
+    /// Delivers the agent's response to a membership update. Returns false if that update is not pending.
     pub fn swap_answer(self: &Rc<Self>, core: &Core, swap: u64, outcome: SwapOutcome) -> bool {
         let waiting = {
             let mut slot = self.swap.borrow_mut();
@@ -384,7 +386,8 @@ impl Device {
         true
     }
 
-    /// Drains, flushes and records the clean close; resolves when that is done or can no longer be.
+    /// Drains, flushes and records a clean close. The receiver resolves when the close has finished or has become
+    /// impossible.
     pub fn close(self: &Rc<Self>, core: &Core) -> futures::channel::oneshot::Receiver<()> {
         let (sender, receiver) = futures::channel::oneshot::channel();
         if matches!(self.state.get(), State::Closed | State::Stopped) {
@@ -399,7 +402,7 @@ impl Device {
         receiver
     }
 
-    /// Ends the device at once: hosts are answered with a path error, legs are let go.
+    /// Destroys the mirror immediately. Host I/O fails with a path error, and the legs are closed.
     pub fn destroy(self: &Rc<Self>, core: &Core) {
         if let Some(timer) = self.wake.take() {
             core.cancel(timer);
@@ -423,7 +426,7 @@ impl Device {
         self.reverts.borrow_mut().clear();
     }
 
-    /// The state for RPC answers.
+    /// Describes the mirror for RPC responses.
     pub fn describe(&self) -> Value {
         let machine = self.machine.borrow();
         let status = machine.status();
@@ -456,7 +459,7 @@ impl Device {
                 "equal_blocks": status.healed.equal, "hash_bytes": status.healed.hash_bytes } })
     }
 
-    /// Takes an I/O of a host.
+    /// Submits a host I/O.
     pub fn submit(self: &Rc<Self>, core: &Core, io: Io) {
         match io.op {
             IoOp::Unmap | IoOp::WriteZeroes => self.submit_zeroes(core, io),
@@ -485,7 +488,7 @@ impl Device {
         self.begin(core, id, op, (lba, blocks));
     }
 
-    /// The time to tell the core: it never goes back.
+    /// Returns the time to pass to the state machine, clamped so that it never decreases.
     fn advance(&self, now: Nanos) -> Nanos {
         let now = now.max(self.latest.get());
         self.latest.set(now);
@@ -500,9 +503,10 @@ impl Device {
         if self.dead.get() {
             return;
         }
+        // Submit the I/O that was already accepted first, so that the actions of this input cannot overtake it.
         self.send_decided(core);
         let now = self.advance(now);
-        // Empty but for its room; an action that leads to an input at once finds a new one here.
+        // Take the empty buffer to reuse its allocation. An action that triggers a nested input gets a new buffer.
         let mut out = self.actions.take();
         self.machine.borrow_mut().apply(now, input, &mut out);
         for action in out.drain(..) {
@@ -519,7 +523,7 @@ impl Device {
         }
     }
 
-    /// Tells the core of I/O that waited, as long as it has room or has ended.
+    /// Resubmits waiting I/O while the state machine has capacity or the mirror is no longer open.
     fn admit(self: &Rc<Self>, core: &Core) {
         while self.state.get() != State::Open || self.machine.borrow().has_room() {
             let Some(io) = self.waiting.borrow_mut().pop_front() else { return };
@@ -596,7 +600,7 @@ impl Device {
         self.look_at_share(core);
         let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
         let part = Part::Copy(data.clone(), lba);
-        // What is copied often is a hole. Told as zeroes it stays one, and fits on a disk that is full.
+        // Copied data is often a hole. Write-zeroes keeps it sparse and succeeds even on a full disk.
         let (op, bufs) = if is_zero(data) { (IoOp::WriteZeroes, Bufs::new()) } else { (op, bufs) };
         self.send(core, &chan, (leg, io, part), op, range, bufs);
     }
@@ -615,7 +619,7 @@ impl Device {
         chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
     }
 
-    /// Answers an I/O that cannot be sent, from the loop.
+    /// Fails an I/O that cannot be submitted. The completion is deferred to the reactor loop.
     fn refuse(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), error: LegError) {
         let device = Rc::clone(self);
         core.defer(move |core| device.input(core, Input::LegDone { leg, io, result: Err(error) }));
@@ -625,7 +629,7 @@ impl Device {
         self.legs.borrow().get(&leg).map(|l| l.chans.data.clone())
     }
 
-    /// Ends the session of a leg; whatever follows is told as changes of its path.
+    /// Ends the session of a leg. Subsequent events arrive as path changes.
     fn reset_leg(self: &Rc<Self>, core: &Core, leg: LegId) {
         self.send_decided(core);
         if let Some(chan) = self.data_chan(leg) {
@@ -646,7 +650,7 @@ impl Device {
     }
 
     fn machine_window_bytes(&self) -> usize {
-        // Repairs of a host's range use these buffers too, in parts of at most one window.
+        // Repairs of a host I/O's range also use these buffers, at most one window at a time.
         self.machine.borrow().copy_window_blocks() as usize * self.block_size as usize
     }
 
@@ -668,7 +672,7 @@ impl Device {
     fn ask_swap(self: &Rc<Self>, core: &Core, swap: SwapId, value: Value) {
         let device = Rc::clone(self);
         let unknown = Rc::new(move |core: &Core| {
-            tracing::warn!(mirror = device.name, swap = swap.0, "no answer to a swap in time");
+            tracing::warn!(mirror = device.name, swap = swap.0, "timed out waiting for the result of a membership update");
             device.swap_answer(core, swap.0, SwapOutcome::Unknown);
         });
         let timer = core.after(SWAP_DEADLINE_NS, unknown);
@@ -693,7 +697,7 @@ impl Device {
         let mut legs = self.legs.borrow_mut();
         let Some(leg) = legs.get_mut(&leg) else { return };
         leg.copied = copied;
-        // Windows are small; a reader wants to see movement, and the ring of events has room for other things.
+        // Copy windows are small, so rate-limit progress events to leave space in the event ring for other events.
         if copied < total && core.now().saturating_sub(leg.told) < PROGRESS_NS {
             return;
         }
@@ -773,7 +777,8 @@ impl Device {
 }
 
 impl Device {
-    /// Asks a leg that has answered late whether its session still holds; its answer then counts instead.
+    /// Sends a probe read after a late completion, to check that the leg's session is still valid. The result of the
+    /// probe replaces that of the original I/O.
     fn ask_again(self: &Rc<Self>, core: &Core, run: LegRun) {
         let LegRun { leg, io, part, asked, .. } = run;
         let Some(chan) = self.data_chan(leg) else {
@@ -786,7 +791,7 @@ impl Device {
     }
 }
 
-/// Whether all bytes are zero; data mostly shows in the first few.
+/// Whether all bytes are zero. Nonzero data is usually detected in the first few bytes.
 fn is_zero(buf: &BufSlice) -> bool {
     let mut chunk = [0; 4096];
     let mut at = 0;
@@ -814,7 +819,7 @@ impl IoSink for Device {
 }
 
 impl Device {
-    /// Takes the end of an I/O of a leg.
+    /// Handles the completion of a leg I/O.
     fn run_done(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
         if status.is_success() && matches!(run.part, Part::MetaWrite) && self.flush_meta(core, run.leg, run.io) {
             return;
@@ -823,7 +828,8 @@ impl Device {
             let (data, lba) = (data.clone(), *lba);
             return self.copy_differences(core, run, data, lba);
         }
-        // Not the time of the turn: the lease of reads is judged by it, and this process may have been stopped in between.
+        // Do not use the poll iteration's cached time: the read lease is checked against this value, and the process
+        // may have been suspended since.
         let now = core.completion_clock();
         let late = now.saturating_sub(run.sent) > LATE_NS;
         if status.is_success() && late && run.asked < QUESTIONS_MAX {
@@ -831,8 +837,8 @@ impl Device {
         }
         let (leg, io, result) = (run.leg, run.io, leg_result(status));
         if result == Err(LegError::Gone) && !status.is(Status::HOST_PATHING_ERROR) {
-            // Said by the other side while the session lives: a session that is trusted no more has to end, so that its
-            // end and its successor are told, and the leg is not waited for in vain.
+            // The target returned this error on a live session. End the untrusted session, so that its loss and its
+            // replacement are reported and the mirror does not wait for the leg in vain.
             self.reset_leg(core, leg);
         }
         match (run.part, result) {

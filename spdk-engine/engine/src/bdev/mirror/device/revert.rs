@@ -1,8 +1,8 @@
-//! Calls of the agent about a revert, and what the core answers to them (rules 9 and 19).
+//! The agent's revert calls and the state machine's responses to them (rules 9 and 19).
 //!
-//! *What it is.* The agent begins a revert, has replicas prepare the new head once nobody can join any more, and then says who
-//! has it. Both calls are answered when the core has come so far ([`calls`](super::calls)). One that takes too long ends by
-//! itself. After a commit that succeeded the mirror is stopped.
+//! The agent begins a revert, has the replicas prepare the new head once no replica can join any more, and then commits
+//! with the list of prepared replicas. Both calls complete when the state machine reaches the corresponding step
+//! ([`calls`](super::calls)). A revert that takes too long times out. After a successful commit, the mirror is stopped.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -15,14 +15,15 @@ use super::calls::Calls;
 use crate::reactor::Core;
 use crate::reactor::driver::Nanos;
 
-/// The answer to a call.
+/// Result of a revert call.
 type Answer<T> = Result<T, RevertError>;
 
-/// The calls that wait.
+/// Pending revert calls.
 pub(super) type Reverts = Calls<HeadId, RevertError>;
 
 impl Device {
-    /// Keeps joiners and hosts out; the answer is who is to prepare the head now.
+    /// Blocks host I/O and prevents rebuild targets from joining. The result lists the replicas that must prepare the
+    /// head.
     pub fn revert_begin(
         self: &Rc<Self>,
         core: &Core,
@@ -34,7 +35,8 @@ impl Device {
         receiver
     }
 
-    /// These replicas have prepared it; the answer is the version of the tree that has it.
+    /// Commits the revert with the replicas that have prepared the head. The result is the version of the snapshot tree
+    /// that contains it.
     pub fn revert_commit(
         self: &Rc<Self>,
         core: &Core,
@@ -46,7 +48,7 @@ impl Device {
         receiver
     }
 
-    /// There will be no such revert.
+    /// Aborts the revert.
     pub fn revert_abort(self: &Rc<Self>, core: &Core, id: HeadId) {
         self.input(core, Input::RevertAbort { id });
     }

@@ -1,7 +1,8 @@
-//! Calls of the agent about a snapshot, and what the core answers to them (rule 19).
+//! The agent's snapshot calls and the state machine's responses to them (rule 19).
 //!
-//! *What it is.* The agent begins a snapshot, has replicas take it once it is held, and then says who has it. Both calls are
-//! answered when the core has come so far ([`calls`](super::calls)). A hold that is too long ends by itself.
+//! The agent begins a snapshot, has the replicas take it once writes are held, and then commits with the list of
+//! replicas that have it. Both calls complete when the state machine reaches the corresponding step
+//! ([`calls`](super::calls)). A hold that lasts too long expires.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,14 +15,14 @@ use super::calls::Calls;
 use crate::reactor::Core;
 use crate::reactor::driver::Nanos;
 
-/// The answer to a call.
+/// Result of a snapshot call.
 type Answer<T> = Result<T, SnapshotError>;
 
-/// The calls that wait.
+/// Pending snapshot calls.
 pub(super) type Snapshots = Calls<SnapshotId, SnapshotError>;
 
 impl Device {
-    /// Holds changes back; the answer is who is to take the snapshot now.
+    /// Holds host writes. The result lists the replicas that must take the snapshot.
     pub fn snapshot_begin(
         self: &Rc<Self>,
         core: &Core,
@@ -33,7 +34,8 @@ impl Device {
         receiver
     }
 
-    /// These replicas have it; the answer is the version of the tree that names it.
+    /// Commits the snapshot with the replicas that have it. The result is the version of the snapshot tree that
+    /// contains it.
     pub fn snapshot_commit(
         self: &Rc<Self>,
         core: &Core,
@@ -45,7 +47,7 @@ impl Device {
         receiver
     }
 
-    /// There will be no such snapshot.
+    /// Aborts the snapshot.
     pub fn snapshot_abort(self: &Rc<Self>, core: &Core, id: SnapshotId) {
         self.input(core, Input::SnapshotAbort { id });
     }

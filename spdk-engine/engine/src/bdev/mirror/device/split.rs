@@ -1,13 +1,13 @@
 //! Splitting a long deallocation into child I/Os.
 //!
-//! The mirror state machine sets the write-intent bits and generations of a command in one step, and a command may cover the whole
-//! volume. Children of at most [`REGIONS_MAX`] regions bound the duration of that step, which the other volumes of the reactor wait
-//! for, and the number of regions that need a resync after a crash.
+//! The mirror state machine sets the write-intent bits and generations of a command in one step, and a command may
+//! cover the whole volume. Children of at most [`REGIONS_MAX`] regions bound the duration of that step, which the other
+//! volumes of the reactor wait for, and the number of regions that need a resync after a crash.
 //!
-//! *Invariants.* All children are submitted immediately, so each takes its place in the range lock before any later command
-//! (rule 17). The state machine admits them as its table of active regions has room.
+//! *Invariants.* All children are submitted immediately, so each takes its place in the range lock before any later
+//! command (rule 17). The state machine admits them as its table of active regions has capacity.
 //!
-//! *When things fail.* The command completes when all children have completed, with the first error.
+//! *Failures.* The command completes when all children have completed, with the first error.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,13 +1,13 @@
-//! Checksums of what goes to the legs and comes back.
+//! Checksums of the data written to and read from the legs.
 //!
-//! *What it is.* The core keeps what blocks must hold (`mirror_core`'s `sums`); here they are computed: of a host's
-//! payload when it is sent, of what a leg has read before it counts, and of what a scrub asks for. What was found to be
-//! wrong is kept for status, the latest places only.
+//! The state machine stores the expected checksums (`mirror_core`'s `sums`). This module computes them for host writes
+//! on submission, for leg reads before they are accepted, and for scrub reads. The most recent corrupt ranges are kept
+//! for status reports.
 //!
-//! *Invariants.* A host hears of a read only after its data was compared. Whole units of 4 KiB count; what a command
-//! covers of others is not compared.
+//! *Invariants.* A host read completes only after its data has been verified. Only whole 4 KiB units are verified;
+//! partially covered units are not.
 //!
-//! *When things fail.* A volume with larger blocks, or without meta areas, has no checksums.
+//! *Failures.* A volume with larger blocks or without metadata areas has no checksums.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -23,34 +23,34 @@ use crate::bdev::IoOp;
 use crate::reactor::Core;
 
 const UNIT: usize = SUM_UNIT as usize;
-/// Regions whose checksums are in memory: 16 MiB of them for 16 GiB of a volume.
+/// Number of regions whose checksums are cached in memory: 16 MiB of checksums for 16 GiB of data.
 const CACHED_REGIONS: u32 = 16 << 10;
-/// Places of damage that are remembered.
+/// Maximum number of corrupt ranges that are remembered.
 const PLACES_MAX: usize = 32;
 
-/// Most I/O has no more.
+/// Checksums of one I/O. The inline capacity suffices for most I/O.
 type Sums = SmallVec<[u32; 32]>;
 
-/// How a volume keeps checksums; `None` when its blocks are too large for it.
+/// Returns the checksum options of a volume, or `None` if its blocks are too large for checksums.
 pub(in crate::bdev::mirror) fn sum_options(block_size: u32, kept: bool) -> Option<SumOptions> {
     let blocks = sum_blocks(block_size);
     let zero = checksum(&[0; UNIT]);
     (block_size <= SUM_UNIT).then_some(SumOptions { kept, blocks, zero, cached_regions: CACHED_REGIONS })
 }
 
-/// The status is told anew when a scrub has done another such part of the volume.
+/// Number of progress events over the course of a full scrub.
 const PROGRESS_STEPS: u64 = 50;
 
-/// What was found, and by which scrub.
+/// Detected corruption and the state of the latest scrub.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// Name of the latest scrub, and whether it came to the end.
+    /// Name of the latest scrub. `is_over` is set if it ran to completion.
     scrub: String,
     finished: bool,
     told: u64,
-    /// Something could not be repaired.
+    /// Whether some corruption could not be repaired.
     damaged: bool,
-    /// Places where something was damaged, the latest last.
+    /// Corrupt ranges, oldest first.
     places: VecDeque<Value>,
 }
 
@@ -67,7 +67,7 @@ impl Findings {
     }
 }
 
-/// The word in RPC answers.
+/// Returns the name used in RPC responses.
 pub(super) fn outcome_word(outcome: RotOutcome) -> &'static str {
     match outcome {
         RotOutcome::Repaired => "repaired",
@@ -76,7 +76,7 @@ pub(super) fn outcome_word(outcome: RotOutcome) -> &'static str {
     }
 }
 
-/// Checksums of the units that lie wholly in a payload whose first byte is at `start` of the volume.
+/// Computes the checksums of the whole units in a payload that starts at byte offset `start` of the volume.
 fn sums_of(bufs: &[BufSlice], start: u64) -> Sums {
     let mut sums = Sums::new();
     let mut unit = [0; UNIT];
@@ -103,7 +103,7 @@ impl Device {
         sums_of(bufs, lba * u64::from(self.block_size))
     }
 
-    /// A host's write is sent.
+    /// Records the checksums of a host write as it is submitted.
     pub(super) fn note_write(&self, id: HostId, lba: u64, blocks: u32) {
         let mut machine = self.machine.borrow_mut();
         if machine.keeps_sums()
@@ -113,7 +113,8 @@ impl Device {
         }
     }
 
-    /// Whether a leg's answer counts as it is: it is no read of a host, or what it brought is known to be right.
+    /// Whether a leg's completion can be accepted immediately: it needs no verification, or it is a host read whose
+    /// checksums match.
     pub(super) fn counts_at_once(&self, leg: LegId, io: IoId) -> bool {
         let machine = self.machine.borrow();
         match machine.to_check(leg, io) {
@@ -127,7 +128,7 @@ impl Device {
         }
     }
 
-    /// The success of a leg's I/O as the core is to hear of it.
+    /// Builds the state machine input for a successful leg I/O.
     pub(super) fn success(&self, leg: LegId, io: IoId) -> Input {
         let checked = self.machine.borrow().to_check(leg, io);
         let Some((lba, blocks, payload)) = checked else { return Input::LegDone { leg, io, result: Ok(()) } };
@@ -139,7 +140,7 @@ impl Device {
         Input::ReadDone { leg, io, sums: self.sums_at(&bufs, lba).as_slice().into() }
     }
 
-    /// Reads blocks of a leg for their checksums.
+    /// Reads blocks from a leg to compute their checksums.
     pub(super) fn sum_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
         self.look_at_share(core);
         self.tell_scrub(core, lba);
@@ -153,7 +154,7 @@ impl Device {
         Input::Sums { leg, io, sums: self.sums_at(&[into], lba).as_slice().into() }
     }
 
-    /// Begins to compare all of the volume, from a byte on.
+    /// Starts a scrub at the byte offset `from_bytes`.
     pub fn scrub_begin(self: &Rc<Self>, core: &Core, scrub: String, from_bytes: u64, bytes_per_s: u64) {
         let mut findings = self.findings.borrow_mut();
         (findings.scrub, findings.finished, findings.told) = (scrub, false, 0);
@@ -167,19 +168,19 @@ impl Device {
         self.count_rebuilds();
     }
 
-    /// All of the volume was compared.
+    /// Handles the completion of a scrub.
     pub(super) fn scrubbed(&self, core: &Core) {
         let found = self.machine.borrow().status().scrub.pass;
         let mut findings = self.findings.borrow_mut();
         findings.finished = true;
         findings.damaged = found.lost + found.undecided > 0;
         drop(findings);
-        tracing::info!(mirror = self.name, ?found, "all of the volume was compared");
+        tracing::info!(mirror = self.name, ?found, "scrub completed");
         self.count_rebuilds();
         self.event(core, "scrub", json!({ "state": "over" }));
     }
 
-    /// Tells how far a scrub is, now and then.
+    /// Emits a progress event whenever the scrub advances by one step.
     fn tell_scrub(&self, core: &Core, lba: u64) {
         let step = lba * PROGRESS_STEPS / self.machine.borrow().config().size_blocks.max(1);
         let told = std::mem::replace(&mut self.findings.borrow_mut().told, step);
@@ -188,7 +189,7 @@ impl Device {
         }
     }
 
-    /// Blocks of a leg are not as they should be.
+    /// Logs and records corrupt blocks on a leg, and emits an event.
     pub(super) fn tell_rot(&self, core: &Core, leg: LegId, (lba, blocks): (u64, u32), result: RotOutcome) {
         let replica = self.legs.borrow().get(&leg).map(|l| l.replica.clone()).unwrap_or_default();
         let (offset, length) = (lba * u64::from(self.block_size), u64::from(blocks) * u64::from(self.block_size));
@@ -199,7 +200,7 @@ impl Device {
             offset,
             length,
             outcome,
-            "a replica holds something else than was written"
+            "data corruption detected on a replica"
         );
         let place = json!({ "replica": replica, "offset": offset, "length": length, "outcome": outcome });
         self.findings.borrow_mut().note(place.clone(), result);
@@ -239,7 +240,7 @@ mod tests {
         for at in [vec![], vec![1], vec![4096, 8192], vec![5000, 5001, 12_000]] {
             assert_eq!(sums_of(&cut(&at), 0).as_slice(), whole, "{at:?}");
         }
-        // It begins 512 bytes before a unit's end: the first 512 bytes belong to one that is not whole.
+        // The payload starts 512 bytes before the end of a unit, so its first 512 bytes belong to a partial unit.
         let shifted = [Buf::copy_of(&[1; 512]).into_slice(), Buf::copy_of(&bytes[..UNIT + 100]).into_slice()];
         assert_eq!(sums_of(&shifted, 3584).as_slice(), &whole[..1]);
         assert!(sums_of(&cut(&[]), 100).len() == 2 && sums_of(&[], 0).is_empty());

@@ -1,18 +1,19 @@
-//! An attached controller on the control core: its sessions, its namespaces, and how it is lost and found again.
+//! An attached controller on the control core: its sessions, its namespaces and its recovery after a loss.
 //!
-//! *What it is.* A [`Ctrl`] owns the admin queue and knows which cores have a queue ([`super::queue`]). A *session* is
-//! the admin queue with all I/O queues made after it; whatever part of it is lost, all of it ends, as with SPDK.
+//! A [`Ctrl`] owns the admin queue and tracks which cores have an I/O queue ([`super::queue`]). A *session* is an admin
+//! queue with all I/O queues created for it. As in SPDK, losing any of them ends the whole session.
 //!
-//! *Flow of a loss.* Every core closes its connection and says so, the admin queue is closed, and only then a new
-//! session is tried: at once, and then as [`Timeouts`] say (`recovery`). It serves I/O when every core's queue is connected.
+//! *Recovery.* Every core closes its connection and confirms this, and the admin queue is closed. Only then is a new
+//! session attempted, first immediately and then according to [`Timeouts`] (`recovery`). It serves I/O once every
+//! core's queue is connected.
 //!
-//! *Invariants.* At most one session exists, and it is named by a number that rises. No connection of a new session is
-//! made before every connection of the old one was closed. A controller that refuses the host is not asked again
-//! sooner than the reconnect delay.
+//! *Invariants.* At most one session exists, identified by an increasing number. No connection of a new session is
+//! opened until all connections of the old one are closed. A controller that rejects the host is not retried before the
+//! reconnect delay has passed.
 //!
-//! *When things fail.* Without timeouts there is one attempt, and none with `addax_no_replay`; if it fails, I/O fails with
-//! a path error until a reset is asked for. Past `fast_io_fail_timeout_sec` I/O fails while attempts go on; past `ctrlr_loss_timeout_sec` the
-//! controller and its devices are removed.
+//! *Failures.* Without timeouts there is one reconnect attempt, or none with `addax_no_replay`. If it fails, I/O fails
+//! with a path error until a reset is requested. After `fast_io_fail_timeout_sec`, I/O fails while the attempts
+//! continue. After `ctrlr_loss_timeout_sec`, the controller and its bdevs are removed.
 
 mod paths;
 mod recovery;
@@ -38,7 +39,7 @@ use crate::nvme::{Controller, ControllerParams, HostError};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
-/// How long a controller whose I/O makes no progress may take to give a sign of life.
+/// Timeout of the liveness probe that is sent when I/O makes no progress.
 const SIGN_OF_LIFE_NS: Nanos = NANOS_PER_S;
 
 /// A core that uses the controller.
@@ -49,32 +50,32 @@ struct Seat {
     qid: Option<u16>,
 }
 
-/// An attached controller; see the module.
+/// An attached controller. See the module documentation.
 pub struct Ctrl {
     app: App,
     pub shared: Arc<Shared>,
     pub attach: Attach,
     pub params: ControllerParams,
     pub timeouts: Timeouts,
-    /// The one in use first; `params` has the one that it was attached by.
+    /// Failover addresses, the current one first. `params` holds the address from the original attach.
     addresses: RefCell<VecDeque<SocketAddr>>,
     generate_uuids: bool,
     pub(super) state: Cell<State>,
     session: Cell<u64>,
-    /// The session that was lost while it was not in use yet.
+    /// Number of a session that was lost before it was put into use.
     broken: Cell<u64>,
     controller: RefCell<Option<Rc<Controller>>>,
     seats: RefCell<Vec<Seat>>,
-    /// The queue identifier given out last.
+    /// The most recently assigned queue ID.
     last_qid: Cell<u16>,
     pub(super) bdevs: RefCell<BTreeMap<u32, Arc<NvmeBdev>>>,
     wake: RefCell<Option<oneshot::Sender<()>>>,
     waiters: RefCell<Vec<oneshot::Sender<bool>>>,
-    /// I/O fails at present, also that of cores which come now.
+    /// Whether I/O currently fails, including on cores that request a queue now.
     failing: Cell<bool>,
     /// The last session that was put to use.
     restored: Cell<u64>,
-    /// The session whose namespaces are being read; 0 for none.
+    /// The session whose namespaces are being scanned, or 0 for none.
     scanning: Cell<u64>,
     scan_again: Cell<bool>,
 }
@@ -85,7 +86,7 @@ impl std::fmt::Debug for Ctrl {
     }
 }
 
-/// What an attach has decided on.
+/// Validated settings of an attach request.
 #[derive(Debug)]
 pub struct Plan {
     pub attach: Attach,
@@ -97,11 +98,11 @@ pub struct Plan {
 }
 
 impl Ctrl {
-    /// Attaches a controller: connects, and registers its namespaces. It is in the table from the beginning, so that a
-    /// second call with the same name and address is refused.
+    /// Attaches a controller: connects to it and registers its namespaces. It is added to the table first, so that a
+    /// second call with the same name and address is rejected.
     ///
     /// # Errors
-    /// When the first session cannot be made; nothing is left of it then.
+    /// Fails if the first session cannot be established. No state is left behind.
     pub async fn attach(app: &App, plan: Plan) -> Result<Rc<Self>, HostError> {
         let table = Controllers::of(app.core());
         let name = plan.attach.name.clone();
@@ -158,7 +159,8 @@ impl Ctrl {
         self.generate_uuids
     }
 
-    /// Begins a scan of the present session and names it; none when one runs already, which is made to look again.
+    /// Starts a scan and returns the current session's number. If a scan is already running, marks it for repetition
+    /// and returns `None`.
     pub(super) fn begin_scan(&self) -> Option<u64> {
         let session = self.session.get();
         let free = self.scanning.replace(session) != session;
@@ -166,7 +168,7 @@ impl Ctrl {
         free.then_some(session)
     }
 
-    /// A scan has read the namespaces: whether it is to look again, or none when its session is over.
+    /// Finishes a scan. Returns whether it must be repeated, or `None` if its session has ended.
     pub(super) fn end_scan(&self, session: u64) -> Option<bool> {
         if self.scanning.get() != session {
             return None;
@@ -175,7 +177,7 @@ impl Ctrl {
         Some(self.scan_again.replace(false))
     }
 
-    /// How it is.
+    /// Returns the controller's state.
     #[must_use]
     pub fn state(&self) -> State {
         self.state.get()
@@ -187,13 +189,13 @@ impl Ctrl {
         self.restored.get() > 0 && !self.is_deleting()
     }
 
-    /// Names of its devices, by namespace.
+    /// Returns the names of the controller's bdevs, ordered by namespace ID.
     #[must_use]
     pub fn device_names(&self) -> Vec<String> {
         self.bdevs.borrow().values().map(|device| device.name().to_owned()).collect()
     }
 
-    /// Controller identifier of the present session.
+    /// Returns the controller ID of the current session.
     #[must_use]
     pub fn cntlid(&self) -> Option<u16> {
         self.controller.borrow().as_ref().map(|c| c.cntlid())
@@ -203,7 +205,7 @@ impl Ctrl {
         self.state.get() == State::Deleting
     }
 
-    /// Ends the session and makes a new one now; true when that succeeded.
+    /// Ends the session and reconnects immediately. Returns whether that succeeded.
     pub async fn reset(self: &Rc<Self>) -> bool {
         let (sender, outcome) = oneshot::channel();
         self.waiters.borrow_mut().push(sender);
@@ -237,7 +239,7 @@ impl Ctrl {
         let removing = devices.iter().map(|device| self.app.registry().unregister(&core, device.name()));
         for outcome in join_all(removing).await {
             if let Err(error) = outcome {
-                tracing::debug!(controller = self.shared.name, %error, "device is gone already");
+                tracing::debug!(controller = self.shared.name, %error, "bdev is already unregistered");
             }
         }
         let controller = self.controller.borrow_mut().take();
@@ -256,7 +258,7 @@ impl Ctrl {
     }
 }
 
-/// From a data core: it wants a queue.
+/// Handles a data core's request for a queue.
 pub fn want_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
     let Some(ctrl) = Controllers::by_id(core, id) else {
         return core.post(from, move |core| queue::down(core, id, instance, Down::Failed));
@@ -277,21 +279,22 @@ pub fn want_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
     }
 }
 
-/// From a data core: it needs its queue no more and has closed it.
+/// Handles a data core's notification that it has closed its queue.
 pub fn release_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
     if let Some(ctrl) = Controllers::by_id(core, id) {
         ctrl.seats.borrow_mut().retain(|s| s.core != from || s.instance != instance);
     }
 }
 
-/// From a data core: its connection of that session is lost.
+/// Handles a data core's notification that its connection in `session` was lost.
 pub fn lost(core: &Core, id: u64, session: u64, loss: &str) {
     if let Some(ctrl) = Controllers::by_id(core, id) {
         ctrl.session_lost(session, loss);
     }
 }
 
-/// From a data core: I/O of that session makes no progress. A controller that gives no sign of life either is lost.
+/// Handles a data core's notification that I/O in `session` makes no progress. The session is lost if the controller
+/// does not respond to a Keep Alive either.
 pub fn ask(core: &Core, id: u64, session: u64) {
     let Some(ctrl) = Controllers::by_id(core, id) else { return };
     let controller = ctrl.controller().filter(|_| ctrl.state.get() == State::Enabled && ctrl.session.get() == session);
@@ -300,14 +303,14 @@ pub fn ask(core: &Core, id: u64, session: u64) {
     }
 }
 
-/// From a data core: the controller has answered with a path error, so that its ANA states may be others than are known.
+/// Rescans after a data core has received a path error, because the ANA states may have changed.
 pub fn look_again(core: &Core, id: u64) {
     if let Some(ctrl) = Controllers::by_id(core, id) {
         core.spawn(async move { ctrl.scan_after_event().await });
     }
 }
 
-/// From a data core: a command of that session, by queue and identifier, has missed its deadline.
+/// Aborts a command of `session`, identified by queue ID and command ID, that has timed out on a data core.
 pub async fn abort(core: Core, id: u64, session: u64, (qid, cid): (u16, u16)) {
     let ctrl = Controllers::by_id(&core, id).filter(|ctrl| ctrl.session.get() == session);
     if let Some(controller) = ctrl.and_then(|ctrl| ctrl.controller()) {
@@ -315,7 +318,7 @@ pub async fn abort(core: Core, id: u64, session: u64, (qid, cid): (u16, u16)) {
     }
 }
 
-/// From a data core: an I/O asks for a reset.
+/// Handles a reset I/O from a data core.
 pub async fn reset(core: Core, id: u64) -> bool {
     match Controllers::by_id(&core, id) {
         Some(ctrl) => ctrl.reset().await,

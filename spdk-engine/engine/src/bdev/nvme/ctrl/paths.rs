@@ -1,8 +1,8 @@
-//! More ways to one subsystem: controllers of one name that share their devices (`multipath`), and other addresses of one controller
-//! (`failover`), which are tried in turn when its session is lost.
+//! Multiple paths to one subsystem: controllers with the same name that share their bdevs (`multipath`), and
+//! alternative addresses of one controller, which are tried in turn when its session is lost (`failover`).
 //!
-//! *Invariants.* Only an address that has shown the controller's namespaces is taken. A controller has at least one. A path that is
-//! taken from a device finishes its I/O first, if it can within [`LEAVE_NS`].
+//! *Invariants.* An address is accepted only if it serves the controller's namespaces. A controller has at least one
+//! address. A path that is removed from a bdev first drains its I/O, for at most [`LEAVE_NS`].
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -17,13 +17,13 @@ use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 const LEAVE_NS: Nanos = 5 * NANOS_PER_S;
 
 impl Ctrl {
-    /// Where it is found: the address in use, then the others in their turn.
+    /// Returns the controller's addresses: the current one, then the others in failover order.
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.borrow().iter().copied().collect()
     }
 
-    /// SPDK's JSON of one of them.
+    /// Formats an address as an SPDK transport ID.
     #[must_use]
     pub fn trid(&self, address: SocketAddr) -> Value {
         let mut trid = socket_json(address);
@@ -31,14 +31,14 @@ impl Ctrl {
         trid
     }
 
-    /// The other controllers of its name.
+    /// Returns the other controllers with the same name.
     pub(in crate::bdev::nvme) fn siblings(&self) -> Vec<Rc<Self>> {
         let mut all = Controllers::of(self.core()).paths(&self.shared.name);
         all.retain(|other| other.shared.id != self.shared.id);
         all
     }
 
-    /// What the next session is made with.
+    /// Returns the connection parameters for the next session.
     pub(super) fn next_params(&self) -> ControllerParams {
         ControllerParams { address: self.addresses.borrow()[0], ..self.params.clone() }
     }
@@ -47,10 +47,10 @@ impl Ctrl {
         self.addresses.borrow_mut().rotate_left(1);
     }
 
-    /// Adds an address to fail over to, after a look at what it serves.
+    /// Adds a failover address after verifying its namespaces.
     ///
     /// # Errors
-    /// When it cannot be reached, or lacks a namespace of this controller.
+    /// Fails if the address is unreachable or lacks a namespace of this controller.
     pub async fn add_address(&self, address: SocketAddr) -> Result<(), HostError> {
         let (core, net) = (self.core(), Rc::clone(self.app.net()));
         let there = Controller::connect(core, &*net, ControllerParams { address, ..self.params.clone() }).await?;
@@ -68,14 +68,14 @@ impl Ctrl {
         Ok(())
     }
 
-    /// Takes addresses away; with the last of them the controller goes.
+    /// Removes addresses. Removing the last one detaches the controller.
     pub async fn detach_from(self: &Rc<Self>, gone: &[SocketAddr]) {
         let addresses = self.addresses();
         if addresses.iter().all(|address| gone.contains(address)) {
             return self.detach().await;
         }
         self.addresses.borrow_mut().retain(|address| !gone.contains(address));
-        // One that is being made may still be made there.
+        // A session that is being established may still use the removed address, so wait for it before resetting again.
         if gone.contains(&addresses[0]) && self.state() == State::Resetting {
             self.reset().await;
         }
@@ -84,7 +84,7 @@ impl Ctrl {
         }
     }
 
-    /// Leaves the devices that have other paths, and waits for the I/O that they had on this one.
+    /// Removes this path from the bdevs that have other paths, and waits for their I/O on it to drain.
     pub(super) async fn leave_shared_devices(&self) {
         let count = self.bdevs.borrow().len();
         self.bdevs.borrow_mut().retain(|_, device| !device.leave(self.core(), self.shared.id));

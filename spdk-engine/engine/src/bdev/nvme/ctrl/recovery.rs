@@ -1,4 +1,4 @@
-//! What happens when a session is lost: when to try again, when I/O fails, when to give up.
+//! Recovery from a lost session: when to reconnect, when to fail I/O and when to stop trying.
 
 use std::rc::Rc;
 
@@ -8,12 +8,12 @@ use super::{Ctrl, State};
 use crate::bdev::nvme::queue::Down;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 
-/// First wait between attempts for a caller that replays by itself and so has to know soon; doubles up to the
+/// Initial reconnect backoff for a caller that replays I/O itself and so needs a quick result. It doubles up to the
 /// reconnect delay.
 const QUICK_RETRY_NS: Nanos = 50 * NANOS_PER_MS;
 
 impl Ctrl {
-    /// Part of the session is lost.
+    /// Handles the loss of any connection of a session.
     pub(super) fn session_lost(self: &Rc<Self>, session: u64, loss: &str) {
         if session != self.session.get() {
             return;
@@ -24,7 +24,7 @@ impl Ctrl {
                 self.fail_over();
                 self.start_recovery();
             }
-            // Whoever holds the devices is to let them go, so nothing may wait for a next session.
+            // The users of the bdevs must close them, so no I/O may wait for another session.
             State::Deleting => self.post_all(Down::Failed),
             _ => self.broken.set(session),
         }
@@ -36,7 +36,7 @@ impl Ctrl {
         self.core().spawn(async move { ctrl.recover().await });
     }
 
-    /// Ends the session and tries for a new one as long as the timeouts allow.
+    /// Ends the session and reconnects for as long as the timeouts allow.
     async fn recover(self: Rc<Self>) {
         let core = self.core().clone();
         let lost_at = core.now();
@@ -44,7 +44,7 @@ impl Ctrl {
         self.end_session(Down::Reconnecting).await;
         self.arm_fast_fail();
         if self.shared.no_replay && self.timeouts.ctrlr_loss_sec == 0 && self.waiters.borrow().is_empty() {
-            // Its caller has something to do at the target before a next session may begin, and asks for it then.
+            // The caller must prepare the target before the next session may start, and then requests a reset.
             return self.give_up().await;
         }
         let mut quick = QUICK_RETRY_NS;
@@ -58,9 +58,9 @@ impl Ctrl {
             attempts += 1;
             if let Err(error) = &outcome {
                 self.fail_over();
-                // Every address is tried before there is a wait.
+                // Try every address before backing off.
                 if attempts < self.addresses().len() {
-                    tracing::warn!(controller = self.shared.name, %error, "no new session; another address is tried");
+                    tracing::warn!(controller = self.shared.name, %error, "reconnect failed; trying the next address");
                     continue;
                 }
             }
@@ -70,7 +70,7 @@ impl Ctrl {
                 tracing::info!(controller = self.shared.name, "session restored");
                 return;
             };
-            tracing::warn!(controller = self.shared.name, %error, "no new session");
+            tracing::warn!(controller = self.shared.name, %error, "reconnect failed");
             if error.is_refused_host() {
                 self.post_all(Down::Refused);
             }
@@ -85,7 +85,7 @@ impl Ctrl {
         self.answer_waiters(false);
     }
 
-    /// How long to wait before another attempt; `None` when there is to be none.
+    /// Returns the delay before the next attempt, or `None` if there is no further attempt.
     fn next_attempt(&self, lost_at: Nanos, refused: bool, quick: &mut Nanos) -> Option<Nanos> {
         let full = Nanos::from(self.timeouts.reconnect_delay_sec) * NANOS_PER_S;
         if full == 0 {
@@ -99,14 +99,15 @@ impl Ctrl {
         }
     }
 
-    /// No more attempts: SPDK keeps a controller without timeouts, and removes one that was waited for in vain.
+    /// Stops reconnecting. As in SPDK, a controller without timeouts is kept, and one whose loss timeout has expired is
+    /// removed.
     async fn give_up(self: &Rc<Self>) {
         if self.timeouts.ctrlr_loss_sec == 0 {
             self.state.set(State::Failed);
             self.post_all(Down::Failed);
             return;
         }
-        tracing::error!(controller = self.shared.name, "lost for too long; the controller is removed");
+        tracing::error!(controller = self.shared.name, "controller loss timeout expired; removing the controller");
         self.state.set(State::Deleting);
         self.remove().await;
     }
@@ -126,7 +127,7 @@ impl Ctrl {
         self.core().after(limit, Rc::new(move |_| ctrl.upgrade().iter().for_each(&fail)));
     }
 
-    /// Whether no session since `lost` was ever in use.
+    /// Whether no session after `lost` has been put into use.
     fn recovering(&self, lost: u64) -> bool {
         self.restored.get() <= lost
     }

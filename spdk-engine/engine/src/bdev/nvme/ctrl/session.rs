@@ -1,4 +1,4 @@
-//! Making and ending a session: admin queue, namespaces, and a queue on every core that wants one.
+//! Session setup and teardown: the admin queue, the namespaces, and an I/O queue on every core that requests one.
 
 use std::rc::{Rc, Weak};
 
@@ -12,11 +12,11 @@ use crate::nvme::{Controller, ControllerEvents, HostError, Loss};
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
-/// After how long a core that has not closed its connection is complained of.
+/// Interval after which an error is logged if a core has not closed its connection.
 const CLOSE_NS: Nanos = 5 * NANOS_PER_S;
 
 impl Ctrl {
-    /// Makes a new session and puts it to use.
+    /// Establishes a new session and puts it into use.
     pub(super) async fn bring_up(self: &Rc<Self>) -> Result<(), HostError> {
         let session = self.session.get() + 1;
         self.session.set(session);
@@ -45,7 +45,7 @@ impl Ctrl {
         Ok(())
     }
 
-    /// Whether the session is still worth going on with.
+    /// Fails if the session was lost or superseded, or the controller is being deleted.
     fn check(&self, session: u64) -> Result<(), HostError> {
         if self.is_deleting() || self.session.get() != session || self.broken.get() == session {
             return Err(HostError::Lost { what: "new session", loss: Loss::Closed });
@@ -53,7 +53,7 @@ impl Ctrl {
         Ok(())
     }
 
-    /// Connects every core's queue that is not; more may come while it does.
+    /// Connects all queues that are not connected, including those requested in the meantime.
     pub(super) async fn open_seats(
         self: &Rc<Self>,
         session: u64,
@@ -82,7 +82,7 @@ impl Ctrl {
         }
     }
 
-    /// Gives a queue identifier to every seat without one; a seat for which there is none fails its I/O.
+    /// Assigns a queue ID to every core that lacks one. If none is free, that core's I/O fails.
     fn assign(&self, controller: &Controller) -> Vec<(CoreId, u64, u16)> {
         let mut seats = self.seats.borrow_mut();
         let mut given = Vec::new();
@@ -102,7 +102,8 @@ impl Ctrl {
         given
     }
 
-    /// In turn: the controller may not have noticed yet that an identifier given back just now is free.
+    /// Allocates queue IDs round-robin, because the controller may not have noticed yet that a recently released ID is
+    /// free.
     fn free_qid(&self, seats: &[Seat], most: u16) -> Option<u16> {
         let last = self.last_qid.get().min(most);
         let used = |qid: &u16| seats.iter().any(|s| s.qid == Some(*qid));
@@ -121,7 +122,7 @@ impl Ctrl {
         self.seats.borrow().iter().for_each(|seat| self.post_down(seat, why));
     }
 
-    /// Closes every connection of the session; done when every core has said so.
+    /// Closes every connection of the session and waits for every core to confirm.
     pub(super) async fn end_session(&self, why: Down) {
         let core = self.core().clone();
         let mut closing = Vec::new();
@@ -135,9 +136,9 @@ impl Ctrl {
             controller.close(&core);
         }
         let mut closed = join_all(closing);
-        // There is no going on before: what is still open could write behind the back of the next session.
+        // Wait indefinitely, because a connection that is still open could overwrite data of the next session.
         while core.timeout(CLOSE_NS, &mut closed).await.is_none() {
-            tracing::error!(controller = self.shared.name, "a core does not close its connection");
+            tracing::error!(controller = self.shared.name, "still waiting for a core to close its connection");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The table of attached controllers, and the words for how they are.
+//! The table of attached controllers, and controller states.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,25 +11,25 @@ use crate::reactor::Core;
 /// All attached controllers, and the module's options.
 #[derive(Default)]
 pub struct Controllers {
-    /// The paths of each name, never none, oldest first.
+    /// Controllers by name, one per path, oldest first. No list is empty.
     pub by_name: RefCell<BTreeMap<String, Vec<Rc<Ctrl>>>>,
     pub options: RefCell<Options>,
     next_id: Cell<u64>,
 }
 
 impl Controllers {
-    /// The table of the control core.
+    /// Returns the control core's table.
     pub fn of(core: &Core) -> Rc<Self> {
         core.local(Self::default)
     }
 
-    /// The controllers of that name.
+    /// Returns the controllers with this name.
     #[must_use]
     pub fn paths(&self, name: &str) -> Vec<Rc<Ctrl>> {
         self.by_name.borrow().get(name).cloned().unwrap_or_default()
     }
 
-    /// Those of all names.
+    /// Returns all controllers.
     #[must_use]
     pub fn all(&self) -> Vec<Rc<Ctrl>> {
         self.by_name.borrow().values().flatten().cloned().collect()
@@ -39,14 +39,14 @@ impl Controllers {
         Self::of(core).by_name.borrow().values().flatten().find(|c| c.shared.id == id).cloned()
     }
 
-    /// An identifier that was not used before.
+    /// Allocates a new controller ID.
     pub fn fresh_id(&self) -> u64 {
         self.next_id.set(self.next_id.get() + 1);
         self.next_id.get()
     }
 }
 
-/// How a controller is, in SPDK's words.
+/// Controller state, using SPDK's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Enabled,
@@ -57,7 +57,7 @@ pub enum State {
 }
 
 impl State {
-    /// The word in RPC answers.
+    /// Returns the name used in RPC responses.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {

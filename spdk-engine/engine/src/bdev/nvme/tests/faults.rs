@@ -1,4 +1,4 @@
-//! Sessions that break while there is I/O, and controllers that do not answer.
+//! Tests of sessions that break during I/O, and of unresponsive controllers.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,7 +16,7 @@ use crate::bdev::nvme::options::DEFAULT_DEADLINE_NS;
 use crate::reactor::driver::NANOS_PER_MS;
 use crate::reactor::{Core, CoreId};
 
-/// What was given for a block last; every write of a block is of another seed.
+/// Repeatedly writes blocks and checks that they hold the latest data. Each write uses a different seed.
 async fn hammer(core: Core, chan: crate::bdev::Chan, first: u64, rounds: u64) {
     const BLOCKS: u64 = 48;
     for round in 0..rounds {
@@ -36,7 +36,7 @@ async fn hammer(core: Core, chan: crate::bdev::Chan, first: u64, rounds: u64) {
     }
 }
 
-/// Both cores write and read while sessions end again and again: nothing fails, and nothing is lost or goes back.
+/// Both cores write and read while sessions are reset repeatedly. No I/O fails, and no write is lost or reverted.
 #[test]
 fn io_survives_resets_under_load() {
     engine(|engine| async move {
@@ -72,7 +72,7 @@ fn io_survives_resets_under_load() {
     });
 }
 
-/// A channel that closes while its queue is being connected costs nobody the new session.
+/// A channel that closes while its queue is being connected does not break the new session.
 #[test]
 fn resets_succeed_while_channels_come_and_go() {
     engine(|engine| async move {
@@ -87,10 +87,10 @@ fn resets_succeed_while_channels_come_and_go() {
                 let mut pause = 0;
                 while !stopped.load(Ordering::Relaxed) {
                     let chan = entry.open(&core).unwrap();
-                    // Of every length up to that of a whole reset.
+                    // Vary the pause up to the duration of a full reset.
                     core.sleep(pause).await;
                     drop(chan);
-                    // Or the next channel would take over the queue of this one.
+                    // Without this pause, the next channel would reuse this one's queue.
                     core.sleep(pause / 8 + 1).await;
                     pause = (pause + 17_000) % NANOS_PER_MS;
                 }
@@ -104,7 +104,7 @@ fn resets_succeed_while_channels_come_and_go() {
     });
 }
 
-/// Channels come and go, each time with a queue of its own.
+/// Channels are opened and closed repeatedly, each time with a new queue.
 #[test]
 fn queues_follow_the_channels() {
     engine(|engine| async move {
@@ -146,7 +146,7 @@ fn cores_share_a_queue_where_there_are_too_few() {
     });
 }
 
-/// A command that is not answered in time costs the session; without replay its I/O fails.
+/// A command timeout ends the session. Without replay, its I/O fails.
 #[test]
 fn a_missed_deadline_loses_the_session() {
     engine(|engine| async move {
@@ -166,7 +166,7 @@ fn a_missed_deadline_loses_the_session() {
     });
 }
 
-/// With a target whose writes never end by themselves.
+/// Requires a target whose writes never complete unless they are aborted.
 pub async fn aborts_and_keeps_its_session(engine: &Engine, attach: Value) {
     let options = json!({ "timeout_us": 1_500_000, "timeout_admin_us": 30_000_000, "action_on_timeout": "abort" });
     engine.ok("bdev_nvme_set_options", options).await;
@@ -192,7 +192,7 @@ fn what_is_overdue_is_aborted() {
     });
 }
 
-/// Neither the command nor its Abort is answered.
+/// Neither the command nor its Abort gets a response.
 #[test]
 fn an_abort_in_vain_loses_the_session() {
     engine(|engine| async move {
@@ -213,7 +213,8 @@ fn an_abort_in_vain_loses_the_session() {
     });
 }
 
-/// Bytes of the target are changed, left out and sent twice, anywhere in its PDUs. With digests none of that reaches a caller.
+/// Bytes from the target are modified, dropped or duplicated anywhere in its PDUs. With digests, no corruption reaches
+/// the caller.
 #[test]
 fn io_survives_a_target_that_garbles() {
     engine(|engine| async move {
@@ -239,11 +240,11 @@ fn io_survives_a_target_that_garbles() {
     });
 }
 
-/// What is done to a byte from the target, and after how many others.
+/// The corruption to apply to a byte from the target, and the number of bytes to pass before it.
 type Garble = Arc<Mutex<Option<(u64, usize)>>>;
 
-/// Passes on what comes between a host and the target, until it is told to stand still: then connections stay open and
-/// nothing comes through any more, as with a process that was stopped.
+/// Relays traffic between a host and the target until it is paused. Connections then stay open but carry no data, as
+/// with a suspended process.
 struct Relay {
     port: u16,
     still: Arc<AtomicBool>,
@@ -293,7 +294,7 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, still: &AtomicBool, fault: &G
     let _ = to.shutdown(std::net::Shutdown::Both);
 }
 
-/// A target that hangs is found out long before its commands miss their deadline.
+/// A hung target is detected long before its commands time out.
 #[test]
 fn io_that_makes_no_progress_asks_for_a_sign_of_life() {
     engine(|engine| async move {
@@ -317,7 +318,7 @@ fn io_that_makes_no_progress_asks_for_a_sign_of_life() {
     });
 }
 
-/// A target that is only slow answers when it is asked, and keeps its session.
+/// A target that is only slow responds to the liveness probe and keeps its session.
 #[test]
 fn io_that_is_slow_keeps_its_session() {
     engine(|engine| async move {
@@ -331,7 +332,7 @@ fn io_that_is_slow_keeps_its_session() {
     });
 }
 
-/// A target that takes the connection and says nothing.
+/// The target accepts the connection but never responds.
 #[test]
 fn a_silent_target_is_given_up() {
     engine(|engine| async move {
@@ -344,7 +345,7 @@ fn a_silent_target_is_given_up() {
     });
 }
 
-/// A reset as an I/O ends the session and makes another.
+/// A reset I/O ends the session and starts a new one.
 #[test]
 fn a_reset_comes_as_io_too() {
     engine(|engine| async move {

@@ -1,6 +1,7 @@
-//! Tests of the device over TCP on loopback; here is what they share: an engine, and I/O on its data core.
+//! Shared helpers for testing the NVMe bdev over TCP on loopback: an engine, and I/O on its data core.
 //!
-//! [`own`] and [`faults`] have the engine's own target in the same process, [`spdk`] a stock `spdk_tgt` beside it.
+//! [`own`] and [`faults`] use the engine's own target in the same process. [`spdk`] uses an upstream `spdk_tgt`
+//! process.
 
 #![allow(clippy::unwrap_used)]
 
@@ -31,7 +32,7 @@ use crate::testing::io::{bufs, start};
 const NQN: &str = "nqn.2016-06.io.spdk:cnode1";
 const HOST: &str = "nqn.2026-11.io.addax:engine:v1:1:e1";
 const DATA: CoreId = CoreId(1);
-/// Far beyond what anything here takes; only to end a test that hangs.
+/// Generous timeout that only serves to end a hung test.
 const PATIENCE_NS: u64 = 60 * NANOS_PER_S;
 
 /// An engine with RPC methods.
@@ -95,7 +96,7 @@ impl Engine {
         self.ok(method, json!({ "nqn": NQN, "listen_address": self.listen_address() })).await;
     }
 
-    /// A subsystem with one namespace of 16 MiB, that the host of the tests may use.
+    /// Creates a subsystem with one 16 MiB namespace and allows the test host.
     async fn serve(&self, block_size: u32) {
         self.ok("nvmf_create_transport", json!({ "trtype": "TCP" })).await;
         let blocks = (16 << 20) / block_size;
@@ -106,7 +107,7 @@ impl Engine {
         self.listener(true).await;
     }
 
-    /// Under an identifier of its own: that of the device is taken in this process.
+    /// Adds a namespace with its own UUID, because the bdev's UUID is already in use in this process.
     async fn add_namespace(&self, bdev: &str) -> Value {
         let uuid = uuid::Uuid::new_v4();
         let nguid = uuid.simple().to_string().to_uppercase();
@@ -131,14 +132,14 @@ impl Engine {
         self.app.registry().find(name).unwrap()
     }
 
-    /// Waits until `done`, which something else brings about.
+    /// Waits until `done` returns true.
     async fn until(&self, done: impl Fn() -> bool) {
         while !done() {
             self.app.core().sleep(NANOS_PER_MS).await;
         }
     }
 
-    /// As [`Self::serve`], with a namespace that takes its time to write.
+    /// Like [`Self::serve`], but with a namespace whose writes are slow.
     async fn serve_slow(&self) {
         self.serve(512).await;
         self.ok("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 })).await;
@@ -159,7 +160,7 @@ impl Engine {
         list[0]["ctrlrs"][0]["state"].clone()
     }
 
-    /// Works with a channel to `name` on a data core.
+    /// Runs a function on a data core, with a channel to `name`.
     async fn on_channel<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         name: &str,
@@ -210,7 +211,7 @@ async fn exercise(core: Core, chan: Chan, block: usize) {
     }
     let flush = start(&core, &chan, IoOp::Flush, 0, 0, Bufs::new()).await.unwrap();
     assert_eq!(flush, Status::SUCCESS);
-    // Far more at once than the queue takes.
+    // Submit far more I/Os concurrently than the queue depth.
     let writes: Vec<_> = (0..600)
         .map(|i| {
             start(

@@ -11,7 +11,7 @@ use super::{DATA, Engine, HOST, WRITE, bufs, engine, get, pattern, put, start};
 use crate::reactor::driver::NANOS_PER_MS;
 
 const NQN: &str = "nqn.2016-06.io.spdk:paths";
-/// Not an engine's name: those have one session with a subsystem.
+/// Not an engine host NQN, because those are limited to one session per subsystem.
 const PLAIN_HOST: &str = "nqn.2026-11.io.addax:host:paths";
 
 /// A subsystem with two listeners, at a target that `call` reaches.
@@ -21,7 +21,7 @@ pub struct Paths<'a, Call> {
     ports: [String; 2],
 }
 
-/// Writes that are read back, until they are stopped; the first error ends the test.
+/// Writes and reads back data until it is stopped. The first error fails the test.
 struct Load {
     rounds: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -109,7 +109,7 @@ impl<'a, Call: AsyncFn(&str, Value) -> Value> Paths<'a, Call> {
         serde_json::from_value(groups["poll_groups"][0]["io_paths"].take()).unwrap_or_default()
     }
 
-    /// Waits until just these paths are the current ones, and the load goes on by them.
+    /// Waits until exactly these paths are current and the load continues on them.
     async fn current(&self, load: &Load, wanted: &[usize]) {
         let port = |path: &Value| self.ports.iter().position(|port| path["transport"]["trsvcid"] == *port);
         while !self.listed().await.iter().filter(|path| path["current"] == true).filter_map(port).eq(wanted.to_vec()) {
@@ -125,7 +125,7 @@ impl<'a, Call: AsyncFn(&str, Value) -> Value> Paths<'a, Call> {
         self.attach(0, "multipath").await;
         let load = Load::start(engine);
         self.current(&load, &[0]).await;
-        // What waits for the only path takes one that comes later.
+        // I/O that waits for the only path uses one that is added later.
         self.listener(0, "remove_listener", json!({})).await;
         self.attach(1, "multipath").await;
         self.current(&load, &[1]).await;
@@ -186,7 +186,7 @@ impl<'a, Call: AsyncFn(&str, Value) -> Value> Paths<'a, Call> {
 }
 
 impl Engine {
-    /// The saved calls that follow its options.
+    /// Returns the initiator's saved RPC calls that follow its options.
     fn saved_of_initiator(&self) -> Vec<(String, Value)> {
         let all = self.methods.save.iter().flat_map(|(_, save)| save(&self.app));
         all.filter(|(method, _)| method.starts_with("bdev_nvme")).skip(1).collect()

@@ -77,7 +77,7 @@ fn objects_and_errors_are_spdks() {
     });
 }
 
-/// The session is lost with a write in flight; it and what comes meanwhile is done on the next session, in order.
+/// The session is lost with a write in flight. That write and later I/O run in order on the next session.
 #[test]
 fn held_io_is_replayed_on_the_next_session() {
     engine(|engine| async move {
@@ -107,7 +107,7 @@ fn held_io_is_replayed_on_the_next_session() {
     });
 }
 
-/// A caller that replays by itself and gave no timeouts has to ask for every session.
+/// A caller that replays I/O itself and sets no timeouts must request every session.
 #[test]
 fn without_replay_and_timeouts_a_session_begins_only_by_a_reset() {
     engine(|engine| async move {
@@ -123,7 +123,7 @@ fn without_replay_and_timeouts_a_session_begins_only_by_a_reset() {
     });
 }
 
-/// Without replay a caller hears of every loss at once, and after all of its I/O has ended.
+/// Without replay, the caller is notified of every loss immediately after all its I/O has completed.
 #[test]
 fn without_replay_io_fails_at_once_and_watchers_hear_why() {
     engine(|engine| async move {
@@ -172,7 +172,7 @@ fn without_replay_io_fails_at_once_and_watchers_hear_why() {
             assert!(!heard[..at].iter().any(|h| h == "Refused" || h == "Up"), "the first session is no news");
             heard.clear();
         }
-        // The host is put out while it is away: it is refused, and not taken back before it is allowed again.
+        // Remove the host while it is disconnected. It is rejected until it is allowed again.
         engine.ok("nvmf_subsystem_remove_host", json!({ "nqn": NQN, "host": HOST })).await;
         engine.listener(true).await;
         engine.until(has("Refused")).await;
@@ -184,7 +184,7 @@ fn without_replay_io_fails_at_once_and_watchers_hear_why() {
     });
 }
 
-/// The SPDK default: one attempt, then I/O fails until a reset is asked for.
+/// The SPDK default: one attempt, after which I/O fails until a reset is requested.
 #[test]
 fn without_timeouts_there_is_one_attempt() {
     engine(|engine| async move {
@@ -249,7 +249,8 @@ fn devices_follow_the_namespaces() {
     });
 }
 
-/// A device that this very process exports has its identifier already; with our own flag it is found all the same.
+/// The UUID of a bdev that this process exports is already in use. With `addax_no_replay`, the namespace is attached
+/// anyway.
 #[test]
 fn a_namespace_of_this_process_needs_an_identifier_of_its_own() {
     engine(|engine| async move {
@@ -264,7 +265,7 @@ fn a_namespace_of_this_process_needs_an_identifier_of_its_own() {
     });
 }
 
-/// The target hashes by itself: what comes back is what its device says when it is asked here, in parts or in one.
+/// The target computes the hashes. They match those of its bdev computed locally, whether the request is split or not.
 #[test]
 fn hashes_are_the_targets() {
     engine(|engine| async move {

@@ -42,7 +42,7 @@ impl Spdk {
         let child = child.unwrap_or_else(|e| panic!("{}: {e}", binary.display()));
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let spdk = Self { child, socket, _dir: dir, port };
-        // It takes its time to start; the bound only ends a test that would hang.
+        // Startup is slow. The bound only serves to end a hung test.
         for _ in 0..600 {
             if UnixStream::connect(&spdk.socket).is_ok() {
                 return spdk;

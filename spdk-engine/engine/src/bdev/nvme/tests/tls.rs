@@ -20,7 +20,7 @@ use crate::reactor::tls;
 
 const OTHER: &str = "nqn.2026-11.io.addax:host:other";
 
-/// Keys of every form by their names, and two secrets of DH-HMAC-CHAP.
+/// Named keys in every format, and two DH-HMAC-CHAP secrets.
 pub(super) const KEYS: [(&str, &str); 6] = [
     ("raw256", "NVMeTLSkey-1:00:YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWF3F7HK:"),
     ("sha256", "NVMeTLSkey-1:01:YmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmJiYmLUSf1H:"),
@@ -31,7 +31,7 @@ pub(super) const KEYS: [(&str, &str); 6] = [
 ];
 
 impl Engine {
-    /// Puts [`KEYS`] into the keyring, for as long as the files live.
+    /// Adds [`KEYS`] to the keyring. They are usable as long as the returned files exist.
     pub(super) async fn add_keys(&self) -> [NamedTempFile; 6] {
         let files = KEYS.map(|_| NamedTempFile::new().unwrap());
         for ((name, key), file) in KEYS.into_iter().zip(&files) {
@@ -60,7 +60,7 @@ impl Engine {
         json!(self.methods.save.iter().map(|(_, save)| save(&self.app)).collect::<Vec<_>>()).to_string()
     }
 
-    /// A controller by the name of `host`, over a socket that has shaken hands by `key`.
+    /// Connects to a controller as `host`, over a socket whose TLS handshake used `key`.
     async fn connect_by(&self, key: Key, host: &str, subnqn: &str) -> Result<(), HostError> {
         let (core, params) = (self.app.core(), self.params());
         let socket = Socket::new(core, self.app.net().connect(params.address, None).unwrap());
@@ -110,7 +110,7 @@ fn every_form_of_key_carries_io_beside_plain_hosts_and_no_other_attaches() {
         let secure = json!({ "nqn": NQN, "listen_address": engine.listen_address(), "secure_channel": true });
         engine.ok("nvmf_subsystem_add_listener", secure).await;
         assert!(!engine.attaches(json!({ "hostnqn": OTHER })).await);
-        // The longest name there may be does not fit into an identity of version 0.
+        // An NQN of maximum length does not fit in a version 0 PSK identity.
         let long = format!("{OTHER:x<223}");
         engine
             .ok("nvmf_subsystem_add_host", json!({ "nqn": NQN, "host": long, "psk": "sha256", "dhchap_key": "chap" }))
@@ -160,7 +160,8 @@ fn a_handshake_proves_one_host_to_one_subsystem() {
             engine.connect_by(tls_key(key), OTHER, NQN).await.unwrap();
         }
 
-        // Who is not on the list learns that, as without TLS; a wrong key is something else.
+        // A host that is not on the allow list gets the same rejection as without TLS. A wrong key causes a different
+        // error.
         let (core, net) = (engine.app.core(), engine.app.net());
         let stranger = ControllerParams { hostnqn: "nqn.2026-11.io.addax:host:stranger".into(), ..engine.params() };
         assert!(Controller::connect(core, &**net, stranger).await.unwrap_err().is_refused_host());
@@ -192,7 +193,7 @@ fn keys_are_replaced_at_both_ends_while_the_session_stays() {
         demand("chap2").await;
         take("chap2").await.unwrap();
         assert!(take("missing").await.is_err());
-        // A new queue, by the new keys.
+        // A new queue uses the new keys.
         engine.on_channel("Nn1", |core, chan| exercise(core, chan, 512)).await;
         assert_eq!(engine.ok("bdev_nvme_get_controllers", json!({})).await, session);
 
@@ -214,7 +215,7 @@ fn a_stream_gives_what_it_took_however_full_its_socket_is() {
         let data = super::pattern(1, 3 << 20);
         let (mut sent, mut got, mut blocked) = (0, Vec::<u8>::new(), 0);
         for turn in 0.. {
-            // Until the socket is full, in pieces of any size, down to one byte.
+            // Send chunks of varying size, down to one byte, until the socket is full.
             while sent < data.len() {
                 let end = data.len().min(sent + [1, 70_001, 300_000][turn % 3]);
                 let (head, tail) = data[sent..end].split_at((end - sent) / 3);

@@ -96,7 +96,7 @@ fn damaged_and_strange_superblocks_are_left_alone() {
     assert!(["d0", "d1", "d2"].iter().all(|name| world.app.registry().claimed_by(name).is_none()));
 }
 
-/// One raid's life as superblocks: each member has the newest one that was written to it.
+/// Simulates a RAID's history as superblocks. Each member keeps the newest one that was written to it.
 fn life(members: usize, steps: &[(usize, bool)]) -> (Vec<RaidSuperblock>, RaidSuperblock) {
     let entry = |n: usize| Member::new(uuid(n as u128), 256, 64, MemberState::Configured, n as u8);
     let list = (0..members).map(entry).collect();
@@ -131,8 +131,8 @@ fn device(number: usize) -> BdevInfo {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Whatever the order, the raid that comes of it is the one of the newest superblock, over exactly its members; a disk
-    /// that the newest lists as lost never counts without a rebuild.
+    /// In any order of discovery, the assembled RAID has exactly the members of the newest superblock. A disk that it
+    /// lists as lost never becomes active without a rebuild.
     #[test]
     fn every_order_gives_the_same_raid(
         members in 2usize..5,
@@ -147,7 +147,7 @@ proptest! {
         let mut seen: Vec<usize> = Vec::new();
         for disk in &present {
             seen.push(*disk);
-            // Making a raid anew looks at all the others once more.
+            // Recreating a RAID re-examines all the other disks.
             let mut queue = vec![*disk];
             while let Some(disk) = queue.pop() {
                 match judge(&disks[disk], &device(disk), known.as_ref()) {

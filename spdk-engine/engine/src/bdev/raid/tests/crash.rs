@@ -1,4 +1,4 @@
-//! Members lost, and the machine lost, at every step of a raid's life.
+//! Member failures and machine crashes at every step of a RAID's lifecycle.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::*;
 use crate::testing::Pending;
 
-/// What a host knows: the last byte that was answered for each block, and those on their way.
+/// The host's model: the last acknowledged byte of each block, and the writes in flight.
 #[derive(Default)]
 struct Writes {
     running: Vec<(Rc<Pending>, u64, u8)>,
@@ -31,7 +31,7 @@ impl Writes {
         });
     }
 
-    /// What a block may hold: the last answered, or anything that was begun after it.
+    /// A block may hold the last acknowledged write, or any write started after it.
     fn allows(&self, block: u64, byte: u8) -> bool {
         let last = self.answered.iter().rev().find(|(b, _)| *b == block).map_or(0, |(_, byte)| *byte);
         let later = self.begun.iter().filter(|(b, _)| *b == block).map(|(_, byte)| *byte);
@@ -39,8 +39,8 @@ impl Writes {
     }
 }
 
-/// Runs a raid's life for `steps` rounds: writes, a member that is removed, one that is added and rebuilt; `at` a step
-/// `event` happens.
+/// Runs a RAID for `steps` rounds with writes, a member removal, and the rebuild of a new member. Calls `event` at step
+/// `at`.
 fn live(disks: &[Arc<Medium>], steps: u64, at: u64, event: impl Fn(&mut World)) -> (World, Writes) {
     let mut world = world_with(disks);
     world.ok("bdev_raid_set_options", json!({ "process_window_size_kb": 32 }));
@@ -124,7 +124,7 @@ fn nothing_answered_is_lost_when_a_member_is_pulled_at_any_step() {
     }
 }
 
-/// Stops the machine after `steps` and finds the raid again, in several orders.
+/// Crashes the machine after `steps`, and reassembles the RAID in several orders.
 fn stop_and_find(steps: u64, fails: Option<(usize, u64)>) {
     let disks = media(4);
     let (world, writes) = live(&disks, steps, fails.map_or(0, |(_, at)| at), |_| {

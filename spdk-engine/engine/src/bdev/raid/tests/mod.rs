@@ -54,7 +54,7 @@ fn superblock(medium: &Medium) -> RaidSuperblock {
     RaidSuperblock::parse(&medium.blocks(0..2)).unwrap()
 }
 
-/// Turns until no rebuild runs.
+/// Runs the world until no rebuild is in progress.
 fn until_rebuilt(world: &mut World) {
     while !raid(world)["process"].is_null() {
         world.rounds(10);

@@ -206,7 +206,7 @@ impl Host {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
-    /// Rebuilds while two cores read and write: nothing that was answered is lost, and in the end all members are equal.
+    /// Rebuilds while two cores read and write. No acknowledged write is lost, and all members end up identical.
     #[test]
     fn a_rebuild_under_writes_equals_the_model(seed in any::<u64>(), late in 1u64..400_000) {
         let disks = media(3);
@@ -223,7 +223,7 @@ proptest! {
             random ^= random << 17;
             random
         };
-        // The host stops with the rebuild: later writes would cover what it has left out.
+        // The host stops when the rebuild ends, because later writes would hide blocks that the rebuild missed.
         let mut during = 0;
         let raids = world.app.module(Raids::default);
         let is_rebuilding = || raids.list.borrow()[0].process.borrow().is_some();

@@ -1,4 +1,5 @@
-//! Whatever the network makes of the bytes, every command is executed and answered once, with the right data.
+//! Every command executes and completes exactly once with the right data, regardless of how the network splits the
+//! stream.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,7 @@ enum Op {
     Flush,
     /// Data in the capsule.
     WriteInCapsule(usize),
-    /// Data by H2CData PDUs of at most so many bytes.
+    /// Data sent in H2CData PDUs of at most the given size.
     WriteByR2t(usize, usize),
     Read(usize),
 }
@@ -36,7 +37,7 @@ fn pattern(cid: u16, len: usize) -> Vec<u8> {
 struct Run {
     host: Host,
     session: Session,
-    /// Bytes on their way, and how many of them were delivered.
+    /// Bytes in transit, and how many of them were delivered.
     wire: Vec<u8>,
     delivered: usize,
     script: HashMap<u16, Op>,
@@ -122,7 +123,7 @@ proptest! {
         let total = ops.len();
         let mut ops = ops.into_iter().enumerate();
         let mut chunks = chunks.into_iter().cycle();
-        // A host keeps at most as many commands outstanding as the queue takes.
+        // A host never exceeds the queue depth.
         let mut sent = 0;
         while run.answered.len() < total {
             while sent - run.answered.len() < 8 && let Some((index, op)) = ops.next() {

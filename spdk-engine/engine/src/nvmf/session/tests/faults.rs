@@ -1,4 +1,4 @@
-//! What ends a connection, case by case as SPDK does it.
+//! Protocol errors that end a connection, with the same behavior as SPDK in each case.
 
 use nvme_wire::command::opcode::{admin, io};
 use nvme_wire::pdu::{Fes, TermError};
@@ -7,7 +7,7 @@ use nvme_wire::{Pdu, Sgl, Sqe, Status};
 use super::super::{Fault, Reason, Session};
 use super::host::{Got, Host, LIMITS, command, feed, pool};
 
-/// Feeds bytes and gives the termination request that must follow.
+/// Feeds bytes and returns the termination request that must follow.
 fn term_of(host: &mut Host, session: &mut Session, bytes: &[u8]) -> (TermError, usize) {
     feed(session, bytes);
     while session.next_command().is_some() {}

@@ -1,4 +1,4 @@
-//! The host's end of a session, for tests: writes PDUs, reads what comes back.
+//! The host side of a session, for tests. It writes PDUs and decodes the responses.
 
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
 use nvme_wire::pdu::{C2hData, H2cData, IcReq, R2t};
@@ -10,7 +10,7 @@ use crate::reactor::net::Piece;
 pub const LIMITS: Limits =
     Limits { depth: 8, max_io: 131_072, in_capsule: 4096, in_capsule_control: 8192, c2h_success: true };
 
-/// A pool of so many small (8 KiB) and large (132 KiB) buffers on plain pages.
+/// A pool with the given numbers of small (8 KiB) and large (132 KiB) buffers on regular pages.
 pub fn pool(small: u32, large: u32) -> BufPool {
     let config = PoolConfig {
         small: ClassConfig { bytes: 8192, count: small },
@@ -83,7 +83,7 @@ impl Host {
         out
     }
 
-    /// Takes all output of the session and gives the PDUs that are complete.
+    /// Takes all output of the session and returns the complete PDUs.
     pub fn collect(&mut self, session: &mut Session) -> Vec<Got> {
         while !session.output().is_empty() {
             let mut taken = 0;
@@ -128,7 +128,7 @@ impl Host {
     }
 }
 
-/// Receives of `bytes` what the session takes at once; how much that is.
+/// Passes as much of `bytes` as the session accepts in one receive, and returns the count.
 pub fn receive(session: &mut Session, bytes: &[u8]) -> usize {
     let count = match session.target() {
         Target::Scratch(space) => {
