@@ -41,7 +41,7 @@ impl FileSystem {
 /// A validated volume capability.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Use {
+pub struct VolumeAccess {
     /// Whether the volume is used as a raw block device.
     pub block: bool,
     /// `None` accepts the existing file system, and formats a blank volume with the default one.
@@ -57,7 +57,7 @@ pub struct Use {
     pub exclusive: bool,
 }
 
-impl Use {
+impl VolumeAccess {
     /// Validates a capability. Fails with `INVALID_ARGUMENT` if it is missing, incomplete or unsupported.
     pub fn of(capability: Option<&pb::VolumeCapability>) -> Result<Self> {
         let refused = |why: &str| Status::invalid_argument(format!("volume_capability{why}"));
@@ -99,7 +99,7 @@ impl Use {
     }
 
     /// Minimum volume size for this capability, in bytes.
-    pub fn least_size(&self) -> i64 {
+    pub fn min_size(&self) -> i64 {
         MIB * match self.file_system.unwrap_or_default() {
             _ if self.block => 1,
             FileSystem::Ext4 => 16,
@@ -115,9 +115,9 @@ mod tests {
     use super::*;
     use crate::pb::volume_capability::{AccessMode, BlockVolume, MountVolume};
 
-    fn of(mode: Mode, access: AccessType) -> Result<Use> {
+    fn of(mode: Mode, access: AccessType) -> Result<VolumeAccess> {
         let access_mode = Some(AccessMode { mode: mode.into() });
-        Use::of(Some(&pb::VolumeCapability { access_mode, access_type: Some(access) }))
+        VolumeAccess::of(Some(&pb::VolumeCapability { access_mode, access_type: Some(access) }))
     }
 
     #[test]
@@ -128,6 +128,8 @@ mod tests {
         assert!(of(Mode::MultiNodeMultiWriter, AccessType::Block(BlockVolume {})).unwrap().shared);
         let readers = of(Mode::MultiNodeReaderOnly, mount("xfs")).unwrap();
         assert!(readers.shared && readers.read_only);
-        assert!(of(Mode::SingleNodeWriter, mount("vfat")).unwrap_err().message().contains("\"vfat\": must be ext4, xfs"));
+        assert!(
+            of(Mode::SingleNodeWriter, mount("vfat")).unwrap_err().message().contains("\"vfat\": must be ext4, xfs")
+        );
     }
 }

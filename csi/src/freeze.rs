@@ -16,7 +16,7 @@ use serde_json::json;
 use tonic::Status;
 
 use crate::Result;
-use crate::objects::{Objects, Patience};
+use crate::objects::{Backoff, Objects};
 
 /// Label that names the node to which the request is addressed.
 pub const NODE: &str = "addax.io/csi-freeze-node";
@@ -73,7 +73,7 @@ pub async fn ask(objects: &Objects, volume: &str, node: &str, step: Step, id: &s
     let word = step.words().0;
     let patch = json!({"metadata": {"labels": {NODE: node}, "annotations": {REQUEST: format!("{word} {id}")}}});
     let mut found: Volume = objects.patch(volume, patch).await?;
-    let patience = Patience::of(LIMIT);
+    let timeout = Backoff::of(LIMIT);
     loop {
         if request(&found) != Some((step, id)) {
             return Err(Status::aborted(format!("another snapshot of volume {volume} is being taken")));
@@ -82,7 +82,7 @@ pub async fn ask(objects: &Objects, volume: &str, node: &str, step: Step, id: &s
             return outcome.map_err(|why| Status::aborted(format!("volume {volume} on node {node}: {why}")));
         }
         let hint = "to take the snapshot without freezing, set the parameter freeze: \"false\"";
-        patience.pause(format!("waiting for the plugin of node {node} to {word} volume {volume}; {hint}")).await?;
+        timeout.pause(format!("waiting for the plugin of node {node} to {word} volume {volume}; {hint}")).await?;
         found = objects.get(volume).await?;
     }
 }

@@ -4,7 +4,7 @@ use addax_api::kubernetes::CSI_DRIVER;
 use tonic::{Request, Response};
 
 use crate::pb::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
-use crate::{Answer, Map, pb};
+use crate::{Map, RpcResult, pb};
 
 pub struct Identity {
     /// Whether the snapshot metadata service is available.
@@ -13,7 +13,7 @@ pub struct Identity {
 
 #[tonic::async_trait]
 impl pb::identity_server::Identity for Identity {
-    async fn get_plugin_info(&self, _: Request<pb::GetPluginInfoRequest>) -> Answer<pb::GetPluginInfoResponse> {
+    async fn get_plugin_info(&self, _: Request<pb::GetPluginInfoRequest>) -> RpcResult<pb::GetPluginInfoResponse> {
         let (name, vendor_version) = (CSI_DRIVER.to_owned(), env!("CARGO_PKG_VERSION").to_owned());
         Ok(Response::new(pb::GetPluginInfoResponse { name, vendor_version, manifest: Map::new() }))
     }
@@ -21,7 +21,7 @@ impl pb::identity_server::Identity for Identity {
     async fn get_plugin_capabilities(
         &self,
         _: Request<pb::GetPluginCapabilitiesRequest>,
-    ) -> Answer<pb::GetPluginCapabilitiesResponse> {
+    ) -> RpcResult<pb::GetPluginCapabilitiesResponse> {
         use service::Type::{
             ControllerService, GroupControllerService, SnapshotMetadataService, VolumeAccessibilityConstraints,
         };
@@ -36,7 +36,7 @@ impl pb::identity_server::Identity for Identity {
 
     /// Does not check the API server. A failed probe restarts the plugin, which would not make the API server available
     /// again.
-    async fn probe(&self, _: Request<pb::ProbeRequest>) -> Answer<pb::ProbeResponse> {
+    async fn probe(&self, _: Request<pb::ProbeRequest>) -> RpcResult<pb::ProbeResponse> {
         Ok(Response::new(pb::ProbeResponse { ready: Some(true) }))
     }
 }

@@ -33,7 +33,7 @@ use addax_proto::csi_v1 as pb;
 
 type Result<T> = std::result::Result<T, tonic::Status>;
 /// Return type of a gRPC method.
-type Answer<T> = Result<tonic::Response<T>>;
+type RpcResult<T> = Result<tonic::Response<T>>;
 /// Parameters, contexts and secrets.
 type Map = std::collections::BTreeMap<String, String>;
 

@@ -9,21 +9,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::{Response, Status};
 
-use crate::{Answer, Result};
+use crate::{Result, RpcResult};
 
 /// Maximum time to wait for a lock.
-const TURN: Duration = Duration::from_secs(15);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Set of the names that are currently locked.
 #[derive(Clone, Default)]
 pub struct Locks(Arc<watch::Sender<BTreeSet<String>>>);
 
 /// Guard that releases its locks when it is dropped.
-pub struct Turn(Locks, Vec<String>);
+pub struct LockGuard(Locks, Vec<String>);
 
 impl Locks {
     /// Locks all `names`. Fails with `ABORTED` after a timeout.
-    pub async fn take(&self, names: &[&str]) -> Result<Turn> {
+    pub async fn take(&self, names: &[&str]) -> Result<LockGuard> {
         let mut changes = self.0.subscribe();
         let is_taken = || {
             self.0.send_if_modified(|busy| {
@@ -32,28 +32,28 @@ impl Locks {
                 is_free
             })
         };
-        let until = tokio::time::Instant::now() + TURN;
+        let until = tokio::time::Instant::now() + LOCK_TIMEOUT;
         while !is_taken() {
             if tokio::time::timeout_at(until, changes.changed()).await.is_err() {
                 return Err(Status::aborted(format!("another operation on {} is in progress", names.join(" or "))));
             }
         }
-        Ok(Turn(self.clone(), names.iter().map(|name| (*name).to_owned()).collect()))
+        Ok(LockGuard(self.clone(), names.iter().map(|name| (*name).to_owned()).collect()))
     }
 }
 
-impl Drop for Turn {
+impl Drop for LockGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|busy| busy.retain(|name| !self.1.contains(name)));
     }
 }
 
 /// Runs an operation in its own task, so that it is not cancelled when the caller disconnects, and logs the result.
-pub async fn to_its_end<T: Send + 'static>(
+pub async fn run_to_completion<T: Send + 'static>(
     call: &'static str,
     subject: String,
     work: impl Future<Output = Result<T>> + Send + 'static,
-) -> Answer<T> {
+) -> RpcResult<T> {
     let logged = async move {
         work.await
             .inspect(|_| tracing::info!(call, subject, "done"))
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_waits_for_one_name_holds_no_other() {
+    async fn a_waiting_operation_holds_no_locks() {
         let locks = Locks::default();
         let first = locks.take(&["a"]).await.unwrap();
         let mut both = std::pin::pin!(locks.take(&["b", "a"]));

@@ -7,7 +7,7 @@
 
 use tonic::Status;
 
-use crate::capability::{FileSystem, Use};
+use crate::capability::{FileSystem, VolumeAccess};
 
 /// The allowed options of a file system. An option with suboptions lists the allowed ones.
 fn allowed(file_system: FileSystem) -> &'static [(&'static str, &'static str)] {
@@ -62,7 +62,7 @@ fn allowed(file_system: FileSystem) -> &'static [(&'static str, &'static str)] {
 ///
 /// # Errors
 /// `INVALID_ARGUMENT`, which names the first argument that is not allowed and lists the alternatives.
-pub(crate) fn check_request(how: &Use, options: &[String]) -> Result<(), Status> {
+pub(crate) fn check_request(how: &VolumeAccess, options: &[String]) -> Result<(), Status> {
     let checked = if how.block { Ok(()) } else { check(how.file_system.unwrap_or_default(), options) };
     checked.map_err(|error| Status::invalid_argument(format!("mkfsOptions: {error}")))
 }

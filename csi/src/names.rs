@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_name_gives_one_of_a_volume_and_those_of_kubernetes_stay() {
+    fn any_name_maps_to_a_valid_volume_name_and_kubernetes_names_are_unchanged() {
         let claim = "pvc-0c1d6a52-7b0e-4c59-8d0f-2f6f3f1f7a11";
         assert_eq!(object(claim), claim);
         for odd in ["A", "a b", "../a", &"a".repeat(53)] {

@@ -14,9 +14,9 @@ use tonic::{Code, Status};
 use crate::Result;
 
 /// Timeout of one API request.
-const REQUEST: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one wait for the managers.
-const PATIENCE: Duration = Duration::from_secs(100);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// A kind whose objects live in the Addax namespace.
 pub trait Kind:
@@ -78,7 +78,7 @@ impl Objects {
     }
 
     /// Requests the deletion of an object, unless it has changed since it was read.
-    pub async fn delete_as_seen<K: Kind>(&self, object: &K) -> Result<()> {
+    pub async fn delete_if_unchanged<K: Kind>(&self, object: &K) -> Result<()> {
         let seen = Preconditions { resource_version: object.resource_version(), uid: object.uid() };
         match ask(self.api::<K>().delete(&object.name_any(), &DeleteParams::default().preconditions(seen))).await {
             Err(status) if ![Code::NotFound, Code::Aborted].contains(&status.code()) => Err(status),
@@ -96,7 +96,7 @@ pub fn is_deleting(object: &impl Resource) -> bool {
 }
 
 async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-    match tokio::time::timeout(REQUEST, request).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(kube::Error::Api(status))) => {
             let code = match status.code {
@@ -108,19 +108,21 @@ async fn ask<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
             Err(Status::new(code, status.message.clone()))
         }
         Ok(Err(error)) => Err(Status::unavailable(format!("the API server cannot be reached: {error}"))),
-        Err(_) => Err(Status::unavailable(format!("the API server did not respond within {} s", REQUEST.as_secs()))),
+        Err(_) => {
+            Err(Status::unavailable(format!("the API server did not respond within {} s", REQUEST_TIMEOUT.as_secs())))
+        }
     }
 }
 
 /// Backoff for polling. The delay grows with the elapsed time, until a timeout expires.
-pub struct Patience {
+pub struct Backoff {
     began: Instant,
     limit: Duration,
 }
 
-impl Patience {
+impl Backoff {
     pub fn new() -> Self {
-        Self::of(PATIENCE)
+        Self::of(WAIT_TIMEOUT)
     }
 
     pub fn of(limit: Duration) -> Self {

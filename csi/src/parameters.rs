@@ -33,7 +33,7 @@ pub struct Parameter {
     pub default: &'static str,
     /// Description, as shown in the documentation.
     pub meaning: &'static str,
-    place: Place,
+    place: Destination,
 }
 
 /// Allowed values of a parameter.
@@ -53,7 +53,7 @@ pub enum Values {
 
 /// Destination of a parameter's value.
 #[derive(Clone, Copy, Debug)]
-enum Place {
+enum Destination {
     /// The Volume spec field with the same name.
     Spec,
     /// Like `Spec`, but immutable.
@@ -69,7 +69,7 @@ enum Place {
 const fn row(
     name: &'static str,
     values: Values,
-    place: Place,
+    place: Destination,
     default: &'static str,
     meaning: &'static str,
 ) -> Parameter {
@@ -79,7 +79,7 @@ const fn row(
 /// All volume parameters.
 #[rustfmt::skip]
 pub const PARAMETERS: &[Parameter] = {
-    use Place::{Driver, Fixed, Labels, Qos, Spec};
+    use Destination::{Driver, Fixed, Labels, Qos, Spec};
     use Values::{Count, Names, Switch, Text, Words};
     const IOPS: Values = Count(0, 100_000_000);
     const MIBS: Values = Count(0, 1_000_000);
@@ -146,7 +146,7 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
 impl Parameter {
     /// Whether a VolumeAttributesClass can set the parameter.
     pub fn is_mutable(&self) -> bool {
-        matches!(self.place, Place::Spec | Place::Qos)
+        matches!(self.place, Destination::Spec | Destination::Qos)
     }
 }
 
@@ -182,16 +182,16 @@ impl Class {
     fn put(&mut self, known: &Parameter, text: &str) -> Result<()> {
         let value = known.values.parse(known.name, text)?;
         match known.place {
-            Place::Spec | Place::Fixed => drop(self.spec.insert(known.name.to_owned(), value)),
-            Place::Qos => self.spec.entry("qos").or_insert(json!({}))[known.name] = value,
-            Place::Labels(prefix) => {
+            Destination::Spec | Destination::Fixed => drop(self.spec.insert(known.name.to_owned(), value)),
+            Destination::Qos => self.spec.entry("qos").or_insert(json!({}))[known.name] = value,
+            Destination::Labels(prefix) => {
                 for name in names(text) {
                     validate_label(known.name, name, MAX_LABEL)
                         .map_err(|error| Status::invalid_argument(format!("parameter {error}")))?;
                     self.labels.insert(format!("{prefix}{name}"), LABEL_ENABLED.to_owned());
                 }
             }
-            Place::Driver => {}
+            Destination::Driver => {}
         }
         Ok(())
     }
@@ -236,7 +236,9 @@ pub(crate) fn is_encrypted(parameters: &Map) -> bool {
 pub(crate) fn freezes(given: &Map) -> Result<bool> {
     own(given).iter().try_fold(true, |_, (name, text)| match name.as_str() {
         "freeze" => Ok(Values::Switch.parse(name, text)? == true),
-        _ => Err(Status::invalid_argument(format!("there is no parameter {name:?} for snapshots; the only valid parameter is freeze"))),
+        _ => Err(Status::invalid_argument(format!(
+            "there is no parameter {name:?} for snapshots; the only valid parameter is freeze"
+        ))),
     })
 }
 
@@ -251,8 +253,10 @@ mod tests {
     }
 
     #[test]
-    fn each_one_of_the_spec_reaches_its_field() {
-        for known in PARAMETERS.iter().filter(|known| !matches!(known.place, Place::Driver | Place::Labels(_))) {
+    fn each_spec_parameter_sets_its_field() {
+        for known in
+            PARAMETERS.iter().filter(|known| !matches!(known.place, Destination::Driver | Destination::Labels(_)))
+        {
             let text = match known.values {
                 Values::Count(_, most) => most.to_string(),
                 Values::Words(words) => words[1].to_owned(),
@@ -269,11 +273,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_the_name_the_value_and_what_is_allowed() {
+    fn an_error_states_the_name_the_value_and_the_allowed_values() {
         let said = |fixed: &Map, mutable: &Map| Class::parse(fixed, mutable).unwrap_err().message().to_owned();
         let none = Map::new();
         assert_eq!(said(&one(REPLICAS, "0"), &none), "parameter numberOfReplicas is \"0\": must be 1 to 20");
-        assert!(said(&one("replicas", "2"), &none).contains("\"replicas\"; valid parameters are numberOfReplicas, minInSync"));
+        assert!(
+            said(&one("replicas", "2"), &none)
+                .contains("\"replicas\"; valid parameters are numberOfReplicas, minInSync")
+        );
         assert!(said(&none, &one(ENCRYPTED, "true")).contains("\"encrypted\" that can be modified"));
         assert!(said(&one("recurringJobs", "a,B"), &none).contains("recurringJobs: 'B'"));
         assert!(Context::parse(&one("encrypt", "true")).is_err() && Context::parse(&one(ENCRYPTED, "yes")).is_err());
@@ -283,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documents_have_this_table() {
+    fn the_documentation_matches_the_parameter_table() {
         let line = |known: &Parameter| {
             let Parameter { name, values, default, meaning, .. } = known;
             let changes = if known.is_mutable() { "yes" } else { "no" };

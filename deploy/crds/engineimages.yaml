@@ -42,7 +42,7 @@ spec:
                 maxLength: 4096
                 type: string
                 x-kubernetes-validations:
-                - message: program must be the absolute path of a file whose name begins with addax-engine
+                - message: binary must be the absolute path of a file whose name begins with addax-engine
                   rule: self.matches('^/(.*/)?addax-engine[^/]*$')
               sha256:
                 description: SHA-256 of the program, in lower-case hexadecimal.

@@ -248,7 +248,7 @@ impl Drop for Buf {
             // SAFETY: the pointer came from `Arc::into_raw` when the slot was taken, and only the last handle, this
             // one, takes that strong count back.
             let pool = unsafe { Arc::from_raw(pool.as_ptr().cast_const()) };
-            pool.give_back(slot);
+            pool.release_slot(slot);
         }
     }
 }

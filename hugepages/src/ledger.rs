@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_understood_is_an_error_and_stays() {
+    fn an_unparsable_ledger_is_an_error_and_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ledger.json");
         fs::write(&path, "half a led").unwrap();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shrunk_pool_holds_less_of_ours() {
+    fn shrinking_a_pool_reduces_our_share() {
         let entry = Entry { pool: POOL, pages: 4, baseline: 10 };
         assert_eq!([20, 14, 12, 10, 3].map(|persistent| entry.held(persistent)), [4, 4, 2, 0, 0]);
     }

@@ -310,8 +310,8 @@ impl PoolInner {
     }
 
     /// Frees a slot whose last handle was dropped.
-    pub(crate) fn give_back(&self, slot: u32) {
-        self.class_of(slot).give_back(slot);
+    pub(crate) fn release_slot(&self, slot: u32) {
+        self.class_of(slot).release_slot(slot);
     }
 
     fn class_of(&self, slot: u32) -> &Class {
@@ -367,7 +367,7 @@ impl Class {
         Some(self.first_slot + slot)
     }
 
-    fn give_back(&self, slot: u32) {
+    fn release_slot(&self, slot: u32) {
         // Counted down before the slot can be taken again, so `taken` never exceeds `count`.
         self.taken.fetch_sub(1, Ordering::Relaxed);
         self.free.push(slot - self.first_slot);

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn time_ends_it() {
+    fn the_time_limit_ends_the_load() {
         let mut load = Load::new(Access::new(Pattern::Randread, 0, 0, 100, 1), 512, Limit::Time(1000), 1);
         assert!(matches!(load.next(0, &mut [], 999), Next::Io(_)));
         assert_eq!(load.next(0, &mut [], 1000), Next::Done);

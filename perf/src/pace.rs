@@ -1,22 +1,22 @@
 //! Rate limiter for a worker.
 //!
-//! *What it is.* Issue times at a fixed interval. A worker that falls behind may catch up by at most [`LATE_NS`], so
+//! *What it is.* Issue times at a fixed interval. A worker that falls behind may catch up by at most [`MAX_CATCH_UP_NS`], so
 //! that a target stall is not followed by a large burst.
 
 use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
 
 /// Maximum backlog that a worker may catch up on.
-const LATE_NS: Nanos = 50 * NANOS_PER_MS;
+const MAX_CATCH_UP_NS: Nanos = 50 * NANOS_PER_MS;
 
 /// The rate limiter of one worker; see the module documentation.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
+pub struct RateLimiter {
     /// Interval between two I/Os; 0 means no limit.
     interval_ns: Nanos,
     next: Nanos,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Creates the limiter for one of `workers` workers that together issue at most `rate` I/Os per second. `None`
     /// means no limit.
     #[must_use]
@@ -36,7 +36,7 @@ impl Pace {
         if elapsed < self.next {
             return Err(self.next - elapsed);
         }
-        self.next = self.next.max(elapsed.saturating_sub(LATE_NS)) + self.interval_ns;
+        self.next = self.next.max(elapsed.saturating_sub(MAX_CATCH_UP_NS)) + self.interval_ns;
         Ok(())
     }
 }
@@ -47,7 +47,7 @@ mod tests {
 
     const SECOND: Nanos = 1_000_000_000;
 
-    fn taken(pace: &mut Pace, from: Nanos, to: Nanos) -> u64 {
+    fn taken(pace: &mut RateLimiter, from: Nanos, to: Nanos) -> u64 {
         let mut count = 0;
         for at in (from..to).step_by(100_000) {
             while pace.take(at).is_ok() {
@@ -59,15 +59,15 @@ mod tests {
 
     #[test]
     fn the_rate_is_kept_by_all_workers_together() {
-        assert_eq!(taken(&mut Pace::new(Some(1000), 1), 0, SECOND), 1000);
-        assert_eq!(taken(&mut Pace::new(Some(1000), 4), 0, SECOND), 250);
-        let mut free = Pace::new(None, 1);
+        assert_eq!(taken(&mut RateLimiter::new(Some(1000), 1), 0, SECOND), 1000);
+        assert_eq!(taken(&mut RateLimiter::new(Some(1000), 4), 0, SECOND), 250);
+        let mut free = RateLimiter::new(None, 1);
         assert!((0..100_000).all(|_| free.take(0).is_ok()));
     }
 
     #[test]
-    fn a_pause_is_followed_by_no_flood() {
-        let mut pace = Pace::new(Some(1000), 1);
+    fn a_pause_is_not_followed_by_a_burst() {
+        let mut pace = RateLimiter::new(Some(1000), 1);
         assert_eq!(taken(&mut pace, 0, SECOND), 1000);
         // After ten idle seconds, the burst is limited to fifty missed I/Os plus the one that is due.
         let burst = (0..).take_while(|_| pace.take(11 * SECOND).is_ok()).count();

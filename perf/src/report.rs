@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::units::{Bytes, Time};
 use crate::verify::judge::Class;
 use crate::verify::workload::{Finding, Findings};
-use crate::worker::{Measures, WorkerReport};
+use crate::worker::{Measurements, WorkerReport};
 
 /// Latencies in microseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -126,7 +126,7 @@ fn seconds(ns: u64) -> f64 {
 }
 
 impl Direction {
-    fn new(measures: &Measures, elapsed_s: f64) -> Self {
+    fn new(measures: &Measurements, elapsed_s: f64) -> Self {
         let histogram = &measures.latency;
         let us = |ns: u64| ns as f64 / 1e3;
         let at = |quantile| us(histogram.value_at_quantile(quantile));
@@ -150,7 +150,7 @@ impl Direction {
     }
 }
 
-fn merge(into: &mut Measures, from: &Measures) {
+fn merge(into: &mut Measurements, from: &Measurements) {
     into.bytes += from.bytes;
     // All histograms have the same bounds, so that every value fits.
     if let Err(error) = into.latency.add(&from.latency) {
@@ -162,7 +162,8 @@ impl LoadReport {
     /// Aggregates the reports of all workers.
     #[must_use]
     pub fn new(workers: &[WorkerReport]) -> Self {
-        let (mut read, mut write, mut total) = (Measures::default(), Measures::default(), Measures::default());
+        let (mut read, mut write, mut total) =
+            (Measurements::default(), Measurements::default(), Measurements::default());
         for worker in workers {
             merge(&mut read, &worker.read);
             merge(&mut write, &worker.write);
@@ -321,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_histograms_of_all_cores_are_one() {
+    fn the_histograms_of_all_cores_are_merged() {
         let report = LoadReport::new(&[worker(&[1000, 2000]), worker(&[3000, 1_000_000])]);
         assert_eq!(report.read.ios, 4);
         assert_eq!(report.read.iops, 2.0);

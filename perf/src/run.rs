@@ -24,7 +24,7 @@ use uuid::Uuid;
 use crate::access::{Access, Pattern};
 use crate::cli::{LoadArgs, PhaseChoice, RunArgs, TargetArgs, Unwritten, VerifyArgs};
 use crate::load::{Limit, Load};
-use crate::pace::Pace;
+use crate::pace::RateLimiter;
 use crate::progress::Progress;
 use crate::report::{LoadReport, RunReport, Setup, VerifyReport};
 use crate::session;
@@ -111,7 +111,7 @@ where
 }
 
 /// Combined outcome of the workers.
-struct Worked<W> {
+struct WorkersOutcome<W> {
     reports: Vec<WorkerReport>,
     workloads: Vec<W>,
     /// Why a worker failed to start.
@@ -141,7 +141,7 @@ impl Host {
         args: (&TargetArgs, &LoadArgs),
         namespace: &NamespaceInfo,
         workloads: Vec<W>,
-    ) -> Result<Worked<W>, Failure> {
+    ) -> Result<WorkersOutcome<W>, Failure> {
         let (target, load) = args;
         let core = self.app.core();
         let lives: Vec<Arc<Live>> = workloads.iter().map(|_| Arc::default()).collect();
@@ -150,7 +150,7 @@ impl Host {
         }
         let progress = Progress::start(core, what, lives.clone(), load.quiet);
         let mut running = Vec::new();
-        let pace = Pace::new(load.rate, workloads.len());
+        let pace = RateLimiter::new(load.rate, workloads.len());
         for (index, (workload, live)) in workloads.into_iter().zip(lives).enumerate() {
             let params = WorkerParams {
                 session: target.session(&self.keys),
@@ -167,7 +167,7 @@ impl Host {
                 worker::run(core.clone(), params, workload, same)
             }));
         }
-        let mut worked = Worked { reports: Vec::new(), workloads: Vec::new(), failure: None };
+        let mut worked = WorkersOutcome { reports: Vec::new(), workloads: Vec::new(), failure: None };
         for worker in running {
             let Some((report, workload)) = worker.await else {
                 return Err(Failure::Io("a reactor exited unexpectedly".to_owned()));
@@ -249,7 +249,7 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
         Load::new(Access::new(*rw, load.mix, first + from, to - from, seed), load.bs as u32, limit, seed)
     };
     let workloads = (0..count).map(part).collect();
-    let Worked { reports, failure, .. } = host.work("run", (target, load), &namespace, workloads).await?;
+    let WorkersOutcome { reports, failure, .. } = host.work("run", (target, load), &namespace, workloads).await?;
     if let Some(failure) = failure {
         return Err(failure);
     }
@@ -263,7 +263,9 @@ async fn measure(host: Host, args: RunArgs) -> Result<RunReport, Failure> {
 /// The verification could not start.
 pub fn verify(args: VerifyArgs) -> Result<VerifyReport, Failure> {
     if args.target.cores.0.len() != 1 {
-        return Err(Failure::Usage("--cores: verify runs on one core; use --connections for more parallelism".to_owned()));
+        return Err(Failure::Usage(
+            "--cores: verify runs on one core; use --connections for more parallelism".to_owned(),
+        ));
     }
     let target = args.target.clone();
     on_reactors(&target, move |host| async move { judge(host, args).await })
@@ -391,9 +393,11 @@ async fn phase(
     verifier: Verifier,
     report: &mut VerifyReport,
 ) -> Result<(Option<LoadReport>, Verifier), Failure> {
-    let Worked { reports, mut workloads, failure } =
+    let WorkersOutcome { reports, mut workloads, failure } =
         host.work(what, (&args.target, &args.load), namespace, vec![verifier]).await?;
-    let Some(mut verifier) = workloads.pop() else { return Err(Failure::Io("a reactor exited unexpectedly".to_owned())) };
+    let Some(mut verifier) = workloads.pop() else {
+        return Err(Failure::Io("a reactor exited unexpectedly".to_owned()));
+    };
     report.failure = failure.map(|failure| failure.to_string());
     let Some(worker) = reports.into_iter().next() else { return Ok((None, verifier)) };
     verifier.settle();

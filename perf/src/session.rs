@@ -141,18 +141,18 @@ impl std::fmt::Debug for Session {
     }
 }
 
-struct Ears {
+struct EventHandler {
     session: std::rc::Weak<Session>,
     association: u64,
 }
 
-impl Ears {
+impl EventHandler {
     fn session(&self) -> Option<Rc<Session>> {
         self.session.upgrade().filter(|s| s.association.get() == self.association)
     }
 }
 
-impl Owner for Ears {
+impl Owner for EventHandler {
     fn completed(self: Rc<Self>, core: &Core, tag: u64, cqe: &Cqe) {
         if let Some(session) = self.session() {
             session.completed(core, tag as usize, cqe.status());
@@ -165,7 +165,7 @@ impl Owner for Ears {
     }
 }
 
-impl ControllerEvents for Ears {
+impl ControllerEvents for EventHandler {
     fn event(self: Rc<Self>, _core: &Core, event: AsyncEvent) {
         tracing::info!(?event, "asynchronous event from the controller");
     }
@@ -254,7 +254,7 @@ impl Session {
             began: core.now(),
             stats: RefCell::default(),
         });
-        session.came_up(up);
+        session.on_connected(up);
         Ok(session)
     }
 
@@ -345,7 +345,7 @@ impl Session {
         }
     }
 
-    fn conn_with_room(&self) -> Option<Rc<Conn>> {
+    fn conn_with_capacity(&self) -> Option<Rc<Conn>> {
         let state = self.state.borrow();
         let State::Up(up) = &*state else { return None };
         let start = self.next_conn.get();
@@ -357,7 +357,7 @@ impl Session {
 
     /// Sends one I/O. Returns false if no queue can accept it.
     fn send(&self, core: &Core, key: usize) -> bool {
-        let Some(conn) = self.conn_with_room() else { return false };
+        let Some(conn) = self.conn_with_capacity() else { return false };
         let mut all = self.pending.borrow_mut();
         let Some(pending) = all.get_mut(key) else { return true };
         let io = &pending.io;
@@ -413,10 +413,10 @@ impl Session {
         }
     }
 
-    fn came_up(self: &Rc<Self>, up: Up) {
+    fn on_connected(self: &Rc<Self>, up: Up) {
         let association = self.association.get() + 1;
         self.association.set(association);
-        let ears = Rc::new(Ears { session: Rc::downgrade(self), association });
+        let ears = Rc::new(EventHandler { session: Rc::downgrade(self), association });
         for conn in &up.conns {
             conn.set_owner(Rc::clone(&ears) as Rc<dyn Owner>);
         }
@@ -491,7 +491,7 @@ impl Session {
             self.note("the namespace identity changed after the reconnect".to_owned());
         }
         *self.namespace.borrow_mut() = namespace;
-        self.came_up(up);
+        self.on_connected(up);
     }
 
     fn give_up(self: &Rc<Self>, since: Nanos, error: String) {

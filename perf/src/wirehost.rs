@@ -215,7 +215,8 @@ impl Queue {
                 Pdu::R2t(r2t) => {
                     let (from, to) = (r2t.r2to as usize, r2t.r2to as usize + r2t.r2tl as usize);
                     let whole = self.writes.get(&r2t.cid).and_then(|data| data.get(from..to)).map(<[u8]>::to_vec);
-                    let part = whole.ok_or_else(|| WireError::Protocol(format!("R2T matches no pending write: {r2t:?}")))?;
+                    let part =
+                        whole.ok_or_else(|| WireError::Protocol(format!("R2T matches no pending write: {r2t:?}")))?;
                     let h2c = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
                     self.send_pdu(&Pdu::H2cData(h2c), &part)?;
                 }
@@ -238,7 +239,10 @@ impl Queue {
         let cid = self.send(sqe, data)?;
         let cqe = self.wait()?;
         if cqe.cid.get() != cid {
-            return Err(WireError::Protocol(format!("{what}: received the completion of command {} instead of {cid}", cqe.cid.get())));
+            return Err(WireError::Protocol(format!(
+                "{what}: received the completion of command {} instead of {cid}",
+                cqe.cid.get()
+            )));
         }
         match cqe.status() {
             status if status.is_success() => Ok(cqe),

@@ -24,7 +24,7 @@ use futures::channel::oneshot;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::pace::Pace;
+use crate::pace::RateLimiter;
 use crate::session::{IoError, IoSink, Session, SessionIo, SessionParams, SessionStats};
 
 /// Shortest time without completions that is listed as a pause.
@@ -34,9 +34,9 @@ const PAUSES_MAX: usize = 10_000;
 /// Maximum number of errors reported in detail.
 const ERROR_SAMPLES: usize = 16;
 /// Delay before polling a workload again when it had no I/O to issue and none was outstanding.
-const ASK_AGAIN_NS: Nanos = NANOS_PER_MS;
+const IDLE_POLL_NS: Nanos = NANOS_PER_MS;
 /// Maximum time between two checks of the stop flag while rate-limited.
-const ASK_AT_LEAST_NS: Nanos = 100 * NANOS_PER_MS;
+const STOP_CHECK_NS: Nanos = 100 * NANOS_PER_MS;
 
 /// An I/O requested by a workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,7 +103,7 @@ pub struct WorkerParams {
     /// Number of errors after which no new I/O is issued; 0 means no limit.
     pub max_errors: u64,
     /// Rate limit.
-    pub pace: Pace,
+    pub pace: RateLimiter,
     pub live: Arc<Live>,
 }
 
@@ -116,13 +116,13 @@ pub struct Pause {
 
 /// Measurements for reads or for writes.
 #[derive(Debug, Clone)]
-pub struct Measures {
+pub struct Measurements {
     pub bytes: u64,
     /// Latencies in nanoseconds, one for each I/O that succeeded.
     pub latency: Histogram<u64>,
 }
 
-impl Default for Measures {
+impl Default for Measurements {
     fn default() -> Self {
         Self { bytes: 0, latency: histogram() }
     }
@@ -138,8 +138,8 @@ fn histogram() -> Histogram<u64> {
 /// Results of one worker.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerReport {
-    pub read: Measures,
-    pub write: Measures,
+    pub read: Measurements,
+    pub write: Measurements,
     pub elapsed_ns: Nanos,
     pub errors: u64,
     pub error_samples: Vec<String>,
@@ -196,7 +196,7 @@ struct Inner<W> {
     free: Vec<usize>,
     report: WorkerReport,
     pauses: PauseFinder,
-    pace: Pace,
+    pace: RateLimiter,
     /// Nothing new is issued.
     ending: bool,
 }
@@ -247,7 +247,7 @@ pub async fn run<W: Workload>(
             Ok(worker) => break worker.inner.into_inner(),
             Err(shared) => worker = shared,
         }
-        core.sleep(ASK_AGAIN_NS).await;
+        core.sleep(IDLE_POLL_NS).await;
     };
     let _ = began;
     (Ok(inner.report), inner.workload)
@@ -343,7 +343,7 @@ impl<W: Workload> Worker<W> {
         live.down.store(!self.session.is_up(), Ordering::Relaxed);
         if let Some(turn) = turn {
             // Cap the delay so that a stop request is noticed promptly.
-            self.issue_after(core, turn.min(ASK_AT_LEAST_NS));
+            self.issue_after(core, turn.min(STOP_CHECK_NS));
         }
         if inner.free.len() < inner.slots.len() {
             return;
@@ -354,7 +354,7 @@ impl<W: Workload> Worker<W> {
             inner.report.pauses = inner.pauses.pauses().to_vec();
             drop(self.finished.borrow_mut().take());
         } else if turn.is_none() {
-            self.issue_after(core, ASK_AGAIN_NS);
+            self.issue_after(core, IDLE_POLL_NS);
         }
     }
 
@@ -503,7 +503,7 @@ mod tests {
 
     #[test]
     fn latencies_beyond_the_range_are_kept_as_the_largest() {
-        let mut measures = Measures::default();
+        let mut measures = Measurements::default();
         measures.latency.saturating_record(u64::MAX);
         assert_eq!(measures.latency.len(), 1);
     }

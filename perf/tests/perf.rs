@@ -23,7 +23,7 @@ const UUID: &str = "6b0cf3ac-3f5b-4a39-9d35-b1a2c5f6a001";
 const IMAGE_BYTES: u64 = 4 << 20;
 const UNIT: u64 = 4096;
 /// Generous timeout for quick operations. The tests make no assertions about timing.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Environment variable with the port and path that [`target_process`] serves.
 const SERVE: &str = "ADDAX_PERF_TEST_SERVE";
@@ -82,7 +82,7 @@ impl Target {
         let began = Instant::now();
         // The kernel releases the io_uring resources of a killed process asynchronously.
         while TcpListener::bind(("127.0.0.1", port)).is_err() {
-            assert!(began.elapsed() < PATIENCE, "the port stays taken");
+            assert!(began.elapsed() < TIMEOUT, "the port stays taken");
             thread::sleep(Duration::from_millis(5));
         }
         let mut command = Command::new(std::env::current_exe().unwrap());
@@ -90,7 +90,7 @@ impl Target {
         let child = command.env(SERVE, format!("{port} {}", image.display())).spawn().unwrap();
         let target = Self(child);
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            assert!(began.elapsed() < PATIENCE, "the target does not listen");
+            assert!(began.elapsed() < TIMEOUT, "the target does not listen");
             thread::sleep(Duration::from_millis(5));
         }
         target
@@ -105,27 +105,27 @@ impl Drop for Target {
 }
 
 struct Bench {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     port: u16,
     target: Option<Target>,
 }
 
 impl Bench {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let image = folder.path().join("image");
+        let directory = tempfile::tempdir().unwrap();
+        let image = directory.path().join("image");
         std::fs::File::create(&image).unwrap().set_len(IMAGE_BYTES).unwrap();
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let target = Some(Target::start(&image, port));
-        Self { folder, port, target }
+        Self { directory, port, target }
     }
 
     fn image(&self) -> PathBuf {
-        self.folder.path().join("image")
+        self.directory.path().join("image")
     }
 
     fn log(&self) -> PathBuf {
-        self.folder.path().join("v.wlog")
+        self.directory.path().join("v.wlog")
     }
 
     fn restart_target(&mut self) {
@@ -167,7 +167,7 @@ impl Bench {
     fn wait_for_log(&self, bytes: u64) {
         let began = Instant::now();
         while std::fs::metadata(self.log()).map_or(0, |m| m.len()) < bytes {
-            assert!(began.elapsed() < PATIENCE, "the log does not grow");
+            assert!(began.elapsed() < TIMEOUT, "the log does not grow");
             thread::sleep(Duration::from_millis(5));
         }
     }
@@ -233,7 +233,7 @@ fn a_rate_is_not_exceeded() {
 }
 
 #[test]
-fn what_is_done_to_the_disk_behind_its_back_is_called_by_its_name() {
+fn external_changes_to_the_disk_are_classified() {
     let bench = Bench::new();
     let (code, report) = bench.run(&["verify", "--rw", "write", "--size", "1M", "--unwritten", "zero"]);
     assert_eq!((code, &report["ok"]), (0, &json!(true)), "{report:#}");
@@ -261,7 +261,7 @@ fn what_is_done_to_the_disk_behind_its_back_is_called_by_its_name() {
 }
 
 #[test]
-fn another_copy_is_checked_with_the_same_log() {
+fn another_replica_is_checked_with_the_same_log() {
     let bench = Bench::new();
     let words = ["verify", "--expect-volume", "data", "--size", "256k"];
     assert_eq!(bench.run(&words).0, 0);
@@ -319,7 +319,7 @@ fn failures_have_codes() {
 }
 
 #[test]
-fn a_target_that_stays_away_ends_in_errors() {
+fn an_unavailable_target_causes_errors() {
     let mut bench = Bench::new();
     let words = ["verify", "--time", "1h", "--ctrl-loss-timeout", "300ms"];
     let child = bench.spawn(&words);

@@ -39,7 +39,7 @@ pub type Files = Vec<(String, Result<Vec<u8>, String>)>;
 
 /// Location of a node's data planes.
 #[derive(Clone, Debug, Default)]
-pub struct Whereabouts {
+pub struct DataPlaneLocation {
     /// Name of the node.
     pub node: String,
     /// The agent's runtime directory.
@@ -48,20 +48,20 @@ pub struct Whereabouts {
     pub socket: PathBuf,
 }
 
-impl Whereabouts {
+impl DataPlaneLocation {
     /// Collects `logs/<process>-data-plane.log` and `data-planes/<process>/<method>.json` for every process. Works
     /// without a running agent.
     pub async fn gather(&self) -> Files {
-        let mut all = vec![of_process(self.node.clone(), self.runtime_dir.clone(), self.socket.clone())];
-        for (port, folder) in isolated::folders(&self.runtime_dir) {
-            all.push(of_process(format!("{}-{port}", self.node), folder, isolated::socket(&self.socket, port)));
+        let mut all = vec![gather_process(self.node.clone(), self.runtime_dir.clone(), self.socket.clone())];
+        for (port, directory) in isolated::directories(&self.runtime_dir) {
+            all.push(gather_process(format!("{}-{port}", self.node), directory, isolated::socket(&self.socket, port)));
         }
         futures::future::join_all(all).await.concat()
     }
 }
 
-async fn of_process(name: String, folder: PathBuf, socket: PathBuf) -> Files {
-    let log = tokio::task::spawn_blocking(move || tail(&folder.join(LOG_FILE)))
+async fn gather_process(name: String, directory: PathBuf, socket: PathBuf) -> Files {
+    let log = tokio::task::spawn_blocking(move || tail(&directory.join(LOG_FILE)))
         .await
         .unwrap_or_else(|error| Err(error.into()));
     let mut files = vec![(format!("logs/{name}-data-plane.log"), log.map_err(|error| error.to_string()))];

@@ -76,5 +76,7 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    tokio::task::spawn_blocking(work).await.map_err(|error| AgentError::Internal(format!("file operation failed: {error}")))
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| AgentError::Internal(format!("file operation failed: {error}")))
 }

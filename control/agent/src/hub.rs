@@ -7,7 +7,7 @@
 //! for being slow. It sees the latest state of each object, and intermediate changes may be coalesced. Changes are
 //! delivered in order.
 //!
-//! *Failures.* The last [`GONE_MAX`] deletions are retained. A watcher that is further behind gets [`Behind`] and must
+//! *Failures.* The last [`DELETIONS_MAX`] deletions are retained. A watcher that is further behind gets [`Behind`] and must
 //! restart its watch.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use pb::event::Object;
 use tokio::sync::watch;
 
 /// Maximum number of deletions that are retained.
-pub const GONE_MAX: usize = 1024;
+pub const DELETIONS_MAX: usize = 1024;
 
 /// Identifies an object in the hub.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,7 +94,7 @@ impl Hub {
             table.version += 1;
             let version = table.version;
             table.entries.insert(key, Entry { version, object, gone });
-            table.forget_surplus();
+            table.prune_deletions();
             version
         };
         self.version.send_replace(version);
@@ -165,14 +165,14 @@ impl Hub {
 }
 
 impl Table {
-    fn forget_surplus(&mut self) {
+    fn prune_deletions(&mut self) {
         let gone = self.entries.iter().filter(|(_, entry)| entry.gone);
         let mut gone: Vec<(u64, Key)> = gone.map(|(key, entry)| (entry.version, key.clone())).collect();
-        if gone.len() <= GONE_MAX {
+        if gone.len() <= DELETIONS_MAX {
             return;
         }
         gone.sort_unstable();
-        let surplus = gone.len() - GONE_MAX;
+        let surplus = gone.len() - DELETIONS_MAX;
         for (version, key) in gone.into_iter().take(surplus) {
             self.entries.remove(&key);
             self.forgotten = self.forgotten.max(version);
@@ -214,15 +214,15 @@ mod tests {
     }
 
     #[test]
-    fn one_far_behind_begins_anew_and_memory_is_bounded() {
+    fn lagging_watcher_must_restart_and_memory_is_bounded() {
         let hub = Hub::default();
-        for n in 0..2 * GONE_MAX {
+        for n in 0..2 * DELETIONS_MAX {
             let name = n.to_string();
             hub.set(key(&name), replica(&name, 1));
             hub.remove(key(&name));
         }
         assert_eq!(hub.after(0), Err(Behind));
-        assert_eq!(hub.table.lock().unwrap().entries.len(), GONE_MAX);
+        assert_eq!(hub.table.lock().unwrap().entries.len(), DELETIONS_MAX);
         let (all, seen) = hub.all();
         assert!(all.is_empty());
         assert_eq!(hub.after(seen).unwrap().0, []);

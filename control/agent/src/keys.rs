@@ -102,28 +102,28 @@ impl Keys {
 
 /// Names of the keys used by calls in progress.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lent(Arc<Mutex<BTreeSet<String>>>);
+pub(crate) struct KeysInUse(Arc<Mutex<BTreeSet<String>>>);
 
-impl Lent {
+impl KeysInUse {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Keeps a name in [`Lent`] until dropped, so that a cancelled call also releases it.
-struct Loan<'a> {
-    lent: &'a Lent,
+/// Keeps a name in [`KeysInUse`] until dropped, so that a cancelled call also releases it.
+struct KeyGuard<'a> {
+    lent: &'a KeysInUse,
     name: String,
 }
 
-impl Drop for Loan<'_> {
+impl Drop for KeyGuard<'_> {
     fn drop(&mut self) {
         self.lent.lock().remove(&self.name);
     }
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct KeyringEntry {
     name: String,
     /// Reference count, including the keyring's own reference.
     refcnt: u32,
@@ -133,9 +133,9 @@ impl Plane {
     /// Allows a host that authenticates with the given keys.
     ///
     /// # Errors
-    /// See [`Self::check_can_demand`]. Also fails if the RPC fails.
+    /// See [`Self::check_can_enforce`]. Also fails if the RPC fails.
     pub async fn add_host(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
-        self.check_can_demand(keys)?;
+        self.check_can_enforce(keys)?;
         let params = json!({"nqn": nqn, "host": host});
         self.call_with("nvmf_subsystem_add_host", params, keys, CALL_DEADLINE).await.map(drop)
     }
@@ -145,7 +145,7 @@ impl Plane {
     /// # Errors
     /// As [`Self::add_host`].
     pub async fn set_keys(&self, nqn: &str, host: &str, keys: &Keys) -> Result<(), AgentError> {
-        self.check_can_demand(keys)?;
+        self.check_can_enforce(keys)?;
         let params = json!({"nqn": nqn, "host": host});
         let mut calls = vec![("nvmf_subsystem_set_keys", Keys { psk: None, ..keys.clone() })];
         if self.is_own() {
@@ -182,7 +182,7 @@ impl Plane {
     /// # Errors
     /// [`AgentError::Forbidden`] for a PSK on upstream SPDK. Its ports serve either TLS or plain connections, never
     /// both, so it would accept the key but still admit the host without it.
-    pub fn check_can_demand(&self, keys: &Keys) -> Result<(), AgentError> {
+    pub fn check_can_enforce(&self, keys: &Keys) -> Result<(), AgentError> {
         match keys.psk.is_some() && !self.is_own() {
             true => Err(AgentError::Forbidden(format!("the data plane ({}) cannot enforce TLS", self.version))),
             false => Ok(()),
@@ -201,7 +201,7 @@ impl Plane {
             for (parameter, key) in keys.by_parameter() {
                 let name = format!("{PREFIX}{}", Uuid::new_v4().simple());
                 self.lent.lock().insert(name.clone());
-                loans.push(Loan { lent: &self.lent, name: name.clone() });
+                loans.push(KeyGuard { lent: &self.lent, name: name.clone() });
                 self.add_key(&name, key.clone()).await?;
                 params[parameter] = name.into();
             }
@@ -263,9 +263,8 @@ impl Plane {
         if names.is_empty() {
             return;
         }
-        let listed = self.client.call_as::<Vec<Listed>>("keyring_get_keys", Value::Null, CALL_DEADLINE).await;
-        let Ok(listed) = listed.inspect_err(|error| tracing::warn!(%error, "cannot remove unused keys"))
-        else {
+        let listed = self.client.call_as::<Vec<KeyringEntry>>("keyring_get_keys", Value::Null, CALL_DEADLINE).await;
+        let Ok(listed) = listed.inspect_err(|error| tracing::warn!(%error, "cannot remove unused keys")) else {
             return;
         };
         let used: BTreeSet<String> = listed.into_iter().filter(|key| key.refcnt > 1).map(|key| key.name).collect();
@@ -279,30 +278,30 @@ impl Plane {
 mod tests {
     use super::*;
     use crate::rpc::NewSubsystem;
-    use crate::supervise::tests::greet;
+    use crate::supervise::tests::initialize;
     use crate::testing::data_plane::{Fabric, FakePlane};
 
     #[test]
-    fn new_keys_are_well_formed_and_nothing_shows_them() {
+    fn generated_keys_are_valid_and_never_displayed() {
         let keys = Keys::generate(true).unwrap();
         assert_eq!(Keys::parse(keys.to_message()).unwrap(), keys);
         assert_ne!(keys.dhchap, keys.dhchap_ctrlr);
-        let mut spoilt = keys.to_message();
-        spoilt.dhchap = spoilt.dhchap.replacen("DHHC-1:00:", "DHHC-1:00:AAAA", 1);
-        let shown = format!("{keys:?} {:?} {}", keys.to_message(), Keys::parse(spoilt).unwrap_err());
+        let mut invalid = keys.to_message();
+        invalid.dhchap = invalid.dhchap.replacen("DHHC-1:00:", "DHHC-1:00:AAAA", 1);
+        let shown = format!("{keys:?} {:?} {}", keys.to_message(), Keys::parse(invalid).unwrap_err());
         assert!(shown.contains("dhchapKey"), "{shown}");
         assert!(keys.by_parameter().all(|(_, key)| !shown.contains(&key.text()[20..40])), "{shown}");
         assert!(Keys::parse(pb::Keys { dhchap: String::new(), ..keys.to_message() }).is_err());
     }
 
     #[tokio::test]
-    async fn keys_lie_in_files_only_while_the_data_plane_needs_them() {
-        for (stock, while_used) in [(false, 0), (true, 2)] {
+    async fn key_files_exist_only_while_the_data_plane_needs_them() {
+        for (upstream, while_used) in [(false, 0), (true, 2)] {
             let dir = tempfile::tempdir().unwrap();
-            let fake = FakePlane::serve(dir.path(), stock, Fabric::default());
+            let fake = FakePlane::serve(dir.path(), upstream, Fabric::default());
             std::fs::write(fake.socket.with_added_extension(format!("{PREFIX}left")), "of a call that was given up")
                 .unwrap();
-            let plane = greet(&fake.socket).await;
+            let plane = initialize(&fake.socket).await;
             let files = || {
                 std::fs::read_dir(dir.path())
                     .unwrap()
@@ -318,7 +317,7 @@ mod tests {
                 assert_eq!((files(), fake.state.lock().unwrap().keyring.len()), (while_used, while_used));
                 plane.client.nvmf_subsystem_remove_host("s", "h", CALL_DEADLINE).await.unwrap();
             }
-            assert_eq!(plane.add_host("s", "h", &Keys::generate(true).unwrap()).await.is_err(), stock);
+            assert_eq!(plane.add_host("s", "h", &Keys::generate(true).unwrap()).await.is_err(), upstream);
         }
     }
 }

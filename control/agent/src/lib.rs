@@ -17,7 +17,7 @@
 //! | [`disk`] | opens, creates and imports lvstores |
 //! | [`replica`] | exports and fences replicas (session rules 13 and 14) |
 //! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (rules 6, 7, 15 and 23) |
-//! | [`arbiter`] | the membership record in the Kubernetes API |
+//! | [`membership_store`] | the membership record in the Kubernetes API |
 //! | [`keys`] | passes host and replica keys to data planes |
 //! | [`diagnose`] | state and logs of the data planes |
 //! | [`hub`], [`server`] | current objects and their changes; the gRPC services |
@@ -35,7 +35,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod arbiter;
 pub mod diagnose;
 pub mod disk;
 pub mod engine;
@@ -43,6 +42,7 @@ pub mod error;
 pub mod hub;
 pub mod keys;
 pub mod machine;
+pub mod membership_store;
 pub mod replica;
 pub mod rpc;
 pub mod server;

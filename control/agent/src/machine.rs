@@ -33,7 +33,9 @@ impl Machine {
     pub fn this() -> Self {
         let found = Self::read(Path::new(PRODUCT_UUID), Path::new(BOOT_ID));
         if found.boot.is_none() {
-            tracing::warn!("cannot read {BOOT_ID}: disks are assumed to lose their volatile caches in every unclean shutdown");
+            tracing::warn!(
+                "cannot read {BOOT_ID}: disks are assumed to lose their volatile caches in every unclean shutdown"
+            );
         }
         found
     }
@@ -80,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restart_is_known_only_of_the_same_machine() {
+    fn reboot_is_detected_only_on_the_same_machine() {
         let now = Machine::named("m1", "b2");
         assert!(now.has_restarted_since("m1", "b1"));
         assert!(!now.has_restarted_since("m1", "b2"), "it runs on");
@@ -91,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_or_is_no_name_is_unknown() {
+    fn unreadable_or_invalid_id_is_unknown() {
         let dir = tempfile::tempdir().unwrap();
         let (identity, boot) = (dir.path().join("identity"), dir.path().join("boot"));
         fs::write(&boot, "one\n").unwrap();
@@ -102,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_real_machine_tells_its_boot() {
+    fn real_machine_has_a_boot_id() {
         let (one, two) = (Machine::this(), Machine::this());
         assert!(!one.boot().is_empty() && one == two);
     }

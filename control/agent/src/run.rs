@@ -16,13 +16,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::arbiter::{Arbiter, KubeArbiter};
-use crate::diagnose::Whereabouts;
+use crate::diagnose::DataPlaneLocation;
 use crate::disk::{DiskContext, Disks};
 use crate::engine::{EngineContext, Engines, Peers};
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::machine::Machine;
+use crate::membership_store::{KubeStore, MembershipStore};
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::authorize::authorize;
 use crate::server::{Declarations, Services};
@@ -139,7 +139,7 @@ impl Agent {
     /// # Errors
     /// See [`RunError`].
     pub async fn run(config: AgentConfig, client: kube::Client, shutdown: CancellationToken) -> Result<(), RunError> {
-        let mut agent = Self::start(config, Arc::new(KubeArbiter::new(client.clone())), &shutdown).await?;
+        let mut agent = Self::start(config, Arc::new(KubeStore::new(client.clone())), &shutdown).await?;
         agent.services.declarations = Some(Declarations { client, node: agent.config.node.clone() });
         agent.serve(shutdown).await
     }
@@ -151,10 +151,10 @@ impl Agent {
     /// See [`RunError`].
     pub async fn start(
         config: AgentConfig,
-        arbiter: Arc<dyn Arbiter>,
+        membership_store: Arc<dyn MembershipStore>,
         shutdown: &CancellationToken,
     ) -> Result<Self, RunError> {
-        Self::start_on(Machine::this(), config, arbiter, shutdown).await
+        Self::start_on(Machine::this(), config, membership_store, shutdown).await
     }
 
     /// Like [`Self::start`], with explicit machine and boot IDs.
@@ -164,7 +164,7 @@ impl Agent {
     pub async fn start_on(
         machine: Machine,
         config: AgentConfig,
-        arbiter: Arc<dyn Arbiter>,
+        membership_store: Arc<dyn MembershipStore>,
         shutdown: &CancellationToken,
     ) -> Result<Self, RunError> {
         let runtime_dir = config.runtime_dir.clone();
@@ -192,8 +192,8 @@ impl Agent {
         let disks = Disks::open(disk_store, context);
         let context = ReplicaContext {
             node: config.node.clone(),
-            arbiter: arbiter.clone(),
-            folder: config.runtime_dir.join("replicas"),
+            membership_store: membership_store.clone(),
+            directory: config.runtime_dir.join("replicas"),
             plane: plane.clone(),
             hub: hub.clone(),
             data_address: data.address,
@@ -214,14 +214,14 @@ impl Agent {
             plane: plane.clone(),
             hub: hub.clone(),
             data_address: data.address,
-            arbiter,
+            membership_store,
             peers: Peers::new(replicas.clone(), config.tls.clone()),
             machine,
             shutdown: shutdown.clone(),
         };
         let engines = Engines::open(store, context);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(limit_rebuilds(plane.clone(), limit.clone())));
-        tokio::spawn(tell_info(
+        tokio::spawn(publish_info(
             config.node.clone(),
             hub.clone(),
             plane.clone(),
@@ -229,7 +229,8 @@ impl Agent {
             images.present.subscribe(),
             shutdown.clone(),
         ));
-        let whereabouts = Whereabouts { node: config.node.clone(), runtime_dir, socket: data.rpc_socket.clone() };
+        let data_plane_location =
+            DataPlaneLocation { node: config.node.clone(), runtime_dir, socket: data.rpc_socket.clone() };
         let services = Services {
             disks,
             replicas,
@@ -237,7 +238,7 @@ impl Agent {
             hub,
             rebuild_limit,
             images,
-            whereabouts,
+            data_plane_location,
             declarations: None,
             shutdown: shutdown.clone(),
         };
@@ -265,7 +266,7 @@ impl Agent {
         let Self { config, listener, services, plane, shutdown: parts } = self;
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<pb::events_server::EventsServer<Services>>().await;
-        tokio::spawn(tell_health(health, plane, parts.clone()));
+        tokio::spawn(publish_health(health, plane, parts.clone()));
         let tls = config.tls.as_ref().map(|files| Ok::<_, RunError>(files.read()?.acceptor()?)).transpose()?;
         if tls.is_none() {
             tracing::warn!("the agent serves gRPC without TLS, so every client has full access");
@@ -304,7 +305,7 @@ impl Agent {
 }
 
 /// Publishes the version and status of the agent and its data plane.
-async fn tell_info(
+async fn publish_info(
     node: String,
     hub: Hub,
     mut plane: watch::Receiver<PlaneStatus>,
@@ -364,7 +365,7 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
 
 /// Reports the services as serving while the data plane is up. They respond either way, but mostly with UNAVAILABLE
 /// while it is down.
-async fn tell_health(
+async fn publish_health(
     health: tonic_health::server::HealthReporter,
     mut plane: watch::Receiver<PlaneStatus>,
     shutdown: CancellationToken,

@@ -18,13 +18,13 @@ static SOCKET: LazyLock<Option<OsString>> = LazyLock::new(|| std::env::var_os("A
 pub(crate) fn before(step: &str) {
     if cfg!(debug_assertions)
         && let Some(socket) = &*SOCKET
-        && let Err(error) = tell(socket, step)
+        && let Err(error) = report_step(socket, step)
     {
         tracing::debug!(%error, step, "cannot report the step to the test");
     }
 }
 
-fn tell(socket: &OsString, step: &str) -> io::Result<usize> {
+fn report_step(socket: &OsString, step: &str) -> io::Result<usize> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(DEADLINE))?;
     writeln!(stream, "{} {step}", std::process::id())?;

@@ -92,8 +92,9 @@ fn group_fields(spec: &mut JSONSchemaProps) {
     spec.required = Some(vec!["task".to_owned(), "when".to_owned()]);
     let rule = "(self.task in ['snapshot', 'snapshot-delete']) == (has(self.retention) && \
         ((has(self.retention.count) && self.retention.count > 0) || (has(self.retention.seconds) && self.retention.seconds > 0)))";
-    let message =
-        Some("retention is required for the tasks snapshot and snapshot-delete, and not allowed for other tasks".to_owned());
+    let message = Some(
+        "retention is required for the tasks snapshot and snapshot-delete, and not allowed for other tasks".to_owned(),
+    );
     spec.x_kubernetes_validations =
         Some(vec![ValidationRule { rule: rule.to_owned(), message, ..ValidationRule::default() }]);
 }
@@ -103,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_trip_loses_nothing_whichever_fields_there_are() {
+    fn a_round_trip_is_lossless_for_any_set_of_fields() {
         for present in 0..1 << MOVES.len() {
             let mut job = json!({"apiVersion": "addax.io/v1alpha1", "kind": "RecurringJob", "spec": {"later": 1}, "status": {"run": 2}});
             let moves = || MOVES.iter().enumerate().filter(|(index, _)| present >> index & 1 == 1);

@@ -36,7 +36,7 @@ pub const CONDITION_IN_USE: &str = "InUse";
 pub struct EngineImageSpec {
     /// Absolute path from which each node copies the executable. The executable runs with the privileges of the agent.
     #[schemars(length(max = 4096))]
-    #[x_kube(validation = Rule::new("self.matches('^/(.*/)?addax-engine[^/]*$')").message("program must be the absolute path of a file whose name begins with addax-engine"))]
+    #[x_kube(validation = Rule::new("self.matches('^/(.*/)?addax-engine[^/]*$')").message("binary must be the absolute path of a file whose name begins with addax-engine"))]
     pub binary: String,
     /// SHA-256 digest of the executable, in lower-case hexadecimal. Immutable.
     #[schemars(length(max = 64), regex(pattern = r"^[0-9a-f]{64}$"))]

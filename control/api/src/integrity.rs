@@ -15,7 +15,7 @@ use crate::Time;
 use crate::types::is_default;
 
 /// Maximum number of corrupted ranges kept in the status.
-pub const PLACES_MAX: usize = 32;
+pub const DAMAGED_RANGES_MAX: usize = 32;
 
 /// A one-time request to verify a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_name_the_value_and_the_rule() {
+    fn errors_name_the_value_and_the_rule() {
         for bad in ["A", "-a", "a-", "a.b", "a_b", "ä", "a b", "a/b"] {
             let error = validate_volume_name(bad).unwrap_err();
             assert!(matches!(error, NameError::BadCharacter { .. }), "{bad}");

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_accounts_are_kept() {
+    fn the_newest_history_entries_are_kept() {
         let mut accounts = Vec::new();
         (0..RECOVERIES_MAX + 3).for_each(|id| append(&mut accounts, account(id)));
         assert_eq!(accounts.len(), RECOVERIES_MAX);

@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_say_what_is_allowed() {
+    fn errors_list_the_allowed_values() {
         let error = validate(DEFAULT_REPLICA_COUNT, "21").unwrap_err().to_string();
         assert_eq!(error, "default-replica-count: '21' must be a whole number from 1 to 20");
         let error = validate(REPLICA_SOFT_ANTI_AFFINITY, "yes").unwrap_err().to_string();

@@ -45,12 +45,12 @@ pub struct SupportBundleSpec {
     #[schemars(length(max = 1024))]
     pub description: String,
     /// Time, in seconds, after which a completed bundle is deleted. Defaults to 86400 (one day).
-    #[serde(default = "a_day")]
+    #[serde(default = "default_ttl_seconds")]
     #[schemars(range(min = 1, max = 2592000))]
     pub ttl_seconds: i64,
 }
 
-fn a_day() -> i64 {
+fn default_ttl_seconds() -> i64 {
     86400
 }
 

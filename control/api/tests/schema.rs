@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 #[test]
 fn the_committed_definitions_are_up_to_date() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/crds");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/crds");
     for crd in crds() {
-        let file = folder.join(format!("{}.yaml", crd.spec.names.plural));
+        let file = directory.join(format!("{}.yaml", crd.spec.names.plural));
         let committed = std::fs::read_to_string(&file).unwrap_or_default();
         assert_eq!(
             committed,
@@ -138,7 +138,7 @@ fn rules_of_a_volumes_spec() {
 }
 
 #[test]
-fn a_volume_never_shrinks_and_a_size_that_it_does_not_have_yet_can_be_taken_back() {
+fn a_volume_never_shrinks_and_a_pending_expansion_can_be_cancelled() {
     let volume = |size: u64, has: Option<u64>| {
         let status = has.map(|has| json!({"state": "attached", "config": config(json!({"size": has}))}));
         let mut volume = json!({"metadata": {"name": "v"}, "spec": spec(json!({"size": size}))});
@@ -158,7 +158,7 @@ fn a_volume_never_shrinks_and_a_size_that_it_does_not_have_yet_can_be_taken_back
 }
 
 #[test]
-fn what_a_volume_began_as_cannot_change() {
+fn the_source_of_a_volume_is_immutable() {
     let (empty, of) = (json!({}), |snapshot: &str| json!({"source": {"snapshot": snapshot}}));
     for (before, after, allowed) in [
         (&empty, &empty, true),
@@ -175,7 +175,7 @@ fn what_a_volume_began_as_cannot_change() {
 }
 
 #[test]
-fn a_request_about_the_record_names_its_copy_and_is_confirmed_by_the_volumes_name() {
+fn a_recovery_request_needs_a_replica_and_the_volume_name_as_confirmation() {
     let volume = |request: Value| json!({"metadata": {"name": "v"}, "spec": spec(json!({"recovery": request}))});
     let request = |change: Value| {
         let mut request = json!({"id": "r", "action": "recover", "confirm": "v", "requestedBy": "me",
@@ -198,7 +198,7 @@ fn a_request_about_the_record_names_its_copy_and_is_confirmed_by_the_volumes_nam
 }
 
 #[test]
-fn a_disk_has_what_belongs_to_its_type() {
+fn disk_fields_must_match_the_disk_type() {
     let disk = |change: Value| {
         let mut disk = json!({"type": "block", "path": "/dev/x", "allowScheduling": true});
         json_merge(&mut disk, &change);
@@ -226,7 +226,7 @@ fn a_disk_has_what_belongs_to_its_type() {
 }
 
 #[test]
-fn rules_of_the_arbiter_record() {
+fn rules_of_the_membership_record() {
     let old = config(json!({}));
     let good = [
         json!({"clean": true}),
@@ -256,7 +256,7 @@ fn rules_of_the_arbiter_record() {
 }
 
 #[test]
-fn the_record_and_the_deletion_of_a_volume_cannot_be_taken_back() {
+fn the_membership_record_and_the_deleting_state_are_permanent() {
     let old = json!({"state": "attached", "robustness": "healthy", "config": config(json!({}))});
     let error = validate_cel_schema::<VolumeStatus>(&json!({"state": "attached", "robustness": "healthy"}), Some(&old))
         .unwrap_err();

@@ -129,7 +129,7 @@ impl Collector {
             let retry = !self.queue.is_empty();
             tokio::select! {
                 batch = changes.next() => batch?.iter().for_each(|event| self.note(event)),
-                _ = sweep.tick() => self.forget_old_events().await?,
+                _ = sweep.tick() => self.expire_old_events().await?,
                 () = tokio::time::sleep(RETRY), if retry => {}
             }
         }
@@ -299,7 +299,7 @@ impl Collector {
         Ok(())
     }
 
-    async fn forget_old_events(&self) -> Result<(), StoreError> {
+    async fn expire_old_events(&self) -> Result<(), StoreError> {
         let oldest = self.api.clock.now().as_second() - EVENT_AGE_SECONDS_MAX;
         for (key, entry) in self.api.store.list(&Scope::resource(builtin::EVENTS, None), None, None)?.entries {
             if last_seen_second(&entry.value) < oldest

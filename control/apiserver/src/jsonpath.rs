@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn unsupported_input_is_rejected() {
         for path in [".spec[", ".spec..size", ".spec[1:2]", ".a[?(@.b>1)]", ".a[?(b==1)]"] {
             assert!(JsonPath::parse(path).is_err(), "{path}");
         }

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn unsupported_input_is_rejected() {
         assert_eq!(Patch::parse("application/apply-patch+cbor", b"{}", false).unwrap_err().code(), 415);
         assert_eq!(Patch::parse("application/strategic-merge-patch+json", b"{}", false).unwrap_err().code(), 415);
         assert_eq!(Patch::parse("application/merge-patch+json", b"[]", false).unwrap_err().code(), 400);

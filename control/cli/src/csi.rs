@@ -19,7 +19,7 @@ use crate::cluster::layout::Layout;
 use crate::{cluster, output, serve};
 
 #[derive(Debug, Subcommand)]
-pub enum CsiVerb {
+pub enum CsiCommand {
     /// Run the controller plugin, which creates, attaches and deletes volumes and snapshots. Multiple instances can run
     /// concurrently.
     #[command(after_help = "Example: addax csi controller --endpoint unix:///csi/csi.sock")]
@@ -48,7 +48,7 @@ pub enum CsiVerb {
         state_dir: PathBuf,
         /// Frontend through which the node accesses volumes.
         #[arg(long, value_enum, default_value_t, value_name = "MODE")]
-        frontend: Way,
+        frontend: FrontendChoice,
         /// Connect over NVMe/TCP without DH-HMAC-CHAP authentication, for kernels that do not support it. Any client
         /// that can reach the port can then impersonate the node.
         #[arg(long)]
@@ -66,7 +66,7 @@ pub enum CsiVerb {
 
 /// Frontend through which a node accesses volumes.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
-pub enum Way {
+pub enum FrontendChoice {
     /// Use the first of nvmf, ublk and nbd that the kernel supports.
     #[default]
     Auto,
@@ -84,14 +84,16 @@ async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<ku
     let local = layout.map(Layout::kubeconfig).filter(|path| path.exists());
     match kubeconfig.or(local.as_deref()) {
         Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
-        None => kube::Client::try_default().await.context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
+        None => kube::Client::try_default()
+            .await
+            .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
     }
 }
 
-pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
+pub async fn run(verb: CsiCommand, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
     let (client, shutdown) = (client(layout.as_ref(), kubeconfig).await?, serve::on_signals()?);
     let (ended, endpoint) = match verb {
-        CsiVerb::Controller { endpoint, tls_dir, token } => {
+        CsiCommand::Controller { endpoint, tls_dir, token } => {
             let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| TlsFiles::named(&layout.pki(), "admin"));
             let controller = token.controller(&client);
             let agents = tls_dir.map(|directory| serve::certificate_files(&directory, controller.clone()));
@@ -100,7 +102,7 @@ pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path
             agents.as_ref().filter(|_| controller.is_none()).map(TlsFiles::client).transpose().context("--tls-dir")?;
             (shutdown.run_until_cancelled(controller::run(&endpoint, client, agents)).await.unwrap_or(Ok(())), endpoint)
         }
-        CsiVerb::Node {
+        CsiCommand::Node {
             endpoint,
             node_id,
             state_dir,
@@ -112,10 +114,10 @@ pub async fn run(verb: CsiVerb, layout: Option<Layout>, kubeconfig: Option<&Path
         } => {
             addax_api::name::validate_node_name(&node_id).context("--node-id")?;
             let allowed: &[Frontend] = match frontend {
-                Way::Auto => &[Frontend::Nvmf, Frontend::Ublk, Frontend::Nbd],
-                Way::Nvmf => &[Frontend::Nvmf],
-                Way::Ublk => &[Frontend::Ublk],
-                Way::Nbd => &[Frontend::Nbd],
+                FrontendChoice::Auto => &[Frontend::Nvmf, Frontend::Ublk, Frontend::Nbd],
+                FrontendChoice::Nvmf => &[Frontend::Nvmf],
+                FrontendChoice::Ublk => &[Frontend::Ublk],
+                FrontendChoice::Nbd => &[Frontend::Nbd],
             };
             // The agent's directory is either --dir or, as in the chart, the parent of the state directory.
             let run_dirs = layout.map(|layout| layout.run()).into_iter().chain([state_dir.with_file_name("run")]);

@@ -47,7 +47,7 @@ const LOAD_DEADLINE: Duration = Duration::from_secs(600);
 /// Maximum number of I/O pauses reported per phase.
 const PAUSES_SHOWN: usize = 4;
 /// Timeout of each wait for a state change.
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
 pub struct DemoArgs {
@@ -74,7 +74,7 @@ struct Timeline {
 }
 
 impl Timeline {
-    fn tell(&self, text: impl AsRef<str>) {
+    fn print(&self, text: impl AsRef<str>) {
         println!("{:7.2} s  {}", self.start.elapsed().as_secs_f64(), text.as_ref());
     }
 }
@@ -87,7 +87,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let timeline = Timeline { start: Instant::now() };
     let mut ended = signal(SignalKind::terminate())?;
     let result = tokio::select! {
-        result = play(&layout, &args, &timeline) => result,
+        result = run_scenario(&layout, &args, &timeline) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         _ = ended.recv() => Err(anyhow::anyhow!("terminated by a signal")),
     };
@@ -96,41 +96,41 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     }
     let cleaned = cluster::down(&layout, false, true).await.and_then(|_| match args.keep {
         true => {
-            timeline.tell(format!("the cluster's files are kept in {}", dir.display()));
+            timeline.print(format!("the cluster's files are kept in {}", dir.display()));
             Ok(())
         }
         false => std::fs::remove_dir_all(&dir).with_context(|| format!("cannot delete {}", dir.display())),
     });
-    let left = cluster::processes_of_folder(&dir.to_string_lossy());
+    let left = cluster::processes_using_directory(&dir.to_string_lossy());
     result?;
     cleaned?;
     ensure!(left.is_empty(), "processes are still running: {left:?}");
-    timeline.tell("all processes stopped and temporary files cleaned up; the demo has passed");
+    timeline.print("all processes stopped and temporary files cleaned up; the demo has passed");
     Ok(())
 }
 
-async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<()> {
+async fn run_scenario(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<()> {
     let data_planes = args.data_plane.clone();
     let options = UpOptions { nodes: Some(3), data_port: 4420, disk_size: None, data_planes, quiet: true };
     let cluster = cluster::up(layout, &options).await?;
     let client = cluster::client(layout).await?;
-    timeline.tell("3 nodes are ready, each with its own address, manager, agent, engine and disk");
+    timeline.print("3 nodes are ready, each with its own address, manager, agent, engine and disk");
     for node in cluster.nodes.iter().filter(|node| node.data_plane.is_some()) {
-        timeline.tell(format!("{} runs upstream SPDK as its data plane", node.name));
+        timeline.print(format!("{} runs upstream SPDK as its data plane", node.name));
     }
     volume::create(&client, VOLUME, VolumeSpec::with_size(args.size)).await?;
-    volume::wait_created(&client, VOLUME, PATIENCE).await?;
-    timeline.tell(format!("created volume {VOLUME:?} of {} with 3 replicas", bytes(args.size)));
+    volume::wait_created(&client, VOLUME, WAIT_TIMEOUT).await?;
+    timeline.print(format!("created volume {VOLUME:?} of {} with 3 replicas", bytes(args.size)));
     let node = cluster.nodes[0].name.clone();
     let hosts = HostArgs { host_nqn: vec![HOST.to_owned()], ..HostArgs::default() };
     volume::request_attachment(&client, VOLUME, &node, &hosts).await?;
     let store = KeyStore::local(layout.dir());
-    let (endpoint, hosts) = volume::wait_attached(&client, VOLUME, &node, &store, PATIENCE).await?;
+    let (endpoint, hosts) = volume::wait_attached(&client, VOLUME, &node, &store, WAIT_TIMEOUT).await?;
     let keys = hosts.first().map(|host| &host.key_files).filter(|files| !files.is_empty());
     let keys = keys.context("the host's keys were not saved")?;
     let target = format!("{}:{}", endpoint.traddr, endpoint.trsvcid);
-    timeline.tell(format!("attached to {node}, served at {target} with DH-HMAC-CHAP authentication"));
-    tell_consistency(&client, timeline).await?;
+    timeline.print(format!("attached to {node}, served at {target} with DH-HMAC-CHAP authentication"));
+    print_consistency(&client, timeline).await?;
 
     let log = layout.dir().join("writes.log");
     let size = args.write.to_string();
@@ -138,15 +138,18 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
     let mut load = perf(&target, &endpoint.nqn, keys, &log, &write)?;
     under_load(&client, &cluster, layout, &mut load, timeline).await?;
     let report = finish(load, "writes under load").await?;
-    tell_report(timeline, "written, with reads verified in between", &report);
-    ensure!(report["write"]["write"]["bytes"].as_i64() >= Some(args.write), "the workload wrote less data than requested");
+    print_report(timeline, "written, with reads verified in between", &report);
+    ensure!(
+        report["write"]["write"]["bytes"].as_i64() >= Some(args.write),
+        "the workload wrote less data than requested"
+    );
 
     wait_healthy(&client).await?;
-    timeline.tell("rebuilt and healthy: all 3 replicas are in sync");
+    timeline.print("rebuilt and healthy: all 3 replicas are in sync");
     let again = perf(&target, &endpoint.nqn, keys, &log, &CHECK)?;
-    tell_report(timeline, "read back", &finish(again, "read-back").await?);
-    volume::detach(&client, VOLUME, PATIENCE).await?;
-    timeline.tell("detached: drained, flushed, recorded as clean");
+    print_report(timeline, "read back", &finish(again, "read-back").await?);
+    volume::detach(&client, VOLUME, WAIT_TIMEOUT).await?;
+    timeline.print("detached: drained, flushed, recorded as clean");
 
     let copies = copies(&client, layout).await?;
     cluster::down(layout, false, true).await?;
@@ -154,10 +157,10 @@ async fn play(layout: &Layout, args: &DemoArgs, timeline: &Timeline) -> Result<(
 }
 
 /// Prints the reason if the volume has only best-effort consistency.
-async fn tell_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
+async fn print_consistency(client: &Client, timeline: &Timeline) -> Result<()> {
     let volume = api::<Volume>(client).get(VOLUME).await.map_err(api_error)?;
     if let Some(reason) = volume.status.and_then(|status| status.consistency_reason) {
-        timeline.tell(format!("consistency: bestEffort, because {}", reason.explanation()));
+        timeline.print(format!("consistency: bestEffort, because {}", reason.explanation()));
     }
     Ok(())
 }
@@ -177,21 +180,23 @@ async fn under_load(
     let agent = Daemon::agent(layout, &cluster.nodes[1].name).find().context("the agent of node-2 is not running")?;
     agent.signal(Signal::SIGSTOP);
     kill_engine(layout, &cluster.nodes[1].name)?;
-    timeline.tell("kill -9: the engine of node-2, which holds a replica (its agent is paused until the volume is degraded)");
+    timeline.print(
+        "kill -9: the engine of node-2, which holds a replica (its agent is paused until the volume is degraded)",
+    );
     let degraded = wait_robustness(client, Robustness::Degraded).await;
     agent.signal(Signal::SIGCONT);
     degraded?;
-    timeline.tell("degraded: writes continue on the remaining replicas");
+    timeline.print("degraded: writes continue on the remaining replicas");
     ensure_running(load)?;
     let before = epoch(client).await?;
     kill_engine(layout, &cluster.nodes[0].name)?;
-    timeline.tell("kill -9: the engine of node-1, which serves the volume");
-    wait_until(&api::<Volume>(client), VOLUME, PATIENCE, "reopened", |found| {
+    timeline.print("kill -9: the engine of node-1, which serves the volume");
+    wait_until(&api::<Volume>(client), VOLUME, WAIT_TIMEOUT, "reopened", |found| {
         let config = found?.status.as_ref()?.config.as_ref()?;
         (config.epoch > before).then_some(())
     })
     .await?;
-    timeline.tell("reopened with a new epoch; the other replicas are being rebuilt");
+    timeline.print("reopened with a new epoch; the other replicas are being rebuilt");
     Ok(())
 }
 
@@ -216,14 +221,14 @@ fn kill_engine(layout: &Layout, node: &str) -> Result<()> {
 
 async fn wait_robustness(client: &Client, wanted: Robustness) -> Result<()> {
     let what = wanted.as_str();
-    wait_until(&api::<Volume>(client), VOLUME, PATIENCE, what, |found| {
+    wait_until(&api::<Volume>(client), VOLUME, WAIT_TIMEOUT, what, |found| {
         (found?.status.as_ref()?.robustness == wanted).then_some(())
     })
     .await
 }
 
 async fn wait_healthy(client: &Client) -> Result<()> {
-    wait_until(&api::<Volume>(client), VOLUME, PATIENCE, "healthy", |found| {
+    wait_until(&api::<Volume>(client), VOLUME, WAIT_TIMEOUT, "healthy", |found| {
         let volume = found?;
         let config = volume.status.as_ref()?.config.as_ref()?;
         (volume::is_healthy(volume) && config.in_sync.len() == 3).then_some(())
@@ -266,8 +271,8 @@ async fn finish(child: Child, what: &str) -> Result<Value> {
     serde_json::from_str(&text).with_context(|| format!("{what}: the report is not JSON:\n{text}"))
 }
 
-fn tell_report(timeline: &Timeline, what: &str, report: &Value) {
-    timeline.tell(format!("{what}:"));
+fn print_report(timeline: &Timeline, what: &str, report: &Value) {
+    timeline.print(format!("{what}:"));
     for line in report_lines(report) {
         println!("           {line}");
     }
@@ -300,7 +305,7 @@ async fn check_replicas(
     for (copy, image) in copies.iter().zip(&images).skip(1) {
         ensure!(equal(&copies[0].name, &images[0], &copy.name, image)?, "{} and {} differ", copies[0].name, copy.name);
     }
-    timeline.tell("all 3 replicas are identical, byte for byte");
+    timeline.print("all 3 replicas are identical, byte for byte");
     let port = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         listener.local_addr()?.port()
@@ -331,7 +336,7 @@ async fn check_each(copies: &[Copy], keys: &KeyFiles, log: &Path, port: u16, tim
     for Copy { name, .. } in copies {
         let nqn = addax_api::nqn::replica_nqn(name);
         let report = finish(perf(&format!("127.0.0.1:{port}"), &nqn, keys, log, &CHECK)?, name).await?;
-        tell_report(timeline, &format!("{name}, read separately"), &report);
+        print_report(timeline, &format!("{name}, read separately"), &report);
     }
     Ok(())
 }

@@ -48,7 +48,7 @@ pub struct Finding {
     message: String,
 }
 
-type Said = (Verdict, String);
+type CheckResult = (Verdict, String);
 
 pub fn run(args: &DoctorArgs, format: Format) -> Result<()> {
     let findings = examine(Path::new("/"), args);
@@ -92,7 +92,7 @@ impl Host<'_> {
         self.read("proc/sys/kernel/osrelease")
     }
 
-    fn io_uring(&self) -> Said {
+    fn io_uring(&self) -> CheckResult {
         let release = self.release();
         let version = release.split(['.', '-']).take(2).map_while(|part| part.parse::<u32>().ok());
         if version.lt(KERNEL_MIN) {
@@ -110,17 +110,18 @@ impl Host<'_> {
         }
     }
 
-    fn open_files(&self) -> Said {
+    fn open_files(&self) -> CheckResult {
         match self.number("proc/self/limits", "Max open files", 1) {
-            Some(most) if most < FILES_MIN => {
-                (Verdict::Warning, format!("limit is {most}; a node with many volumes needs a hard limit of at least {FILES_MIN}"))
-            }
+            Some(most) if most < FILES_MIN => (
+                Verdict::Warning,
+                format!("limit is {most}; a node with many volumes needs a hard limit of at least {FILES_MIN}"),
+            ),
             Some(most) => (Verdict::Ok, format!("limit is {most}")),
             None => (Verdict::Ok, "no limit found".into()),
         }
     }
 
-    fn hugepages(&self) -> Said {
+    fn hugepages(&self) -> CheckResult {
         let count = |title| self.number("proc/meminfo", title, 0).unwrap_or(0);
         match (count("HugePages_Free:"), count("HugePages_Total:")) {
             (_, 0) => (Verdict::Ok, "none reserved; they are optional (see addax hugepages reserve)".into()),
@@ -128,35 +129,44 @@ impl Host<'_> {
         }
     }
 
-    fn nvme_tcp(&self) -> Said {
+    fn nvme_tcp(&self) -> CheckResult {
         let names = |list: &str| self.read(&format!("lib/modules/{}/{list}", self.release())).contains("/nvme-tcp.ko");
         if self.0.join("sys/module/nvme_tcp").exists() || names("modules.builtin") {
             (Verdict::Ok, "loaded".into())
         } else if names("modules.dep") {
             (Verdict::Warning, "not loaded; run modprobe nvme-tcp to attach volumes on this machine".into())
         } else {
-            (Verdict::Warning, "not available in this kernel; the machine can store and serve volumes, but cannot attach them \
-             over NVMe/TCP".into())
+            (
+                Verdict::Warning,
+                "not available in this kernel; the machine can store and serve volumes, but cannot attach them \
+             over NVMe/TCP"
+                    .into(),
+            )
         }
     }
 
-    fn multipath(&self) -> Said {
+    fn multipath(&self) -> CheckResult {
         match self.read("sys/module/nvme_core/parameters/multipath").as_str() {
             "Y" => (Verdict::Ok, "native".into()),
-            "N" => (Verdict::Warning, "disabled, so mounted volumes cannot migrate; boot with nvme_core.multipath=Y".into()),
+            "N" => (
+                Verdict::Warning,
+                "disabled, so mounted volumes cannot migrate; boot with nvme_core.multipath=Y".into(),
+            ),
             _ => (Verdict::Warning, "unknown; nvme_core is not loaded or has no multipath parameter".into()),
         }
     }
 }
 
-fn port(number: u16) -> Said {
+fn port(number: u16) -> CheckResult {
     match TcpListener::bind((Ipv4Addr::UNSPECIFIED, number)) {
         Ok(_) => (Verdict::Ok, "free".into()),
-        Err(error) => (Verdict::Warning, format!("{error}; choose another port, unless an Addax node is already running here")),
+        Err(error) => {
+            (Verdict::Warning, format!("{error}; choose another port, unless an Addax node is already running here"))
+        }
     }
 }
 
-fn disk(path: &Path) -> Said {
+fn disk(path: &Path) -> CheckResult {
     let flags = match fs::metadata(path).map(|found| found.file_type()) {
         // The kernel rejects `O_EXCL` while the device is mounted or held by multipathd, LVM or md.
         Ok(kind) if kind.is_block_device() => OFlag::O_DIRECT | OFlag::O_EXCL,
@@ -197,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn each_defect_of_a_machine_is_named_with_its_remedy() {
+    fn each_host_problem_is_reported_with_a_fix() {
         let args = DoctorArgs::default();
         assert_eq!(complaints(&[], &args), [""; 0]);
         let as_module = [(GOOD[2].0, ""), ("lib/modules/6.1.0-9-amd64/modules.dep", "host/nvme-tcp.ko.xz:")];
@@ -216,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_taken_and_a_disk_that_is_none_are_told() {
+    fn a_busy_port_and_an_invalid_disk_are_reported() {
         let (taken, file) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::NamedTempFile::new().unwrap());
         let args = DoctorArgs {
             ports: vec![taken.local_addr().unwrap().port()],

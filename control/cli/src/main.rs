@@ -77,27 +77,27 @@ enum Command {
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
-        verb: commands::volume::VolumeVerb,
+        verb: commands::volume::VolumeCommand,
     },
     /// Manage volume snapshots.
     Snapshot {
         #[command(subcommand)]
-        verb: commands::snapshot::SnapshotVerb,
+        verb: commands::snapshot::SnapshotCommand,
     },
     /// Manage recurring jobs.
     RecurringJob {
         #[command(subcommand)]
-        verb: commands::recurring_job::RecurringJobVerb,
+        verb: commands::recurring_job::RecurringJobCommand,
     },
     /// Manage the keys that hosts use to authenticate.
     HostSecret {
         #[command(subcommand)]
-        verb: commands::host_secret::HostSecretVerb,
+        verb: commands::host_secret::HostSecretCommand,
     },
     /// View and change cluster-wide settings.
     Setting {
         #[command(subcommand)]
-        verb: commands::setting::SettingVerb,
+        verb: commands::setting::SettingCommand,
     },
     /// List recent events, oldest first.
     #[command(after_help = "Example: addax events --warnings")]
@@ -105,28 +105,30 @@ enum Command {
     /// Manage the disks of nodes.
     Disk {
         #[command(subcommand)]
-        verb: commands::disk::DiskVerb,
+        verb: commands::disk::DiskOpKind,
     },
     /// Manage nodes.
     Node {
         #[command(subcommand)]
-        verb: commands::node::NodeVerb,
+        verb: commands::node::NodeCommand,
     },
     /// Manage data-plane versions and live upgrades.
     EngineImage {
         #[command(subcommand)]
-        verb: commands::engine_image::EngineImageVerb,
+        verb: commands::engine_image::EngineImageCommand,
     },
     /// Manage orphans: data on disks that belongs to no replica.
     Orphan {
         #[command(subcommand)]
-        verb: commands::orphan::OrphanVerb,
+        verb: commands::orphan::OrphanCommand,
     },
     /// Show live I/O statistics of attached volumes, busiest first.
     #[command(after_help = "Example: addax top --replicas")]
     Top(commands::top::TopArgs),
     /// Check whether the cluster can be upgraded to this release. Makes no changes.
-    #[command(after_help = "Example: addax pre-upgrade\n\nExits with 0 if the upgrade can proceed, and with 1 if a check failed.")]
+    #[command(
+        after_help = "Example: addax pre-upgrade\n\nExits with 0 if the upgrade can proceed, and with 1 if a check failed."
+    )]
     PreUpgrade,
     /// Wait until all nodes run this release, then migrate stored objects to its storage version.
     #[command(after_help = "Example: addax post-upgrade --timeout 1200")]
@@ -141,12 +143,14 @@ enum Command {
     /// Manage hugepages for the data plane. Hugepages are optional.
     Hugepages {
         #[command(subcommand)]
-        verb: commands::hugepages::HugepagesVerb,
+        verb: commands::hugepages::HugepagesCommand,
     },
     /// Check whether this machine can run a node and attach volumes: kernel, modules, hugepages, multipath, ports and
     /// disks.
-    #[command(after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\nExits with 1 if a problem was found, and \
-     with 0 otherwise, even if there are warnings.")]
+    #[command(
+        after_help = "Example: addax doctor --disk /dev/disk/by-id/nvme-SSD_S1\n\nExits with 1 if a problem was found, and \
+     with 0 otherwise, even if there are warnings."
+    )]
     Doctor(doctor::DoctorArgs),
     /// Collect objects, events, logs and data-plane state into an archive. Secrets are not included.
     ///
@@ -176,7 +180,7 @@ enum Command {
     /// Run a plugin of the CSI driver.
     Csi {
         #[command(subcommand)]
-        verb: csi::CsiVerb,
+        verb: csi::CsiCommand,
     },
     /// Run a node's manager.
     #[command(after_help = "Example: addax manager --node node-1")]
@@ -388,12 +392,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn the_command_line_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn every_verb_has_an_example() {
+    fn every_command_has_an_example() {
         fn check(command: &clap::Command, path: &str) {
             for sub in command.get_subcommands().filter(|s| s.get_name() != "help") {
                 let path = format!("{path} {}", sub.get_name());

@@ -21,27 +21,27 @@ use tokio_util::sync::CancellationToken;
 use crate::serve::on_signals;
 
 /// Interval between polls of the certificate files.
-const LOOK: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// Minimum interval between two starts of an agent.
-const START_GAP: Duration = Duration::from_secs(2);
+const MIN_RESTART_INTERVAL: Duration = Duration::from_secs(2);
 /// Time that an agent has to exit after SIGTERM.
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// CA certificate, certificate and key, in PEM format.
-type Texts = (String, String, String);
+type PemFiles = (String, String, String);
 
-fn read(files: &TlsFiles) -> Result<Texts> {
+fn read(files: &TlsFiles) -> Result<PemFiles> {
     Ok(files.read().map(|tls| (tls.ca_pem, tls.cert_pem, tls.key_pem))?)
 }
 
 /// Contents of the certificate files at startup and at the last poll.
-struct Seen {
-    in_use: Texts,
-    last: Option<Texts>,
+struct ChangeDetector {
+    in_use: PemFiles,
+    last: Option<PemFiles>,
 }
 
-impl Seen {
-    fn is_replaced(&mut self, now: Option<Texts>) -> bool {
+impl ChangeDetector {
+    fn is_replaced(&mut self, now: Option<PemFiles>) -> bool {
         let now = now.filter(|now| *now != self.in_use && [&now.0, &now.1, &now.2].iter().all(|text| !text.is_empty()));
         let is_steady = now.is_some() && now == self.last;
         self.last = now;
@@ -54,14 +54,15 @@ pub struct Renewal {
     /// Path of the executable, resolved at startup. The kernel reports a different path after a package upgrade
     /// replaces the file.
     program: PathBuf,
-    files: Option<(TlsFiles, Seen)>,
+    files: Option<(TlsFiles, ChangeDetector)>,
 }
 
 impl Renewal {
     /// Records the current files. Call this before the daemon reads them, so that no change is missed.
     pub fn of(files: Option<&TlsFiles>) -> Result<Self> {
-        let files =
-            files.map(|files| read(files).map(|in_use| (files.clone(), Seen { in_use, last: None }))).transpose()?;
+        let files = files
+            .map(|files| read(files).map(|in_use| (files.clone(), ChangeDetector { in_use, last: None })))
+            .transpose()?;
         Ok(Self { program: std::env::current_exe()?, files })
     }
 
@@ -72,7 +73,7 @@ impl Renewal {
         let (shutdown, mut is_replaced) = (signalled.child_token(), false);
         let look = async {
             while !seen.is_replaced(read(&files).ok()) {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
             tracing::info!("the certificates were replaced; restarting");
             is_replaced = true;
@@ -95,7 +96,7 @@ impl Renewal {
 pub async fn keep() -> Result<()> {
     let (signalled, program) = (on_signals()?, std::env::current_exe()?);
     loop {
-        let next = Instant::now() + START_GAP;
+        let next = Instant::now() + MIN_RESTART_INTERVAL;
         let mut command = tokio::process::Command::new(&program);
         command.args(std::env::args_os().skip(1).filter(|arg| arg != "--supervise")).kill_on_drop(true);
         let mut child = command.spawn().context("cannot start the agent")?;
@@ -103,7 +104,7 @@ pub async fn keep() -> Result<()> {
             if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
                 kill(Pid::from_raw(pid), Signal::SIGTERM)?;
             }
-            timeout(STOP_PATIENCE, child.wait()).await.context("timed out waiting for the agent to exit")??;
+            timeout(STOP_TIMEOUT, child.wait()).await.context("timed out waiting for the agent to exit")??;
             return Ok(());
         };
         tracing::warn!(status = %status?, "the agent exited; restarting it");
@@ -118,9 +119,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_replaced_when_they_are_whole_new_and_steady() {
+    fn files_count_as_replaced_when_complete_changed_and_stable() {
         let texts = |cert: &str, key: &str| ("ca".to_owned(), cert.to_owned(), key.to_owned());
-        let mut seen = Seen { in_use: texts("a", "a"), last: None };
+        let mut seen = ChangeDetector { in_use: texts("a", "a"), last: None };
         for (cert, key) in [("a", "a"), ("a", "a"), ("a", ""), ("a", ""), ("a", "b"), ("b", "b")] {
             assert!(!seen.is_replaced(Some(texts(cert, key))), "{cert} {key}");
         }

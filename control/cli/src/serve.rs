@@ -24,7 +24,7 @@ use crate::restart::Renewal;
 /// Memory for I/O buffers of a local cluster's data planes, in MiB.
 const ENGINE_MEMORY_MIB: u32 = 64;
 /// Memory for any other data plane, in MiB. The pools of an upstream `spdk_tgt` need at least this much.
-const STOCK_MEMORY_MIB: u32 = 1024;
+const UPSTREAM_MEMORY_MIB: u32 = 1024;
 /// The bundled data plane.
 const ENGINE: &str = "addax-engine";
 
@@ -136,7 +136,7 @@ pub struct NodeArgs {
 }
 
 /// Resolved configuration of a node's daemons.
-struct Site {
+struct NodeConfig {
     agent: SocketAddr,
     data_port: u16,
     metrics_port: u16,
@@ -150,7 +150,7 @@ struct Site {
     disk_size: Option<i64>,
 }
 
-impl Site {
+impl NodeConfig {
     async fn of(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>) -> Result<Self> {
         if let Some((agent, tls_dir)) = args.address.zip(args.tls_dir.as_ref()) {
             let client = client_of_pod(kubeconfig).await?;
@@ -193,7 +193,9 @@ impl Site {
 async fn client_of_pod(kubeconfig: Option<&Path>) -> Result<kube::Client> {
     match kubeconfig {
         Some(path) => cluster::client_from(Kubeconfig::read_from(path)?).await,
-        None => kube::Client::try_default().await.context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
+        None => kube::Client::try_default()
+            .await
+            .context("cannot load a Kubernetes configuration; pass --kubeconfig when running outside a pod"),
     }
 }
 
@@ -241,11 +243,12 @@ pub async fn apiserver(layout: &Layout) -> Result<()> {
 
 /// Runs a node's agent.
 pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, given: DataPlaneArgs) -> Result<()> {
-    let Site { agent, data_port, tls, client, index, data_plane, .. } = Site::of(layout, args, kubeconfig).await?;
+    let NodeConfig { agent, data_port, tls, client, index, data_plane, .. } =
+        NodeConfig::of(layout, args, kubeconfig).await?;
     let name = args.node.as_str();
     let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
-    for folder in [layout.run(), layout.disk_file(name).with_file_name("")] {
-        std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    for directory in [layout.run(), layout.disk_file(name).with_file_name("")] {
+        std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let bundled = std::env::current_exe()?.with_file_name(ENGINE);
     let chosen = given.program.or(data_plane).unwrap_or(bundled);
@@ -264,7 +267,7 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
             address: SocketAddr::new(agent.ip(), data_port),
             rpc_socket: given.socket.unwrap_or_else(|| layout.engine_socket(name)),
             cores: given.cores.unwrap_or_else(|| format!("[{}]", index % processors)),
-            memory_mib: given.memory_mib.unwrap_or(if is_bundled { ENGINE_MEMORY_MIB } else { STOCK_MEMORY_MIB }),
+            memory_mib: given.memory_mib.unwrap_or(if is_bundled { ENGINE_MEMORY_MIB } else { UPSTREAM_MEMORY_MIB }),
             hugepages: given.hugepages,
             extra_args,
         },
@@ -282,8 +285,8 @@ pub async fn manager(
     MetricsArgs { metrics, metrics_tls_dir }: MetricsArgs,
     first_disk: Option<i64>,
 ) -> Result<()> {
-    let Site { agent, metrics_port, tls, controller, client, disk_size, .. } =
-        Site::of(layout, args, kubeconfig).await?;
+    let NodeConfig { agent, metrics_port, tls, controller, client, disk_size, .. } =
+        NodeConfig::of(layout, args, kubeconfig).await?;
     let renewal = Renewal::of(args.tls_dir.as_ref().map(|_| &tls))?;
     let addax_apiserver::TlsConfig { ca_pem, cert_pem, key_pem, .. } = tls.read()?;
     let listen = metrics.map_or(Some(SocketAddr::new(agent.ip(), metrics_port)), |MetricsAddress(address)| address);

@@ -21,7 +21,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use addax_agent::diagnose::{Whereabouts, append, tail};
+use addax_agent::diagnose::{DataPlaneLocation, append, tail};
 use addax_api::support_bundle::{CONDITION_READY, PART_KEY};
 use addax_api::{SupportBundle, SupportBundleSpec, condition};
 use anyhow::{Context, Result};
@@ -34,7 +34,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cluster::layout::Layout;
-use crate::commands::{all_kinds, api, api_error, if_there, progress, untyped, wait_until};
+use crate::commands::{all_kinds, api, api_error, ignore_not_found, progress, untyped, wait_until};
 use crate::doctor::{self, DoctorArgs};
 use crate::output::{self, Format};
 
@@ -77,13 +77,13 @@ pub async fn run(
     let mut bundle = Bundle { archive, summary, bar: progress(quiet, String::new()) };
 
     bundle.json("host.json", Ok(doctor::examine(Path::new("/"), &DoctorArgs::default())))?;
-    if let Some(client) = bundle.had("objects", client) {
+    if let Some(client) = bundle.ok_or_record("objects", client) {
         bundle.objects(&client).await?;
         if local.is_none() {
             let logs = bundle.pod_logs(&client).await;
-            bundle.had("logs", logs);
+            bundle.ok_or_record("logs", logs);
             let parts = tokio::time::timeout(NODES_DEADLINE + DEADLINE, bundle.parts(&client)).await;
-            bundle.had("data-planes", parts.context("the API server did not respond").flatten());
+            bundle.ok_or_record("data-planes", parts.context("the API server did not respond").flatten());
         }
     }
     if let Some(layout) = local {
@@ -103,14 +103,14 @@ pub async fn run(
 
 impl Bundle {
     /// Returns the value, or records the item as missing.
-    fn had<T>(&mut self, name: &str, got: Result<T>) -> Option<T> {
+    fn ok_or_record<T>(&mut self, name: &str, got: Result<T>) -> Option<T> {
         self.bar.set_message(name.to_owned());
         got.map_err(|error| self.summary.missing.insert(name.to_owned(), format!("{error:#}"))).ok()
     }
 
     /// Adds an entry. Fails only if the archive cannot be written.
     fn add(&mut self, name: &str, bytes: Result<Vec<u8>>) -> Result<()> {
-        let Some(bytes) = self.had(name, bytes) else { return Ok(()) };
+        let Some(bytes) = self.ok_or_record(name, bytes) else { return Ok(()) };
         self.summary.entries += 1;
         let written = append(&mut self.archive, &format!("addax-support/{name}"), &bytes);
         written.with_context(|| format!("cannot write {}", self.summary.file.display()))
@@ -131,7 +131,7 @@ impl Bundle {
     }
 
     fn logs(&mut self, layout: &Layout) -> Result<()> {
-        let files = self.had("logs", fs::read_dir(layout.log()).map_err(Into::into));
+        let files = self.ok_or_record("logs", fs::read_dir(layout.log()).map_err(Into::into));
         for file in files.into_iter().flatten().flatten() {
             self.add(&format!("logs/{}", file.file_name().display()), tail(&file.path()).map_err(Into::into))?;
         }
@@ -139,9 +139,9 @@ impl Bundle {
     }
 
     async fn data_planes(&mut self, layout: &Layout) -> Result<()> {
-        for node in self.had("data-planes", layout.require()).into_iter().flat_map(|cluster| cluster.nodes) {
+        for node in self.ok_or_record("data-planes", layout.require()).into_iter().flat_map(|cluster| cluster.nodes) {
             let (runtime_dir, socket) = (layout.node_dir(&node.name).join("agent"), layout.engine_socket(&node.name));
-            for (name, content) in (Whereabouts { node: node.name, runtime_dir, socket }).gather().await {
+            for (name, content) in (DataPlaneLocation { node: node.name, runtime_dir, socket }).gather().await {
                 self.add(&name, content.map_err(anyhow::Error::msg))?;
             }
         }
@@ -152,7 +152,7 @@ impl Bundle {
         let pods =
             tokio::time::timeout(DEADLINE, untyped(client, ("", "v1"), "Pod", "pods").list(&ListParams::default()))
                 .await?;
-        for pod in if_there(pods)?.into_iter().flatten() {
+        for pod in ignore_not_found(pods)?.into_iter().flatten() {
             for container in pod.data["spec"]["containers"]
                 .as_array()
                 .into_iter()
@@ -186,7 +186,7 @@ impl Bundle {
         .await?;
         for (node, part) in &status.parts {
             let added = self.part(client, part).await;
-            self.had(&format!("data-planes/{node}"), added);
+            self.ok_or_record(&format!("data-planes/{node}"), added);
         }
         let missing = condition::get(&status.conditions, CONDITION_READY).filter(|ready| !ready.message.is_empty());
         missing.map_or(Ok(()), |ready| Err(anyhow::anyhow!("{}", ready.message)))

@@ -1,6 +1,6 @@
 //! One generic controller per kind: it takes a key from the queue, plans from the cache, and executes the actions.
 //!
-//! *Invariants.* There is at most one concurrent reconcile per key, and at most [`PASSES_AT_ONCE`] per kind. Every
+//! *Invariants.* There is at most one concurrent reconcile per key, and at most [`CONCURRENT_RECONCILES`] per kind. Every
 //! reconcile reports an outcome to the queue, even if it panics.
 //!
 //! *Failures.* A conflict is retried immediately. Other errors are retried indefinitely with exponential backoff.
@@ -24,14 +24,14 @@ use crate::datastore::Datastore;
 use crate::queue::Outcome;
 
 /// Maximum number of concurrent reconciles per kind. A reconcile spends most of its time waiting, longest for an agent.
-const PASSES_AT_ONCE: usize = 32;
+const CONCURRENT_RECONCILES: usize = 32;
 /// Time that in-flight reconciles have to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
-/// Pause after reconciling a Node or InstanceManager, per replica on the node, capped by `REST_MAX`. These objects list
+/// Pause after reconciling a Node or InstanceManager, per replica on the node, capped by `PAUSE_MAX`. These objects list
 /// everything on the node, so rewriting them for each of a thousand replicas would cost more than all other objects
 /// together.
-const REST_PER_REPLICA: Duration = Duration::from_millis(2);
-const REST_MAX: Duration = Duration::from_secs(1);
+const PAUSE_PER_REPLICA: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The controllers of all kinds.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Controllers {
                 biased;
                 () = shutdown.cancelled() => break,
                 Some(_) = passes.join_next() => {}
-                key = self.store.queue(kind).next(), if passes.len() < PASSES_AT_ONCE => {
+                key = self.store.queue(kind).next(), if passes.len() < CONCURRENT_RECONCILES => {
                     // Most objects belong to other managers. Skip them without a task, a trace or a metric.
                     if self.store.read(|observed| verdict(observed, &key, Timestamp::now())) == Verdict::NotMine {
                         self.store.queue(kind).done(&key, Outcome::Done(None));
@@ -90,8 +90,10 @@ impl Controllers {
         // reconcile.
         if matches!(key.kind, Kind::Node | Kind::InstanceManager) {
             let replicas = self.store.read(|observed| observed.replicas.on_node(&key.name).count());
-            tokio::time::sleep(REST_PER_REPLICA.saturating_mul(replicas.try_into().unwrap_or(u32::MAX)).min(REST_MAX))
-                .await;
+            tokio::time::sleep(
+                PAUSE_PER_REPLICA.saturating_mul(replicas.try_into().unwrap_or(u32::MAX)).min(PAUSE_MAX),
+            )
+            .await;
         }
         let _entered = span.enter();
         let outcome = match result {
@@ -120,6 +122,6 @@ impl Controllers {
             return Ok(None);
         }
         tracing::debug!(?actions, "planned");
-        self.actor.carry_out(key, actions).await
+        self.actor.execute(key, actions).await
     }
 }

@@ -24,7 +24,7 @@ pub const FIRST_DELAY: Duration = Duration::from_millis(5);
 /// Maximum backoff.
 pub const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// Number of consecutive conflicts that are retried immediately. Further conflicts back off like failures.
-const CONFLICTS_AT_ONCE: u32 = 5;
+const IMMEDIATE_CONFLICT_RETRIES: u32 = 5;
 
 /// The outcome of a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,7 +193,7 @@ impl<K: Clone + Ord + Hash> State<K> {
                 (entry.failures, entry.conflicts) = (0, 0);
                 due
             }
-            Outcome::Conflict if entry.conflicts < CONFLICTS_AT_ONCE => {
+            Outcome::Conflict if entry.conflicts < IMMEDIATE_CONFLICT_RETRIES => {
                 entry.conflicts += 1;
                 Some(now)
             }
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_is_added_twice_is_looked_at_once() {
+    async fn a_key_that_is_added_twice_is_reconciled_once() {
         let queue = Queue::default();
         [1, 2, 1].into_iter().for_each(|key| queue.add(key));
         assert_eq!([poll(&queue), poll(&queue), poll(&queue)], [Some(1), Some(2), None]);
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_key_that_changes_while_it_runs_is_looked_at_again_but_not_meanwhile() {
+    async fn a_key_that_changes_while_it_runs_is_reconciled_again_afterwards() {
         let queue = Queue::default();
         queue.add(1);
         assert_eq!(poll(&queue), Some(1));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn failures_wait_longer_and_longer_and_are_never_given_up() {
+    async fn failures_back_off_and_are_retried_indefinitely() {
         let queue = Queue::default();
         queue.add(1);
         assert_eq!(queue.next().await, 1);
@@ -290,11 +290,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn conflicts_are_repeated_at_once_but_not_for_ever() {
+    async fn conflicts_are_retried_immediately_up_to_a_limit() {
         let queue = Queue::default();
         queue.add(1);
         assert_eq!(poll(&queue), Some(1));
-        for _ in 0..CONFLICTS_AT_ONCE {
+        for _ in 0..IMMEDIATE_CONFLICT_RETRIES {
             queue.done(&1, Outcome::Conflict);
             assert_eq!(poll(&queue), Some(1));
         }

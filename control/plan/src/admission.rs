@@ -87,15 +87,16 @@ fn faults(object: &Value, other: &Value) -> Vec<String> {
     let (spec, namespace) = (&object["spec"], text(&object["metadata"]["namespace"]));
     let mut faults = Vec::new();
     if namespace != NAMESPACE {
-        faults.push(format!("metadata.namespace: '{namespace}' must be '{NAMESPACE}': other namespaces are not watched"));
+        faults
+            .push(format!("metadata.namespace: '{namespace}' must be '{NAMESPACE}': other namespaces are not watched"));
     }
     match text(&object["kind"]) {
         "Volume" => {
             faults.extend(bad_hosts("spec", spec));
             let sizes = spec["size"].as_i64().zip(other["status"]["size"].as_i64()).filter(|(own, least)| own < least);
-            faults.extend(
-                sizes.map(|(own, least)| format!("spec.size: {own} must be at least {least}, the size of the source snapshot")),
-            );
+            faults.extend(sizes.map(|(own, least)| {
+                format!("spec.size: {own} must be at least {least}, the size of the source snapshot")
+            }));
         }
         "VolumeAttachment" => {
             for (id, ticket) in spec["tickets"].as_object().into_iter().flatten() {
@@ -153,9 +154,7 @@ fn loss(object: &Value, other: &Value) -> Option<String> {
             let volume = Volume::deserialize(other).ok().filter(|volume| !volume.is_deleting())?;
             let of = text(&other["metadata"]["name"]);
             (volume.status?.config?.in_sync == [name]).then(|| {
-                format!(
-                    "{name} is the last in-sync replica of volume {of}; delete the volume, or evict the disk"
-                )
+                format!("{name} is the last in-sync replica of volume {of}; delete the volume, or evict the disk")
             })
         }
         "Node" => {
@@ -164,7 +163,9 @@ fn loss(object: &Value, other: &Value) -> Option<String> {
                 .status
                 .filter(|status| condition::is_true(&status.conditions, CONDITION_READY))?;
             let copies = some(status.disk_status.into_values().flat_map(|disk| disk.scheduled_replicas.into_keys()))?;
-            Some(format!("node {name} is ready and holds {copies}; run `addax node evict {name}` to move the replicas first"))
+            Some(format!(
+                "node {name} is ready and holds {copies}; run `addax node evict {name}` to move the replicas first"
+            ))
         }
         "EngineImage" => {
             let conditions = EngineImage::deserialize(object).ok()?.status?.conditions;
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_refused_when_it_is_new_and_never_stands_in_the_way_of_a_repair() {
+    fn only_new_violations_are_rejected_so_repairs_are_never_blocked() {
         for (kind, spec, words) in [
             ("Volume", json!({"allowedHosts": ["h"]}), "must be an NQN"),
             ("Volume", json!({"size": 1}), "at least 2"),
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_copy_goes_with_its_volume_only() {
+    fn the_last_in_sync_replica_is_deleted_only_with_its_volume() {
         let request =
             Request { old: &object("Replica", json!({"volumeName": "v"})), new: &Value::Null, field_manager: "" };
         assert_eq!(request.needs(), Some(("volumes", "v")));

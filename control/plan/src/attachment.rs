@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn at_rest_nothing_is_asked() {
+    fn steady_state_needs_no_actions() {
         let seen = seen().with(detached()).with(attachment("v").ticket("a", TicketType::Api, "n2"));
         let seen = seen.clone().apply(&plan(&seen, "v", at(0)));
         assert_eq!(plan(&seen, "v", at(1)), []);

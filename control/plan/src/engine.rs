@@ -205,7 +205,7 @@ impl<'a> Pass<'a> {
             (false, Some(_)) => vec![self.call(AgentCall::StopEngine { volume: self.volume.to_owned() })],
             (true, None) if self.engine.spec.replica_addresses.is_empty() => Vec::new(),
             (true, None) => vec![self.start()],
-            (true, Some(seen)) => self.ask_running(seen),
+            (true, Some(seen)) => self.calls_for_running(seen),
         }
     }
 
@@ -219,7 +219,7 @@ impl<'a> Pass<'a> {
         !wanted && !failed && seen.state == InstanceState::Running && !seen.allowed_hosts.is_empty()
     }
 
-    fn ask_running(&self, seen: &AgentEngine) -> Vec<Action> {
+    fn calls_for_running(&self, seen: &AgentEngine) -> Vec<Action> {
         match seen.state {
             _ if seen.program.as_ref().zip(self.image()).is_some_and(|(program, image)| program.wanted != image) => {
                 vec![self.start()]
@@ -229,12 +229,12 @@ impl<'a> Pass<'a> {
                 vec![if self.now < due { Action::RequeueAt(due) } else { self.start() }]
             }
             InstanceState::Running => {
-                let mut actions = self.ask_hosts(seen);
+                let mut actions = self.host_calls(seen);
                 let count = self.replica_count();
                 if actions.is_empty() && count > 0 && seen.replica_count.is_some_and(|known| known != count) {
                     actions.push(self.call(AgentCall::SetReplicaCount { volume: self.volume.to_owned(), count }));
                 }
-                actions.extend(self.ask_members(seen));
+                actions.extend(self.replica_calls(seen));
                 actions
             }
             _ => Vec::new(),
@@ -276,7 +276,7 @@ impl<'a> Pass<'a> {
         })
     }
 
-    fn ask_hosts(&self, seen: &AgentEngine) -> Vec<Action> {
+    fn host_calls(&self, seen: &AgentEngine) -> Vec<Action> {
         let (mut wanted, mut present) = (self.engine.spec.allowed_hosts.clone(), seen.allowed_hosts.clone());
         wanted.sort();
         present.sort();
@@ -302,10 +302,10 @@ impl<'a> Pass<'a> {
         })]
     }
 
-    fn ask_members(&self, seen: &AgentEngine) -> Vec<Action> {
+    fn replica_calls(&self, seen: &AgentEngine) -> Vec<Action> {
         let wanted = &self.engine.spec.replica_addresses;
         let gone = seen.replicas.iter().filter(|(name, member)| {
-            !wanted.contains_key(*name) && (member.mode == MemberMode::Out || self.is_given_up(name))
+            !wanted.contains_key(*name) && (member.mode == MemberMode::Out || self.is_abandoned(name))
         });
         let removals = gone.map(|(name, _)| {
             let call = AgentCall::RemoveReplica { volume: self.volume.to_owned(), replica: name.clone() };
@@ -333,7 +333,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the Replica object has failed, is being deleted, or no longer exists.
-    fn is_given_up(&self, replica: &str) -> bool {
+    fn is_abandoned(&self, replica: &str) -> bool {
         let object = self.observed.replicas.get(replica);
         self.is_leaving(replica) || object.is_some_and(|object| object.spec.failed_at.is_some())
     }
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_01_hosts_are_detached_before_the_engine_of_a_volume_that_nobody_wants_is_closed() {
+    fn rule_01_hosts_are_detached_before_the_engine_of_an_unwanted_volume_is_closed() {
         let closing = |seen: Observed| {
             let mut seen = seen.with(engine("v").on("n1").replicas(&["a", "b"]).host("nqn.h").stop_wanted());
             seen.agents.get_mut("n1").unwrap().engines.get_mut("v").unwrap().allowed_hosts = vec!["nqn.h".to_owned()];
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_leaves_the_record_only_if_its_object_says_so() {
+    fn a_replica_leaves_the_record_only_if_its_object_failed_or_is_deleted() {
         let remove = AgentCall::RemoveReplica { volume: "v".to_owned(), replica: "b".to_owned() };
         let without_b = |seen: Observed| seen.with(engine("v").on("n1").replicas(&["a"]));
         // The replica is in sync and its object is healthy, so a missing address does not remove it.
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_in_whole_percents() {
+    fn progress_is_reported_in_whole_percents() {
         let member = AgentMember {
             mode: MemberMode::Rebuilding,
             copied_bytes: 999,

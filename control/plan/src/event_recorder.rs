@@ -30,7 +30,7 @@ pub const SERIES_MAX: usize = 2048;
 
 /// The contents of an event, by which duplicates are recognized.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Words {
+pub struct EventKey {
     /// `metadata.uid` of the object.
     pub uid: String,
     /// Whether the event is a warning.
@@ -41,7 +41,7 @@ pub struct Words {
     pub message: String,
 }
 
-impl Words {
+impl EventKey {
     /// Creates the key of an event about an object.
     pub fn new(uid: &str, severity: Severity, reason: &str, message: &str) -> Self {
         let warning = severity == Severity::Warning;
@@ -51,7 +51,7 @@ impl Words {
 
 /// What to do with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Telling {
+pub enum EventDecision {
     /// Create an Event with the proposed name.
     New {
         /// Number of earlier events about the object that were dropped.
@@ -70,8 +70,8 @@ pub enum Telling {
 
 /// Tracks recent events to deduplicate and rate-limit them.
 #[derive(Debug, Default)]
-pub struct Teller {
-    series: BTreeMap<Words, Series>,
+pub struct EventRecorder {
+    series: BTreeMap<EventKey, Series>,
     budgets: BTreeMap<String, Budget>,
 }
 
@@ -90,33 +90,33 @@ struct Budget {
     dropped: u32,
 }
 
-impl Teller {
+impl EventRecorder {
     /// Decides how to record an event that occurs now. `name` is the name that a new Event would get.
-    pub fn tell(&mut self, words: &Words, name: &str, now: Timestamp) -> Telling {
+    pub fn record(&mut self, words: &EventKey, name: &str, now: Timestamp) -> EventDecision {
         self.forget(now);
         if let Some(series) = self.series.get_mut(words) {
             series.count = series.count.saturating_add(1);
             series.last = now;
             if seconds(series.written, now) < COUNT_SECONDS {
-                return Telling::Silent;
+                return EventDecision::Silent;
             }
             series.written = now;
-            return Telling::Again { name: series.name.clone(), count: series.count };
+            return EventDecision::Again { name: series.name.clone(), count: series.count };
         }
         let budget = self.budgets.entry(words.uid.clone()).or_insert(Budget { left: BURST, since: now, dropped: 0 });
         budget.refill(now);
         if budget.left == 0 {
             budget.dropped = budget.dropped.saturating_add(1);
-            return Telling::Silent;
+            return EventDecision::Silent;
         }
         budget.left -= 1;
         let dropped = std::mem::take(&mut budget.dropped);
         self.series.insert(words.clone(), Series { name: name.to_owned(), count: 1, last: now, written: now });
-        Telling::New { dropped }
+        EventDecision::New { dropped }
     }
 
     /// Forgets a series whose Event was deleted or could not be written, so the next occurrence creates a new Event.
-    pub fn lost(&mut self, words: &Words) {
+    pub fn lost(&mut self, words: &EventKey) {
         self.series.remove(words);
     }
 
@@ -156,36 +156,36 @@ mod tests {
     use crate::testing::builders::at;
     use proptest::prelude::*;
 
-    fn words(uid: &str, message: &str) -> Words {
-        Words::new(uid, Severity::Warning, "Degraded", message)
+    fn words(uid: &str, message: &str) -> EventKey {
+        EventKey::new(uid, Severity::Warning, "Degraded", message)
     }
 
     #[test]
-    fn what_happens_again_is_counted_and_told_anew_after_a_silence() {
-        let mut teller = Teller::default();
+    fn repeated_events_are_counted_and_start_a_new_series_when_idle() {
+        let mut teller = EventRecorder::default();
         let again = words("v", "2 of 3");
-        assert_eq!(teller.tell(&again, "a", at(0)), Telling::New { dropped: 0 });
-        assert_eq!(teller.tell(&again, "b", at(1)), Telling::Silent);
-        assert_eq!(teller.tell(&again, "c", at(11)), Telling::Again { name: "a".to_owned(), count: 3 });
-        assert_eq!(teller.tell(&again, "d", at(12 + SERIES_SECONDS)), Telling::New { dropped: 0 });
+        assert_eq!(teller.record(&again, "a", at(0)), EventDecision::New { dropped: 0 });
+        assert_eq!(teller.record(&again, "b", at(1)), EventDecision::Silent);
+        assert_eq!(teller.record(&again, "c", at(11)), EventDecision::Again { name: "a".to_owned(), count: 3 });
+        assert_eq!(teller.record(&again, "d", at(12 + SERIES_SECONDS)), EventDecision::New { dropped: 0 });
         teller.lost(&again);
-        assert_eq!(teller.tell(&again, "e", at(13 + SERIES_SECONDS)), Telling::New { dropped: 0 });
+        assert_eq!(teller.record(&again, "e", at(13 + SERIES_SECONDS)), EventDecision::New { dropped: 0 });
     }
 
     proptest! {
         /// An object never exceeds its rate limit or suppresses the events of others, and memory use is bounded.
         #[test]
-        fn nobody_floods_the_rest(steps in prop::collection::vec((0..3_i64, 0..400_u32), 1..600)) {
-            let mut teller = Teller::default();
+        fn no_object_crowds_out_the_others(steps in prop::collection::vec((0..3_i64, 0..400_u32), 1..600)) {
+            let mut teller = EventRecorder::default();
             let (mut second, mut written) = (0, 0);
             for (pause, message) in steps {
                 second += pause;
-                let telling = teller.tell(&words("noisy", &message.to_string()), "n", at(second));
-                written += i64::from(matches!(telling, Telling::New { .. }));
+                let telling = teller.record(&words("noisy", &message.to_string()), "n", at(second));
+                written += i64::from(matches!(telling, EventDecision::New { .. }));
                 prop_assert!(written <= i64::from(BURST) + second / REFILL_SECONDS + 1, "{} in {} s", written, second);
                 prop_assert!(teller.series.len() <= SERIES_MAX);
             }
-            prop_assert_eq!(teller.tell(&words("quiet", "x"), "n", at(second)), Telling::New { dropped: 0 });
+            prop_assert_eq!(teller.record(&words("quiet", "x"), "n", at(second)), EventDecision::New { dropped: 0 });
         }
     }
 }

@@ -109,7 +109,7 @@ mod tests {
     use crate::testing::builders::{agent, at, engine, instance_manager, node, observed};
 
     #[test]
-    fn an_engine_whose_object_stands_elsewhere_is_stopped() {
+    fn an_engine_whose_object_names_another_node_is_stopped() {
         let seen = observed()
             .with(node("n1"))
             .with(instance_manager("n1"))
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_makes_its_own_and_a_silent_agent_is_unknown() {
+    fn a_manager_creates_its_own_object_and_an_unresponsive_agent_is_unknown() {
         let seen = observed().me("n1");
         assert!(matches!(&plan(&seen, "n1", at(0))[..], [Action::Create(_)]));
         assert_eq!(plan(&seen, "n2", at(0)), []);

@@ -16,7 +16,7 @@ use crate::model::action::{Action, AgentCall, CallTarget, DeleteBy, Object};
 use crate::model::observed::{AgentReplica, AgentView, Observed, Tabled};
 use crate::model::patch;
 use crate::model::predicates::record_names;
-use crate::replica::{is_discarded, judged_by};
+use crate::replica::{authorizing_record, is_discarded};
 use crate::{health, loss, source};
 
 /// Whether a Replica object accounts for the data. During an adoption the orphan stays, because it carries the replica's label.
@@ -77,12 +77,12 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
     }
     let (reason, message) = match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, &new, seen, now))) {
         None => ("NodeDown", format!("node {node} does not respond; {}", health::revive_node(node))),
-        Some((_, _, Fate::Stays(reason, message))) => (reason, message),
-        Some((_, _, Fate::GoesAt(due))) => {
+        Some((_, _, Retention::Keep(reason, message))) => (reason, message),
+        Some((_, _, Retention::DeleteAt(due))) => {
             more.push(Action::RequeueAt(due));
             ("GracePeriod", format!("the orphan will be deleted at {due:.0}"))
         }
-        Some((agent, seen, Fate::Goes(record))) => {
+        Some((agent, seen, Retention::DeleteNow(record))) => {
             let call = AgentCall::DeleteReplica { name: name.to_owned(), disk: seen.disk.clone(), record };
             let asked = agent.ask(node, call, now);
             if matches!(asked, Action::Agent { .. }) {
@@ -112,11 +112,11 @@ fn read_label(seen: &AgentReplica) -> Option<ReplicaLabel> {
     Some(ReplicaLabel { description: description.to_json(), volume_uuid: description.uuid, ..label.clone() })
 }
 
-enum Fate {
-    Stays(&'static str, String),
-    GoesAt(Timestamp),
+enum Retention {
+    Keep(&'static str, String),
+    DeleteAt(Timestamp),
     /// Deletion is authorized by this membership record, or by an operator if `None`.
-    Goes(Option<Box<DeleteBy>>),
+    DeleteNow(Option<Box<DeleteBy>>),
 }
 
 fn snapshot_copies<'a>(observed: &'a Observed, name: &str, seen: &AgentReplica, now: Timestamp) -> loss::Copies<'a> {
@@ -124,54 +124,61 @@ fn snapshot_copies<'a>(observed: &'a Observed, name: &str, seen: &AgentReplica, 
     loss::snapshot_copies(observed, (&seen.volume, name), has, now)
 }
 
-fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timestamp) -> Fate {
+fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timestamp) -> Retention {
     let of = seen.volume.as_str();
     let (name, volume) = (orphan.name_any(), observed.volumes.get(of));
     if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {
-        return Fate::Stays("InUse", format!("the status of volume {of} refers to this replica"));
+        return Retention::Keep("InUse", format!("the status of volume {of} refers to this replica"));
     }
     let uuid = orphan.status.as_ref().and_then(|status| status.label.as_ref()).map(|label| label.volume_uuid.as_str());
     let is_of_other = uuid.is_some_and(|uuid| !uuid.is_empty() && volume.is_some_and(|volume| volume.uuid() != uuid));
     if !is_of_other && volume.is_some_and(addax_api::Volume::is_adopting) {
-        return Fate::Stays("Adopting", format!("volume {of} is being adopted; see `addax volume show {of}`"));
+        return Retention::Keep("Adopting", format!("volume {of} is being adopted; see `addax volume show {of}`"));
     }
     if let Some(message) = source::keeps(observed, &name) {
-        return Fate::Stays("Cloned", message);
+        return Retention::Keep("Cloned", message);
     }
     if let Some(message) = snapshot_copies(observed, &name, seen, now).obstacle(observed, &name, now) {
-        return Fate::Stays("LastSnapshotReplica", message);
+        return Retention::Keep("LastSnapshotReplica", message);
     }
     if orphan.spec.delete_data {
-        return Fate::Goes(None);
+        return Retention::DeleteNow(None);
     }
     let by_hand = format!("run `addax orphan delete {name}` to delete the orphan");
     if volume.is_none() {
-        let adopt =
-            format!("the orphan may be all that is left of volume {of}; run `addax volume adopt {of}` to recreate \
-             the volume");
-        return Fate::Stays("NoMembershipRecord", format!("{adopt}, or {by_hand}"));
+        let adopt = format!(
+            "the orphan may be all that is left of volume {of}; run `addax volume adopt {of}` to recreate \
+             the volume"
+        );
+        return Retention::Keep("NoMembershipRecord", format!("{adopt}, or {by_hand}"));
     }
     if is_of_other || uuid == Some("") {
         let is = if is_of_other { "belongs" } else { "may belong" };
         let adopt = format!("run `addax volume adopt {of}` to recreate that volume once the name is free");
-        return Fate::Stays("OtherVolume", format!("the orphan {is} to an earlier volume named {of}; {adopt}, or {by_hand}"));
+        return Retention::Keep(
+            "OtherVolume",
+            format!("the orphan {is} to an earlier volume named {of}; {adopt}, or {by_hand}"),
+        );
     }
     let trusted = volume.filter(|volume| crate::model::predicates::held(volume).is_none());
-    let Some((volume, by)) = trusted.and_then(|volume| Some((volume, judged_by(volume, &name)?))) else {
-        return Fate::Stays("NoMembershipRecord", format!("the orphan may be all that is left of volume {of}; {by_hand}"));
+    let Some((volume, by)) = trusted.and_then(|volume| Some((volume, authorizing_record(volume, &name)?))) else {
+        return Retention::Keep(
+            "NoMembershipRecord",
+            format!("the orphan may be all that is left of volume {of}; {by_hand}"),
+        );
     };
     let settings = observed.settings_in_force();
     if !settings.orphan_auto_deletion {
-        return Fate::Stays("NotRequested", by_hand);
+        return Retention::Keep("NotRequested", by_hand);
     }
     // The membership record of a detached volume also names lost replicas.
     let lives = |copy: &&Replica| health::fault(observed, copy, now).is_none();
     if by.record.in_sync.iter().filter_map(|name| observed.replicas.get(name)).filter(lives).count()
         < volume.spec.number_of_replicas as usize
     {
-        return Fate::Stays("VolumeDegraded", format!("volume {of} has too few healthy replicas; {by_hand}"));
+        return Retention::Keep("VolumeDegraded", format!("volume {of} has too few healthy replicas; {by_hand}"));
     }
     let found_at = orphan.creation_timestamp().map_or(now, |time| time.0);
     let due = patch::after(found_at, settings.orphan_auto_deletion_grace_seconds);
-    if now < due { Fate::GoesAt(due) } else { Fate::Goes(Some(Box::new(by))) }
+    if now < due { Retention::DeleteAt(due) } else { Retention::DeleteNow(Some(Box::new(by))) }
 }

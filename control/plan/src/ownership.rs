@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_exist_is_made_by_one() {
+    fn exactly_one_manager_creates_a_missing_object() {
         let own = Key::new(Kind::Node, "n2");
         let none = observed().with(node("n1"));
         assert_eq!(verdict(&none.clone().me("n2"), &own, at(0)), Verdict::Mine);

@@ -5,7 +5,7 @@
 //! the per-node limit.
 //!
 //! *Invariant.* The limits are approximate. Managers decide independently, so rebuilds that start simultaneously may
-//! exceed the count, and the bandwidth may be exceeded for [`LOOK_SECONDS`] after another node starts a rebuild.
+//! exceed the count, and the bandwidth may be exceeded for [`SHARE_REFRESH_SECONDS`] after another node starts a rebuild.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 
 /// Interval in seconds at which a rebuilding node recomputes its bandwidth share.
-const LOOK_SECONDS: i64 = 2;
+const SHARE_REFRESH_SECONDS: i64 = 2;
 /// Number of waiting volumes per node to reconcile when a rebuild may have ended there. The others rely on their own
 /// timers.
 const NEXT_IN_LINE: usize = 2;
@@ -67,7 +67,7 @@ pub(crate) fn limit(observed: &Observed, node: &str, now: Timestamp) -> Vec<Acti
     let part = bytes(settings.rebuild_bandwidth_cluster_limit).map(|all| {
         let mut nodes: BTreeSet<&str> = under_way(observed).map(|(engine, _)| engine.spec.node_id.as_str()).collect();
         if !nodes.insert(node) {
-            actions.push(Action::RequeueAt(patch::after(now, LOOK_SECONDS)));
+            actions.push(Action::RequeueAt(patch::after(now, SHARE_REFRESH_SECONDS)));
         }
         all / nodes.len() as u64
     });

@@ -95,8 +95,10 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.extend([Key::new(Kind::InstanceManager, &replica.spec.node_id), Key::new(Kind::Orphan, name)]);
                 keys.extend(snapshots_of(observed, &replica.spec.volume_name));
                 keys.extend(orphans_of(observed, &replica.spec.volume_name));
-                keys.extend(getting_from(observed, replica));
-                keys.extend(replica.spec.sources.iter().flat_map(|source| resting_under(observed, &source.replica)));
+                keys.extend(copying_from(observed, replica));
+                keys.extend(
+                    replica.spec.sources.iter().flat_map(|source| blocked_by_clones_of(observed, &source.replica)),
+                );
             }
         }
         // A node's readiness, tags and disks affect scheduling, and its agent's address is written to Engine specs.
@@ -132,7 +134,7 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
                 keys.insert(Key::new(Kind::Volume, volume));
             }
             keys.extend(waiting_for_snapshot(observed, name));
-            keys.extend(beginning_as(observed, name));
+            keys.extend(full_clones_of(observed, name));
         }
         Kind::RecurringJob => {
             let volumes = recurring::volumes_of(observed, name);
@@ -143,21 +145,21 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
 }
 
 /// The objects that may be waiting for the deletion of a clone of this replica: the replica and its volume's snapshots.
-fn resting_under(observed: &Observed, replica: &str) -> impl Iterator<Item = Key> {
+fn blocked_by_clones_of(observed: &Observed, replica: &str) -> impl Iterator<Item = Key> {
     let found = observed.replicas.get(replica);
     let snapshots = found.into_iter().flat_map(|found| snapshots_of(observed, &found.spec.volume_name));
     snapshots.chain([Key::new(Kind::Replica, replica)])
 }
 
 /// The replicas that may copy a snapshot from this replica once it is running.
-fn getting_from<'a>(observed: &'a Observed, replica: &Replica) -> impl Iterator<Item = Key> + use<'a> {
+fn copying_from<'a>(observed: &'a Observed, replica: &Replica) -> impl Iterator<Item = Key> + use<'a> {
     let whole = observed.replicas.notable().filter(|other| !other.spec.full_clone_of.is_empty());
     let all = observed.replicas.of_volume(&replica.spec.volume_name).chain(whole);
     all.map(|other| Key::new(Kind::Replica, &other.reference().name))
 }
 
 /// The replicas that are initialized by copying the snapshot.
-fn beginning_as<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Item = Key> + use<'a> {
+fn full_clones_of<'a>(observed: &'a Observed, snapshot: &str) -> impl Iterator<Item = Key> + use<'a> {
     let uuid =
         observed.snapshots.get(snapshot).and_then(|found| found.status.as_ref()).map(|status| status.uuid.clone());
     let begins =

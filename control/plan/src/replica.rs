@@ -294,7 +294,7 @@ impl Pass<'_> {
                 if failure.is_none() {
                     condition::remove(conditions, CONDITION_DELETION_BLOCKED);
                 }
-                let record = judged_by(volume, self.name).map(Box::new);
+                let record = authorizing_record(volume, self.name).map(Box::new);
                 let (name, disk) = (self.name.to_owned(), self.replica.spec.disk_id.clone());
                 let call = AgentCall::DeleteReplica { name, disk, record };
                 // Deleting data is irreversible, so confirm the cached objects first. The finalizer is removed only
@@ -312,21 +312,26 @@ impl Pass<'_> {
         let Some(volume) = self.volume().filter(|volume| !volume.is_adopting()) else {
             return Removal::Keep;
         };
-        if self.is_spared() && is_being_deleted_for_good(volume) {
+        if self.is_spared() && is_permanently_deleting(volume) {
             return Removal::Keep;
         }
-        if record_names(volume, self.name) && !is_being_deleted_for_good(volume) {
+        if record_names(volume, self.name) && !is_permanently_deleting(volume) {
             let why = removal_obstacle(volume).map(|why| format!(": {why}")).unwrap_or_default();
-            return Removal::Blocked("InUse", format!("volume {} still uses the replica{why}", self.replica.spec.volume_name));
+            return Removal::Blocked(
+                "InUse",
+                format!("volume {} still uses the replica{why}", self.replica.spec.volume_name),
+            );
         }
-        if is_discarded(volume, self.name) && !is_purged(volume, self.name) && !is_being_deleted_for_good(volume) {
+        if is_discarded(volume, self.name) && !is_purged(volume, self.name) && !is_permanently_deleting(volume) {
             let name = &self.replica.spec.volume_name;
-            let message =
-                format!("the replica is quarantined; run `addax volume purge-quarantined {name} --replica {}` to \
-                 delete it", self.name);
+            let message = format!(
+                "the replica is quarantined; run `addax volume purge-quarantined {name} --replica {}` to \
+                 delete it",
+                self.name
+            );
             return Removal::Blocked("Quarantined", message);
         }
-        let is_confirmed = self.replica.spec.confirm_loss || is_being_deleted_for_good(volume);
+        let is_confirmed = self.replica.spec.confirm_loss || is_permanently_deleting(volume);
         let copies = if is_confirmed {
             loss::Copies::default()
         } else {
@@ -339,7 +344,8 @@ impl Pass<'_> {
             return Removal::Keep;
         }
         if self.agent().is_none() {
-            let message = format!("the replica's data is on node {node}, which does not respond; {}", health::revive_node(node));
+            let message =
+                format!("the replica's data is on node {node}, which does not respond; {}", health::revive_node(node));
             return Removal::Blocked("NodeDown", message);
         }
         if let Some(message) = source::keeps(self.observed, self.name) {
@@ -347,12 +353,14 @@ impl Pass<'_> {
         }
         let seen = self.agent().and_then(|agent| agent.replicas.get(self.name));
         let unrecorded = volume.status.as_ref().is_none_or(|status| status.config.is_none());
-        if unrecorded && !is_being_deleted_for_good(volume) && seen.is_some_and(|replica| !replica.fresh) {
+        if unrecorded && !is_permanently_deleting(volume) && seen.is_some_and(|replica| !replica.fresh) {
             // Only an operator can decide whether the data is needed (deletion, rule 22), and a recovery finds the
             // replica only through its object.
             let name = &self.replica.spec.volume_name;
-            let message = format!("volume {name} has lost its membership record; run `addax volume recover {name}` to rebuild the \
-             record");
+            let message = format!(
+                "volume {name} has lost its membership record; run `addax volume recover {name}` to rebuild the \
+             record"
+            );
             return Removal::Blocked("NoMembershipRecord", message);
         }
         match seen.and_then(|seen| self.unknown_snapshots_until(seen)).filter(|_| !is_confirmed) {
@@ -385,8 +393,8 @@ enum Removal<'a> {
 }
 
 /// The membership record against which the agent checks the deletion again; `None` if the deletion is unconditional.
-pub(crate) fn judged_by(volume: &Volume, replica: &str) -> Option<DeleteBy> {
-    if is_being_deleted_for_good(volume) || is_purged(volume, replica) {
+pub(crate) fn authorizing_record(volume: &Volume, replica: &str) -> Option<DeleteBy> {
+    if is_permanently_deleting(volume) || is_purged(volume, replica) {
         return None;
     }
     let status = volume.status.as_ref()?;
@@ -407,7 +415,7 @@ fn is_purged(volume: &Volume, replica: &str) -> bool {
     volume.status.as_ref().is_some_and(|status| is_purging(status, replica))
 }
 
-fn is_being_deleted_for_good(volume: &Volume) -> bool {
+fn is_permanently_deleting(volume: &Volume) -> bool {
     volume.status.as_ref().is_some_and(|status| status.state == VolumeState::Deleting)
 }
 
@@ -509,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn data_goes_only_when_no_record_names_it_and_before_the_finalizer() {
+    fn data_is_deleted_only_when_no_record_names_it_and_before_the_finalizer() {
         let leaving = || replica("a", "v").on("n1", "d").deleting();
         let named = seen().with(volume("v").in_sync(&["a"])).with(leaving());
         let actions = plan(&named, "a", at(0));
@@ -537,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_was_set_aside_stays_until_it_is_purged_and_the_rest_is_judged_by_the_record_and_its_past() {
+    fn a_quarantined_replica_is_kept_until_purged_and_other_deletions_carry_the_record() {
         let account = |lineage: &str| RecoveryHistoryEntry {
             id: lineage.to_owned(),
             action: RecoveryAction::Recover,
@@ -578,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_deleted_for_good_gives_up_its_data() {
+    fn permanently_deleting_a_volume_deletes_its_data() {
         let seen = seen()
             .with(volume("v").in_sync(&["a"]).state(VolumeState::Deleting))
             .with(replica("a", "v").on("n1", "d").deleting());

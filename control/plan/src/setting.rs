@@ -14,7 +14,7 @@ use crate::model::patch::{self, some};
 use crate::upgrade;
 
 /// Interval in seconds at which a value is checked until it has been applied.
-const LOOK_SECONDS: i64 = 2;
+const POLL_SECONDS: i64 = 2;
 
 /// Plans the actions for a Setting.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -44,7 +44,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     let waiting = waits.is_some();
     status.message = refused.or(waits).unwrap_or_default();
     let mut actions = patch::patches(old, &new);
-    actions.extend(waiting.then(|| Action::RequeueAt(patch::after(now, LOOK_SECONDS))));
+    actions.extend(waiting.then(|| Action::RequeueAt(patch::after(now, POLL_SECONDS))));
     actions
 }
 
@@ -66,8 +66,10 @@ fn waits_for(observed: &Observed, name: &str, now: Timestamp) -> Option<String> 
         NODE_LEASE_RENEW_SECONDS => {
             let most = settings.node_lease_duration_seconds;
             (settings.node_lease_renew_seconds * 3 > most).then(|| {
-                format!("the value is limited to a third of {NODE_LEASE_DURATION_SECONDS}, which is {most}; raise \
-                 that setting first")
+                format!(
+                    "the value is limited to a third of {NODE_LEASE_DURATION_SECONDS}, which is {most}; raise \
+                 that setting first"
+                )
             })
         }
         DEFAULT_ENGINE_IMAGE => upgrade::waits_for(observed, &settings.default_engine_image, now),
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_made_with_nothing_chosen_and_bad_values_reported() {
+    fn settings_are_created_empty_and_invalid_values_are_reported() {
         let seen = observed();
         let made = plan(&seen, "default-replica-count", at(0));
         assert!(matches!(&made[..], [Action::Create(_)]));
@@ -137,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_choice_says_what_it_waits_for() {
+    fn a_pending_value_reports_what_it_waits_for() {
         let seen = observed().with(node("n1")).with(node("n2")).with(setting(NODE_LEASE_DURATION_SECONDS, "30"));
         let (value, applied, message) = status(&seen, NODE_LEASE_DURATION_SECONDS);
         assert!(value == "30" && !applied && message.ends_with("n2"), "{message}");

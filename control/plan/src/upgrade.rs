@@ -71,7 +71,11 @@ pub(crate) fn step(
     {
         (RolloutReason::Waiting.as_str(), why, Some(Action::RequeueAt(patch::after(now, 1))))
     } else {
-        (RolloutReason::Replacing.as_str(), "the node's data plane is being replaced, or is not stable yet".to_owned(), call)
+        (
+            RolloutReason::Replacing.as_str(),
+            "the node's data plane is being replaced, or is not stable yet".to_owned(),
+            call,
+        )
     };
     condition::set(&mut status.conditions, CONDITION_CURRENT, is_current, reason, &message, now);
     action
@@ -167,10 +171,7 @@ pub fn before(observed: &Observed, version: &str) -> Vec<Check> {
             failed: some(far.map(|(who, _)| who)),
         },
         all_ready(observed),
-        Check {
-            check: "no engine image rollout is in progress",
-            failed: some(changing.map(ResourceExt::name_any)),
-        },
+        Check { check: "no engine image rollout is in progress", failed: some(changing.map(ResourceExt::name_any)) },
         volumes("no volume is faulted or on hold", &|volume, status| {
             status.robustness == Robustness::Faulted || held(volume).is_some()
         }),

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use tonic::Status;
 
 use super::Controller;
-use crate::capability::Use;
+use crate::capability::VolumeAccess;
 use crate::objects::Objects;
 use crate::parameters::Class;
 use crate::{Map, Result, pb};
@@ -20,40 +20,44 @@ use crate::{Map, Result, pb};
 /// Size of a volume whose request has no capacity range.
 const DEFAULT_SIZE: i64 = 1024 * MIB;
 /// Time for which the cached objects are reused. GetCapacity is called for every node and StorageClass.
-const FRESH: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// Returns the size for a capacity range: a multiple of 1 MiB, and at least `least`, which must also be such a
 /// multiple. The size excludes the volume's `overhead` bytes.
 pub fn size(range: Option<pb::CapacityRange>, least: i64, overhead: i64) -> Result<i64> {
     let pb::CapacityRange { required_bytes: required, limit_bytes: limit } = range.unwrap_or_default();
     if required < 0 || limit < 0 || (limit > 0 && limit < required) {
-        return Err(Status::invalid_argument(format!("capacity_range is invalid: required_bytes is {required} and limit_bytes is {limit}")));
+        return Err(Status::invalid_argument(format!(
+            "capacity_range is invalid: required_bytes is {required} and limit_bytes is {limit}"
+        )));
     }
     let largest = MAX_SIZE_BYTES - overhead;
     let most = if limit == 0 { largest } else { limit.min(largest) / MIB * MIB };
     let wanted = if required == 0 { DEFAULT_SIZE.min(most) } else { required.saturating_add(MIB - 1) / MIB * MIB };
     Some(wanted.max(least)).filter(|size| *size <= most).ok_or_else(|| {
         let allowed = format!("the size must be a multiple of {MIB} from {least} to {largest} bytes");
-        Status::out_of_range(format!("capacity_range cannot be satisfied: required_bytes is {required} and limit_bytes is {limit}; {allowed}"))
+        Status::out_of_range(format!(
+            "capacity_range cannot be satisfied: required_bytes is {required} and limit_bytes is {limit}; {allowed}"
+        ))
     })
 }
 
 /// Point-in-time view of the objects that the scheduler needs.
-pub struct Room {
+pub struct CapacityView {
     observed: Observed,
     now: Timestamp,
 }
 
 /// Cache of the most recent view.
 #[derive(Clone, Default)]
-pub struct Recent(Arc<Mutex<Option<(Instant, Arc<Room>)>>>);
+pub struct CapacityCache(Arc<Mutex<Option<(Instant, Arc<CapacityView>)>>>);
 
-impl Room {
-    pub async fn look(objects: &Objects) -> Result<Self> {
+impl CapacityView {
+    pub async fn load(objects: &Objects) -> Result<Self> {
         let (nodes, replicas, snapshots, settings) =
             tokio::try_join!(objects.list(""), objects.list(""), objects.list(""), objects.list(""))?;
         let now = Timestamp::now();
-        Ok(Self { observed: Observed::in_advance(nodes, replicas, snapshots, settings, now), now })
+        Ok(Self { observed: Observed::for_estimate(nodes, replicas, snapshots, settings, now), now })
     }
 
     /// The spec of a new volume.
@@ -126,15 +130,15 @@ impl Controller {
         // The external provisioner sends a capability without an access mode.
         let with_mode =
             request.volume_capabilities.iter().filter(|one| one.access_mode.is_some_and(|mode| mode.mode != 0));
-        if with_mode.into_iter().any(|one| Use::of(Some(one)).is_err()) {
+        if with_mode.into_iter().any(|one| VolumeAccess::of(Some(one)).is_err()) {
             return Ok(pb::GetCapacityResponse::default());
         }
         let recent = || self.room.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = recent().clone().filter(|(at, _)| at.elapsed() < FRESH);
+        let known = recent().clone().filter(|(at, _)| at.elapsed() < CACHE_TTL);
         let room = match known {
             Some((_, room)) => room,
             None => {
-                let room = Arc::new(Room::look(&self.objects).await?);
+                let room = Arc::new(CapacityView::load(&self.objects).await?);
                 recent().insert((Instant::now(), room)).1.clone()
             }
         };

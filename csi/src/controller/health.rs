@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_wrong_is_told() {
+    fn only_problems_are_reported() {
         let kinds = |robustness| {
             let mut volume = Volume::new("v", VolumeSpec::with_size(1));
             volume.status = Some(VolumeStatus { robustness, ..VolumeStatus::default() });

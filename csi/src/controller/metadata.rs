@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status};
 
 use super::{Controller, snapshots, volumes};
 use crate::objects::Objects;
-use crate::{Answer, Result, pb, required};
+use crate::{Result, RpcResult, pb, required};
 
 /// Timeout for connecting to an agent, and for each call.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -168,7 +168,7 @@ impl pb::snapshot_metadata_server::SnapshotMetadata for Metadata {
     async fn get_metadata_allocated(
         &self,
         request: Request<pb::GetMetadataAllocatedRequest>,
-    ) -> Answer<Self::GetMetadataAllocatedStream> {
+    ) -> RpcResult<Self::GetMetadataAllocatedStream> {
         let request = request.into_inner();
         let snapshot = self.controller.snapshot(&request.snapshot_id).await?;
         let (volume_capacity_bytes, all) =
@@ -184,7 +184,7 @@ impl pb::snapshot_metadata_server::SnapshotMetadata for Metadata {
     async fn get_metadata_delta(
         &self,
         request: Request<pb::GetMetadataDeltaRequest>,
-    ) -> Answer<Self::GetMetadataDeltaStream> {
+    ) -> RpcResult<Self::GetMetadataDeltaStream> {
         let request = request.into_inner();
         let base = required("base_snapshot_id", &request.base_snapshot_id)?;
         let target = required("target_snapshot_id", &request.target_snapshot_id)?;
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_are_joined_and_nothing_lies_outside_of_what_a_pod_sees() {
+    fn adjacent_clusters_are_merged_and_clipped_to_the_visible_range() {
         let told =
             CompareSnapshotsResponse { cluster_bytes: 10, clusters: vec![0, 2, 3, 5, 7, 8, 11], ..Default::default() };
         let found: Vec<_> = ranges(&told, 25..85, 20).iter().map(|one| (one.byte_offset, one.size_bytes)).collect();

@@ -51,12 +51,12 @@ pub async fn run(socket: &Path, client: kube::Client, agents: Option<TlsFiles>) 
 pub(crate) struct Controller {
     objects: Objects,
     locks: Locks,
-    room: capacity::Recent,
+    room: capacity::CapacityCache,
 }
 
 impl Controller {
     pub(crate) fn new(objects: Objects) -> Self {
-        Self { objects, locks: Locks::default(), room: capacity::Recent::default() }
+        Self { objects, locks: Locks::default(), room: capacity::CapacityCache::default() }
     }
 }
 
@@ -67,7 +67,8 @@ fn page<T>(mut all: Vec<T>, name: impl Fn(&T) -> &str, token: &str, most: i32) -
     let most = usize::try_from(most)
         .map_err(|_| Status::invalid_argument(format!("max_entries is {most}: must not be negative")))?;
     let after = token.strip_prefix(AFTER).or(token.is_empty().then_some(""));
-    let after = after.ok_or_else(|| Status::aborted(format!("starting_token {token:?} was not issued by this driver")))?;
+    let after =
+        after.ok_or_else(|| Status::aborted(format!("starting_token {token:?} was not issued by this driver")))?;
     all.retain(|one| name(one) > after);
     all.sort_by(|a, b| name(a).cmp(name(b)));
     if most == 0 || all.len() <= most {
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_holds_when_what_it_follows_has_gone() {
+    fn a_page_token_survives_the_deletion_of_its_entry() {
         let (first, token) = page(vec!["d", "a", "c", "b"], |one| one, "", 2).unwrap();
         assert_eq!(first, ["a", "b"]);
         assert_eq!(page(vec!["d", "c"], |one| one, &token, 2).unwrap(), (vec!["c", "d"], String::new()));

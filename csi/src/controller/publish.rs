@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::Controller;
-use super::tickets::{self, Terms};
-use super::volumes::lacking;
-use crate::capability::Use;
-use crate::objects::Patience;
+use super::tickets::{self, PublishMode};
+use super::volumes::pending_reason;
+use crate::capability::VolumeAccess;
+use crate::objects::Backoff;
 use crate::registration::{self, Abilities};
 use crate::{Map, Result, pb, required};
 
@@ -31,11 +31,11 @@ fn host(engine: &Engine, node: &str) -> Option<String> {
     }
 }
 
-fn lets_in(engine: &Engine, node: &str) -> bool {
+fn admits(engine: &Engine, node: &str) -> bool {
     engine.status.as_ref().zip(host(engine, node)).is_some_and(|(status, host)| status.allowed_hosts.contains(&host))
 }
 
-fn is_to_let_in(engine: &Engine, node: &str) -> bool {
+fn should_admit(engine: &Engine, node: &str) -> bool {
     host(engine, node).is_some_and(|host| engine.spec.allowed_hosts.contains(&host))
 }
 
@@ -45,23 +45,23 @@ impl Controller {
         request: pb::ControllerPublishVolumeRequest,
     ) -> Result<pb::ControllerPublishVolumeResponse> {
         let (id, node) = (required("volume_id", &request.volume_id)?, required("node_id", &request.node_id)?);
-        let how = Use::of(request.volume_capability.as_ref())?;
+        let how = VolumeAccess::of(request.volume_capability.as_ref())?;
         let _turn = self.locks.take(&[id]).await?;
         let volume = self.volume(id).await?;
         self.objects.get::<Node>(node).await?;
         let can = registration::abilities(&self.objects, node).await?;
         let read_only = how.read_only || request.readonly;
-        let terms = Terms { block: how.block, read_only, shared: how.shared, follows: can.multipath };
-        self.give(&volume, node, terms, can).await?;
-        let patience = Patience::new();
-        while let Some(why) = self.keeps_out(id, node, can.frontend).await? {
-            patience.pause(format!("volume {id} is not attached for node {node} yet: {why}")).await?;
+        let terms = PublishMode { block: how.block, read_only, shared: how.shared, follows: can.multipath };
+        self.add_ticket(&volume, node, terms, can).await?;
+        let timeout = Backoff::new();
+        while let Some(why) = self.publish_obstacle(id, node, can.frontend).await? {
+            timeout.pause(format!("volume {id} is not attached for node {node} yet: {why}")).await?;
         }
         let publish_context: Map = read_only.then(|| (READ_ONLY.to_owned(), true.to_string())).into_iter().collect();
         Ok(pb::ControllerPublishVolumeResponse { publish_context })
     }
 
-    async fn give(&self, volume: &Volume, node: &str, terms: Terms, can: Abilities) -> Result<()> {
+    async fn add_ticket(&self, volume: &Volume, node: &str, terms: PublishMode, can: Abilities) -> Result<()> {
         let id = volume.name_any();
         if can.frontend == Frontend::None {
             let why = "has no frontend for accessing volumes; load the kernel module nvme-tcp, and see the log of its \
@@ -85,13 +85,13 @@ impl Controller {
         };
         let attachment = self.attachment(&id).await?;
         if tickets::publish(&attachment, node, terms, can)?.is_some() {
-            self.choose(volume, can.frontend).await?;
+            self.set_frontend(volume, can.frontend).await?;
         }
         self.change(&id, |now| tickets::publish(now, node, terms, can)).await
     }
 
     /// Sets the frontend of the volume's next engine.
-    async fn choose(&self, volume: &Volume, frontend: Frontend) -> Result<()> {
+    async fn set_frontend(&self, volume: &Volume, frontend: Frontend) -> Result<()> {
         if volume.spec.frontend != frontend {
             self.objects.patch::<Volume>(&volume.name_any(), json!({"spec": {"frontend": frontend}})).await?;
         }
@@ -99,7 +99,7 @@ impl Controller {
     }
 
     /// Returns why the node cannot use the volume yet, or `None` if it can.
-    async fn keeps_out(&self, id: &str, node: &str, frontend: Frontend) -> Result<Option<String>> {
+    async fn publish_obstacle(&self, id: &str, node: &str, frontend: Frontend) -> Result<Option<String>> {
         let attachment: VolumeAttachment = self.objects.get(id).await?;
         let told = attachment.status.as_ref().and_then(|status| status.tickets.get(&tickets::ticket_name(node)));
         let engine = self.objects.find::<Engine>(&engine_name(id)).await?;
@@ -108,11 +108,14 @@ impl Controller {
                 // The engine was started earlier with another frontend. Remove the ticket, so that it stops and a retry
                 // starts a new one.
                 self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
-                Err(Status::unavailable(format!("volume {id} is served by another frontend and must be detached first")))
+                Err(Status::unavailable(format!(
+                    "volume {id} is served by another frontend and must be detached first"
+                )))
             }
-            (Some(told), Some(engine)) if told.satisfied && lets_in(&engine, node) => Ok(None),
+            (Some(told), Some(engine)) if told.satisfied && admits(&engine, node) => Ok(None),
             _ => {
-                let why = lacking(&self.objects.get(id).await?, &[CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY]);
+                let why =
+                    pending_reason(&self.objects.get(id).await?, &[CONDITION_ACCESSIBLE, CONDITION_REPLICAS_READY]);
                 let first = told.map(|told| told.message.as_str()).filter(|message| !message.is_empty());
                 Ok(Some(first.map_or(why, str::to_owned)))
             }
@@ -130,13 +133,13 @@ impl Controller {
         for node in &nodes {
             self.change(id, |now| Ok(tickets::unpublish(now, node))).await?;
         }
-        let patience = Patience::new();
+        let timeout = Backoff::new();
         while let Some(engine) = self.objects.find::<Engine>(&engine_name(id)).await? {
             // In this case the local host that the engine admits is another client, not the driver.
             let is_foreign = engine.spec.frontend.is_local() && tickets::foreign(&attachment).is_some();
-            match nodes.iter().find(|node| lets_in(&engine, node) || is_to_let_in(&engine, node)) {
+            match nodes.iter().find(|node| admits(&engine, node) || should_admit(&engine, node)) {
                 Some(node) if !is_foreign => {
-                    patience.pause(format!("the engine of volume {id} still admits node {node}")).await?
+                    timeout.pause(format!("the engine of volume {id} still admits node {node}")).await?
                 }
                 _ => break,
             }
@@ -146,23 +149,23 @@ impl Controller {
 
     /// Waits for the VolumeAttachment, which a manager creates shortly after the Volume.
     pub(super) async fn attachment(&self, id: &str) -> Result<VolumeAttachment> {
-        let patience = Patience::new();
+        let timeout = Backoff::new();
         loop {
             match self.objects.find(id).await? {
                 Some(found) => return Ok(found),
-                None => patience.pause(format!("no manager has reconciled volume {id} yet")).await?,
+                None => timeout.pause(format!("no manager has reconciled volume {id} yet")).await?,
             }
         }
     }
 
     /// Applies the patch that `decide` returns to an attachment, and retries after a conflict.
     async fn change(&self, id: &str, decide: impl Fn(&VolumeAttachment) -> Result<Option<Value>>) -> Result<()> {
-        let patience = Patience::new();
+        let timeout = Backoff::new();
         loop {
             let Some(found) = self.objects.find(id).await? else { return Ok(()) };
             let Some(patch) = decide(&found)? else { return Ok(()) };
             match self.objects.patch::<VolumeAttachment>(id, patch).await {
-                Err(status) if status.code() == Code::Aborted => patience.pause(status.message()).await?,
+                Err(status) if status.code() == Code::Aborted => timeout.pause(status.message()).await?,
                 other => return other.map(drop),
             }
         }

@@ -7,8 +7,8 @@ use addax_api::{ResourceExt, Volume, VolumeAttachment};
 use tonic::{Request, Response, Status};
 
 use super::{Controller, health, page, tickets, volumes};
-use crate::locks::to_its_end;
-use crate::{Answer, Result, pb};
+use crate::locks::run_to_completion;
+use crate::{Result, RpcResult, pb};
 
 impl Controller {
     async fn volumes(&self, token: &str, most: i32) -> Result<(Vec<Volume>, String)> {
@@ -26,7 +26,7 @@ impl pb::controller_server::Controller for Controller {
     async fn controller_get_capabilities(
         &self,
         _: Request<pb::ControllerGetCapabilitiesRequest>,
-    ) -> Answer<pb::ControllerGetCapabilitiesResponse> {
+    ) -> RpcResult<pb::ControllerGetCapabilitiesResponse> {
         use pb::controller_service_capability::{Rpc, Type, rpc};
         let all = [
             rpc::Type::CreateDeleteVolume,
@@ -51,32 +51,40 @@ impl pb::controller_server::Controller for Controller {
         Ok(Response::new(pb::ControllerGetCapabilitiesResponse { capabilities: all.into() }))
     }
 
-    async fn create_volume(&self, request: Request<pb::CreateVolumeRequest>) -> Answer<pb::CreateVolumeResponse> {
+    async fn create_volume(&self, request: Request<pb::CreateVolumeRequest>) -> RpcResult<pb::CreateVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("CreateVolume", request.name.clone(), async move { this.create(request).await }).await
+        run_to_completion("CreateVolume", request.name.clone(), async move { this.create(request).await }).await
     }
 
-    async fn delete_volume(&self, request: Request<pb::DeleteVolumeRequest>) -> Answer<pb::DeleteVolumeResponse> {
+    async fn delete_volume(&self, request: Request<pb::DeleteVolumeRequest>) -> RpcResult<pb::DeleteVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("DeleteVolume", request.volume_id.clone(), async move { this.delete(&request.volume_id).await })
-            .await
+        run_to_completion(
+            "DeleteVolume",
+            request.volume_id.clone(),
+            async move { this.delete(&request.volume_id).await },
+        )
+        .await
     }
 
     async fn controller_publish_volume(
         &self,
         request: Request<pb::ControllerPublishVolumeRequest>,
-    ) -> Answer<pb::ControllerPublishVolumeResponse> {
+    ) -> RpcResult<pb::ControllerPublishVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("ControllerPublishVolume", request.volume_id.clone(), async move { this.publish(request).await })
-            .await
+        run_to_completion(
+            "ControllerPublishVolume",
+            request.volume_id.clone(),
+            async move { this.publish(request).await },
+        )
+        .await
     }
 
     async fn controller_unpublish_volume(
         &self,
         request: Request<pb::ControllerUnpublishVolumeRequest>,
-    ) -> Answer<pb::ControllerUnpublishVolumeResponse> {
+    ) -> RpcResult<pb::ControllerUnpublishVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("ControllerUnpublishVolume", request.volume_id.clone(), async move {
+        run_to_completion("ControllerUnpublishVolume", request.volume_id.clone(), async move {
             this.unpublish(&request.volume_id, &request.node_id).await
         })
         .await
@@ -85,27 +93,44 @@ impl pb::controller_server::Controller for Controller {
     async fn controller_expand_volume(
         &self,
         request: Request<pb::ControllerExpandVolumeRequest>,
-    ) -> Answer<pb::ControllerExpandVolumeResponse> {
+    ) -> RpcResult<pb::ControllerExpandVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("ControllerExpandVolume", request.volume_id.clone(), async move { this.expand(request).await }).await
+        run_to_completion(
+            "ControllerExpandVolume",
+            request.volume_id.clone(),
+            async move { this.expand(request).await },
+        )
+        .await
     }
 
     async fn controller_modify_volume(
         &self,
         request: Request<pb::ControllerModifyVolumeRequest>,
-    ) -> Answer<pb::ControllerModifyVolumeResponse> {
+    ) -> RpcResult<pb::ControllerModifyVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("ControllerModifyVolume", request.volume_id.clone(), async move { this.modify(request).await }).await
+        run_to_completion(
+            "ControllerModifyVolume",
+            request.volume_id.clone(),
+            async move { this.modify(request).await },
+        )
+        .await
     }
 
-    async fn create_snapshot(&self, request: Request<pb::CreateSnapshotRequest>) -> Answer<pb::CreateSnapshotResponse> {
+    async fn create_snapshot(
+        &self,
+        request: Request<pb::CreateSnapshotRequest>,
+    ) -> RpcResult<pb::CreateSnapshotResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("CreateSnapshot", request.name.clone(), async move { this.create_single(request).await }).await
+        run_to_completion("CreateSnapshot", request.name.clone(), async move { this.create_single(request).await })
+            .await
     }
 
-    async fn delete_snapshot(&self, request: Request<pb::DeleteSnapshotRequest>) -> Answer<pb::DeleteSnapshotResponse> {
+    async fn delete_snapshot(
+        &self,
+        request: Request<pb::DeleteSnapshotRequest>,
+    ) -> RpcResult<pb::DeleteSnapshotResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("DeleteSnapshot", request.snapshot_id.clone(), async move {
+        run_to_completion("DeleteSnapshot", request.snapshot_id.clone(), async move {
             this.delete_single(&request.snapshot_id).await
         })
         .await
@@ -114,15 +139,15 @@ impl pb::controller_server::Controller for Controller {
     async fn validate_volume_capabilities(
         &self,
         request: Request<pb::ValidateVolumeCapabilitiesRequest>,
-    ) -> Answer<pb::ValidateVolumeCapabilitiesResponse> {
+    ) -> RpcResult<pb::ValidateVolumeCapabilitiesResponse> {
         self.validate(request.into_inner()).await.map(Response::new)
     }
 
-    async fn get_capacity(&self, request: Request<pb::GetCapacityRequest>) -> Answer<pb::GetCapacityResponse> {
+    async fn get_capacity(&self, request: Request<pb::GetCapacityRequest>) -> RpcResult<pb::GetCapacityResponse> {
         self.capacity(request.into_inner()).await.map(Response::new)
     }
 
-    async fn list_volumes(&self, request: Request<pb::ListVolumesRequest>) -> Answer<pb::ListVolumesResponse> {
+    async fn list_volumes(&self, request: Request<pb::ListVolumesRequest>) -> RpcResult<pb::ListVolumesResponse> {
         use pb::list_volumes_response::{Entry, VolumeStatus};
         let (some, next_token) = self.volumes(&request.get_ref().starting_token, request.get_ref().max_entries).await?;
         let attachments: Vec<VolumeAttachment> = self.objects.list("").await?;
@@ -137,7 +162,7 @@ impl pb::controller_server::Controller for Controller {
     async fn controller_get_volume(
         &self,
         request: Request<pb::ControllerGetVolumeRequest>,
-    ) -> Answer<pb::ControllerGetVolumeResponse> {
+    ) -> RpcResult<pb::ControllerGetVolumeResponse> {
         let id = &request.get_ref().volume_id;
         let volume = Some(volumes::describe(&self.volume(id).await?));
         let published_node_ids = published(self.objects.find(id).await?.as_ref());
@@ -148,7 +173,7 @@ impl pb::controller_server::Controller for Controller {
     async fn controller_list_volume_health(
         &self,
         request: Request<pb::ControllerListVolumeHealthRequest>,
-    ) -> Answer<pb::ControllerListVolumeHealthResponse> {
+    ) -> RpcResult<pb::ControllerListVolumeHealthResponse> {
         let (some, next_token) = self.volumes(&request.get_ref().starting_token, request.get_ref().max_entries).await?;
         Ok(Response::new(pb::ControllerListVolumeHealthResponse {
             entries: some.iter().map(health::of).collect(),
@@ -159,16 +184,16 @@ impl pb::controller_server::Controller for Controller {
     async fn controller_get_volume_health(
         &self,
         request: Request<pb::ControllerGetVolumeHealthRequest>,
-    ) -> Answer<pb::ControllerGetVolumeHealthResponse> {
+    ) -> RpcResult<pb::ControllerGetVolumeHealthResponse> {
         let volume = self.volume(&request.get_ref().volume_id).await?;
         Ok(Response::new(pb::ControllerGetVolumeHealthResponse { volume_health: Some(health::of(&volume)) }))
     }
 
-    async fn list_snapshots(&self, request: Request<pb::ListSnapshotsRequest>) -> Answer<pb::ListSnapshotsResponse> {
+    async fn list_snapshots(&self, request: Request<pb::ListSnapshotsRequest>) -> RpcResult<pb::ListSnapshotsResponse> {
         self.list_all(request.into_inner()).await.map(Response::new)
     }
 
-    async fn get_snapshot(&self, request: Request<pb::GetSnapshotRequest>) -> Answer<pb::GetSnapshotResponse> {
+    async fn get_snapshot(&self, request: Request<pb::GetSnapshotRequest>) -> RpcResult<pb::GetSnapshotResponse> {
         let found = self.snapshot(&request.get_ref().snapshot_id).await?;
         Ok(Response::new(pb::GetSnapshotResponse { snapshot: self.describe(&[found]).await?.pop() }))
     }
@@ -176,7 +201,7 @@ impl pb::controller_server::Controller for Controller {
     async fn controller_get_node_info(
         &self,
         _: Request<pb::ControllerGetNodeInfoRequest>,
-    ) -> Answer<pb::ControllerGetNodeInfoResponse> {
+    ) -> RpcResult<pb::ControllerGetNodeInfoResponse> {
         Err(Status::unimplemented("ControllerGetNodeInfo is not supported; use NodeGetInfo"))
     }
 }
@@ -186,7 +211,7 @@ impl pb::group_controller_server::GroupController for Controller {
     async fn group_controller_get_capabilities(
         &self,
         _: Request<pb::GroupControllerGetCapabilitiesRequest>,
-    ) -> Answer<pb::GroupControllerGetCapabilitiesResponse> {
+    ) -> RpcResult<pb::GroupControllerGetCapabilitiesResponse> {
         use pb::group_controller_service_capability::{Rpc, Type, rpc};
         let only = Type::Rpc(Rpc { r#type: rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() });
         let capabilities = vec![pb::GroupControllerServiceCapability { r#type: Some(only) }];
@@ -196,9 +221,9 @@ impl pb::group_controller_server::GroupController for Controller {
     async fn create_volume_group_snapshot(
         &self,
         request: Request<pb::CreateVolumeGroupSnapshotRequest>,
-    ) -> Answer<pb::CreateVolumeGroupSnapshotResponse> {
+    ) -> RpcResult<pb::CreateVolumeGroupSnapshotResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("CreateVolumeGroupSnapshot", request.name.clone(), async move {
+        run_to_completion("CreateVolumeGroupSnapshot", request.name.clone(), async move {
             Ok(pb::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(this.create_group(request).await?) })
         })
         .await
@@ -207,9 +232,9 @@ impl pb::group_controller_server::GroupController for Controller {
     async fn delete_volume_group_snapshot(
         &self,
         request: Request<pb::DeleteVolumeGroupSnapshotRequest>,
-    ) -> Answer<pb::DeleteVolumeGroupSnapshotResponse> {
+    ) -> RpcResult<pb::DeleteVolumeGroupSnapshotResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("DeleteVolumeGroupSnapshot", request.group_snapshot_id.clone(), async move {
+        run_to_completion("DeleteVolumeGroupSnapshot", request.group_snapshot_id.clone(), async move {
             this.delete_group(&request.group_snapshot_id, &request.snapshot_ids).await
         })
         .await
@@ -218,7 +243,7 @@ impl pb::group_controller_server::GroupController for Controller {
     async fn get_volume_group_snapshot(
         &self,
         request: Request<pb::GetVolumeGroupSnapshotRequest>,
-    ) -> Answer<pb::GetVolumeGroupSnapshotResponse> {
+    ) -> RpcResult<pb::GetVolumeGroupSnapshotResponse> {
         let group = self.get_group(&request.get_ref().group_snapshot_id, &request.get_ref().snapshot_ids).await?;
         Ok(Response::new(pb::GetVolumeGroupSnapshotResponse { group_snapshot: Some(group) }))
     }

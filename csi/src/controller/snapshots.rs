@@ -16,17 +16,17 @@ use futures::future::{join_all, try_join_all};
 use serde_json::json;
 use tonic::Status;
 
-use super::tickets::{self, Terms};
+use super::tickets::{self, PublishMode};
 use super::{Controller, page, volumes};
 use crate::freeze::{self, Step};
-use crate::objects::{Patience, absent, is_deleting};
+use crate::objects::{Backoff, absent, is_deleting};
 use crate::{Map, Result, names, parameters, pb, required};
 
 /// Maximum number of volumes in a group. All of them stay frozen until the last snapshot is taken.
 const GROUP_MAX: usize = 32;
 
 /// A snapshot to take.
-pub struct Wish {
+pub struct SnapshotRequest {
     pub name: String,
     pub volume: String,
 }
@@ -86,7 +86,7 @@ pub fn size(snapshot: &Snapshot) -> i64 {
 }
 
 /// For each volume, the nodes to which it is published.
-type Users = Vec<BTreeMap<String, Terms>>;
+type Users = Vec<BTreeMap<String, PublishMode>>;
 
 impl Controller {
     pub(super) async fn snapshot(&self, id: &str) -> Result<Snapshot> {
@@ -120,19 +120,26 @@ impl Controller {
         let volume = required("source_volume_id", &request.source_volume_id)?.to_owned();
         let freezes = parameters::freezes(&request.parameters)?;
         let _turn = self.locks.take(&[&volume]).await?;
-        let taken = self.take(&[Wish { name, volume }], Purpose::Single, freezes).await?;
+        let taken = self.take(&[SnapshotRequest { name, volume }], Purpose::Single, freezes).await?;
         Ok(pb::CreateSnapshotResponse { snapshot: self.describe(&taken).await?.pop() })
     }
 
     /// Takes and confirms snapshots. The caller must hold the locks of their volumes.
-    pub(super) async fn take(&self, wishes: &[Wish], purpose: Purpose<'_>, freezes: bool) -> Result<Vec<Snapshot>> {
+    pub(super) async fn take(
+        &self,
+        wishes: &[SnapshotRequest],
+        purpose: Purpose<'_>,
+        freezes: bool,
+    ) -> Result<Vec<Snapshot>> {
         let mut found = Vec::new();
         for wish in wishes {
             let Some(snapshot) = self.objects.find::<Snapshot>(&wish.name).await? else { continue };
             let is_for_this = purpose.labels().iter().all(|(name, value)| snapshot.labels().get(name) == Some(value));
             if snapshot.spec.volume != wish.volume || !is_for_this {
                 let (name, volume) = (&wish.name, &snapshot.spec.volume);
-                return Err(Status::already_exists(format!("a different snapshot {name} already exists, of volume {volume}")));
+                return Err(Status::already_exists(format!(
+                    "a different snapshot {name} already exists, of volume {volume}"
+                )));
             }
             found.push(snapshot);
         }
@@ -153,17 +160,17 @@ impl Controller {
 
     async fn remove(&self, name: String) -> Result<()> {
         self.objects.delete::<Snapshot>(&name).await?;
-        let patience = Patience::new();
+        let timeout = Backoff::new();
         while self.objects.find::<Snapshot>(&name).await?.is_some() {
-            patience.pause(format!("an earlier snapshot {name} is still being deleted")).await?;
+            timeout.pause(format!("an earlier snapshot {name} is still being deleted")).await?;
         }
         Ok(())
     }
 
     /// Returns the nodes that use each volume. With `strict`, fails if a volume is writable and cannot be frozen.
-    async fn users(&self, wishes: &[Wish], strict: bool) -> Result<Users> {
+    async fn users(&self, wishes: &[SnapshotRequest], strict: bool) -> Result<Users> {
         let mut all = Vec::new();
-        for Wish { volume, .. } in wishes {
+        for SnapshotRequest { volume, .. } in wishes {
             let attachment = self.attachment(volume).await?;
             let nodes = tickets::nodes(&attachment);
             let is_raw = nodes.values().any(|terms| terms.block && !terms.read_only);
@@ -177,7 +184,7 @@ impl Controller {
         Ok(all)
     }
 
-    async fn attempt(&self, wishes: &[Wish], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
+    async fn attempt(&self, wishes: &[SnapshotRequest], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
         let (strict, id) = (wishes.len() > 1, uuid::Uuid::new_v4().to_string());
         let users = self.users(wishes, strict).await?;
         let mut written = Vec::new();
@@ -185,7 +192,7 @@ impl Controller {
             let writer = nodes.iter().find(|(_, terms)| !terms.block && !terms.read_only);
             written.extend(writer.map(|(node, _)| (wish.volume.clone(), node.clone())));
         }
-        let (frozen, others): (Vec<&Wish>, Vec<&Wish>) =
+        let (frozen, others): (Vec<&SnapshotRequest>, Vec<&SnapshotRequest>) =
             wishes.iter().partition(|wish| written.iter().any(|(volume, _)| *volume == wish.volume));
         self.take_all(&others, purpose).await?;
         let taken = async {
@@ -197,7 +204,9 @@ impl Controller {
         try_join_all(written.iter().map(|(volume, _)| freeze::withdraw(&self.objects, volume))).await?;
         taken?;
         if strict && self.users(wishes, strict).await? != users {
-            return Err(Status::aborted("a volume of the group was published or unpublished while the snapshots were being taken"));
+            return Err(Status::aborted(
+                "a volume of the group was published or unpublished while the snapshots were being taken",
+            ));
         }
         try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await.map(drop)
     }
@@ -208,26 +217,27 @@ impl Controller {
         join_all(asked).await.into_iter().collect()
     }
 
-    async fn take_all(&self, wishes: &[&Wish], purpose: Purpose<'_>) -> Result<()> {
+    async fn take_all(&self, wishes: &[&SnapshotRequest], purpose: Purpose<'_>) -> Result<()> {
         join_all(wishes.iter().map(|wish| self.take_one(wish, purpose))).await.into_iter().collect()
     }
 
-    async fn take_one(&self, Wish { name, volume }: &Wish, purpose: Purpose<'_>) -> Result<()> {
+    async fn take_one(&self, SnapshotRequest { name, volume }: &SnapshotRequest, purpose: Purpose<'_>) -> Result<()> {
         let mut snapshot = Snapshot::new(name, SnapshotSpec { volume: volume.clone(), ..SnapshotSpec::default() });
         snapshot.labels_mut().extend(purpose.labels());
         snapshot.labels_mut().insert(LABEL_VOLUME.to_owned(), volume.clone());
-        let (mut snapshot, patience) = (self.objects.create(&snapshot).await?, Patience::new());
+        let (mut snapshot, timeout) = (self.objects.create(&snapshot).await?, Backoff::new());
         loop {
             let status = snapshot.status.unwrap_or_default();
             let said = condition::get(&status.conditions, CONDITION_READY);
-            let (reason, why) = said.map_or(("", "no manager has reconciled it yet"), |said| (&said.reason, &said.message));
+            let (reason, why) =
+                said.map_or(("", "no manager has reconciled it yet"), |said| (&said.reason, &said.message));
             match SnapshotReason::parse(reason) {
                 _ if status.ready => return Ok(()),
                 Some(SnapshotReason::LimitReached | SnapshotReason::NoSpace) => {
                     return Err(Status::resource_exhausted(why));
                 }
                 Some(SnapshotReason::NotSupported) => return Err(Status::failed_precondition(why)),
-                _ => patience.pause(format!("snapshot {name} has not been taken yet: {why}")).await?,
+                _ => timeout.pause(format!("snapshot {name} has not been taken yet: {why}")).await?,
             }
             snapshot = self.objects.get(name).await?;
         }
@@ -243,7 +253,9 @@ impl Controller {
     pub(super) async fn delete_single(&self, id: &str) -> Result<pb::DeleteSnapshotResponse> {
         if let Some(snapshot) = self.objects.find::<Snapshot>(required("snapshot_id", id)?).await? {
             if let Some(group) = part_of(&snapshot, GROUP) {
-                return Err(Status::invalid_argument(format!("snapshot {id} belongs to group snapshot {group}; delete the group snapshot instead")));
+                return Err(Status::invalid_argument(format!(
+                    "snapshot {id} belongs to group snapshot {group}; delete the group snapshot instead"
+                )));
             }
             let _turn = self.locks.take(&[&snapshot.spec.volume]).await?;
             self.forget(id).await?;
@@ -282,7 +294,9 @@ impl Controller {
             )));
         }
         if let Some(name) = parameters::own(&request.parameters).keys().next() {
-            return Err(Status::invalid_argument(format!("there is no parameter {name:?}: group snapshots take no parameters")));
+            return Err(Status::invalid_argument(format!(
+                "there is no parameter {name:?}: group snapshots take no parameters"
+            )));
         }
         let _turn = self.locks.take(&volumes.iter().copied().collect::<Vec<_>>()).await?;
         let known = self.members(&id).await?;
@@ -291,11 +305,11 @@ impl Controller {
         {
             return Err(Status::already_exists(format!("group snapshot {id} already exists with different volumes")));
         }
-        let wish = |volume: &&str| Wish {
+        let wish = |volume: &&str| SnapshotRequest {
             name: names::derived("member", &format!("{id} {volume}")),
             volume: (*volume).to_owned(),
         };
-        let wishes: Vec<Wish> = volumes.iter().map(wish).collect();
+        let wishes: Vec<SnapshotRequest> = volumes.iter().map(wish).collect();
         self.group(&id, &self.take(&wishes, Purpose::Group(&id), true).await?).await
     }
 
@@ -320,7 +334,9 @@ impl Controller {
     async fn named_members(&self, id: &str, named: &[String]) -> Result<Vec<Snapshot>> {
         let members = self.members(id).await?;
         match members.iter().map(ResourceExt::name_any).find(|name| !named.is_empty() && !named.contains(name)) {
-            Some(name) => Err(Status::invalid_argument(format!("snapshot_ids is missing {name}, which belongs to group {id}"))),
+            Some(name) => {
+                Err(Status::invalid_argument(format!("snapshot_ids is missing {name}, which belongs to group {id}")))
+            }
             None => Ok(members),
         }
     }

@@ -46,7 +46,7 @@ async fn round(controller: &Controller, before: &BTreeSet<String>) -> Result<BTr
         let Some(snapshot) = volumes::waits_for(&volume) else { continue };
         // The volume was never returned to the orchestrator, which therefore will not delete it.
         if objects.find::<Snapshot>(snapshot).await?.is_none() && is_left(volume.uid().unwrap_or_default()) {
-            objects.delete_as_seen(&volume).await?;
+            objects.delete_if_unchanged(&volume).await?;
         }
     }
     for volume in objects.list::<Volume>(freeze::NODE).await? {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_of_no_use_goes_and_only_in_the_second_round() {
+    async fn only_abandoned_objects_are_removed_and_only_in_the_second_round() {
         let server = Server::start(ServerConfig { crds: addax_api::crds(), ..ServerConfig::default() }).await.unwrap();
         let config = kube::Config::new(format!("http://{}", server.address()).parse().unwrap());
         let objects = &Objects(config.try_into().unwrap());

@@ -26,7 +26,7 @@ const PREFIX: &str = "csi-node-";
 /// Access mode with which a volume is published to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Terms {
+pub struct PublishMode {
     pub block: bool,
     pub read_only: bool,
     pub shared: bool,
@@ -39,9 +39,9 @@ pub fn ticket_name(node: &str) -> String {
 }
 
 /// Returns the nodes to which the volume is published.
-pub fn nodes(attachment: &VolumeAttachment) -> BTreeMap<String, Terms> {
+pub fn nodes(attachment: &VolumeAttachment) -> BTreeMap<String, PublishMode> {
     let told = attachment.annotations().get(names::TERMS).and_then(|text| serde_json::from_str(text).ok());
-    let told: BTreeMap<String, Terms> = told.unwrap_or_default();
+    let told: BTreeMap<String, PublishMode> = told.unwrap_or_default();
     let nodes = attachment.spec.tickets.keys().filter_map(|name| name.strip_prefix(PREFIX));
     nodes.map(|node| (node.to_owned(), told.get(node).copied().unwrap_or_default())).collect()
 }
@@ -60,12 +60,16 @@ pub fn foreign(attachment: &VolumeAttachment) -> Option<&str> {
 }
 
 /// Returns the patch that publishes the volume to a node, or `None` if it is already published there.
-pub fn publish(attachment: &VolumeAttachment, node: &str, terms: Terms, can: Abilities) -> Result<Option<Value>> {
+pub fn publish(attachment: &VolumeAttachment, node: &str, terms: PublishMode, can: Abilities) -> Result<Option<Value>> {
     let (volume, mut nodes) = (&attachment.spec.volume, nodes(attachment));
-    let is_like = |other: &Terms| Terms { follows: terms.follows, ..*other } == terms;
+    let is_like = |other: &PublishMode| PublishMode { follows: terms.follows, ..*other } == terms;
     if let Some(has) = nodes.get(node) {
-        let differs =
-            || Status::already_exists(format!("volume {volume} is already published to node {node} with a different access mode: {}", json!(has)));
+        let differs = || {
+            Status::already_exists(format!(
+                "volume {volume} is already published to node {node} with a different access mode: {}",
+                json!(has)
+            ))
+        };
         return is_like(has).then_some(None).ok_or_else(differs);
     }
     let refused = |why: String| Err(Status::failed_precondition(format!("volume {volume} {why}")));
@@ -108,7 +112,7 @@ pub fn unpublish(attachment: &VolumeAttachment, node: &str) -> Option<Value> {
 }
 
 /// Builds a patch that applies only if the attachment has not changed since it was read.
-fn patch(attachment: &VolumeAttachment, nodes: &BTreeMap<String, Terms>, tickets: Value) -> Value {
+fn patch(attachment: &VolumeAttachment, nodes: &BTreeMap<String, PublishMode>, tickets: Value) -> Value {
     let terms = (!nodes.is_empty()).then(|| json!(nodes).to_string());
     json!({
         "metadata": {"resourceVersion": attachment.resource_version(), "annotations": {names::TERMS: terms}},
@@ -124,7 +128,7 @@ mod tests {
     use super::*;
 
     const NVMF: Abilities = Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, max_volumes: 0 };
-    const SHARED: Terms = Terms { block: true, read_only: false, shared: true, follows: true };
+    const SHARED: PublishMode = PublishMode { block: true, read_only: false, shared: true, follows: true };
 
     fn merge(into: &mut Value, patch: &Value) {
         let Some(fields) = patch.as_object() else { return *into = patch.clone() };
@@ -140,14 +144,14 @@ mod tests {
         serde_json::from_value(object).unwrap()
     }
 
-    fn with(all: &[(&str, Terms)]) -> VolumeAttachment {
+    fn with(all: &[(&str, PublishMode)]) -> VolumeAttachment {
         let empty = VolumeAttachment::new("v", VolumeAttachmentSpec { volume: "v".into(), ..Default::default() });
         all.iter().fold(empty, |now, (node, terms)| after(&now, publish(&now, node, *terms, NVMF).unwrap()))
     }
 
     #[test]
-    fn a_second_node_gets_it_only_when_both_share_alike() {
-        let (alone, reading) = (Terms { shared: false, ..SHARED }, Terms { read_only: true, ..SHARED });
+    fn a_second_node_needs_the_same_shared_access_mode() {
+        let (alone, reading) = (PublishMode { shared: false, ..SHARED }, PublishMode { read_only: true, ..SHARED });
         for (first, second) in [(alone, alone), (alone, SHARED), (SHARED, alone), (reading, SHARED)] {
             assert_eq!(
                 publish(&with(&[("a", first)]), "b", second, NVMF).unwrap_err().code(),
@@ -165,7 +169,7 @@ mod tests {
     #[test]
     fn the_engine_leaves_with_its_node_if_the_others_can_follow() {
         for (follows, leaving, place) in [(true, "b", "a"), (false, "b", "b"), (true, "a", "b")] {
-            let all = with(&[("b", SHARED), ("a", SHARED), ("c", Terms { follows, ..SHARED })]);
+            let all = with(&[("b", SHARED), ("a", SHARED), ("c", PublishMode { follows, ..SHARED })]);
             let left = after(&all, unpublish(&all, leaving));
             assert_eq!(left.spec.tickets.values().map(|ticket| &ticket.node_id).collect::<Vec<_>>(), [place; 2]);
             assert_eq!(unpublish(&left, leaving), None);

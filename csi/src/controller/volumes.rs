@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Status;
 
-use super::capacity::{self, Room};
-use super::snapshots::{self, Purpose, Wish};
+use super::capacity::{self, CapacityView};
+use super::snapshots::{self, Purpose, SnapshotRequest};
 use super::{Controller, tickets};
-use crate::capability::Use;
-use crate::objects::{Patience, absent, is_deleting};
+use crate::capability::VolumeAccess;
+use crate::objects::{Backoff, absent, is_deleting};
 use crate::parameters::{self, Class, Context, LUKS_HEADER};
 use crate::pb::volume_content_source::{SnapshotSource, Type, VolumeSource as CloneSource};
 use crate::{Map, Result, names, pb, required};
@@ -70,7 +70,7 @@ pub fn waits_for(volume: &Volume) -> Option<&str> {
 }
 
 /// Returns the message of the first of these conditions that is not true.
-pub fn lacking(volume: &Volume, types: &[&str]) -> String {
+pub fn pending_reason(volume: &Volume, types: &[&str]) -> String {
     let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let open =
         types.iter().filter_map(|type_| condition::get(conditions, type_)).find(|c| c.status != ConditionStatus::True);
@@ -92,11 +92,11 @@ pub fn describe(volume: &Volume) -> pb::Volume {
     }
 }
 
-fn uses(capabilities: &[pb::VolumeCapability]) -> Result<Vec<Use>> {
+fn uses(capabilities: &[pb::VolumeCapability]) -> Result<Vec<VolumeAccess>> {
     if capabilities.is_empty() {
         return Err(Status::invalid_argument("volume_capabilities is required"));
     }
-    capabilities.iter().map(|one| Use::of(Some(one))).collect()
+    capabilities.iter().map(|one| VolumeAccess::of(Some(one))).collect()
 }
 
 impl Controller {
@@ -108,7 +108,7 @@ impl Controller {
     pub(crate) async fn create(&self, request: pb::CreateVolumeRequest) -> Result<pb::CreateVolumeResponse> {
         let name = names::object(required("name", &request.name)?);
         let uses = uses(&request.volume_capabilities)?;
-        let least = uses.iter().map(Use::least_size).fold(0, i64::max);
+        let least = uses.iter().map(VolumeAccess::min_size).fold(0, i64::max);
         let class = Class::parse(&request.parameters, &request.mutable_parameters)?;
         let mkfs_options = Context::parse(&Context::part(&request.parameters))?.mkfs_options;
         uses.iter().try_for_each(|how| crate::mkfs::check_request(how, &mkfs_options))?;
@@ -126,13 +126,13 @@ impl Controller {
         };
         if let (Some(Source::Volume(from)), None) = (&origin.source, present_size(&volume)) {
             let _turn = self.locks.take(&[from]).await?;
-            let wish = Wish { name: clone_snapshot(&name), volume: from.clone() };
+            let wish = SnapshotRequest { name: clone_snapshot(&name), volume: from.clone() };
             self.take(&[wish], Purpose::Clone(&name), true).await?;
         }
-        let patience = Patience::new();
+        let timeout = Backoff::new();
         while present_size(&volume).is_none() {
-            let why = lacking(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALIZED]);
-            patience.pause(format!("volume {name} is still being created: {why}")).await?;
+            let why = pending_reason(&volume, &[CONDITION_SCHEDULED, CONDITION_INITIALIZED]);
+            timeout.pause(format!("volume {name} is still being created: {why}")).await?;
             volume = self.volume(&name).await?;
         }
         if matches!(origin.source, Some(Source::Volume(_))) {
@@ -170,7 +170,7 @@ impl Controller {
             least = least.max(size - overhead);
             snapshot = Some(taken);
         }
-        let room = Room::look(&self.objects).await?;
+        let room = CapacityView::load(&self.objects).await?;
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
@@ -224,7 +224,7 @@ impl Controller {
         let has = present_size(&volume).unwrap_or(volume.spec.size);
         let size = capacity::size(Some(range), has - overhead, overhead)? + overhead;
         if size > has {
-            Room::look(&self.objects).await?.require_growth(id, size)?;
+            CapacityView::load(&self.objects).await?.require_growth(id, size)?;
             self.objects.patch::<Volume>(id, json!({"spec": {"size": size}})).await?;
             self.grow(id, size).await?;
         }
@@ -234,10 +234,13 @@ impl Controller {
     }
 
     async fn grow(&self, id: &str, size: i64) -> Result<()> {
-        let (mut volume, patience) = (self.volume(id).await?, Patience::new());
+        let (mut volume, timeout) = (self.volume(id).await?, Backoff::new());
         while present_size(&volume) < Some(size) {
-            patience
-                .pause(format!("volume {id} has not been expanded yet: {}", lacking(&volume, &[CONDITION_EXPANDED])))
+            timeout
+                .pause(format!(
+                    "volume {id} has not been expanded yet: {}",
+                    pending_reason(&volume, &[CONDITION_EXPANDED])
+                ))
                 .await?;
             volume = self.objects.get(id).await?;
         }
@@ -305,7 +308,9 @@ fn same(found: Volume, origin: &Origin, range: Option<pb::CapacityRange>) -> Res
         None => "and was not created by this driver".to_owned(),
         Some(_) if !is_live(&found) => "and was deleted, but is kept until its snapshots are deleted".to_owned(),
         Some(known) if known != *origin => format!("and was created with {}", json!(known)),
-        Some(_) if size < range.required_bytes || (1..size).contains(&range.limit_bytes) => format!("with a size of {size} bytes"),
+        Some(_) if size < range.required_bytes || (1..size).contains(&range.limit_bytes) => {
+            format!("with a size of {size} bytes")
+        }
         Some(_) => return Ok(found),
     };
     Err(Status::already_exists(format!("volume {name} already exists {why}")))

@@ -83,7 +83,7 @@ pub struct Mounted {
 #[derive(Clone, Copy, Debug)]
 pub enum FileChange<'a> {
     /// Creates a directory.
-    Folder(&'a Path),
+    Directory(&'a Path),
     /// Creates an empty file.
     Empty(&'a Path),
     /// Replaces a file atomically.
@@ -98,9 +98,9 @@ impl FileChange<'_> {
     /// # Errors
     /// Returns the I/O error, with the path added.
     pub fn apply(self) -> io::Result<()> {
-        let (Self::Folder(path) | Self::Empty(path) | Self::Write(path, _) | Self::Remove(path)) = self;
+        let (Self::Directory(path) | Self::Empty(path) | Self::Write(path, _) | Self::Remove(path)) = self;
         let done = || match self {
-            Self::Folder(_) => fs::create_dir_all(path),
+            Self::Directory(_) => fs::create_dir_all(path),
             Self::Empty(_) => File::options().create(true).append(true).open(path).map(drop),
             Self::Write(_, text) => {
                 let new = path.with_extension("new");

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Plugin;
 use super::steps::Stage;
-use crate::capability::Use;
+use crate::capability::VolumeAccess;
 use crate::controller::Controller;
 use crate::parameters::{self, KUBERNETES, REPLICAS};
 use crate::{Map, Result, names, pb};
@@ -21,7 +21,7 @@ pub fn name(id: &str) -> Option<String> {
     (id.len() > MAX_VOLUME_NAME).then(|| names::derived("inline", id))
 }
 
-pub fn is_asked_for(context: &Map) -> bool {
+pub fn is_requested(context: &Map) -> bool {
     context.get(&format!("{KUBERNETES}ephemeral")).is_some_and(|text| text == "true")
 }
 
@@ -31,11 +31,15 @@ fn bytes(text: &str) -> Option<i64> {
 }
 
 impl Plugin {
-    pub(super) async fn publish_inline(&self, request: pb::NodePublishVolumeRequest, how: Use) -> Result<()> {
-        let off = || Status::failed_precondition("inline ephemeral volumes are disabled; enable them with --ephemeral-max-size");
+    pub(super) async fn publish_inline(&self, request: pb::NodePublishVolumeRequest, how: VolumeAccess) -> Result<()> {
+        let off = || {
+            Status::failed_precondition("inline ephemeral volumes are disabled; enable them with --ephemeral-max-size")
+        };
         let most = self.options.ephemeral_max_size.ok_or_else(off)?;
         let short = || {
-            Status::invalid_argument(format!("volume_id of an inline volume must be longer than {MAX_VOLUME_NAME} bytes"))
+            Status::invalid_argument(format!(
+                "volume_id of an inline volume must be longer than {MAX_VOLUME_NAME} bytes"
+            ))
         };
         let name = name(&request.volume_id).ok_or_else(short)?;
         let mut parameters = parameters::own(&request.volume_context);
@@ -67,18 +71,18 @@ impl Plugin {
             ..Default::default()
         };
         let (read_only, volume) = (how.read_only, name.clone());
-        let how = Use { read_only: false, ..how };
+        let how = VolumeAccess { read_only: false, ..how };
         let wish = Stage { path: request.target_path.clone().into(), how, mkfs_options: Vec::new(), passphrases: None };
         let is_new = self.objects.find::<addax_api::Volume>(&name).await?.is_none();
         let published = async {
             controller.create(create).await?;
             controller.publish(publish).await?;
-            self.blocking(move |steps| steps.stage_alone(&volume, &wish, read_only)).await
+            self.blocking(move |steps| steps.stage_inline(&volume, &wish, read_only)).await
         };
         let published = published.await;
         // The kubelet does not unpublish after an error that it considers final, so clean up here. A volume that
         // already existed may be in use and is kept.
-        if is_new && published.as_ref().is_err_and(|status| !is_passing(status)) {
+        if is_new && published.as_ref().is_err_and(|status| !is_transient(status)) {
             self.remove_inline(&name, request.target_path).await?;
         }
         published
@@ -97,7 +101,7 @@ impl Plugin {
     }
 }
 
-fn is_passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     use tonic::Code::{Aborted, DeadlineExceeded, ResourceExhausted, Unavailable};
     matches!(status.code(), Aborted | DeadlineExceeded | ResourceExhausted | Unavailable)
 }

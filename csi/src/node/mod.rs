@@ -60,7 +60,7 @@ pub async fn run(
     options: Options,
     shutdown: CancellationToken,
 ) -> io::Result<()> {
-    host::FileChange::Folder(&options.state).apply()?;
+    host::FileChange::Directory(&options.state).apply()?;
     let objects = Objects(client);
     let runtime = tokio::runtime::Handle::current();
     let keys = NodeKeys { source: key_source, node: options.node.clone(), state: options.state.clone() };
@@ -93,7 +93,7 @@ impl Plugin {
         tokio::task::spawn_blocking(move || work(&steps)).await.map_err(|error| Status::internal(error.to_string()))?
     }
 
-    async fn in_turn<T: Send + 'static>(
+    async fn with_lock<T: Send + 'static>(
         &self,
         volume: String,
         work: impl FnOnce(&Steps, &str) -> Result<T> + Send + 'static,

@@ -20,7 +20,7 @@ use crate::Result;
 use crate::objects::absent;
 
 /// Maximum time to wait for a device to appear or to have its new size.
-const PATIENCE: Duration = Duration::from_secs(90);
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns the connections to delete, and whether a new one must be created afterwards.
@@ -73,7 +73,7 @@ impl Steps {
             match reached {
                 Ok(device) => return Ok((access, device)),
                 Err(why) if why.code() != tonic::Code::Unavailable => return Err(why),
-                Err(why) if began.elapsed() > PATIENCE => {
+                Err(why) if began.elapsed() > DEVICE_TIMEOUT => {
                     let hint = format!("see `addax volume show {volume}` and the kernel log for details");
                     return Err(Status::unavailable(format!(
                         "volume {volume} has no device: {}; {hint}",
@@ -87,10 +87,11 @@ impl Steps {
 
     fn reach(&self, volume: &str, endpoint: &Endpoint, size: u64) -> Result<Device> {
         let to = address(volume, endpoint)?;
-        self.lead(volume, &to, true)?;
+        self.converge_connections(volume, &to, true)?;
         let connection = self.connections(volume)?.into_iter().find(|one| one.to == to && one.serves);
         let found = connection.zip(self.host.namespace(&to.nqn)?);
-        let (connection, (device, uuid)) = found.ok_or_else(|| Status::unavailable("the kernel has not found its namespace"))?;
+        let (connection, (device, uuid)) =
+            found.ok_or_else(|| Status::unavailable("the kernel has not found its namespace"))?;
         if uuid == endpoint.uuid && device.size >= size {
             return Ok(device);
         }
@@ -128,7 +129,7 @@ impl Steps {
     }
 
     /// Takes one step towards having a single connection, to `to`.
-    fn lead(&self, volume: &str, to: &Address, may_connect: bool) -> Result<()> {
+    fn converge_connections(&self, volume: &str, to: &Address, may_connect: bool) -> Result<()> {
         let present = self.connections(volume)?;
         let (ending, lacks) = decide(&present, to, self.can.multipath);
         ending.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name }))?;
@@ -156,22 +157,23 @@ impl Steps {
     }
 
     /// Returns the volumes that have a connection that is not live. This queries only the kernel.
-    pub(super) fn ailing(&self) -> Result<BTreeSet<String>> {
+    pub(super) fn disconnected_volumes(&self) -> Result<BTreeSet<String>> {
         let (prefix, all) = (volume_nqn(""), self.host.connections()?);
-        let ailing = all.iter().filter(|one| !one.serves).filter_map(|one| one.to.nqn.strip_prefix(&prefix));
-        Ok(ailing.map(str::to_owned).collect())
+        let disconnected_volumes =
+            all.iter().filter(|one| !one.serves).filter_map(|one| one.to.nqn.strip_prefix(&prefix));
+        Ok(disconnected_volumes.map(str::to_owned).collect())
     }
 
     /// Reconnects a volume's device to the current address of its engine. This does not take the volume's lock, because
     /// the lock holder may be blocked in a read or an unmount until the device is reconnected.
-    pub(super) fn mend(&self, volume: &str) -> Result<()> {
+    pub(super) fn reconnect(&self, volume: &str) -> Result<()> {
         // List the connections first. Otherwise one that a concurrent NodeStageVolume creates could be deleted based on
         // outdated volume state.
         let present = self.connections(volume)?;
         match self.cluster.access(volume)?.filter(|access| access.is_published).map(|access| access.endpoint) {
             None => present.iter().try_for_each(|one| self.change(Change::Disconnect { connection: &one.name })),
             Some(Some(endpoint)) if endpoint.path.is_empty() && !present.is_empty() => {
-                self.lead(volume, &address(volume, &endpoint)?, self.can.multipath)
+                self.converge_connections(volume, &address(volume, &endpoint)?, self.can.multipath)
             }
             Some(_) => Ok(()),
         }

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::capability::Use;
+use crate::capability::VolumeAccess;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The staging path.
     pub path: PathBuf,
-    pub how: Use,
+    pub how: VolumeAccess,
     /// The target paths, and whether each is read-only.
     pub targets: BTreeMap<PathBuf, bool>,
     /// Whether this plugin may have frozen the file system.

@@ -7,10 +7,10 @@ use tonic::{Request, Response, Status};
 
 use super::steps::Stage;
 use super::{Plugin, inline};
-use crate::capability::Use;
+use crate::capability::VolumeAccess;
 use crate::controller::publish::READ_ONLY;
-use crate::locks::to_its_end;
-use crate::{Answer, Map, Result, names, pb, required};
+use crate::locks::run_to_completion;
+use crate::{Map, Result, RpcResult, names, pb, required};
 
 /// Returns the volume name for an ID. The name is used in file paths, so an invalid ID maps to a safe name that no
 /// volume has.
@@ -23,9 +23,9 @@ fn absolute(field: &str, path: &str) -> Result<PathBuf> {
     Some(PathBuf::from(required(field, path)?)).filter(|path| path.is_absolute()).ok_or_else(relative)
 }
 
-fn how(capability: Option<&pb::VolumeCapability>, publish_context: &Map, read_only: bool) -> Result<Use> {
-    let how = Use::of(capability)?;
-    Ok(Use { read_only: how.read_only || read_only || publish_context.contains_key(READ_ONLY), ..how })
+fn how(capability: Option<&pb::VolumeCapability>, publish_context: &Map, read_only: bool) -> Result<VolumeAccess> {
+    let how = VolumeAccess::of(capability)?;
+    Ok(VolumeAccess { read_only: how.read_only || read_only || publish_context.contains_key(READ_ONLY), ..how })
 }
 
 #[tonic::async_trait]
@@ -33,7 +33,7 @@ impl pb::node_server::Node for Plugin {
     async fn node_get_capabilities(
         &self,
         _: Request<pb::NodeGetCapabilitiesRequest>,
-    ) -> Answer<pb::NodeGetCapabilitiesResponse> {
+    ) -> RpcResult<pb::NodeGetCapabilitiesResponse> {
         use pb::node_service_capability::{Rpc, Type, rpc};
         let all = [
             rpc::Type::StageUnstageVolume,
@@ -49,7 +49,7 @@ impl pb::node_server::Node for Plugin {
     }
 
     /// Registers the node first, because the orchestrator may publish volumes to it as soon as it knows the node ID.
-    async fn node_get_info(&self, _: Request<pb::NodeGetInfoRequest>) -> Answer<pb::NodeGetInfoResponse> {
+    async fn node_get_info(&self, _: Request<pb::NodeGetInfoRequest>) -> RpcResult<pb::NodeGetInfoResponse> {
         self.register().await?;
         let node = &self.options.node;
         Ok(Response::new(pb::NodeGetInfoResponse {
@@ -64,14 +64,14 @@ impl pb::node_server::Node for Plugin {
     async fn node_stage_volume(
         &self,
         request: Request<pb::NodeStageVolumeRequest>,
-    ) -> Answer<pb::NodeStageVolumeResponse> {
+    ) -> RpcResult<pb::NodeStageVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("NodeStageVolume", request.volume_id.clone(), async move {
+        run_to_completion("NodeStageVolume", request.volume_id.clone(), async move {
             let (volume, path) =
                 (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
             let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
             let wish = Stage::new(path, how, &request.volume_context, &request.secrets)?;
-            this.in_turn(volume, move |steps, volume| steps.stage(volume, &wish)).await?;
+            this.with_lock(volume, move |steps, volume| steps.stage(volume, &wish)).await?;
             Ok(pb::NodeStageVolumeResponse {})
         })
         .await
@@ -80,12 +80,12 @@ impl pb::node_server::Node for Plugin {
     async fn node_unstage_volume(
         &self,
         request: Request<pb::NodeUnstageVolumeRequest>,
-    ) -> Answer<pb::NodeUnstageVolumeResponse> {
+    ) -> RpcResult<pb::NodeUnstageVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("NodeUnstageVolume", request.volume_id.clone(), async move {
+        run_to_completion("NodeUnstageVolume", request.volume_id.clone(), async move {
             let (volume, path) =
                 (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
-            this.in_turn(volume, move |steps, volume| steps.unstage(volume, &path)).await?;
+            this.with_lock(volume, move |steps, volume| steps.unstage(volume, &path)).await?;
             Ok(pb::NodeUnstageVolumeResponse {})
         })
         .await
@@ -94,18 +94,20 @@ impl pb::node_server::Node for Plugin {
     async fn node_publish_volume(
         &self,
         request: Request<pb::NodePublishVolumeRequest>,
-    ) -> Answer<pb::NodePublishVolumeResponse> {
+    ) -> RpcResult<pb::NodePublishVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("NodePublishVolume", request.volume_id.clone(), async move {
+        run_to_completion("NodePublishVolume", request.volume_id.clone(), async move {
             let (volume, target) = (volume(&request.volume_id)?, absolute("target_path", &request.target_path)?);
             let how = how(request.volume_capability.as_ref(), &request.publish_context, request.readonly)?;
-            if inline::is_asked_for(&request.volume_context) {
+            if inline::is_requested(&request.volume_context) {
                 this.publish_inline(request, how).await?;
             } else if request.staging_target_path.is_empty() {
-                return Err(Status::failed_precondition("staging_target_path is required: the volume must be staged first"));
+                return Err(Status::failed_precondition(
+                    "staging_target_path is required: the volume must be staged first",
+                ));
             } else {
                 let staging = PathBuf::from(request.staging_target_path);
-                this.in_turn(volume, move |steps, volume| steps.publish(volume, &staging, &target, &how)).await?;
+                this.with_lock(volume, move |steps, volume| steps.publish(volume, &staging, &target, &how)).await?;
             }
             Ok(pb::NodePublishVolumeResponse {})
         })
@@ -115,15 +117,15 @@ impl pb::node_server::Node for Plugin {
     async fn node_unpublish_volume(
         &self,
         request: Request<pb::NodeUnpublishVolumeRequest>,
-    ) -> Answer<pb::NodeUnpublishVolumeResponse> {
+    ) -> RpcResult<pb::NodeUnpublishVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("NodeUnpublishVolume", request.volume_id.clone(), async move {
+        run_to_completion("NodeUnpublishVolume", request.volume_id.clone(), async move {
             let (volume, target) = (volume(&request.volume_id)?, absolute("target_path", &request.target_path)?);
             if inline::name(&request.volume_id).is_some() {
                 let _turn = this.locks.take(&[&volume]).await?;
                 this.remove_inline(&volume, request.target_path).await?;
             } else {
-                this.in_turn(volume, move |steps, volume| steps.unpublish(volume, &target)).await?;
+                this.with_lock(volume, move |steps, volume| steps.unpublish(volume, &target)).await?;
             }
             Ok(pb::NodeUnpublishVolumeResponse {})
         })
@@ -133,13 +135,13 @@ impl pb::node_server::Node for Plugin {
     async fn node_expand_volume(
         &self,
         request: Request<pb::NodeExpandVolumeRequest>,
-    ) -> Answer<pb::NodeExpandVolumeResponse> {
+    ) -> RpcResult<pb::NodeExpandVolumeResponse> {
         let (this, request) = (self.clone(), request.into_inner());
-        to_its_end("NodeExpandVolume", request.volume_id.clone(), async move {
+        run_to_completion("NodeExpandVolume", request.volume_id.clone(), async move {
             let (volume, path) =
                 (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
             let least = request.capacity_range.unwrap_or_default().required_bytes.max(0).unsigned_abs();
-            let size = this.in_turn(volume, move |steps, volume| steps.expand(volume, &path, least)).await?;
+            let size = this.with_lock(volume, move |steps, volume| steps.expand(volume, &path, least)).await?;
             Ok(pb::NodeExpandVolumeResponse { capacity_bytes: size.cast_signed() })
         })
         .await
@@ -148,7 +150,7 @@ impl pb::node_server::Node for Plugin {
     async fn node_get_volume_stats(
         &self,
         request: Request<pb::NodeGetVolumeStatsRequest>,
-    ) -> Answer<pb::NodeGetVolumeStatsResponse> {
+    ) -> RpcResult<pb::NodeGetVolumeStatsResponse> {
         let request = request.into_inner();
         let (volume, path) =
             (volume(&request.volume_id)?, PathBuf::from(required("volume_path", &request.volume_path)?));
@@ -159,7 +161,7 @@ impl pb::node_server::Node for Plugin {
     async fn node_get_volume_health(
         &self,
         request: Request<pb::NodeGetVolumeHealthRequest>,
-    ) -> Answer<pb::NodeGetVolumeHealthResponse> {
+    ) -> RpcResult<pb::NodeGetVolumeHealthResponse> {
         let volume_id = request.into_inner().volume_id;
         let volume = volume(&volume_id)?;
         let health_statuses = self.blocking(move |steps| steps.health(&volume)).await?;
@@ -171,7 +173,7 @@ impl pb::node_server::Node for Plugin {
     async fn node_get_storage_health(
         &self,
         _: Request<pb::NodeGetStorageHealthRequest>,
-    ) -> Answer<pb::NodeGetStorageHealthResponse> {
+    ) -> RpcResult<pb::NodeGetStorageHealthResponse> {
         use pb::StorageHealthErrorType::{StorageDegraded, StorageUnreachable};
         let found = match self.options.can.frontend {
             Frontend::Nvmf => None,

@@ -21,7 +21,7 @@ use super::cluster::Cluster;
 use super::content::{BLANK_HEAD, BLANK_TAIL, Content, Format, SIGNATURES};
 use super::host::{Change, Device, FileChange, FileSystem, Host, Key, Mounted};
 use super::record::{self, Record};
-use crate::capability::Use;
+use crate::capability::VolumeAccess;
 use crate::parameters::{Context, LUKS_HEADER};
 use crate::pb::VolumeHealthErrorType::{Degraded, Inaccessible};
 use crate::pb::volume_health::VolumeHealthEntry;
@@ -55,14 +55,14 @@ impl Passphrases {
 #[derive(Clone, Debug)]
 pub struct Stage {
     pub path: PathBuf,
-    pub how: Use,
+    pub how: VolumeAccess,
     pub mkfs_options: Vec<String>,
     /// `None` for a volume that is not encrypted.
     pub passphrases: Option<Passphrases>,
 }
 
 impl Stage {
-    pub fn new(path: PathBuf, how: Use, context: &Map, secrets: &Map) -> Result<Self> {
+    pub fn new(path: PathBuf, how: VolumeAccess, context: &Map, secrets: &Map) -> Result<Self> {
         let Context { encrypted, mkfs_options } = Context::parse(context)?;
         crate::mkfs::check_request(&how, &mkfs_options)?;
         Ok(Self { path, how, mkfs_options, passphrases: encrypted.then(|| Passphrases::of(secrets)).transpose()? })
@@ -90,7 +90,7 @@ fn mapping_name(volume: &str) -> String {
     format!("addax-{volume}")
 }
 
-fn mount_options(how: &Use, file_system: FileSystem) -> Vec<String> {
+fn mount_options(how: &VolumeAccess, file_system: FileSystem) -> Vec<String> {
     // Clones have the same file system UUID as their source. Readers on multiple nodes must not replay the journal.
     let own = [
         (file_system == FileSystem::Xfs).then_some("nouuid"),
@@ -172,15 +172,22 @@ impl Steps {
             None => Ok(false),
             Some(found) if device.is_some() && found.device == device => Ok(true),
             Some(_) if is_ours => self.change(Change::Unmount { path }).map(|()| false),
-            Some(_) => Err(Status::failed_precondition(format!("another device or file system is mounted at {}", path.display()))),
+            Some(_) => Err(Status::failed_precondition(format!(
+                "another device or file system is mounted at {}",
+                path.display()
+            ))),
         }
     }
 
     pub fn stage(&self, volume: &str, wish: &Stage) -> Result<()> {
-        let (how, old) = (Use { group: None, ..wish.how.clone() }, self.load(volume)?.unwrap_or_default());
+        let (how, old) = (VolumeAccess { group: None, ..wish.how.clone() }, self.load(volume)?.unwrap_or_default());
         let record = Record { path: wish.path.clone(), how, ..old.clone() };
         if old != Record::default() && old != record && self.host.mounted(&old.point())?.is_some() {
-            let said = format!("volume {volume} is already staged at {} as {}", old.path.display(), serde_json::json!(old.how));
+            let said = format!(
+                "volume {volume} is already staged at {} as {}",
+                old.path.display(),
+                serde_json::json!(old.how)
+            );
             return Err(if old.path == record.path {
                 Status::already_exists(said)
             } else {
@@ -214,7 +221,7 @@ impl Steps {
             None => staging.raw.clone(),
         };
         if !is_mounted {
-            self.change(Change::File(FileChange::Folder(&wish.path)))?;
+            self.change(Change::File(FileChange::Directory(&wish.path)))?;
             if wish.how.block {
                 self.mark(&mut staging, None)?;
                 self.change(Change::File(FileChange::Empty(&point)))?;
@@ -229,7 +236,7 @@ impl Steps {
     }
 
     /// Stages an inline volume directly at its target path. It is formatted even if it will be used read-only.
-    pub fn stage_alone(&self, volume: &str, wish: &Stage, read_only: bool) -> Result<()> {
+    pub fn stage_inline(&self, volume: &str, wish: &Stage, read_only: bool) -> Result<()> {
         if read_only && self.host.mounted(&wish.path)?.is_some_and(|found| found.read_only) {
             return Ok(());
         }
@@ -337,11 +344,12 @@ impl Steps {
             }
             return Err(refused(why));
         }
-        self.fitted(volume, &raw)?.ok_or_else(|| Status::internal(format!("the dm-crypt mapping {name} has disappeared")))
+        self.resized_mapping(volume, &raw)?
+            .ok_or_else(|| Status::internal(format!("the dm-crypt mapping {name} has disappeared")))
     }
 
     /// Returns the volume's mapping, after expanding it to the size of its device.
-    fn fitted(&self, volume: &str, raw: &Device) -> Result<Option<Device>> {
+    fn resized_mapping(&self, volume: &str, raw: &Device) -> Result<Option<Device>> {
         let name = &mapping_name(volume);
         if self.host.mapping(name)?.is_some_and(|(mapping, _)| mapping.size + LUKS_HEADER.unsigned_abs() < raw.size) {
             self.change(Change::Resize { name })?;
@@ -381,7 +389,7 @@ impl Steps {
         }
     }
 
-    fn give_to_group(&self, path: &Path, how: &Use) -> Result<()> {
+    fn give_to_group(&self, path: &Path, how: &VolumeAccess) -> Result<()> {
         how.group.filter(|_| !how.read_only).map_or(Ok(()), |group| self.change(Change::GiveToGroup { path, group }))
     }
 
@@ -427,12 +435,13 @@ impl Steps {
         record.map_or(Ok(()), |_| self.change(Change::File(FileChange::Remove(&record::file(&self.state, volume)))))
     }
 
-    pub fn publish(&self, volume: &str, staging: &Path, target: &Path, how: &Use) -> Result<()> {
+    pub fn publish(&self, volume: &str, staging: &Path, target: &Path, how: &VolumeAccess) -> Result<()> {
         let refused = |why: String| Status::failed_precondition(format!("volume {volume} {why}"));
         let not_staged = || refused(format!("is not staged at {} for this use", staging.display()));
         let record = self.load(volume)?.filter(|record| record.path == staging && record.how.block == how.block);
         let mut record = record.ok_or_else(not_staged)?;
-        let (point, how) = (record.point(), Use { read_only: how.read_only || record.how.read_only, ..how.clone() });
+        let (point, how) =
+            (record.point(), VolumeAccess { read_only: how.read_only || record.how.read_only, ..how.clone() });
         let device = self.host.mounted(&point)?.and_then(|staged| staged.device).ok_or_else(not_staged)?;
         for (other, read_only) in self.published(&record)? {
             let (is_same, other) = (other == target, other.display());
@@ -459,7 +468,11 @@ impl Steps {
             self.change(Change::Protect { device: &point, read_only: how.read_only })?;
         }
         if !is_mounted {
-            self.change(Change::File(if how.block { FileChange::Empty(target) } else { FileChange::Folder(target) }))?;
+            self.change(Change::File(if how.block {
+                FileChange::Empty(target)
+            } else {
+                FileChange::Directory(target)
+            }))?;
             self.change(Change::Bind { from: &point, to: target })?;
         }
         if how.read_only && !how.block && self.host.mounted(target)?.is_some_and(|found| !found.read_only) {
@@ -500,9 +513,12 @@ impl Steps {
                 "the device has {has} of the {size} bytes of {volume}: {why}"
             )));
         }
-        let device = self.fitted(volume, &raw)?.unwrap_or(raw);
+        let device = self.resized_mapping(volume, &raw)?.unwrap_or(raw);
         if device.size < least {
-            return Err(Status::out_of_range(format!("volume {volume} has {} bytes, less than the required {least}", device.size)));
+            return Err(Status::out_of_range(format!(
+                "volume {volume} has {} bytes, less than the required {least}",
+                device.size
+            )));
         }
         self.grow(&record, &device)?;
         Ok(device.size)
@@ -514,13 +530,15 @@ impl Steps {
             return Ok(self.host.usage(path)?);
         }
         let device = self.host.device(&record.point())?;
-        let size = device.ok_or_else(|| Status::not_found(format!("the device of volume {volume} has disappeared")))?.size;
+        let size =
+            device.ok_or_else(|| Status::not_found(format!("the device of volume {volume} has disappeared")))?.size;
         Ok(vec![pb::VolumeUsage { total: size.cast_signed(), unit: Unit::Bytes.into(), ..Default::default() }])
     }
 
     pub fn health(&self, volume: &str) -> Result<Vec<VolumeHealthEntry>> {
-        let record =
-            self.load(volume)?.ok_or_else(|| Status::not_found(format!("volume {volume} is not staged on this node")))?;
+        let record = self
+            .load(volume)?
+            .ok_or_else(|| Status::not_found(format!("volume {volume} is not staged on this node")))?;
         let (staged, connections) = (self.host.mounted(&record.point())?, self.connections(volume)?);
         let found = match staged {
             None => Some((Inaccessible, "NotMounted", "the volume is not mounted at its staging path")),

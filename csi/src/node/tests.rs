@@ -12,7 +12,7 @@ use super::cluster::{Access, Cluster};
 use super::content::Format;
 use super::host::{FileSystem, HostKeys, Key};
 use super::steps::{Stage, Steps};
-use crate::capability::Use;
+use crate::capability::VolumeAccess;
 use crate::testing::host::{Disk, Layer, Machine};
 use crate::{Abilities, Map, Result};
 
@@ -42,7 +42,7 @@ struct Scene {
     steps: Steps,
     wish: Stage,
     target: PathBuf,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -61,7 +61,7 @@ fn map(entries: &[(&str, &str)]) -> Map {
 
 impl Scene {
     fn new(block: bool, encrypted: bool) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let machine = Arc::new(Machine::new(|_| ("uuid".to_owned(), SIZE)));
         let endpoint = Some(Endpoint {
             nqn: volume_nqn("v"),
@@ -73,13 +73,13 @@ impl Scene {
         let access = Access { is_published: true, endpoint, size: SIZE, formatting: None };
         let cluster = Arc::new(OneVolume(machine.clone(), Mutex::new(access)));
         let can = Abilities { multipath: true, keys: true, ..Abilities::default() };
-        let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: folder.path().into() };
+        let steps = Steps { host: machine.clone(), cluster: cluster.clone(), can, state: directory.path().into() };
         let (how, context) = (
-            Use { block, group: (!block).then_some(7), ..Use::default() },
+            VolumeAccess { block, group: (!block).then_some(7), ..VolumeAccess::default() },
             map(&[("encrypted", &encrypted.to_string())]),
         );
-        let wish = Stage::new(folder.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
-        Self { machine, cluster, steps, wish, target: folder.path().join("target"), _folder: folder }
+        let wish = Stage::new(directory.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
+        Self { machine, cluster, steps, wish, target: directory.path().join("target"), _directory: directory }
     }
 
     fn stage_with(&self, secrets: &[(&str, &str)]) -> Result<()> {
@@ -88,7 +88,7 @@ impl Scene {
     }
 
     fn call(&self, call: Call) -> Result<()> {
-        let reader = Use { read_only: true, ..self.wish.how.clone() };
+        let reader = VolumeAccess { read_only: true, ..self.wish.how.clone() };
         match call {
             Call::Stage => self.steps.stage("v", &self.wish),
             Call::Rotate => self.stage_with(&[("passphrase", "new"), ("previousPassphrase", "old")]),
@@ -138,7 +138,7 @@ enum Then {
 }
 
 #[test]
-fn a_death_at_any_fault_point_is_made_good_by_a_retry_also_after_an_undo_or_a_reboot() {
+fn a_retry_recovers_from_a_crash_at_any_fault_point_even_after_an_undo_or_a_reboot() {
     const LIFE: [Call; 6] = [Call::Stage, Call::Publish, Call::Unpublish, Call::Unstage, Call::Rotate, Call::Unstage];
     let (mut names, mut deaths) = (BTreeSet::new(), 0);
     for (block, encrypted) in [(false, false), (false, true), (true, false), (true, true)] {
@@ -183,7 +183,7 @@ fn a_death_at_any_fault_point_is_made_good_by_a_retry_also_after_an_undo_or_a_re
 }
 
 #[test]
-fn what_holds_anything_is_never_formatted() {
+fn a_device_with_data_is_never_formatted() {
     let made = |format| Layer::Made(format, OTHER.to_owned(), true);
     let (xfs, luks) = (made(Format::FileSystem(FileSystem::Xfs)), made(Format::Luks));
     for (encrypted, outer, inner, said) in [
@@ -205,7 +205,7 @@ fn what_holds_anything_is_never_formatted() {
 }
 
 #[test]
-fn a_mark_that_was_left_does_not_cover_what_somebody_else_has_made_since() {
+fn a_stale_formatting_marker_does_not_allow_overwriting_a_newer_file_system() {
     let scene = Scene::new(false, false);
     scene.cluster.mark("v", Some(&uuid::Uuid::nil().to_string())).unwrap();
     let outer = Layer::Made(Format::FileSystem(FileSystem::Btrfs), OTHER.to_owned(), true);
@@ -233,7 +233,7 @@ fn a_volume_is_staged_once_and_stays_while_it_is_published() {
     scene.calls(&[Call::Stage, Call::Publish]);
     let elsewhere = Stage { path: scene.target.with_extension("2"), ..scene.wish.clone() };
     assert_eq!(scene.steps.stage("v", &elsewhere).unwrap_err().code(), Code::FailedPrecondition);
-    let otherwise = Stage { how: Use { read_only: true, ..Use::default() }, ..scene.wish.clone() };
+    let otherwise = Stage { how: VolumeAccess { read_only: true, ..VolumeAccess::default() }, ..scene.wish.clone() };
     assert_eq!(scene.steps.stage("v", &otherwise).unwrap_err().code(), Code::AlreadyExists);
     assert_eq!(
         scene.steps.publish("v", &scene.wish.path, &scene.target, &scene.wish.how).unwrap_err().code(),
@@ -250,13 +250,14 @@ fn the_device_follows_its_engine_and_ends_when_the_volume_is_taken_away() {
     let scene = Scene::new(false, true);
     scene.calls(&[Call::Stage, Call::Publish]);
     let lose = || scene.machine.state().connections[0].serves = false;
-    let mend = || scene.steps.ailing().unwrap().iter().for_each(|volume| scene.steps.mend(volume).unwrap());
+    let reconnect =
+        || scene.steps.disconnected_volumes().unwrap().iter().for_each(|volume| scene.steps.reconnect(volume).unwrap());
     let health = || scene.steps.health("v").unwrap().into_iter().map(|entry| entry.reason).collect::<String>();
     lose();
     assert_eq!(health(), "NoPath");
     scene.cluster.1.lock().unwrap().endpoint.as_mut().unwrap().trsvcid = 2;
-    mend();
-    mend();
+    reconnect();
+    reconnect();
     assert!(scene.machine.changes().ends_with(&["Connect".into(), "Disconnect".into()]));
     assert_eq!((health().as_str(), scene.machine.state().connections[0].to.trsvcid), ("", 2));
     let keys = HostKeys { own: Some(Key::new("second")), controller: None };
@@ -264,20 +265,20 @@ fn the_device_follows_its_engine_and_ends_when_the_volume_is_taken_away() {
     assert_eq!(scene.machine.state().connections[0].keys, keys);
     lose();
     scene.cluster.1.lock().unwrap().is_published = false;
-    mend();
+    reconnect();
     assert!(scene.machine.state().connections.is_empty());
     scene.steps.tidy("v").unwrap();
     scene.check(Call::Unstage);
 }
 
 #[test]
-fn mount_and_mapping_of_a_device_that_has_gone_are_replaced() {
+fn a_stale_mount_and_mapping_are_replaced() {
     for (block, encrypted) in [(false, false), (false, true), (true, false)] {
         let scene = Scene::new(block, encrypted);
         scene.calls(&[Call::Stage]);
         scene.machine.state().connections[0].serves = false;
         scene.cluster.1.lock().unwrap().is_published = false;
-        scene.steps.mend("v").unwrap();
+        scene.steps.reconnect("v").unwrap();
         scene.cluster.1.lock().unwrap().is_published = true;
         scene.calls(&[Call::Stage, Call::Publish]);
         assert_eq!(scene.machine.changes().iter().filter(|name| *name == "Unmount").count(), 1);
@@ -310,7 +311,7 @@ fn a_mapping_with_a_null_cipher_is_closed_unused() {
 }
 
 #[test]
-fn what_a_dead_plugin_has_frozen_is_thawed() {
+fn a_file_system_frozen_by_a_crashed_plugin_is_thawed() {
     let scene = Scene::new(false, false);
     scene.calls(&[Call::Stage]);
     let fatal = scene.machine.changes().len() + 2;

@@ -1,7 +1,7 @@
 //! Background tasks of the node plugin. They keep its registration and connection keys up to date, reconnect to engines
 //! that move, clean up after unpublished volumes, and freeze file systems for the controller plugin.
 //!
-//! *Invariants.* In steady state, the plugin keeps only two watches open, and checks its volumes once every [`TIDY`].
+//! *Invariants.* In steady state, the plugin keeps only two watches open, and checks its volumes once every [`CLEANUP_INTERVAL`].
 //!
 //! *Failures.* Errors are logged, and the operation is retried in the next round.
 
@@ -18,11 +18,11 @@ use tonic::Status;
 use super::{Plugin, record};
 use crate::Result;
 use crate::freeze::{self, Step};
-use crate::objects::Patience;
+use crate::objects::Backoff;
 
 /// Interval at which the kernel is polled for connections that are not live.
-const LOOK: Duration = Duration::from_secs(1);
-const TIDY: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before a failed registration is retried.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -36,7 +36,8 @@ impl Plugin {
     }
 
     async fn recorded(&self) -> Vec<String> {
-        logged("listing volume records", self.blocking(|steps| Ok(record::volumes(&steps.state)?)).await).unwrap_or_default()
+        logged("listing volume records", self.blocking(|steps| Ok(record::volumes(&steps.state)?)).await)
+            .unwrap_or_default()
     }
 
     pub(super) async fn thaw_all(&self) {
@@ -47,11 +48,11 @@ impl Plugin {
 
     async fn tidy(&self) -> Infallible {
         loop {
-            self.register_at_last().await;
+            self.register_with_retries().await;
             for volume in self.recorded().await {
-                logged("cleaning up volumes", self.in_turn(volume, |steps, volume| steps.tidy(volume)).await);
+                logged("cleaning up volumes", self.with_lock(volume, |steps, volume| steps.tidy(volume)).await);
             }
-            tokio::time::sleep(TIDY).await;
+            tokio::time::sleep(CLEANUP_INTERVAL).await;
         }
     }
 
@@ -60,19 +61,23 @@ impl Plugin {
         let mut mending: BTreeMap<String, JoinHandle<_>> = BTreeMap::new();
         loop {
             mending.retain(|_, task| !task.is_finished());
-            for volume in logged("listing connections", self.blocking(|steps| steps.ailing()).await).unwrap_or_default() {
+            for volume in logged("listing connections", self.blocking(|steps| steps.disconnected_volumes()).await)
+                .unwrap_or_default()
+            {
                 let steps = self.steps.clone();
                 let start = |volume: &String| {
                     let volume = volume.clone();
-                    tokio::task::spawn_blocking(move || logged(&format!("reconnecting volume {volume}"), steps.mend(&volume)))
+                    tokio::task::spawn_blocking(move || {
+                        logged(&format!("reconnecting volume {volume}"), steps.reconnect(&volume))
+                    })
                 };
                 mending.entry(volume).or_insert_with_key(start);
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn register_at_last(&self) {
+    async fn register_with_retries(&self) {
         while logged("registering", self.register().await).is_none() {
             tokio::time::sleep(RETRY).await;
         }
@@ -86,7 +91,7 @@ impl Plugin {
                     known = Some(version);
                     logged("applying new host keys", self.blocking(move |steps| steps.rekey(&keys)).await);
                     // The Secret is recreated after its Node was deleted, which deletes the registration too.
-                    self.register_at_last().await;
+                    self.register_with_retries().await;
                 }
                 Some(_) => {}
                 None => tokio::time::sleep(RETRY).await,
@@ -134,19 +139,22 @@ impl Plugin {
         let (frozen, thawed) = (volume.to_owned(), volume.to_owned());
         let waited = async {
             freeze::answer(&self.objects, volume, Step::Freeze, id, Ok(())).await?;
-            let patience = Patience::new();
+            let timeout = Backoff::new();
             loop {
                 match freeze::request(&self.objects.get(volume).await?).filter(|(_, asked)| *asked == id) {
-                    Some((Step::Freeze, _)) => patience.pause("the snapshot has not been taken yet").await?,
+                    Some((Step::Freeze, _)) => timeout.pause("the snapshot has not been taken yet").await?,
                     Some((Step::Thaw, _)) => return Ok(()),
                     None => return Err(Status::aborted("the request was withdrawn")),
                 }
             }
         };
         let held = match self.blocking(move |steps| steps.freeze(&frozen)).await {
-            Ok(()) => tokio::time::timeout(freeze::LIMIT, waited)
-                .await
-                .unwrap_or_else(|_| Err(Status::aborted(format!("the freeze timed out and the file system was thawed after {} s", freeze::LIMIT.as_secs())))),
+            Ok(()) => tokio::time::timeout(freeze::LIMIT, waited).await.unwrap_or_else(|_| {
+                Err(Status::aborted(format!(
+                    "the freeze timed out and the file system was thawed after {} s",
+                    freeze::LIMIT.as_secs()
+                )))
+            }),
             failed => failed,
         };
         self.blocking(move |steps| steps.thaw(&thawed)).await.and(held)

@@ -156,7 +156,7 @@ fn unique_bytes_are_lent_only_to_the_only_handle() {
 }
 
 #[test]
-fn copies_go_where_they_are_told() {
+fn copies_use_the_given_offsets() {
     let buf = Buf::copy_of(b"0123456789");
     buf.copy_from(b"ab", 8);
     let mut two = [0; 2];

@@ -21,8 +21,8 @@ use nix::sys::signal::{SigSet, Signal};
 use super::generator::Generator;
 use super::matrix::{Cell, Device};
 use super::parse::Run;
-use super::results::{CellResult, FORMAT, Machine, Race, Settings};
-use super::target::{Absence, Contestant, Side};
+use super::results::{BenchResults, CellResult, FORMAT, Machine, Settings};
+use super::target::{PrepareError, Side, Subject};
 use super::{BenchArgs, RestChoice, baseline, idle};
 use crate::run::Failure;
 
@@ -31,12 +31,12 @@ const FLOOR_PART: f64 = 0.25;
 
 /// Prints progress to standard error.
 #[derive(Debug)]
-pub struct Teller {
+pub struct ProgressPrinter {
     quiet: bool,
     terminal: bool,
 }
 
-impl Teller {
+impl ProgressPrinter {
     /// Prints a line that the next one overwrites. Prints nothing unless standard error is a terminal.
     fn passing(&self, text: &str) {
         if !self.quiet && self.terminal {
@@ -56,18 +56,18 @@ impl Teller {
 
 /// State shared by all steps of a benchmark.
 #[derive(Debug)]
-pub struct Course<'a> {
+pub struct BenchContext<'a> {
     pub args: &'a BenchArgs,
     pub generator: Generator,
     pub addax: Side,
     pub spdk: Option<Side>,
     /// Directory for sockets, logs and files.
-    pub folder: &'a Path,
-    pub teller: Teller,
+    pub directory: &'a Path,
+    pub printer: ProgressPrinter,
     stop: Arc<AtomicBool>,
 }
 
-impl Course<'_> {
+impl BenchContext<'_> {
     /// Checks whether a signal has requested a stop.
     ///
     /// # Errors
@@ -97,26 +97,29 @@ pub fn groups(cells: &[Cell]) -> Vec<(Device, u32, Vec<Cell>)> {
 ///
 /// # Errors
 /// It was interrupted, or a required binary is missing.
-pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<Race, Failure> {
+pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<BenchResults, Failure> {
     check_args(args)?;
     let stop = stop_on_signals()?;
-    let folder = args.out.join(format!("run-{}", std::process::id()));
-    let folder = RunFolder::new(&folder)?;
+    let directory = args.out.join(format!("run-{}", std::process::id()));
+    let directory = RunDirectory::new(&directory)?;
     let terminal = std::io::stderr().is_terminal();
     let generator = match &args.spdk {
         Some(tree) => Generator::Spdk(tree.join("build/bin/spdk_nvme_perf")),
-        None => Generator::Addax(std::env::current_exe().map_err(|e| Failure::Io(format!("cannot locate the addax-perf executable: {e}")))?),
+        None => Generator::Addax(
+            std::env::current_exe()
+                .map_err(|e| Failure::Io(format!("cannot locate the addax-perf executable: {e}")))?,
+        ),
     };
-    let course = Course {
+    let course = BenchContext {
         args,
         generator,
         addax: Side::Addax(args.engine.clone()),
         spdk: args.spdk.clone().map(Side::Spdk),
-        folder: &folder.0,
-        teller: Teller { quiet: args.quiet, terminal },
+        directory: &directory.0,
+        printer: ProgressPrinter { quiet: args.quiet, terminal },
         stop,
     };
-    let mut race = empty_race(&course);
+    let mut race = empty_results(&course);
     let total = cells.len();
     let began = Instant::now();
     for (device, lba, members) in groups(cells) {
@@ -130,9 +133,9 @@ pub fn run(args: &BenchArgs, cells: &[Cell]) -> Result<Race, Failure> {
 
 /// The working directory of a benchmark. It is removed when dropped.
 #[derive(Debug)]
-struct RunFolder(std::path::PathBuf);
+struct RunDirectory(std::path::PathBuf);
 
-impl RunFolder {
+impl RunDirectory {
     fn new(path: &Path) -> Result<Self, Failure> {
         std::fs::create_dir_all(path).map_err(|e| Failure::Io(format!("{}: {e}", path.display())))?;
         // Paths below it are passed to child processes, so it must be absolute.
@@ -141,7 +144,7 @@ impl RunFolder {
     }
 }
 
-impl Drop for RunFolder {
+impl Drop for RunDirectory {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
@@ -186,10 +189,10 @@ fn stop_on_signals() -> Result<Arc<AtomicBool>, Failure> {
     Ok(stop)
 }
 
-fn empty_race(course: &Course<'_>) -> Race {
+fn empty_results(course: &BenchContext<'_>) -> BenchResults {
     let BenchArgs { pairs, seconds, target_cpu, load_cpu, .. } = *course.args;
     let generator = course.generator.name().to_owned();
-    Race {
+    BenchResults {
         format: FORMAT,
         began: format!("{:.0}", jiff::Timestamp::now()),
         machine: machine(),
@@ -214,15 +217,15 @@ fn machine() -> Machine {
 }
 
 fn group(
-    course: &Course<'_>,
-    race: &mut Race,
+    course: &BenchContext<'_>,
+    race: &mut BenchResults,
     (device, lba): (Device, u32),
     cells: &[Cell],
     (total, began): (usize, Instant),
 ) -> Result<(), Failure> {
     course.check()?;
-    course.teller.passing(&format!("preparing: {}", device.title()));
-    let prepare = |side: &Side| Contestant::prepare(side, device, lba, course.folder, course.args.target_cpu);
+    course.printer.passing(&format!("preparing: {}", device.title()));
+    let prepare = |side: &Side| Subject::prepare(side, device, lba, course.directory, course.args.target_cpu);
     let addax = prepare(&course.addax);
     let spdk = course.spdk.as_ref().map(prepare);
     for (side, found) in [("Addax", Some(&addax)), ("SPDK", spdk.as_ref())] {
@@ -233,8 +236,8 @@ fn group(
     let spdk = spdk.and_then(Result::ok);
     match &addax {
         Ok(contestant) => contestant.version().clone_into(&mut race.addax),
-        Err(Absence::Unable) => return Ok(()),
-        Err(Absence::Failed(_)) => {}
+        Err(PrepareError::Unable) => return Ok(()),
+        Err(PrepareError::Failed(_)) => {}
     }
     if let Some(contestant) = &spdk {
         race.spdk = Some(contestant.version().to_owned());
@@ -251,7 +254,7 @@ fn group(
         }
         let done = race.cells.len();
         let result = pairs(course, cell, &mut sides, &progress(done, total, began))?;
-        course.teller.line(&format!("[{:>3}/{total}] {}", done + 1, short(&result)));
+        course.printer.line(&format!("[{:>3}/{total}] {}", done + 1, short(&result)));
         race.cells.push(result);
     }
     Ok(())
@@ -259,29 +262,30 @@ fn group(
 
 /// The data planes that are measured for one device.
 struct Sides {
-    addax: Result<Contestant, Absence>,
-    spdk: Option<Contestant>,
-    plain: Option<Contestant>,
+    addax: Result<Subject, PrepareError>,
+    spdk: Option<Subject>,
+    plain: Option<Subject>,
 }
 
 /// Starts a second process of the same engine with the plain device that `device` is compared with.
-fn plain_device(course: &Course<'_>, device: Device, lba: u32) -> Option<Result<Contestant, Absence>> {
+fn plain_device(course: &BenchContext<'_>, device: Device, lba: u32) -> Option<Result<Subject, PrepareError>> {
     let (plain, _) = device.plain()?;
-    let folder = course.folder.join("plain");
-    let made = std::fs::create_dir_all(&folder).map_err(|e| Absence::Failed(format!("{}: {e}", folder.display())));
-    Some(made.and_then(|()| Contestant::prepare(&course.addax, plain, lba, &folder, course.args.target_cpu)))
+    let directory = course.directory.join("plain");
+    let made =
+        std::fs::create_dir_all(&directory).map_err(|e| PrepareError::Failed(format!("{}: {e}", directory.display())));
+    Some(made.and_then(|()| Subject::prepare(&course.addax, plain, lba, &directory, course.args.target_cpu)))
 }
 
 /// Restarts the processes of a device and of its plain device. They alternate in allocating their memory first.
-fn renew(course: &Course<'_>, cell: &Cell, sides: &mut Sides, plain_first: bool) {
+fn renew(course: &BenchContext<'_>, cell: &Cell, sides: &mut Sides, plain_first: bool) {
     // Stop the old processes first, because they use the same socket paths.
-    (sides.addax, sides.plain) = (Err(Absence::Unable), None);
+    (sides.addax, sides.plain) = (Err(PrepareError::Unable), None);
     let plain = || plain_device(course, cell.device, cell.lba());
     let early = plain_first.then(plain);
-    sides.addax = Contestant::prepare(&course.addax, cell.device, cell.lba(), course.folder, course.args.target_cpu);
+    sides.addax = Subject::prepare(&course.addax, cell.device, cell.lba(), course.directory, course.args.target_cpu);
     match early.unwrap_or_else(plain).transpose() {
         Ok(plain) => sides.plain = plain,
-        Err(why) => sides.addax = Err(Absence::Failed(format!("its plain device: {why}"))),
+        Err(why) => sides.addax = Err(PrepareError::Failed(format!("its plain device: {why}"))),
     }
 }
 
@@ -296,7 +300,7 @@ fn progress(done: usize, total: usize, began: Instant) -> String {
     format!("[{:>3}/{total}{left}]", done + 1)
 }
 
-fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) -> Result<CellResult, Failure> {
+fn pairs(course: &BenchContext<'_>, cell: &Cell, sides: &mut Sides, progress: &str) -> Result<CellResult, Failure> {
     let mut result = CellResult {
         cell: cell.to_string(),
         addax: Vec::new(),
@@ -307,7 +311,7 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
     };
     for pair in 0..course.args.pairs {
         course.check()?;
-        course.teller.passing(&format!("{progress} {cell} pair {} of {}", pair + 1, course.args.pairs));
+        course.printer.passing(&format!("{progress} {cell} pair {} of {}", pair + 1, course.args.pairs));
         if pair > 0 && sides.plain.is_some() {
             renew(course, cell, sides, pair % 2 == 1);
         }
@@ -318,7 +322,7 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
             Ok(found) => {
                 result.floor.push(found.floor);
                 result.addax.push(found.ours);
-                result.spdk.extend(found.stock);
+                result.spdk.extend(found.upstream);
                 result.plain.extend(found.plain);
             }
             Err(why) => {
@@ -336,26 +340,26 @@ fn pairs(course: &Course<'_>, cell: &Cell, sides: &mut Sides, progress: &str) ->
 struct Pair {
     floor: Run,
     ours: Run,
-    stock: Option<Run>,
+    upstream: Option<Run>,
     plain: Option<Run>,
 }
 
 /// Measures the baseline, then the sides in the requested order. Addax runs between the other two.
 fn pair(
-    course: &Course<'_>,
+    course: &BenchContext<'_>,
     cell: &Cell,
-    addax: &mut Contestant,
-    (spdk, plain): (Option<&mut Contestant>, Option<&mut Contestant>),
+    addax: &mut Subject,
+    (spdk, plain): (Option<&mut Subject>, Option<&mut Subject>),
     plain_first: bool,
 ) -> Result<Pair, String> {
     let BenchArgs { seconds, target_cpu, load_cpu, .. } = *course.args;
     let floor_time = Duration::from_secs_f64(f64::from(seconds) * FLOOR_PART);
     let floor = baseline::measure(cell, floor_time, target_cpu, load_cpu).map_err(|e| format!("floor: {e}"))?;
-    let measure = |side: &mut Contestant, name: &str| {
+    let measure = |side: &mut Subject, name: &str| {
         side.measure(cell, &course.generator, seconds, load_cpu).map_err(|e| format!("{name}: {e}"))
     };
-    let (mut stock, mut beside) = (None, None);
-    let mut others = [(spdk, "spdk", &mut stock), (plain, "plain device", &mut beside)];
+    let (mut upstream, mut beside) = (None, None);
+    let mut others = [(spdk, "spdk", &mut upstream), (plain, "plain device", &mut beside)];
     if plain_first {
         others.reverse();
     }
@@ -363,16 +367,16 @@ fn pair(
     *first_run = first.map(|side| measure(side, first_name)).transpose()?;
     let ours = measure(addax, "addax")?;
     *last_run = last.map(|side| measure(side, last_name)).transpose()?;
-    Ok(Pair { floor, ours, stock, plain: beside })
+    Ok(Pair { floor, ours, upstream, plain: beside })
 }
 
 /// The report note about one side's device, if one is needed.
-fn note(side: &str, device: Device, found: &Result<Contestant, Absence>) -> Option<String> {
+fn note(side: &str, device: Device, found: &Result<Subject, PrepareError>) -> Option<String> {
     let name = device.name();
     match found {
-        Ok(contestant) => contestant.stand_in().map(|what| format!("{name}: {side} uses {what} instead")),
-        Err(Absence::Unable) => Some(format!("{side} does not support {name}: skipped")),
-        Err(Absence::Failed(why)) => Some(format!("{side} could not be prepared with {name}: {why}")),
+        Ok(contestant) => contestant.substitute().map(|what| format!("{name}: {side} uses {what} instead")),
+        Err(PrepareError::Unable) => Some(format!("{side} does not support {name}: skipped")),
+        Err(PrepareError::Failed(why)) => Some(format!("{side} could not be prepared with {name}: {why}")),
     }
 }
 

@@ -5,7 +5,7 @@
 //! or protocol processing. No engine that uses the same sockets can be much faster.
 //!
 //! *Messages.* Each message starts with a kind and a number, which count toward its length. Write data of up to
-//! [`IN_CAPSULE`] bytes is sent with the command; for more, the target requests it first. Both sides use [`Walker`] to
+//! [`IN_CAPSULE`] bytes is sent with the command; for more, the target requests it first. Both sides use [`Framer`] to
 //! find message boundaries.
 //!
 //! *Failures.* Any socket error ends both sides, because the side that stops closes its sockets.
@@ -91,7 +91,7 @@ pub const fn reply(kind: Kind, block: usize) -> Option<Kind> {
 
 /// Finds messages in a byte stream, however it is fragmented.
 #[derive(Debug)]
-pub struct Walker {
+pub struct Framer {
     block: usize,
     /// Remaining bytes of the current message after its head.
     skip: usize,
@@ -99,7 +99,7 @@ pub struct Walker {
     have: usize,
 }
 
-impl Walker {
+impl Framer {
     /// For I/Os of `block` bytes.
     #[must_use]
     pub const fn new(block: usize) -> Self {
@@ -143,7 +143,7 @@ const BATCH: usize = 32;
 /// One end of a connection.
 struct End {
     stream: TcpStream,
-    walker: Walker,
+    walker: Framer,
     /// Messages to send, in order.
     out: VecDeque<(Kind, u16)>,
     /// Bytes of the first message that have been sent.
@@ -156,7 +156,7 @@ impl End {
     fn new(stream: TcpStream, block: usize, body: &Arc<[u8]>) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
-        Ok(Self { stream, walker: Walker::new(block), out: VecDeque::new(), sent: 0, body: Arc::clone(body) })
+        Ok(Self { stream, walker: Framer::new(block), out: VecDeque::new(), sent: 0, body: Arc::clone(body) })
     }
 
     fn push(&mut self, kind: Kind, number: u16) {
@@ -242,7 +242,7 @@ fn answer(end: &mut End, block: usize, buffer: &mut [u8], replies: &mut Vec<(Kin
 }
 
 /// The host side: tracks in-flight I/O and its latency.
-struct Asker {
+struct Client {
     ends: Vec<End>,
     block: usize,
     read_percent: u32,
@@ -253,7 +253,7 @@ struct Asker {
     latency: Histogram<u64>,
 }
 
-impl Asker {
+impl Client {
     fn new(cell: &Cell, ends: Vec<End>) -> io::Result<Self> {
         let latency = Histogram::new_with_bounds(1, 60_000_000_000, 3).map_err(io::Error::other)?;
         let began = vec![Instant::now(); usize::from(cell.depth)];
@@ -378,7 +378,7 @@ pub fn measure(cell: &Cell, time: Duration, target_cpu: u32, load_cpu: u32) -> i
         asking.push(End::new(TcpStream::connect(listener.local_addr()?)?, block, &body)?);
         serving.push(End::new(listener.accept()?.0, block, &body)?);
     }
-    let mut asker = Asker::new(cell, asking)?;
+    let mut asker = Client::new(cell, asking)?;
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let server = scope.spawn(|| pin_thread(target_cpu).and_then(|()| serve(serving, block, &stop)));
@@ -449,7 +449,7 @@ mod tests {
                 bytes[start + 2..start + 4].copy_from_slice(&number.to_le_bytes());
                 expected.push((kind, number));
             }
-            let (mut walker, mut found) = (Walker::new(block), Vec::new());
+            let (mut walker, mut found) = (Framer::new(block), Vec::new());
             for piece in bytes.chunks(cut) {
                 walker.walk(piece, |kind, number| found.push((kind, number))).unwrap();
             }
@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     fn garbage_is_refused() {
-        assert!(Walker::new(512).walk(&[9; 100], |_, _| {}).is_err());
+        assert!(Framer::new(512).walk(&[9; 100], |_, _| {}).is_err());
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::fmt::Write;
 
 use super::markdown::{figure, plain, ratio};
-use super::results::{CellResult, IOPS, P99_9, Race, summary};
+use super::results::{BenchResults, CellResult, IOPS, P99_9, summary};
 use super::stats::Summary;
 
 /// How the result of a cell changed.
@@ -29,7 +29,7 @@ fn change(before: &Summary, after: &Summary) -> Change {
 
 /// The comparison, as Markdown.
 #[must_use]
-pub fn page(before: &Race, after: &Race) -> String {
+pub fn page(before: &BenchResults, after: &BenchResults) -> String {
     let mut out = String::from("# Comparison\n\n");
     for (name, race) in [("before", before), ("after", after)] {
         let _ = writeln!(out, "- {name}: {} of {}, {}", race.addax, race.began, against(race));
@@ -52,13 +52,15 @@ pub fn page(before: &Race, after: &Race) -> String {
     }
     let added = after.cells.iter().filter(|new| before.cells.iter().all(|old| old.cell != new.cell)).count();
     let [better, worse, same] = counts;
-    let _ =
-        writeln!(out, "\n{better} better, {worse} worse, {same} within their quartiles; {missing} removed, {added} new.");
+    let _ = writeln!(
+        out,
+        "\n{better} better, {worse} worse, {same} within their quartiles; {missing} removed, {added} new."
+    );
     extras(&mut out, before, after);
     out
 }
 
-fn against(race: &Race) -> String {
+fn against(race: &BenchResults) -> String {
     race.spdk.as_ref().map_or_else(|| "alone".to_owned(), |spdk| format!("against {spdk}"))
 }
 
@@ -94,7 +96,7 @@ fn row(out: &mut String, old: &CellResult, new: &CellResult) -> Change {
     change
 }
 
-fn extras(out: &mut String, before: &Race, after: &Race) {
+fn extras(out: &mut String, before: &BenchResults, after: &BenchResults) {
     let both: Vec<_> = before
         .extras
         .iter()
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ratio_to_the_stock_target_counts_where_there_is_one() {
+    fn the_ratio_to_spdk_is_compared_when_available() {
         // IOPS double, but on a machine where upstream SPDK is also twice as fast.
         let before = samples::race(&[("malloc/read/4k/qd1/c1", 100.0, Some(100.0))]);
         let after = samples::race(&[("malloc/read/4k/qd1/c1", 200.0, Some(200.0))]);

@@ -215,12 +215,12 @@ mod tests {
 
     #[test]
     fn both_generators_are_asked_for_the_same_load() {
-        let (ours, stock) = (Generator::Addax("p".into()), Generator::Spdk("p".into()));
+        let (ours, upstream) = (Generator::Addax("p".into()), Generator::Spdk("p".into()));
         let text = args(&ours, "malloc/mixed/4k/qd32/c4", Length::Seconds(2));
         for part in ["--rw randrw --mix 70", "--bs 4096", "--qd 8 --connections 4", "--cores [1]", "--time 2s"] {
             assert!(text.contains(part), "{part} in {text}");
         }
-        let text = args(&stock, "malloc/mixed/4k/qd32/c4", Length::Seconds(2));
+        let text = args(&upstream, "malloc/mixed/4k/qd32/c4", Length::Seconds(2));
         for part in ["-w randrw", "-M 70", "-o 4096", "-q 32 -P 4", "-c 0x2", "-t 2", "--no-huge -L"] {
             assert!(text.contains(part), "{part} in {text}");
         }
@@ -239,15 +239,15 @@ mod tests {
 
     #[test]
     fn a_number_of_ios_bounds_a_run() {
-        let (ours, stock) = (Generator::Addax("p".into()), Generator::Spdk("p".into()));
+        let (ours, upstream) = (Generator::Addax("p".into()), Generator::Spdk("p".into()));
         assert!(args(&ours, "lvol-cow/write/4k/qd32/c1", Length::Ios(10)).contains("--size 40960"));
-        assert!(args(&stock, "lvol-cow/write/4k/qd32/c1", Length::Ios(10)).contains("-d 10 -t 60"));
+        assert!(args(&upstream, "lvol-cow/write/4k/qd32/c1", Length::Ios(10)).contains("-d 10 -t 60"));
         let large: Cell = "null/read/1m/qd8/c1".parse().unwrap();
-        assert!(ours.refuses(&large).is_some() && stock.refuses(&large).is_none());
+        assert!(ours.refuses(&large).is_some() && upstream.refuses(&large).is_none());
     }
 
     #[test]
-    fn a_failed_run_tells_what_was_printed() {
+    fn a_failed_run_reports_its_output() {
         let target = SocketAddr::from(([127, 0, 0, 1], 1));
         let cell = "null/read/4k/qd8/c1".parse().unwrap();
         let error = Generator::Spdk("/bin/false".into()).start(&cell, target, Length::Seconds(1), 0).unwrap().finish();

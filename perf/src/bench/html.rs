@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::markdown::{LEGEND, broken, facts, figure, latencies, plain, ratio};
 use super::matrix::Device;
-use super::results::{CellResult, Figure, IOPS, P50, P99, P99_9, Race, summary};
+use super::results::{BenchResults, CellResult, IOPS, Metric, P50, P99, P99_9, summary};
 use super::svg::{self, Group, Latencies, Row, escape};
 
 /// The style sheet that the plots of [`svg`] need.
@@ -34,7 +34,7 @@ pre { overflow-x: auto; padding: .6rem; border: 1px solid var(--line); font-size
 
 /// The page.
 #[must_use]
-pub fn page(race: &Race) -> String {
+pub fn page(race: &BenchResults) -> String {
     let mut out = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
          content=\"width=device-width, initial-scale=1\">\n<title>Data-plane benchmark</title>\n<style>{STYLE}</style>\n\
@@ -44,7 +44,7 @@ pub fn page(race: &Race) -> String {
         let _ = writeln!(out, "<dt>{what}</dt><dd>{}</dd>", escape(&text));
     }
     let _ = writeln!(out, "</dl>\n<p>{LEGEND}</p>");
-    promises(&mut out, race);
+    goals(&mut out, race);
     for device in Device::ALL {
         let of = |cell: &&CellResult| cell.cell.split('/').next() == Some(device.name());
         let cells: Vec<&CellResult> = race.cells.iter().filter(of).collect();
@@ -58,7 +58,7 @@ pub fn page(race: &Race) -> String {
     out
 }
 
-fn promises(out: &mut String, race: &Race) {
+fn goals(out: &mut String, race: &BenchResults) {
     let (count, broken) = broken(race);
     if count == 0 {
         return;
@@ -112,7 +112,7 @@ fn plots(out: &mut String, cells: &[&CellResult], raced: bool) {
         .collect();
     let _ = write!(out, "<h3>IOPS</h3>\n{}{}", key(raced), svg::bars("IOPS", &bars));
     let latencies = |runs: &[super::parse::Run]| {
-        let of = |figure: Figure| summary(runs, figure).map(|s| s.median);
+        let of = |figure: Metric| summary(runs, figure).map(|s| s.median);
         Some(Latencies { p50: of(P50)?, p99: of(P99)?, p99_9: of(P99_9)? })
     };
     let spans: Vec<_> = cells
@@ -143,8 +143,8 @@ fn table(out: &mut String, cells: &[&CellResult]) {
     for result in cells {
         let CellResult { cell, addax, spdk, floor, .. } = result;
         let bad = |what: &str| {
-            let promises = result.promises();
-            let broken = promises.iter().any(|p| p.what == what && !p.kept);
+            let goals = result.goals();
+            let broken = goals.iter().any(|p| p.what == what && !p.kept);
             if broken { " class=\"bad\"" } else { "" }
         };
         let _ = writeln!(
@@ -168,7 +168,7 @@ fn table(out: &mut String, cells: &[&CellResult]) {
     out.push_str("</table></div>\n");
 }
 
-fn extras(out: &mut String, race: &Race) {
+fn extras(out: &mut String, race: &BenchResults) {
     if race.extras.is_empty() {
         return;
     }
@@ -177,7 +177,7 @@ fn extras(out: &mut String, race: &Race) {
          class=\"scroll\"><table>\n<tr><th>metric</th><th>Addax</th><th>SPDK</th><th>limit</th><th>method</th></tr>\n",
     );
     for extra in &race.extras {
-        let bad = if extra.is_kept() == Some(false) { " class=\"bad\"" } else { "" };
+        let bad = if extra.is_met() == Some(false) { " class=\"bad\"" } else { "" };
         let limit = extra.limit.map_or_else(|| "–".to_owned(), |l| l.to_string());
         let _ = writeln!(
             out,
@@ -192,7 +192,7 @@ fn extras(out: &mut String, race: &Race) {
     out.push_str("</table></div>\n");
 }
 
-fn remarks(out: &mut String, race: &Race) {
+fn remarks(out: &mut String, race: &BenchResults) {
     let failures = race.cells.iter().flat_map(|cell| cell.failures.iter().map(move |why| (&cell.cell, why)));
     for (index, (cell, why)) in failures.enumerate() {
         if index == 0 {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_stock_target_the_floor_is_the_reference() {
+    fn without_a_upstream_target_the_floor_is_the_reference() {
         let page = page(&samples::race(&[("null/read/4k/qd1/c1", 9.0, None)]));
         assert!(page.contains("IOPS, Addax / floor") && !page.contains("var(--spdk)\"></i>"));
     }

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::ab_test::Course;
+use super::ab_test::BenchContext;
 use super::baseline;
 use super::generator::Length;
 use super::matrix::{Cell, Device, Pattern};
-use super::results::{Extra, Race};
+use super::results::{BenchResults, Extra};
 use super::setup;
 use super::stats::quantile;
-use super::target::{Contestant, Memory, Side, apply, free_port, version};
+use super::target::{Memory, Side, Subject, apply, free_port, version};
 use crate::plane::process::{DataPlane, pin_thread};
 use crate::plane::procfs;
 use crate::plane::rpc::Connection;
@@ -59,7 +59,7 @@ const MORE_LIMIT: f64 = 2.0;
 const CALL_LIMIT: f64 = 10.0;
 
 /// Named measurements of one data plane.
-type Figures = Vec<(&'static str, f64)>;
+type Metrics = Vec<(&'static str, f64)>;
 
 /// The metrics: name, unit, limit and method.
 const KINDS: [(&str, &str, Option<f64>, &str); 9] = [
@@ -98,38 +98,43 @@ const KINDS: [(&str, &str, Option<f64>, &str); 9] = [
 ///
 /// # Errors
 /// The benchmark was interrupted.
-pub fn measure(course: &Course<'_>, race: &mut Race) -> Result<(), Failure> {
-    let mut found: Vec<(Figures, Figures)> = Vec::new();
+pub fn measure(course: &BenchContext<'_>, race: &mut BenchResults) -> Result<(), Failure> {
+    let mut found: Vec<(Metrics, Metrics)> = Vec::new();
     for (side, of_addax) in [(Some(&course.addax), true), (course.spdk.as_ref(), false)] {
         let Some(side) = side else { continue };
-        course.teller.line(&format!("idle: {} with {} volumes", side.name(), course.args.idle_volumes));
-        let mut figures = Figures::new();
-        for part in [at_rest, under_load] {
+        course.printer.line(&format!("idle: {} with {} volumes", side.name(), course.args.idle_volumes));
+        let mut figures = Metrics::new();
+        for part in [when_idle, under_load] {
             course.check()?;
             if let Err(why) = part(course, side, race, &mut figures) {
                 course.check()?;
                 race.notes.push(format!("{}: the idle and RPC measurements are incomplete: {why}", side.name()));
             }
         }
-        found.push(if of_addax { (figures, Figures::new()) } else { (Figures::new(), figures) });
+        found.push(if of_addax { (figures, Metrics::new()) } else { (Metrics::new(), figures) });
     }
-    let (addax, spdk): (Vec<Figures>, Vec<Figures>) = found.into_iter().unzip();
+    let (addax, spdk): (Vec<Metrics>, Vec<Metrics>) = found.into_iter().unzip();
     let (addax, spdk) = (addax.concat(), spdk.concat());
     for (name, unit, limit, how) in KINDS {
-        let of = |figures: &Figures| figures.iter().find(|(found, _)| *found == name).map(|(_, value)| *value);
-        let (ours, stock) = (of(&addax), of(&spdk));
-        if ours.is_some() || stock.is_some() {
+        let of = |figures: &Metrics| figures.iter().find(|(found, _)| *found == name).map(|(_, value)| *value);
+        let (ours, upstream) = (of(&addax), of(&spdk));
+        if ours.is_some() || upstream.is_some() {
             let (name, unit) = (name.to_owned(), unit.to_owned());
             let how = format!("{how}; {} volumes", course.args.idle_volumes);
-            race.extras.push(Extra { name, unit, addax: ours, spdk: stock, limit, how });
+            race.extras.push(Extra { name, unit, addax: ours, spdk: upstream, limit, how });
         }
     }
     Ok(())
 }
 
-fn at_rest(course: &Course<'_>, side: &Side, race: &mut Race, figures: &mut Figures) -> Result<(), String> {
+fn when_idle(
+    course: &BenchContext<'_>,
+    side: &Side,
+    race: &mut BenchResults,
+    figures: &mut Metrics,
+) -> Result<(), String> {
     let count = usize::from(course.args.idle_volumes);
-    let plane = side.start(course.folder, course.args.target_cpu, Memory::Least)?;
+    let plane = side.start(course.directory, course.args.target_cpu, Memory::Least)?;
     remember_version(side, &plane, race)?;
     let port = free_port()?;
     apply(&plane, &setup::many_volumes(count, port))?;
@@ -144,7 +149,7 @@ fn at_rest(course: &Course<'_>, side: &Side, race: &mut Race, figures: &mut Figu
     }
     figures.push(("memory for each further volume", (rss_mib(&plane)? - one) / (count - 1) as f64));
     let load_cpu = course.args.load_cpu;
-    let busy = on_processor(load_cpu, || busy_us(&mut hosts[0].queue).map_err(fail))?;
+    let busy = on_cpu(load_cpu, || busy_us(&mut hosts[0].queue).map_err(fail))?;
     figures.push(("4 KiB read at depth 1, busy", busy));
 
     let cpu = |from: Duration| Ok::<_, String>(percent(from, cpu_time(&plane)?, WINDOW));
@@ -157,7 +162,7 @@ fn at_rest(course: &Course<'_>, side: &Side, race: &mut Race, figures: &mut Figu
             return Err("interrupted".to_owned());
         }
         let began = cpu_time(&plane)?;
-        let first = on_processor(load_cpu, || {
+        let first = on_cpu(load_cpu, || {
             pass(WINDOW);
             timed_read(&mut hosts[0].queue, 0).map_err(fail)
         })?;
@@ -169,7 +174,7 @@ fn at_rest(course: &Course<'_>, side: &Side, race: &mut Race, figures: &mut Figu
     figures.push(("first I/O after idle, above busy", median(&mut firsts) - busy));
     let target_cpu = course.args.target_cpu;
     let bare = || baseline::after_idle(|| pass(WINDOW), WINDOWS, 4096, target_cpu).map_err(|e| e.to_string());
-    figures.push(("bare sockets after idle, above busy", median(&mut on_processor(load_cpu, bare)?) - busy));
+    figures.push(("bare sockets after idle, above busy", median(&mut on_cpu(load_cpu, bare)?) - busy));
     Ok(())
 }
 
@@ -183,15 +188,16 @@ fn pass(time: Duration) {
 }
 
 /// Runs `what` in a thread pinned to `cpu`. The calling thread, and the processes that it starts, stay unpinned.
-fn on_processor<T: Send>(cpu: u32, what: impl FnOnce() -> Result<T, String> + Send) -> Result<T, String> {
+fn on_cpu<T: Send>(cpu: u32, what: impl FnOnce() -> Result<T, String> + Send) -> Result<T, String> {
     thread::scope(|scope| {
-        let pinned =
-            scope.spawn(move || pin_thread(cpu).map_err(|e| format!("cannot pin a thread to CPU {cpu}: {e}")).and_then(|()| what()));
+        let pinned = scope.spawn(move || {
+            pin_thread(cpu).map_err(|e| format!("cannot pin a thread to CPU {cpu}: {e}")).and_then(|()| what())
+        });
         pinned.join().unwrap_or_else(|_| Err("a measuring thread has panicked".to_owned()))
     })
 }
 
-fn remember_version(side: &Side, plane: &DataPlane, race: &mut Race) -> Result<(), String> {
+fn remember_version(side: &Side, plane: &DataPlane, race: &mut BenchResults) -> Result<(), String> {
     let version = version(plane)?;
     match side {
         Side::Addax(_) => race.addax = version,
@@ -263,10 +269,15 @@ fn rss_mib(plane: &DataPlane) -> Result<f64, String> {
     Ok(bytes as f64 / 1_048_576.0)
 }
 
-fn under_load(course: &Course<'_>, side: &Side, _: &mut Race, figures: &mut Figures) -> Result<(), String> {
+fn under_load(
+    course: &BenchContext<'_>,
+    side: &Side,
+    _: &mut BenchResults,
+    figures: &mut Metrics,
+) -> Result<(), String> {
     let cell = Cell { device: Device::Null, pattern: Pattern::Read, block: 4096, depth: 128, connections: 1 };
     let (target_cpu, load_cpu) = (course.args.target_cpu, course.args.load_cpu);
-    let contestant = Contestant::prepare(side, cell.device, cell.lba(), course.folder, target_cpu);
+    let contestant = Subject::prepare(side, cell.device, cell.lba(), course.directory, target_cpu);
     let contestant = contestant.map_err(|e| e.to_string())?;
     let calls = contestant.while_loaded(|address, socket| {
         let mut running = course.generator.start(&cell, address, Length::Seconds(LOAD_SECONDS), load_cpu)?;
@@ -296,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_of_one_processor() {
+    fn shares_are_of_one_cpu() {
         let seconds = Duration::from_secs_f64;
         assert_eq!(percent(seconds(1.0), seconds(1.5), seconds(10.0)), 5.0);
         assert_eq!(percent(seconds(2.0), seconds(1.0), seconds(10.0)), 0.0);

@@ -2,16 +2,16 @@
 
 use std::fmt::Write;
 
-use super::results::{BYTES_PER_S, CellResult, Extra, Figure, IOPS, P50, P99, P99_9, Race, summary};
+use super::results::{BYTES_PER_S, BenchResults, CellResult, Extra, IOPS, Metric, P50, P99, P99_9, summary};
 use super::stats::Summary;
 use crate::units::Bytes;
 
 /// The page.
 #[must_use]
-pub fn page(race: &Race) -> String {
+pub fn page(race: &BenchResults) -> String {
     let mut out = String::from("# Data-plane benchmark\n\n");
     head(&mut out, race);
-    promises(&mut out, race);
+    goals(&mut out, race);
     cells(&mut out, race);
     extras(&mut out, &race.extras);
     failures(&mut out, race);
@@ -26,8 +26,8 @@ pub fn page(race: &Race) -> String {
 
 /// The subjects, machine and settings of the benchmark, as label and value pairs.
 #[must_use]
-pub fn facts(race: &Race) -> Vec<(&'static str, String)> {
-    let Race { machine, settings, .. } = race;
+pub fn facts(race: &BenchResults) -> Vec<(&'static str, String)> {
+    let BenchResults { machine, settings, .. } = race;
     vec![
         ("Began", race.began.clone()),
         ("Engine", race.addax.clone()),
@@ -48,7 +48,7 @@ pub const LEGEND: &str = "Results are medians of the runs with their quartiles (
  quartiles. The floor is the loopback baseline: a busy-polled exchange of the same bytes over TCP loopback \
  between the same two CPUs. Depth counts I/Os in flight over all connections.";
 
-fn head(out: &mut String, race: &Race) {
+fn head(out: &mut String, race: &BenchResults) {
     for (what, text) in facts(race) {
         let _ = writeln!(out, "- {what}: {text}");
     }
@@ -57,10 +57,10 @@ fn head(out: &mut String, race: &Race) {
 
 /// Returns the number of performance goals evaluated and a description of each missed goal.
 #[must_use]
-pub fn broken(race: &Race) -> (usize, Vec<String>) {
+pub fn broken(race: &BenchResults) -> (usize, Vec<String>) {
     let (mut count, mut broken) = (0, Vec::new());
     for cell in &race.cells {
-        for promise in cell.promises() {
+        for promise in cell.goals() {
             count += 1;
             if !promise.kept {
                 broken.push(format!("{}: {} {:.3}, bound {}", cell.cell, promise.what, promise.found, promise.bound));
@@ -68,7 +68,7 @@ pub fn broken(race: &Race) -> (usize, Vec<String>) {
         }
     }
     for extra in &race.extras {
-        if let (Some(kept), Some(found), Some(limit)) = (extra.is_kept(), extra.addax, extra.limit) {
+        if let (Some(kept), Some(found), Some(limit)) = (extra.is_met(), extra.addax, extra.limit) {
             count += 1;
             if !kept {
                 broken.push(format!("{}: {found:.2} {}, at most {limit}", extra.name, extra.unit));
@@ -78,7 +78,7 @@ pub fn broken(race: &Race) -> (usize, Vec<String>) {
     (count, broken)
 }
 
-fn promises(out: &mut String, race: &Race) {
+fn goals(out: &mut String, race: &BenchResults) {
     let (count, broken) = broken(race);
     if count == 0 {
         return;
@@ -114,11 +114,11 @@ pub fn ratio(value: Option<Summary>) -> String {
 /// Latencies of one side: medians of p50, p99 and p99.9.
 #[must_use]
 pub fn latencies(runs: &[super::parse::Run]) -> String {
-    let of = |figure: Figure| summary(runs, figure).map_or_else(|| "–".to_owned(), |s| super::svg::short(s.median));
+    let of = |figure: Metric| summary(runs, figure).map_or_else(|| "–".to_owned(), |s| super::svg::short(s.median));
     format!("{} / {} / {}", of(P50), of(P99), of(P99_9))
 }
 
-fn cells(out: &mut String, race: &Race) {
+fn cells(out: &mut String, race: &BenchResults) {
     if race.cells.is_empty() {
         return;
     }
@@ -129,12 +129,12 @@ fn cells(out: &mut String, race: &Race) {
     for result in &race.cells {
         let CellResult { cell, addax, spdk, floor, .. } = result;
         let bandwidth = summary(addax, BYTES_PER_S).map_or_else(String::new, |s| format!("{}/s", Bytes(s.median)));
-        let (ours, stock, bound) = (summary(addax, IOPS), summary(spdk, IOPS), summary(floor, IOPS));
+        let (ours, upstream, bound) = (summary(addax, IOPS), summary(spdk, IOPS), summary(floor, IOPS));
         let _ = writeln!(
             out,
             "| {cell} | {} | {bandwidth} | {} | {} | {} | {} | {} |",
             figure(ours),
-            figure(stock),
+            figure(upstream),
             figure(bound),
             ratio(result.iops_ratio()),
             ratio(result.floor_iops_ratio()),
@@ -179,7 +179,7 @@ fn extras(out: &mut String, extras: &[Extra]) {
     }
 }
 
-fn failures(out: &mut String, race: &Race) {
+fn failures(out: &mut String, race: &BenchResults) {
     let mut failed = race.cells.iter().filter(|cell| !cell.failures.is_empty()).peekable();
     if failed.peek().is_none() {
         return;
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_cell_and_every_promise_is_on_the_page() {
+    fn every_cell_and_every_goal_is_on_the_page() {
         let mut race = samples::race(&[
             ("malloc/read/4k/qd1/c1", 100_000.0, Some(110_000.0)),
             ("uring/read/4k/qd1/c1", 5.0, None),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_race_has_a_page() {
+    fn an_empty_benchmark_has_a_page() {
         let mut race = samples::race(&[]);
         race.extras.clear();
         assert!(!page(&race).contains("## Throughput"));

@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_subset_has_what_is_promised() {
+    fn the_quick_subset_covers_the_goals() {
         let quick: Vec<String> = quick().iter().map(Cell::to_string).collect();
         assert!(QUICK.iter().all(|text| text.parse::<Filter>().is_ok()));
         for device in ["null", "malloc", "raid1x3"] {

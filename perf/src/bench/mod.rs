@@ -41,7 +41,7 @@ use clap::Args;
 
 use crate::run::Failure;
 use matrix::{Cell, Filter};
-use results::Race;
+use results::BenchResults;
 
 /// `addax-perf bench`.
 #[derive(Debug, Clone, Args)]
@@ -137,7 +137,7 @@ pub fn bench(args: &BenchArgs) -> Result<(String, bool), Failure> {
     Ok((format!("{}\n{written}", markdown::page(&race)), clean))
 }
 
-fn write_report(out: &Path, race: &Race) -> Result<String, Failure> {
+fn write_report(out: &Path, race: &BenchResults) -> Result<String, Failure> {
     let json = serde_json::to_string_pretty(race).map_err(|e| Failure::Io(format!("report: {e}")))?;
     let mut names = Vec::new();
     for (name, text) in
@@ -155,12 +155,16 @@ fn write_report(out: &Path, race: &Race) -> Result<String, Failure> {
 /// # Errors
 /// When one cannot be read.
 pub fn bench_compare(args: &CompareArgs) -> Result<String, Failure> {
-    let read = |path: &Path| -> Result<Race, Failure> {
+    let read = |path: &Path| -> Result<BenchResults, Failure> {
         let refuse = |why: String| Failure::Usage(format!("{}: {why}", path.display()));
         let text = fs::read_to_string(path).map_err(|e| refuse(e.to_string()))?;
-        let race: Race = serde_json::from_str(&text).map_err(|e| refuse(format!("not a bench.json: {e}")))?;
+        let race: BenchResults = serde_json::from_str(&text).map_err(|e| refuse(format!("not a bench.json: {e}")))?;
         if race.format != results::FORMAT {
-            return Err(refuse(format!("format version {} is not supported: expected {}", race.format, results::FORMAT)));
+            return Err(refuse(format!(
+                "format version {} is not supported: expected {}",
+                race.format,
+                results::FORMAT
+            )));
         }
         Ok(race)
     };

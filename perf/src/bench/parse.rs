@@ -104,7 +104,7 @@ Latency histogram for TCP (addr:127.0.0.1 subnqn:nqn.2016-06.io.s from core 1:
 ";
 
     #[test]
-    fn the_totals_and_percentiles_of_the_stock_tool_are_read() {
+    fn the_totals_and_percentiles_of_the_upstream_tool_are_read() {
         let run = spdk_nvme_perf(PRINTED).unwrap();
         assert_eq!((run.iops, run.mean_us), (41542.0, 770.83));
         assert_eq!((run.p50_us, run.p99_us, run.p99_9_us), (177.497, 8330.527, 11713.225));
@@ -112,7 +112,7 @@ Latency histogram for TCP (addr:127.0.0.1 subnqn:nqn.2016-06.io.s from core 1:
     }
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn missing_output_is_reported() {
         assert!(spdk_nvme_perf("No valid NVMe controllers found").unwrap_err().contains("totals"));
         assert!(spdk_nvme_perf(&PRINTED.replace("Summary", "x")).unwrap_err().contains("summary"));
         assert!(spdk_nvme_perf(&PRINTED.replace("99.90000%", "x")).unwrap_err().contains("99.9"));

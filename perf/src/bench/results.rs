@@ -14,7 +14,7 @@ pub const FORMAT: u32 = 1;
 
 /// Results of one benchmark.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Race {
+pub struct BenchResults {
     pub format: u32,
     /// Start time in RFC 3339 format.
     pub began: String,
@@ -83,41 +83,41 @@ pub struct Extra {
 impl Extra {
     /// Whether the goal is met, or `None` without a limit or a measurement.
     #[must_use]
-    pub fn is_kept(&self) -> Option<bool> {
+    pub fn is_met(&self) -> Option<bool> {
         Some(self.addax? <= self.limit?)
     }
 }
 
 /// Selects a metric of a run.
-pub type Figure = fn(&Run) -> f64;
+pub type Metric = fn(&Run) -> f64;
 
 /// I/Os per second.
-pub const IOPS: Figure = |run| run.iops;
+pub const IOPS: Metric = |run| run.iops;
 /// Bytes per second.
-pub const BYTES_PER_S: Figure = |run| run.bytes_per_s;
+pub const BYTES_PER_S: Metric = |run| run.bytes_per_s;
 /// Mean latency.
-pub const MEAN: Figure = |run| run.mean_us;
+pub const MEAN: Metric = |run| run.mean_us;
 /// Median latency.
-pub const P50: Figure = |run| run.p50_us;
+pub const P50: Metric = |run| run.p50_us;
 /// 99th percentile latency.
-pub const P99: Figure = |run| run.p99_us;
+pub const P99: Metric = |run| run.p99_us;
 /// 99.9th percentile latency.
-pub const P99_9: Figure = |run| run.p99_9_us;
+pub const P99_9: Metric = |run| run.p99_9_us;
 
 /// Summarizes a metric over all runs.
 #[must_use]
-pub fn summary(runs: &[Run], figure: Figure) -> Option<Summary> {
+pub fn summary(runs: &[Run], figure: Metric) -> Option<Summary> {
     Summary::of(runs.iter().map(figure))
 }
 
-fn ratio(a: &[Run], b: &[Run], figure: Figure) -> Option<Summary> {
+fn ratio(a: &[Run], b: &[Run], figure: Metric) -> Option<Summary> {
     let values = |runs: &[Run]| runs.iter().map(figure).collect::<Vec<_>>();
     paired_ratios(&values(a), &values(b))
 }
 
 /// A performance goal and its outcome in one cell.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Promise {
+pub struct Goal {
     /// Short name of the goal.
     pub what: &'static str,
     /// The median of the ratios.
@@ -167,14 +167,14 @@ impl CellResult {
 
     /// Evaluates the performance goals that apply to this cell.
     #[must_use]
-    pub fn promises(&self) -> Vec<Promise> {
+    pub fn goals(&self) -> Vec<Goal> {
         let mut all = Vec::new();
         let parts: Vec<&str> = self.cell.split('/').collect();
         let &[name, pattern, block, depth, "c1"] = parts.as_slice() else { return all };
         let Some(device) = Device::ALL.into_iter().find(|device| device.name() == name) else { return all };
         if let Some(((_, bound), found)) = device.plain().zip(self.plain_iops_ratio()) {
             let (found, kept) = (found.median, found.median >= bound);
-            all.push(Promise { what: "IOPS / plain device", found, bound, kept });
+            all.push(Goal { what: "IOPS / plain device", found, bound, kept });
         }
         let plain = matches!(device, Device::Null | Device::Malloc | Device::Raid1);
         if !(plain || device.is_lvol() && pattern == "write") || pattern == "mixed" || !["4k", "128k"].contains(&block)
@@ -183,7 +183,7 @@ impl CellResult {
         }
         if let Some(found) = self.iops_ratio().map(|r| r.median) {
             let kept = found >= IOPS_RATIO_MIN;
-            all.push(Promise { what: "IOPS / SPDK", found, bound: IOPS_RATIO_MIN, kept });
+            all.push(Goal { what: "IOPS / SPDK", found, bound: IOPS_RATIO_MIN, kept });
         }
         if !plain {
             return all;
@@ -191,12 +191,12 @@ impl CellResult {
         let tail = self.tail_ratio().filter(|_| ["qd1", "qd32"].contains(&depth));
         if let Some(found) = tail.map(|r| r.median) {
             let kept = found <= TAIL_RATIO_MAX;
-            all.push(Promise { what: "p99.9 / SPDK", found, bound: TAIL_RATIO_MAX, kept });
+            all.push(Goal { what: "p99.9 / SPDK", found, bound: TAIL_RATIO_MAX, kept });
         }
         let floor = self.floor_latency_ratio().filter(|_| depth == "qd1");
         if let Some(found) = floor.map(|r| r.median) {
             let kept = found <= FLOOR_RATIO_MAX;
-            all.push(Promise { what: "latency / floor", found, bound: FLOOR_RATIO_MAX, kept });
+            all.push(Goal { what: "latency / floor", found, bound: FLOOR_RATIO_MAX, kept });
         }
         all
     }
@@ -211,7 +211,7 @@ pub(super) mod samples {
         Run { iops, bytes_per_s: iops * 4096.0, mean_us: us, p50_us: us, p99_us: us * 2.0, p99_9_us: us * 3.0 }
     }
 
-    pub(in super::super) fn race(cells: &[(&str, f64, Option<f64>)]) -> Race {
+    pub(in super::super) fn race(cells: &[(&str, f64, Option<f64>)]) -> BenchResults {
         let result = |(cell, addax, spdk): &(&str, f64, Option<f64>)| CellResult {
             cell: (*cell).to_owned(),
             addax: [0.9, 1.0, 1.1].map(|factor| run(addax * factor)).to_vec(),
@@ -220,7 +220,7 @@ pub(super) mod samples {
             plain: Vec::new(),
             failures: Vec::new(),
         };
-        Race {
+        BenchResults {
             format: FORMAT,
             began: "2026-01-02T03:04:05Z".to_owned(),
             machine: Machine { processor: "P".to_owned(), processors: 2, kernel: "6".to_owned() },
@@ -246,11 +246,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_comes_back_as_it_was() {
+    fn json_round_trips() {
         let race = samples::race(&[("malloc/read/4k/qd1/c1", 100.0, Some(90.0)), ("null/read/4k/qd1/c1", 5.0, None)]);
         let text = serde_json::to_string(&race).unwrap();
         assert!(text.contains("p99.9_us"));
-        let back: Race = serde_json::from_str(&text).unwrap();
+        let back: BenchResults = serde_json::from_str(&text).unwrap();
         assert_eq!((&back.settings, &back.extras, &back.notes), (&race.settings, &race.extras, &race.notes));
         for (new, old) in back.cells.iter().zip(&race.cells) {
             assert_eq!((&new.cell, new.spdk.len()), (&old.cell, old.spdk.len()));
@@ -260,30 +260,30 @@ mod tests {
     }
 
     #[test]
-    fn promises_are_judged_by_paired_ratios() {
+    fn goals_are_evaluated_on_paired_ratios() {
         let race = samples::race(&[("malloc/read/4k/qd1/c1", 100.0, Some(110.0))]);
-        let promises = race.cells[0].promises();
-        let short: Vec<_> = promises.iter().map(|p| (p.what, p.kept)).collect();
+        let goals = race.cells[0].goals();
+        let short: Vec<_> = goals.iter().map(|p| (p.what, p.kept)).collect();
         assert_eq!(short, [("IOPS / SPDK", false), ("p99.9 / SPDK", true), ("latency / floor", true)]);
-        assert!((promises[0].found - 100.0 / 110.0).abs() < 1e-9);
-        assert_eq!(race.extras[0].is_kept(), Some(true));
+        assert!((goals[0].found - 100.0 / 110.0).abs() < 1e-9);
+        assert_eq!(race.extras[0].is_met(), Some(true));
     }
 
     #[test]
-    fn lvols_are_judged_by_the_plain_device_too() {
+    fn lvols_are_also_compared_with_the_plain_device() {
         let mut race = samples::race(&[("lvol-thick/write/4k/qd32/c1", 100.0, Some(80.0))]);
         race.cells[0].plain = vec![samples::run(95.0), samples::run(110.0), samples::run(120.0)];
-        let found: Vec<_> = race.cells[0].promises().iter().map(|p| (p.what, p.kept)).collect();
+        let found: Vec<_> = race.cells[0].goals().iter().map(|p| (p.what, p.kept)).collect();
         assert_eq!(found, [("IOPS / plain device", false), ("IOPS / SPDK", true)]);
     }
 
     #[test]
-    fn what_is_not_promised_is_not_judged() {
+    fn cells_without_goals_are_not_evaluated() {
         for cell in ["uring/read/4k/qd1/c1", "malloc/mixed/4k/qd1/c1", "malloc/read/4k/qd32/c4", "x"] {
-            assert!(samples::race(&[(cell, 1.0, Some(2.0))]).cells[0].promises().is_empty(), "{cell}");
+            assert!(samples::race(&[(cell, 1.0, Some(2.0))]).cells[0].goals().is_empty(), "{cell}");
         }
         let deep = samples::race(&[("null/write/4k/qd128/c1", 2.0, Some(1.0))]);
-        assert_eq!(deep.cells[0].promises().len(), 1);
+        assert_eq!(deep.cells[0].goals().len(), 1);
         assert_eq!(deep.cells[0].iops_ratio().unwrap().median, 2.0);
     }
 }

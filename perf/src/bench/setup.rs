@@ -47,11 +47,11 @@ fn call(method: &'static str, params: Value) -> Call {
 
 /// Capabilities of a data plane, derived from its RPC methods.
 #[derive(Debug, Clone, Default)]
-pub struct Abilities {
+pub struct Capabilities {
     methods: Vec<String>,
 }
 
-impl Abilities {
+impl Capabilities {
     /// Parses the response of `rpc_get_methods`.
     #[must_use]
     pub fn new(methods: &Value) -> Self {
@@ -81,7 +81,7 @@ impl Abilities {
 
     /// The substitute for the device type, if one is needed.
     #[must_use]
-    pub fn stand_in(&self, device: Device) -> Option<&'static str> {
+    pub fn substitute(&self, device: Device) -> Option<&'static str> {
         match device {
             Device::Uring if !self.has("bdev_uring_create") => Some("bdev_aio"),
             Device::Mirror | Device::MirrorTcp if !self.has("addax_mirror_create") => Some("raid1"),
@@ -125,7 +125,7 @@ pub const fn memory_mib(device: Device) -> u64 {
 
 /// The RPCs that create a device with `lba`-byte blocks and export it.
 #[must_use]
-pub fn build(device: Device, lba: u32, abilities: &Abilities, place: Place<'_>) -> Vec<Call> {
+pub fn build(device: Device, lba: u32, abilities: &Capabilities, place: Place<'_>) -> Vec<Call> {
     let mut calls = vec![call("nvmf_create_transport", json!({"trtype": "TCP"}))];
     match device {
         Device::Null => calls.push(call("bdev_null_create", geometry(TOP, DEVICE_BYTES, lba))),
@@ -188,7 +188,7 @@ fn meta_of(name: &str) -> String {
 }
 
 /// Creates a mirror of `size` bytes, optionally with local legs and metadata areas.
-fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, abilities: &Abilities) -> Call {
+fn mirror(names: &[String], (local, meta, size): (bool, bool, u64), lba: u32, abilities: &Capabilities) -> Call {
     if !abilities.has("addax_mirror_create") {
         return raid(names);
     }
@@ -308,8 +308,8 @@ pub fn many_nqn(index: usize) -> String {
 mod tests {
     use super::*;
 
-    fn abilities(methods: &[&str]) -> Abilities {
-        Abilities::new(&json!(methods))
+    fn abilities(methods: &[&str]) -> Capabilities {
+        Capabilities::new(&json!(methods))
     }
 
     fn methods(calls: &[Call]) -> Vec<&'static str> {
@@ -336,15 +336,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_data_plane_lacks_is_stood_in_for() {
-        let stock = abilities(&["bdev_raid_create", "bdev_aio_create"]);
-        assert_eq!(stock.stand_in(Device::Mirror), Some("raid1"));
-        assert_eq!(stock.stand_in(Device::Uring), Some("bdev_aio"));
-        assert!(stock.can(Device::MirrorTcp) && !stock.can(Device::LvolThin) && !stock.can(Device::Null));
-        assert!(methods(&build(Device::Mirror, 512, &stock, place())).contains(&"bdev_raid_create"));
-        assert!(methods(&build(Device::Uring, 512, &stock, place())).contains(&"bdev_aio_create"));
+    fn unsupported_devices_are_substituted() {
+        let upstream = abilities(&["bdev_raid_create", "bdev_aio_create"]);
+        assert_eq!(upstream.substitute(Device::Mirror), Some("raid1"));
+        assert_eq!(upstream.substitute(Device::Uring), Some("bdev_aio"));
+        assert!(upstream.can(Device::MirrorTcp) && !upstream.can(Device::LvolThin) && !upstream.can(Device::Null));
+        assert!(methods(&build(Device::Mirror, 512, &upstream, place())).contains(&"bdev_raid_create"));
+        assert!(methods(&build(Device::Uring, 512, &upstream, place())).contains(&"bdev_aio_create"));
         let ours = abilities(&["addax_mirror_create", "bdev_raid_create", "bdev_uring_create"]);
-        assert_eq!(ours.stand_in(Device::Mirror), None);
+        assert_eq!(ours.substitute(Device::Mirror), None);
         assert!(methods(&build(Device::MirrorTcp, 512, &ours, place())).contains(&"addax_mirror_create"));
     }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::generator::{Generator, Length};
 use super::matrix::{Cell, Device};
 use super::parse::Run;
-use super::setup::{self, Abilities, Call, NQN, Place};
+use super::setup::{self, Call, Capabilities, NQN, Place};
 use crate::plane::process::{DataPlane, Launch};
 use crate::wirehost::{Host, Names};
 
@@ -56,7 +56,7 @@ impl Side {
         }
     }
 
-    fn launch(&self, folder: &Path, cpu: u32, memory: Memory) -> Launch {
+    fn launch(&self, directory: &Path, cpu: u32, memory: Memory) -> Launch {
         let (program, mib) = match (self, memory) {
             (Self::Addax(program), Memory::Least) => (program.clone(), None),
             (Self::Addax(program), Memory::Ample { .. }) => (program.clone(), Some(ADDAX_MIB)),
@@ -71,8 +71,8 @@ impl Side {
         Launch {
             program,
             args,
-            socket: folder.join(format!("{}.sock", self.name())),
-            log: folder.join(format!("{}.log", self.name())),
+            socket: directory.join(format!("{}.sock", self.name())),
+            log: directory.join(format!("{}.log", self.name())),
             cpu: Some(cpu),
         }
     }
@@ -81,8 +81,8 @@ impl Side {
     ///
     /// # Errors
     /// It fails to start or to respond.
-    pub fn start(&self, folder: &Path, cpu: u32, memory: Memory) -> Result<DataPlane, String> {
-        DataPlane::start(self.launch(folder, cpu, memory)).map_err(|e| e.to_string())
+    pub fn start(&self, directory: &Path, cpu: u32, memory: Memory) -> Result<DataPlane, String> {
+        DataPlane::start(self.launch(directory, cpu, memory)).map_err(|e| e.to_string())
     }
 }
 
@@ -110,25 +110,25 @@ pub fn apply(plane: &DataPlane, calls: &[Call]) -> Result<(), String> {
 ///
 /// # Errors
 /// The RPC failed.
-pub fn abilities(plane: &DataPlane) -> Result<Abilities, String> {
+pub fn abilities(plane: &DataPlane) -> Result<Capabilities, String> {
     let methods = plane.call("rpc_get_methods", &json!({})).map_err(|e| e.to_string())?;
-    Ok(Abilities::new(&methods))
+    Ok(Capabilities::new(&methods))
 }
 
 /// A data plane ready to be measured; see the module.
 #[derive(Debug)]
-pub struct Contestant {
+pub struct Subject {
     plane: DataPlane,
     device: Device,
     address: SocketAddr,
     has_snapshot: bool,
     version: String,
-    stand_in: Option<&'static str>,
+    substitute: Option<&'static str>,
 }
 
 /// Why a data plane could not be prepared.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Absence {
+pub enum PrepareError {
     /// The data plane does not support the device type.
     #[error("the device type is not supported")]
     Unable,
@@ -137,32 +137,32 @@ pub enum Absence {
     Failed(String),
 }
 
-impl From<String> for Absence {
+impl From<String> for PrepareError {
     fn from(why: String) -> Self {
         Self::Failed(why)
     }
 }
 
-impl Contestant {
+impl Subject {
     /// Starts a data plane with a device, in blocks of `lba` bytes, and freezes it.
     ///
     /// # Errors
-    /// See [`Absence`].
-    pub fn prepare(side: &Side, device: Device, lba: u32, folder: &Path, cpu: u32) -> Result<Self, Absence> {
-        let plane = side.start(folder, cpu, Memory::Ample { device_mib: setup::memory_mib(device) })?;
+    /// See [`PrepareError`].
+    pub fn prepare(side: &Side, device: Device, lba: u32, directory: &Path, cpu: u32) -> Result<Self, PrepareError> {
+        let plane = side.start(directory, cpu, Memory::Ample { device_mib: setup::memory_mib(device) })?;
         let able = abilities(&plane)?;
         if !able.can(device) {
-            return Err(Absence::Unable);
+            return Err(PrepareError::Unable);
         }
-        let file = folder.join(format!("{}.disk", side.name()));
+        let file = directory.join(format!("{}.disk", side.name()));
         if device == Device::Uring {
             make_file(&file).map_err(|e| format!("{}: {e}", file.display()))?;
         }
         let port = free_port()?;
         apply(&plane, &setup::build(device, lba, &able, Place { port, file: &file }))?;
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let (version, stand_in) = (version(&plane)?, able.stand_in(device));
-        let contestant = Self { plane, device, address, has_snapshot: false, version, stand_in };
+        let (version, substitute) = (version(&plane)?, able.substitute(device));
+        let contestant = Self { plane, device, address, has_snapshot: false, version, substitute };
         if setup::is_filled(device) && !device.first_writes() {
             contestant.fill(lba)?;
         }
@@ -178,8 +178,8 @@ impl Contestant {
 
     /// The substitute for the device type, if one is used.
     #[must_use]
-    pub const fn stand_in(&self) -> Option<&'static str> {
-        self.stand_in
+    pub const fn substitute(&self) -> Option<&'static str> {
+        self.substitute
     }
 
     /// Writes the whole device once. Memory that was never written is not allocated, so reads would all hit the shared
@@ -270,15 +270,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_sides_get_the_same_processor_and_enough_memory() {
-        let folder = Path::new("/somewhere");
-        let ours = Side::Addax("/e".into()).launch(folder, 2, Memory::Ample { device_mib: 384 });
-        let stock = Side::Spdk("/s".into()).launch(folder, 2, Memory::Ample { device_mib: 384 });
-        assert_eq!((ours.cpu, stock.cpu), (Some(2), Some(2)));
-        assert_eq!(ours.args[..3], stock.args[..3]);
+    fn both_sides_get_the_same_cpu_and_enough_memory() {
+        let directory = Path::new("/somewhere");
+        let ours = Side::Addax("/e".into()).launch(directory, 2, Memory::Ample { device_mib: 384 });
+        let upstream = Side::Spdk("/s".into()).launch(directory, 2, Memory::Ample { device_mib: 384 });
+        assert_eq!((ours.cpu, upstream.cpu), (Some(2), Some(2)));
+        assert_eq!(ours.args[..3], upstream.args[..3]);
         assert_eq!(ours.args[1], "0x4");
-        assert_eq!(stock.program, Path::new("/s/build/bin/nvmf_tgt"));
-        assert!(stock.args[4].parse::<u64>().unwrap() >= 512 + 384);
-        assert!(!Side::Addax("/e".into()).launch(folder, 2, Memory::Least).args.contains(&"-s".to_owned()));
+        assert_eq!(upstream.program, Path::new("/s/build/bin/nvmf_tgt"));
+        assert!(upstream.args[4].parse::<u64>().unwrap() >= 512 + 384);
+        assert!(!Side::Addax("/e".into()).launch(directory, 2, Memory::Least).args.contains(&"-s".to_owned()));
     }
 }

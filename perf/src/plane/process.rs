@@ -21,7 +21,7 @@ use serde_json::Value;
 use super::rpc::{self, RpcError};
 
 /// Timeout for the first response after a start, and for a graceful shutdown.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of the log included in an error.
 const LOG_TAIL: usize = 4096;
@@ -126,7 +126,7 @@ impl DataPlane {
     }
 
     fn wait_until_ready(&mut self) -> Result<(), ProcessError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while self.call("framework_wait_init", &Value::Null).is_err() {
             if !self.is_running() || Instant::now() > deadline {
                 let Launch { program, socket, .. } = &self.launch;
@@ -218,7 +218,7 @@ impl DataPlane {
     /// It did not exit in time, in which case it is killed.
     pub fn terminate(mut self) -> Result<bool, ProcessError> {
         self.signal(Signal::SIGTERM)?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let ended = self.child.try_wait();
             if let Some(status) = ended.map_err(|source| ProcessError::Process { pid: self.pid(), source })? {

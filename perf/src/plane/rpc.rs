@@ -1,6 +1,6 @@
 //! A blocking JSON-RPC 2.0 client for the Unix socket of a data plane, with one call at a time.
 //!
-//! *Invariants.* Every call times out after [`DEADLINE`]. A response is at most [`ANSWER_BYTES_MAX`] bytes long.
+//! *Invariants.* Every call times out after [`DEADLINE`]. A response is at most [`RESPONSE_BYTES_MAX`] bytes long.
 //!
 //! *Failures.* [`RpcError::Method`] is an error response from the data plane. After any other error, the connection is
 //! unusable and the outcome of the call is unknown.
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 /// Timeout of a call.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 /// Maximum response size in bytes.
-pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// A failed call.
 #[derive(Debug, thiserror::Error)]
@@ -102,8 +102,8 @@ impl Connection {
             if let Some(value) = first_value(&bytes)? {
                 return Ok(value);
             }
-            if bytes.len() > ANSWER_BYTES_MAX {
-                return Err(io::Error::other(format!("the response exceeds {ANSWER_BYTES_MAX} bytes")));
+            if bytes.len() > RESPONSE_BYTES_MAX {
+                return Err(io::Error::other(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes")));
             }
         }
     }
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn calls_follow_each_other_on_a_connection() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("s");
         let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();

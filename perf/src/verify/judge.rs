@@ -89,7 +89,7 @@ pub enum Part {
     /// Written by this log for another position.
     Elsewhere(Stamp, u8),
     /// Written by another log for another position or volume.
-    Stranger(Stamp, u8),
+    OtherLog(Stamp, u8),
     Zero,
     Foreign,
     Damaged,
@@ -111,7 +111,7 @@ impl Part {
             }
             (true, false) => Self::Earlier,
             (false, true) => Self::Elsewhere(stamp, written),
-            (false, false) => Self::Stranger(stamp, written),
+            (false, false) => Self::OtherLog(stamp, written),
         }
     }
 
@@ -128,7 +128,7 @@ impl Part {
     fn same_write(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Ours { seq: a, .. }, Self::Ours { seq: b, .. }) => a == b,
-            (Self::Stranger(..), Self::Stranger(..)) | (Self::Elsewhere(..), Self::Elsewhere(..)) => true,
+            (Self::OtherLog(..), Self::OtherLog(..)) | (Self::Elsewhere(..), Self::Elsewhere(..)) => true,
             _ => self == other,
         }
     }
@@ -140,7 +140,7 @@ impl fmt::Display for Part {
             Self::Ours { seq, .. } => write!(f, "write {seq}"),
             Self::Earlier => f.write_str("a block of an earlier log"),
             Self::Elsewhere(s, sector) => write!(f, "write {} of unit {} sector {sector}", s.seq, s.unit),
-            Self::Stranger(s, sector) => {
+            Self::OtherLog(s, sector) => {
                 write!(f, "unit {} sector {sector} of volume {:016x} of another log {:016x}", s.unit, s.volume, s.log)
             }
             Self::Zero => f.write_str("zeroes"),
@@ -315,7 +315,7 @@ fn check(allowed: &Allowed, content: &Content, rules: Rules) -> Result<Option<u3
         if let Some(verdict) = check_before_all_writes(content, rules) {
             return verdict;
         }
-    } else if content.find(|p| matches!(p, Part::Stranger(..))).is_some() {
+    } else if content.find(|p| matches!(p, Part::OtherLog(..))).is_some() {
         return Err(Class::Misplaced);
     } else if content.find(|p| matches!(p, Part::Damaged | Part::Foreign)).is_some() {
         return Err(Class::Corrupt);
@@ -333,7 +333,7 @@ fn check_before_all_writes(content: &Content, rules: Rules) -> Option<Result<Opt
     }
     if rules.unwritten_zero {
         let (_, part) = content.find(|p| !matches!(p, Part::Zero))?;
-        let placed = matches!(part, Part::Stranger(..) | Part::Earlier);
+        let placed = matches!(part, Part::OtherLog(..) | Part::Earlier);
         return Some(Err(if placed { Class::Misplaced } else { Class::Corrupt }));
     }
     Some(Ok(Some(0)))

@@ -241,7 +241,7 @@ impl Model {
                 let Some(other) = unit.checked_sub(first).and_then(|o| contents.get(o as usize)) else { continue };
                 let older = match other.whole() {
                     Some(Part::Ours { serial: theirs, .. }) => theirs < serial,
-                    Some(Part::Zero | Part::Earlier | Part::Foreign | Part::Stranger(..)) => true,
+                    Some(Part::Zero | Part::Earlier | Part::Foreign | Part::OtherLog(..)) => true,
                     _ => false,
                 };
                 if older {

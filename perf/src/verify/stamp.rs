@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_and_strangers_are_told_apart() {
+    fn zeroes_and_foreign_bytes_are_distinguished() {
         assert_eq!(read_sector(&[0; SECTOR_BYTES]), Sector::Zero);
         assert_eq!(read_sector(&[1; SECTOR_BYTES]), Sector::Foreign);
     }

@@ -554,7 +554,7 @@ fn behave(steps: &[Step]) -> Bench {
 
 /// A fault injected into one settled, acknowledged unit.
 #[derive(Debug, Clone, Copy)]
-enum Evil {
+enum Injected {
     RollBack,
     Tear { sectors: usize },
     Flip { byte: usize },
@@ -562,39 +562,39 @@ enum Evil {
     OtherVolume,
 }
 
-fn evil() -> impl Strategy<Value = Evil> {
+fn evil() -> impl Strategy<Value = Injected> {
     prop_oneof![
-        Just(Evil::RollBack),
-        (1_usize..8).prop_map(|sectors| Evil::Tear { sectors }),
-        (0..UNIT_BYTES).prop_map(|byte| Evil::Flip { byte }),
-        Just(Evil::Misplace),
-        Just(Evil::OtherVolume),
+        Just(Injected::RollBack),
+        (1_usize..8).prop_map(|sectors| Injected::Tear { sectors }),
+        (0..UNIT_BYTES).prop_map(|byte| Injected::Flip { byte }),
+        Just(Injected::Misplace),
+        Just(Injected::OtherVolume),
     ]
 }
 
-fn harm(bench: &mut Bench, unit: u64, evil: Evil) -> Class {
+fn harm(bench: &mut Bench, unit: u64, evil: Injected) -> Class {
     let old = bench.disk[Bench::at(unit)..Bench::at(unit + 1)].to_vec();
     let other = bench.write((unit + 1) % UNITS, 1);
     bench.write(unit, 1);
     let bytes = &mut bench.disk[Bench::at(unit)..Bench::at(unit + 1)];
     match evil {
-        Evil::RollBack => {
+        Injected::RollBack => {
             bytes.copy_from_slice(&old);
             Class::Lost
         }
-        Evil::Tear { sectors } => {
+        Injected::Tear { sectors } => {
             bytes[..sectors * SECTOR_BYTES].copy_from_slice(&old[..sectors * SECTOR_BYTES]);
             Class::Torn
         }
-        Evil::Flip { byte } => {
+        Injected::Flip { byte } => {
             bytes[byte] ^= 1;
             Class::Corrupt
         }
-        Evil::Misplace => {
+        Injected::Misplace => {
             bytes.copy_from_slice(&other);
             Class::Misplaced
         }
-        Evil::OtherVolume => {
+        Injected::OtherVolume => {
             let mut other = Model::new(Identity { log: 5, volume: 5 }, UNITS, Rules::default());
             let record = other.begin_write(unit, 1).unwrap();
             other.fill(&record, bytes);
@@ -607,7 +607,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_disk_that_behaves_is_never_accused(steps in steps()) {
+    fn a_correct_disk_has_no_mismatches(steps in steps()) {
         let mut bench = behave(&steps);
         prop_assert_eq!(bench.read(0, UNITS as u16), []);
         bench.restart();
@@ -615,7 +615,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_happened_before_each_evil_is_called_by_its_name(steps in steps(), unit in 0..UNITS, evil in evil()) {
+    fn injected_faults_are_classified_after_any_history(steps in steps(), unit in 0..UNITS, evil in evil()) {
         let mut bench = behave(&steps);
         let class = harm(&mut bench, unit, evil);
         prop_assert_eq!(bench.classes(0, UNITS as u16), [(unit, class)]);
@@ -644,8 +644,8 @@ fn made_log(path: &Path) {
 
 #[test]
 fn a_log_is_read_back_and_goes_on_after_a_kill() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("v.wlog");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("v.wlog");
     made_log(&path);
     for run in 2..4 {
         let Opened { mut log, mut model, dropped_bytes } = open(&path).unwrap();
@@ -660,8 +660,8 @@ fn a_log_is_read_back_and_goes_on_after_a_kill() {
 
 #[test]
 fn a_log_cut_off_anywhere_loses_only_what_was_cut_off() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("v.wlog");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("v.wlog");
     made_log(&path);
     let whole = std::fs::read(&path).unwrap();
     let records = (whole.len() - 512) / RECORD_BYTES;
@@ -683,8 +683,8 @@ fn a_log_cut_off_anywhere_loses_only_what_was_cut_off() {
 
 #[test]
 fn a_log_damaged_in_its_middle_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("v.wlog");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("v.wlog");
     made_log(&path);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[512 + RECORD_BYTES + 9] ^= 1;
@@ -699,8 +699,8 @@ fn a_log_damaged_in_its_middle_is_refused() {
 
 #[test]
 fn a_log_in_use_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("v.wlog");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("v.wlog");
     made_log(&path);
     let mut first = open(&path).unwrap();
     assert!(matches!(open(&path), Err(LogError::InUse { .. })));
@@ -712,8 +712,8 @@ fn a_log_in_use_is_refused() {
 
 #[test]
 fn compaction_keeps_the_states() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("v.wlog");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("v.wlog");
     made_log(&path);
     let Opened { mut log, mut model, .. } = open(&path).unwrap();
     log.push(&model.begin_run());
@@ -740,8 +740,8 @@ fn compaction_keeps_the_states() {
 
 #[test]
 fn a_volume_that_has_grown_keeps_its_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("v.wlog");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("v.wlog");
     made_log(&path);
     let Opened { mut log, mut model, .. } = open(&path).unwrap();
     model.grow(UNITS * 2);

@@ -105,7 +105,7 @@ fn verifier(opened: Opened, writes: u64, seed: u64) -> Verifier {
     Verifier::new(log, model, REGION, access, Phase::Write(limit), 10)
 }
 
-fn log_folder() -> tempfile::TempDir {
+fn log_directory() -> tempfile::TempDir {
     tempfile::tempdir().unwrap()
 }
 
@@ -119,9 +119,9 @@ fn check(disk: &mut Disk, verifier: &mut Verifier, mut how: impl FnMut(u64, &Req
 
 #[test]
 fn a_disk_that_forgets_a_write_is_caught_in_the_check() {
-    let folder = log_folder();
+    let directory = log_directory();
     let mut disk = Disk::new(1);
-    let mut verifier = verifier(make(&folder.path().join("log")), 40, 1);
+    let mut verifier = verifier(make(&directory.path().join("log")), 40, 1);
     assert!(disk.run(&mut verifier, FOREVER, |_, _| Answer::Right));
     assert_eq!(verifier.findings().total(), 0);
     verifier.set_phase(Phase::Write(Limit::Bytes(verifier.written_bytes() + 8192)));
@@ -141,9 +141,9 @@ fn old_content_served_once_or_twice_is_stale_and_not_lost() {
 }
 
 fn serve_old(times: u32) {
-    let folder = log_folder();
+    let directory = log_directory();
     let mut disk = Disk::new(2);
-    let mut verifier = verifier(make(&folder.path().join("log")), 60, 2);
+    let mut verifier = verifier(make(&directory.path().join("log")), 60, 2);
     assert!(disk.run(&mut verifier, FOREVER, |_, _| Answer::Right));
     let extent = *disk.old.keys().next().unwrap();
     let mut served = 0;
@@ -160,9 +160,9 @@ fn serve_old(times: u32) {
 
 #[test]
 fn a_write_that_failed_may_be_there_or_not() {
-    let folder = log_folder();
+    let directory = log_directory();
     let mut disk = Disk::new(3);
-    let mut verifier = verifier(make(&folder.path().join("log")), 60, 3);
+    let mut verifier = verifier(make(&directory.path().join("log")), 60, 3);
     assert!(disk.run(&mut verifier, FOREVER, |n, _| if n % 5 == 0 { Answer::Error } else { Answer::Right }));
     check(&mut disk, &mut verifier, |_, _| Answer::Right);
     assert_eq!(verifier.findings().total(), 0);
@@ -170,9 +170,9 @@ fn a_write_that_failed_may_be_there_or_not() {
 
 #[test]
 fn a_mismatch_that_cannot_be_read_again_is_reported_all_the_same() {
-    let folder = log_folder();
+    let directory = log_directory();
     let mut disk = Disk::new(4);
-    let mut verifier = verifier(make(&folder.path().join("log")), 60, 4);
+    let mut verifier = verifier(make(&directory.path().join("log")), 60, 4);
     assert!(disk.run(&mut verifier, FOREVER, |_, _| Answer::Right));
     let extent = *disk.old.keys().next().unwrap();
     let mut reads = 0;
@@ -188,9 +188,9 @@ fn a_mismatch_that_cannot_be_read_again_is_reported_all_the_same() {
 
 #[test]
 fn a_mismatch_seen_just_before_the_end_is_reported() {
-    let folder = log_folder();
+    let directory = log_directory();
     let mut disk = Disk::new(5);
-    let mut verifier = verifier(make(&folder.path().join("log")), 60, 5);
+    let mut verifier = verifier(make(&directory.path().join("log")), 60, 5);
     assert!(disk.run(&mut verifier, FOREVER, |_, _| Answer::Right));
     disk.data.fill(0);
     verifier.set_phase(Phase::Check { written_only: true });
@@ -202,9 +202,9 @@ fn a_mismatch_seen_just_before_the_end_is_reported() {
 
 #[test]
 fn only_what_was_written_is_checked_when_asked_so() {
-    let folder = log_folder();
+    let directory = log_directory();
     let mut disk = Disk::new(6);
-    let mut verifier = verifier(make(&folder.path().join("log")), 1, 6);
+    let mut verifier = verifier(make(&directory.path().join("log")), 1, 6);
     assert!(disk.run(&mut verifier, FOREVER, |_, _| Answer::Right));
     verifier.set_phase(Phase::Check { written_only: true });
     assert!(disk.run(&mut verifier, FOREVER, |_, _| Answer::Right));
@@ -217,9 +217,9 @@ proptest! {
     /// The process is killed after any number of I/Os and resumes from its log. In-flight writes may or may not be
     /// applied.
     #[test]
-    fn a_kill_at_any_time_costs_no_wrong_verdict(kills in prop::collection::vec((1_u64..80, any::<u64>()), 1..5)) {
-        let folder = log_folder();
-        let path = folder.path().join("log");
+    fn a_kill_at_any_time_causes_no_false_mismatch(kills in prop::collection::vec((1_u64..80, any::<u64>()), 1..5)) {
+        let directory = log_directory();
+        let path = directory.path().join("log");
         drop(make(&path));
         let mut disk = Disk::new(7);
         for (ios, seed) in kills {

@@ -235,8 +235,8 @@ fn write_snapshot(path: &Path, header: &Header, model: &Model) -> Result<(File, 
     drop(writer);
     file.sync_all().map_err(fail("sync"))?;
     std::fs::rename(&beside, path).map_err(fail("rename"))?;
-    let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(fail("sync the directory"))?;
+    let directory = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(fail("sync the directory"))?;
     let bytes = file.metadata().map_err(fail("read"))?.len();
     Ok((file, bytes))
 }

@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_fit_nothing_are_refused() {
+    fn invalid_geometry_is_rejected() {
         let plan = Plan {
             device_size: 64 << 20,
             block_size: 512,

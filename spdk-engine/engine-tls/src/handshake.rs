@@ -83,7 +83,7 @@ pub enum Step {
     /// Send the handshake's output and receive more input.
     Wait(Handshake),
     /// The server must supply the keys or certificates for this client.
-    Asks(Question),
+    NeedsCredentials(ClientHello),
     /// The handshake is complete. The session may have output left to send.
     Done(Session),
     /// The handshake failed. The bytes are the alert to send to the peer.
@@ -164,7 +164,7 @@ impl Handshake {
         let has_output = !self.pipes().output().is_empty();
         match (self.by, outcome) {
             // Without a key the handshake can only fail, but by then it has recorded the identities.
-            (By::Nothing, outcome) if !waits || has_output => Step::Asks(Question {
+            (By::Nothing, outcome) if !waits || has_output => Step::NeedsCredentials(ClientHello {
                 identities: psk::named(self.ssl.ssl()).to_vec(),
                 hello: self.pipes().replay(),
                 why: outcome.err().map_or(Error::KeyUnused, Error::from),
@@ -179,20 +179,20 @@ impl Handshake {
 
 fn keyed(key: Option<Key>) -> Result<Ssl, Error> {
     let mut ssl = Ssl::new(BY_KEYS.as_ref()?)?;
-    psk::give(&mut ssl, key)?;
+    psk::set_key(&mut ssl, key)?;
     Ok(ssl)
 }
 
 /// A received ClientHello that waits for the server's choice of credentials.
 #[derive(Debug)]
-pub struct Question {
+pub struct ClientHello {
     identities: Vec<Vec<u8>>,
     hello: Pipes,
     /// The error to report if the message names no identity.
     why: Error,
 }
 
-impl Question {
+impl ClientHello {
     /// The PSK identities that the client offers. Their number and length are bounded.
     #[must_use]
     pub fn identities(&self) -> &[Vec<u8>] {

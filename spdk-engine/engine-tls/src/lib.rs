@@ -27,7 +27,7 @@ mod session;
 use openssl::error::ErrorStack;
 use zeroize::Zeroizing;
 
-pub use handshake::{Certificates, Handshake, Question, Step};
+pub use handshake::{Certificates, ClientHello, Handshake, Step};
 pub use pipes::{Pipes, QUIET_BYTES_MAX};
 pub use session::{RECORD_BYTES, Session};
 

@@ -28,7 +28,7 @@ impl Pipes {
     /// # Errors
     /// [`Error::TooLong`].
     pub fn room(&mut self) -> Result<&mut [u8], Error> {
-        if self.is_dry() && !self.keeps {
+        if self.is_input_empty() && !self.keeps {
             (self.read, self.filled) = (0, 0);
         }
         Some(&mut self.input[self.filled..])
@@ -57,7 +57,7 @@ impl Pipes {
         }
     }
 
-    pub(crate) fn is_dry(&self) -> bool {
+    pub(crate) fn is_input_empty(&self) -> bool {
         self.read == self.filled
     }
 
@@ -73,7 +73,7 @@ impl Pipes {
 
 impl Read for Pipes {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.is_dry() {
+        if self.is_input_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let count = (&self.input[self.read..self.filled]).read(into)?;

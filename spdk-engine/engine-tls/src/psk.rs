@@ -51,7 +51,7 @@ pub(crate) fn enable(context: &mut SslContextBuilder) {
 }
 
 /// Sets a connection's key. A server without one only records the client's identities.
-pub(crate) fn give(ssl: &mut Ssl, own: Option<Key>) -> Result<(), Error> {
+pub(crate) fn set_key(ssl: &mut Ssl, own: Option<Key>) -> Result<(), Error> {
     if let Some(key) = &own {
         // A server chooses the cipher suite first, and would skip a key that is for another suite.
         ssl.set_ciphersuites(match key.suite {

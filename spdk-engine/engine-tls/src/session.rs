@@ -31,7 +31,10 @@ impl Session {
     /// Decrypts received data into `into`. A short count means that the input is exhausted or the session has ended.
     pub fn open(&mut self, into: &mut [u8]) -> usize {
         let mut count = 0;
-        while count < into.len() && self.end.is_none() && !(self.pipes().is_dry() && self.ssl.ssl().pending() == 0) {
+        while count < into.len()
+            && self.end.is_none()
+            && !(self.pipes().is_input_empty() && self.ssl.ssl().pending() == 0)
+        {
             match self.ssl.ssl_read(&mut into[count..]) {
                 Ok(more) => {
                     count += more;

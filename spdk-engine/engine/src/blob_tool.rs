@@ -99,7 +99,9 @@ impl Image {
         let mut file = File::open(path).map_err(|e| e.to_string())?;
         // File metadata reports a length of 0 for block devices, so seek to the end instead.
         let end = file.seek(SeekFrom::End(0)).map_err(|e| e.to_string())?;
-        let size = end.checked_sub(start).ok_or_else(|| format!("--offset {start} is beyond the end of the image ({end} bytes)"))?;
+        let size = end
+            .checked_sub(start)
+            .ok_or_else(|| format!("--offset {start} is beyond the end of the image ({end} bytes)"))?;
         Ok(Self { file, start, size })
     }
 }

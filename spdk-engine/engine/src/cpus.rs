@@ -14,7 +14,9 @@ pub fn parse_cpus(text: &str) -> Result<Cpus, String> {
         None => parse_mask(text.strip_prefix("0x").or(text.strip_prefix("0X")).unwrap_or(text)),
     };
     cpus.filter(|cpus| !cpus.is_empty()).map(Cpus).ok_or_else(|| {
-        format!("invalid CPU set {text:?}: expected a mask like 0x3 or a list like [0,2-3], with CPU numbers below 1024")
+        format!(
+            "invalid CPU set {text:?}: expected a mask like 0x3 or a list like [0,2-3], with CPU numbers below 1024"
+        )
     })
 }
 
@@ -50,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masks_and_lists_name_processors() {
+    fn masks_and_lists_name_cpus() {
         assert_eq!(parse_cpus("0x5").unwrap(), Cpus(vec![0, 2]));
         assert_eq!(parse_cpus("[0,2-3]").unwrap(), Cpus(vec![0, 2, 3]));
         for bad in ["0", "", "0xg", "[]", "[3-1]", "[9999]"] {

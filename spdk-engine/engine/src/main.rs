@@ -200,7 +200,8 @@ fn start(args: Args, reload: Reload) -> Result<ExitCode, String> {
     let start = StartConfig { cpus: args.cpumask.0.clone(), pool, options, pin: true };
     let process = Rc::new(Process::default());
     let inside = Rc::clone(&process);
-    run(start, move |app| init(&app, args, config, reload, inside)).map_err(|e| format!("cannot start the reactors: {e}"))?;
+    run(start, move |app| init(&app, args, config, reload, inside))
+        .map_err(|e| format!("cannot start the reactors: {e}"))?;
     // Remove the RPC socket so that clients do not find a stale one.
     drop(process.server.take());
     Ok(if process.failed.get() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
@@ -289,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn the_command_line_definition_is_valid() {
         use clap::CommandFactory;
         Args::command().debug_assert();
     }

@@ -11,8 +11,8 @@ use blobstore_golden::case;
 use serde_json::Value;
 
 /// Writes a golden image into a sparse file, at byte offset `start`.
-fn image(folder: &Path, name: &str, start: u64) -> PathBuf {
-    let (sparse, path) = (case(name).image(), folder.join(name));
+fn image(directory: &Path, name: &str, start: u64) -> PathBuf {
+    let (sparse, path) = (case(name).image(), directory.join(name));
     let file = File::create(&path).unwrap();
     file.set_len(start + sparse.size()).unwrap();
     let mut buf = vec![0; 16 << 10];
@@ -35,13 +35,13 @@ fn json(output: &Output) -> Value {
 }
 
 #[test]
-fn check_tells_by_exit_code_and_in_both_outputs() {
-    let folder = tempfile::tempdir().unwrap();
-    let good = blob(&["check"], &image(folder.path(), "crafted-base", 0));
+fn check_reports_by_exit_code_and_in_both_formats() {
+    let directory = tempfile::tempdir().unwrap();
+    let good = blob(&["check"], &image(directory.path(), "crafted-base", 0));
     assert_eq!(good.status.code(), Some(0), "{good:?}");
     assert_eq!(String::from_utf8_lossy(&good.stdout), "the store opens: 5 lvols; 0 errors, 0 warnings\n");
 
-    let path = image(folder.path(), "crafted-md-next-self", 0);
+    let path = image(directory.path(), "crafted-md-next-self", 0);
     let before = std::fs::read(&path).unwrap();
     let bad = blob(&["check"], &path);
     assert_eq!(bad.status.code(), Some(1), "{bad:?}");
@@ -63,8 +63,8 @@ fn check_tells_by_exit_code_and_in_both_outputs() {
 
 #[test]
 fn dump_shows_what_the_store_holds() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = image(folder.path(), "crafted-base", 0);
+    let directory = tempfile::tempdir().unwrap();
+    let path = image(directory.path(), "crafted-base", 0);
     let text = blob(&["dump"], &path);
     assert_eq!(text.status.code(), Some(0), "{text:?}");
     let shown = String::from_utf8_lossy(&text.stdout);
@@ -79,8 +79,8 @@ fn dump_shows_what_the_store_holds() {
 
 #[test]
 fn a_store_within_a_device_is_found_by_its_offset() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = image(folder.path(), "crafted-base", 1 << 20);
+    let directory = tempfile::tempdir().unwrap();
+    let path = image(directory.path(), "crafted-base", 1 << 20);
     let without = blob(&["check"], &path);
     assert_eq!(without.status.code(), Some(2));
     let with = blob(&["check", "--offset", "1048576"], &path);
@@ -88,14 +88,14 @@ fn a_store_within_a_device_is_found_by_its_offset() {
 }
 
 #[test]
-fn what_cannot_be_read_is_told_apart_from_what_is_wrong() {
-    let folder = tempfile::tempdir().unwrap();
-    let empty = folder.path().join("empty");
+fn read_errors_are_distinguished_from_corruption() {
+    let directory = tempfile::tempdir().unwrap();
+    let empty = directory.path().join("empty");
     File::create(&empty).unwrap();
     for (path, text) in [
-        (folder.path().join("absent"), "No such file"),
+        (directory.path().join("absent"), "No such file"),
         (empty, "the super block is 0 bytes long"),
-        (image(folder.path(), "crafted-super-signature", 0), "SPDKBLOC"),
+        (image(directory.path(), "crafted-super-signature", 0), "SPDKBLOC"),
     ] {
         for tool in ["check", "dump"] {
             let output = blob(&[tool], &path);

@@ -190,7 +190,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn metadata_clusters_are_never_given() {
+    fn metadata_clusters_are_never_allocated() {
         let mut clusters = Clusters::new(10, 3);
         assert_eq!(clusters.free(), 7);
         assert_eq!(clusters.take(), Some(Taken { cluster: 3, zeroed: false }));

@@ -36,10 +36,10 @@ pub mod crash;
 pub mod device;
 pub mod error;
 pub mod hooks;
+pub mod injected;
 pub mod lvol;
 pub mod map;
 pub mod memory;
-pub mod planted;
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;

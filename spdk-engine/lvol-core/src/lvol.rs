@@ -11,10 +11,10 @@ use crate::{
     blob::{Blob, Fill},
     device::Device,
     error::Error,
+    injected::{self, Bug},
     map::Map,
-    planted::{self, Bug},
     store::{Inner, Store},
-    sync::Inside,
+    sync::GateGuard,
     types::*,
 };
 use std::{ops::Range, rc::Rc, sync::Arc};
@@ -52,7 +52,7 @@ impl Lvol {
     }
 
     /// Enters the I/O gate. `writing` is set for requests that modify data.
-    async fn enter(&self, writing: bool) -> Result<Inside<'_>, Error> {
+    async fn enter(&self, writing: bool) -> Result<GateGuard<'_>, Error> {
         self.parts()?;
         let inside = self.blob.io.enter().await;
         // It may have been deleted, or made read-only, while this waited.
@@ -147,7 +147,7 @@ impl Lvol {
     /// Makes all completed writes durable.
     pub async fn flush(&self) -> Result<(), Error> {
         self.parts()?;
-        if planted::is(Bug::NoFlush) {
+        if injected::is(Bug::NoFlush) {
             return Ok(());
         }
         self.inner.flush().await
@@ -286,10 +286,10 @@ impl Lvol {
     /// device.
     pub fn difference(&self, base: Option<&Lvol>, part: CopyPart) -> Result<Difference, Error> {
         let (inner, blob) = self.parts()?;
-        inner.difference(blob, self.blob_beside(base)?, part)
+        inner.difference(blob, self.blob_in_same_store(base)?, part)
     }
 
-    fn blob_beside<'a>(&self, base: Option<&'a Lvol>) -> Result<Option<&'a Rc<Blob>>, Error> {
+    fn blob_in_same_store<'a>(&self, base: Option<&'a Lvol>) -> Result<Option<&'a Rc<Blob>>, Error> {
         if base.is_some_and(|base| !Rc::ptr_eq(&self.inner, &base.inner)) {
             return Err(Error::Invalid("the base is in another store".into()));
         }
@@ -309,7 +309,7 @@ impl Lvol {
         part: CopyPart,
     ) -> Result<CopiedPart, Error> {
         let (inner, blob) = self.parts()?;
-        inner.copy_difference(blob, self.blob_beside(base)?, target, part).await
+        inner.copy_difference(blob, self.blob_in_same_store(base)?, target, part).await
     }
 
     // ---- attributes ----

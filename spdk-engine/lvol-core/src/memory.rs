@@ -75,7 +75,7 @@ impl MemoryDevice {
     }
 
     /// Makes unmapped ranges read as garbage.
-    pub fn with_unmap_rubbish(mut self) -> Self {
+    pub fn with_unmap_garbage(mut self) -> Self {
         self.unmap_zeroes = false;
         self
     }

@@ -69,7 +69,7 @@ pub(crate) struct Gate {
 
 /// Guard for one in-flight request.
 #[derive(Debug)]
-pub(crate) struct Inside<'a>(&'a Gate);
+pub(crate) struct GateGuard<'a>(&'a Gate);
 
 /// Keeps a [`Gate`] closed.
 #[derive(Debug)]
@@ -77,14 +77,14 @@ pub(crate) struct Closed<'a>(&'a Gate);
 
 impl Gate {
     /// Waits until the gate is open, then enters.
-    pub(crate) async fn enter(&self) -> Inside<'_> {
+    pub(crate) async fn enter(&self) -> GateGuard<'_> {
         self.waiting.until(|| (self.closed.get() == 0).then(|| self.enter_now())).await
     }
 
     /// Enters even if the gate is closed. For work that an in-flight request depends on.
-    pub(crate) fn enter_now(&self) -> Inside<'_> {
+    pub(crate) fn enter_now(&self) -> GateGuard<'_> {
         self.inside.set(self.inside.get() + 1);
-        Inside(self)
+        GateGuard(self)
     }
 
     /// Closes the gate and waits until no request is in flight.
@@ -96,7 +96,7 @@ impl Gate {
     }
 }
 
-impl Drop for Inside<'_> {
+impl Drop for GateGuard<'_> {
     fn drop(&mut self) {
         self.0.inside.set(self.0.inside.get() - 1);
         if self.0.inside.get() == 0 {

@@ -313,7 +313,7 @@ pub enum ExpandError {
     Busy,
     /// Not all in-sync replicas were expanded.
     #[error("replicas {missing:?} have not been expanded to the new size")]
-    NotGrown {
+    NotExpanded {
         /// In-sync replicas that are too small.
         missing: BTreeSet<ReplicaId>,
     },
@@ -366,7 +366,7 @@ pub enum SnapshotError {
     NotHeld,
     /// No in-sync replica took the snapshot.
     #[error("no in-sync replica took the snapshot")]
-    NobodyTookIt,
+    NoReplicaTookSnapshot,
     /// The replicas that missed the snapshot cannot leave the in-sync set.
     #[error("replicas {missed:?} did not take the snapshot, and the in-sync set would be too small without them")]
     MayNotShrink {
@@ -413,7 +413,7 @@ pub enum RevertError {
     NotReady,
     /// No in-sync replica has the new head.
     #[error("no in-sync replica holds the snapshot")]
-    NobodyHoldsIt,
+    NoReplicaHasSnapshot,
     /// The replicas without the new head cannot leave the in-sync set.
     #[error("replicas {missed:?} cannot be reverted, and the in-sync set would be too small without them")]
     MayNotShrink {
@@ -479,7 +479,7 @@ impl StopReason {
 
 /// Outcome of an attempt to repair corrupt blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum RotOutcome {
+pub enum CorruptionOutcome {
     /// The blocks were rewritten from another in-sync replica.
     Repaired,
     /// No in-sync replica has the correct data. Reads fail until the blocks are overwritten.
@@ -534,7 +534,7 @@ pub enum Event {
         /// Number of blocks.
         blocks: u32,
         /// Outcome of the repair.
-        outcome: RotOutcome,
+        outcome: CorruptionOutcome,
     },
     /// A scrub reached the end of the volume.
     Scrubbed,
@@ -581,7 +581,7 @@ pub enum Event {
     },
     /// The resync after an unclean shutdown is complete: no dirty region remains or, without a write-intent bitmap, the
     /// full copy is done and hosts are served.
-    Equalised,
+    Resynced,
     /// The metadata area of an in-sync replica that cannot leave has failed, and the I/O is retried. Acknowledgements
     /// wait until its superblock has the current record.
     MetaFailed {
@@ -624,7 +624,7 @@ impl Event {
             Self::SwapUnknown { .. } => "update_unknown",
             Self::RebuildStarted { .. } => "rebuild_started",
             Self::Joined { .. } => "joined",
-            Self::Equalised => "resynced",
+            Self::Resynced => "resynced",
             Self::MetaFailed { .. } => "meta_failed",
             Self::MetaFull { .. } => "meta_full",
             Self::RemoveRefused { .. } => "remove_rejected",

@@ -1,11 +1,11 @@
-//! Bugs that tests inject on purpose, to show that the simulators detect them. They need the feature `planted-bugs`.
+//! Bugs that tests inject on purpose, to show that the simulators detect them. They need the feature `injected-bugs`.
 
 /// Whether the options select this injected bug. Always false without the feature.
 macro_rules! injected {
     ($options:expr, $bug:ident) => {{
-        #[cfg(feature = "planted-bugs")]
-        let injected = $options.bug == Some($crate::PlantedBug::$bug);
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(feature = "injected-bugs")]
+        let injected = $options.bug == Some($crate::InjectedBug::$bug);
+        #[cfg(not(feature = "injected-bugs"))]
         let injected = false;
         injected
     }};
@@ -14,7 +14,7 @@ macro_rules! injected {
 /// Defines an enum of injectable bugs with a list of all its variants. The macro is not feature-gated, because the
 /// simulator's models use it for their own bugs.
 #[macro_export]
-macro_rules! planted_bugs {
+macro_rules! injected_bugs {
     ($(#[$doc:meta])* pub enum $name:ident { $($(#[$what:meta])* $bug:ident,)* }) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,10 +27,10 @@ macro_rules! planted_bugs {
     };
 }
 
-#[cfg(feature = "planted-bugs")]
-planted_bugs! {
+#[cfg(feature = "injected-bugs")]
+injected_bugs! {
 /// Deliberate rule violations that the simulator must detect.
-pub enum PlantedBug {
+pub enum InjectedBug {
     /// A write is acknowledged when one replica has it.
     Rule01AckFirst,
     /// At open, a replica that may have lost acknowledged writes is used as a source.

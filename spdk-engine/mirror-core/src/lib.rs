@@ -1,62 +1,66 @@
-//! The mirror core: one writer engine, N replicas, as a state machine without I/O, threads or clock.
+//! The mirror: replication from one engine to N replicas, as a state machine without I/O, threads or a clock.
 //!
-//! *What it is.* [`Mirror`] takes [`Input`]s (host commands, completions, connection changes, arbiter answers, time)
-//! and appends [`Action`]s. [`Opener`] does the same for the way from the arbiter's record to a running core. The
-//! engine's device runs them on a reactor, the simulator on simulated disks and networks; it is the same code.
+//! [`Mirror`] takes [`Input`]s (host commands, completions, connection changes, membership store responses, time) and
+//! appends [`Action`]s. [`Opener`] works the same way, and leads from the membership record to a running mirror. The
+//! same code runs on a reactor in the engine's bdev, and on simulated disks and networks in the simulator.
 //!
-//! *Flow of a write.*
+//! *Write path.*
 //! ```text
-//! Host ─▶ range lock (rule 2) ─▶ bits durable (rule 18) ─▶ LegIo to every member and joiner ─▶ all have it? ─▶ HostDone
-//!                                          │ one failed                                            ▲ rule 6: only now
-//!                                          └─▶ Swap: S without it ─▶ Committed ─▶ superblocks of the survivors
+//! Host ─▶ range lock (rule 2) ─▶ bits durable (rule 18) ─▶ LegIo to in-sync replicas and rebuild targets ─▶ HostDone
+//!                                       │ one failed                                                         ▲ rule 6
+//!                                       └─▶ membership update removes it ─▶ Committed ─▶ superblocks of the survivors
 //! ```
-//! *Flow of a read.* Range lock, shared with other reads (rule 3: it waits for overlapping writes until they are
-//! acknowledged, and they for it) ─▶ one member of `S` ─▶ another one if the first cannot ─▶ `HostDone`.
+//! *Read path.* A read takes a shared range lock, so it waits until overlapping writes are acknowledged, and they wait
+//! for it (rule 3). It goes to one replica in `S`, and to another if that fails. It completes only while every in-sync
+//! replica has confirmed within the read lease that no newer engine exists ([`io::read_lease`]).
 //!
-//! A read is answered only while every member has confirmed within the lease that no newer engine exists ([`io::read_lease`]).
+//! *Rebuild.* After `AddLeg`, a membership update adds the replica to `R`. From then on, it receives every write and
+//! must complete it. Its metadata area is read, and regions that differ are copied under a range lock. If it holds an
+//! earlier state, only blocks whose hashes differ are copied ([`rebuild::block_hashes`]). After a flush and the writes of its region
+//! generations, bitmap and superblock, another update adds it to `S`.
 //!
-//! *Flow of a rebuild.* `AddLeg` ─▶ swap into `R` ─▶ every write goes to the joiner too and its answer is required ─▶
-//! its meta area is read, regions that differ are copied under a range lock (of those that it has a state of, only blocks
-//! whose hashes differ, [`rebuild::block_hashes`]) ─▶ flush, stamps, bits, superblock ─▶ swap into
-//! `S` ─▶ member.
+//! *Checksums.* The mirror keeps checksums of the volume's data in memory ([`integrity::checksums`]) and alongside the data on each
+//! replica ([`integrity::checksum_io`]). Reads are verified. Corrupt data is read from another replica and repaired ([`integrity::scrub`]).
 //!
-//! *Checksums.* Kept by the core for what the volume holds ([`integrity::checksums`]), and beside the data on each replica ([`integrity::checksum_io`]).
-//! What is read is compared; what is wrong is read elsewhere and repaired ([`integrity::scrub`]).
+//! *Crash recovery.* The bitmaps of all in-sync replicas determine the dirty regions. Each is resynchronized before it
+//! is accessed, or else in the background. It then becomes an active region, which is flushed and cleared when idle.
 //!
-//! *After a crash.* Bits of all members ─▶ inherited regions ─▶ each is made equal before it is touched, the rest in the
-//! background ─▶ it goes on as a live region ─▶ flushed and cleared when idle.
+//! *Snapshots.* Writes are paused, drained and flushed, and the driver takes the snapshot on every in-sync replica.
+//! Replicas that missed it are ejected, a membership update records it, and writes resume ([`ops::snapshot`]).
 //!
-//! *A snapshot.* Changes are held ─▶ drained and flushed ─▶ the runner has every member take it ─▶ members without it leave
-//! ─▶ swap: the record names it ─▶ changes go on ([`ops::snapshot`]).
+//! *Reverts.* The driver prepares the new head on every in-sync replica. Replicas without it are ejected, a membership
+//! update records it, and the mirror stops. The next opener activates the replicas with that head ([`ops::revert`]).
 //!
-//! *A revert.* The runner has every member prepare the new head ─▶ members without it leave ─▶ swap: the record names it ─▶
-//! `Stopped`; the next opener promotes replicas to that head ([`ops::revert`]).
-//!
-//! *A rollback.* Superblocks hold a checkpoint that advances while hosts write ([`rollback::checkpoint`]). A replica that is behind what was
-//! confirmed on it is never read and is rebuilt ([`rollback`]); it is checked at every open and every reconnection ([`rollback::reconnect`]).
+//! *Rollbacks.* Superblocks hold a checkpoint that advances while hosts write ([`rollback::checkpoint`]). A replica that is
+//! behind its confirmed checkpoint is never read and is rebuilt ([`rollback`]). The check runs at every open and every
+//! reconnection ([`rollback::reconnect`]).
 //!
 //! *Invariants.*
 //! 1. A host command gets exactly one `HostDone`.
-//! 2. A write is acknowledged only when every leg in `S` of the record *and* of any record that may yet be committed
-//!    has it (see [`io::ack_gate`]).
-//! 3. Reads and copies come from members of `S` only, never from one that failed a write or is being made equal.
-//! 4. `S` never becomes empty and never falls below `minInSync`; acknowledgements freeze instead.
-//! 5. After [`Action::Stopped`] nothing is answered with success any more.
+//! 2. A write is acknowledged only when it is on every leg in `S` of the committed record *and* of any record that may
+//!    yet be committed (see [`io::ack_gate`]).
+//! 3. Reads and copies use only replicas in `S`, and never one that failed a write or is being resynchronized.
+//! 4. `S` never becomes empty and never falls below `minInSync`. Acknowledgements freeze instead.
+//! 5. No command succeeds after [`Action::Stopped`].
 //!
-//! *When things fail.*
-//! - *A connection is lost*: I/O is kept and sent again at `LegBack`; after the grace window the member leaves. When
-//!   all members are lost, nobody leaves (rule 12: the engine is the suspect). When most but not all are lost, the
-//!   longer window counts: an engine that still reaches the arbiter must in the end be able to go on with the rest.
-//! - *A write fails on some members* (media): they leave by a swap and the write is acknowledged after it. *It fails
-//!   on all*: the host gets the error, after the range was read from one member and
-//!   written to all others, so that later reads are stable whichever member serves them. The lock is held meanwhile.
-//!   A member that cannot take that either leaves.
-//! - *A member has no space*: it leaves if enough others have the write; otherwise the write fails as above ([`io::space`]).
-//! - *A read fails*: another member is asked; the host gets the error when none can deliver.
-//! - *A swap's outcome is unknown*: acknowledgements that depend on it wait; the same swap is sent until settled.
-//! - *A replica says "fenced"*, or the arbiter shows another epoch, instance or lineage: [`Action::Stopped`].
-//! - *Strict mode cannot shrink*: frozen. A lost member may still come back at any time; a new replica can be added
-//!   and joins although writes are frozen (their ranges are *settled*, see [`io::range_lock`]).
+//! *Failures.*
+//! - *A connection is lost*: its I/O is kept and replayed at `LegBack`. The replica is ejected after the grace window.
+//!   If all in-sync replicas are lost, the engine suspects itself and ejects none (rule 12). If most are lost, the
+//!   longer window applies, so that an engine that still reaches the membership store can eventually continue with the
+//!   rest.
+//! - *A write fails on some replicas* (media error): a membership update removes them, and then the write is
+//!   acknowledged.
+//! - *A write fails on all replicas*: with the lock still held, the range is copied from one replica to all others, so
+//!   that later reads are consistent. The host then gets the error. A replica that fails this copy too is ejected.
+//! - *A replica is out of space*: it is ejected if enough others have the write. Otherwise the write fails as above
+//!   ([`io::space`]).
+//! - *A read fails*: it is retried on another replica. The host gets an error only if all fail.
+//! - *The outcome of a membership update is unknown*: dependent acknowledgements wait, and the same update is resent
+//!   until the outcome is known.
+//! - *A replica reports that the engine is fenced*, or the stored record has another epoch, instance or lineage:
+//!   [`Action::Stopped`].
+//! - *`S` cannot shrink in strict mode*: the volume freezes. A lost replica may still reconnect at any time. A new
+//!   replica can also be rebuilt and join, because the ranges of frozen writes are *settled* (see [`io::range_lock`]).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![forbid(unsafe_code)]
@@ -77,11 +81,12 @@ mod rebuild;
 pub mod rollback;
 
 pub use crate::events::{
-    Action, CopySlot, DropReason, Event, ExpandError, HostError, HostId, HostResult, Input, IoId, LegError, LegId,
-    MetaOp, Nanos, Op, Payload, RevertError, RotOutcome, SnapshotError, StopReason, SwapId, SwapOutcome, SwapReason,
+    Action, CopySlot, CorruptionOutcome, DropReason, Event, ExpandError, HostError, HostId, HostResult, Input, IoId,
+    LegError, LegId, MetaOp, Nanos, Op, Payload, RevertError, SnapshotError, StopReason, SwapId, SwapOutcome,
+    SwapReason,
 };
-#[cfg(feature = "planted-bugs")]
-pub use crate::injected_bugs::PlantedBug;
+#[cfg(feature = "injected-bugs")]
+pub use crate::injected_bugs::InjectedBug;
 pub use crate::integrity::checksums::{SumOptions, checksum};
 pub use crate::integrity::scrub::{Found, ScrubStatus};
 pub use crate::io::fast_path::{Answered, Sent};
@@ -96,7 +101,7 @@ pub use crate::mirror::params::{LegInit, MetaInit, OpenParams, Options};
 pub use crate::mirror::status::{Healed, Rebuild, Status};
 pub use crate::opener::{
     MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput, OpenWaits, Opener, OpenerParams, PromoteError,
-    RaisedInVain, RecordError, ReplicaFacts,
+    RecordError, ReplicaFacts, UnservedEpoch,
 };
 pub use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 

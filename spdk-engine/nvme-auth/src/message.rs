@@ -47,7 +47,7 @@ impl Message {
     pub(crate) fn parse(bytes: &[u8], of: u16) -> Result<Self, Failure> {
         let (&[kind, id, _, _, _, _, first, second], rest) = bytes.split_first_chunk().ok_or(Failure::Payload)?;
         match (kind, id) {
-            (COMMON, 0xF0 | 0xF1) => Err(explained(second)),
+            (COMMON, 0xF0 | 0xF1) => Err(failure_from_code(second)),
             _ if transaction(bytes) != of => Err(Failure::Payload),
             (COMMON, 0) => {
                 let known = [Concatenation::None, Concatenation::New, Concatenation::Replace];
@@ -132,7 +132,7 @@ impl Message {
     }
 }
 
-fn explained(number: u8) -> Failure {
+fn failure_from_code(number: u8) -> Failure {
     use Failure::{Concatenation, Failed, Group, Hash, Message, Payload, Protocol};
     [Protocol, Concatenation, Hash, Group, Payload, Message]
         .into_iter()

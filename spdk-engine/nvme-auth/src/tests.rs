@@ -54,7 +54,7 @@ fn intact(_: usize, bytes: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn every_hash_and_group_one_way_and_both() {
+fn every_hash_and_group_works_unidirectionally_and_bidirectionally() {
     for (group, hash) in Group::ALL.into_iter().zip(Hash::ALL.into_iter().cycle()) {
         for back in [None, Some(2)] {
             let host = Terms { algorithms: Algorithms { hashes: vec![hash], groups: vec![group] }, ..terms(1, back) };
@@ -80,7 +80,7 @@ fn other_secrets_names_and_algorithms_fail() {
 }
 
 #[test]
-fn recorded_responses_and_missing_ones_convince_nobody() {
+fn replayed_and_missing_responses_are_rejected() {
     let mut recorded = Vec::new();
     let record = |_, bytes: Vec<u8>| {
         recorded.push(bytes.clone());
@@ -114,7 +114,7 @@ fn both_ends_generate_the_same_key_and_never_one_twice() {
 }
 
 #[test]
-fn no_key_is_generated_unasked_unallowed_or_without_an_exchange() {
+fn key_generation_needs_a_request_permission_and_an_exchange() {
     let [none, new, replace] =
         [Concatenation::None, Concatenation::New, Concatenation::Replace].map(|how| concatenating(how, None));
     let mut controller = Transaction::new(new.clone());
@@ -157,7 +157,7 @@ fn secrets_are_checked_and_never_shown() {
 
 proptest! {
     #[test]
-    fn no_change_of_messages_makes_up_for_a_secret(
+    fn tampering_cannot_replace_a_secret(
         changes in proptest::collection::vec((0..5_usize, 0..20_usize, prop_oneof![0..6_u8, any::<u8>()]), 0..4),
         cut in (0..15_usize, 0..200_usize),
         host_knows: bool,
@@ -178,7 +178,7 @@ proptest! {
 }
 
 #[test]
-fn the_group_is_strong_enough_and_no_dearer() {
+fn the_cheapest_sufficient_group_is_chosen() {
     let best = |groups: &[Group]| Group::best(groups.iter().copied());
     assert_eq!(best(&Group::ALL), Some(Group::Ffdhe3072));
     assert_eq!(best(&[Group::Ffdhe8192, Group::Ffdhe2048]), Some(Group::Ffdhe8192));

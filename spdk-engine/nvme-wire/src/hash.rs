@@ -121,13 +121,13 @@ mod tests {
     use crate::namespace::NamespaceData;
 
     #[test]
-    fn the_opcode_is_a_vendors_and_says_the_direction() {
+    fn the_opcode_is_vendor_specific_and_encodes_the_direction() {
         const { assert!(OPCODE >= 0x80) };
         assert_eq!(Direction::of(OPCODE), Direction::ControllerToHost);
     }
 
     #[test]
-    fn fields_lie_where_the_table_says() {
+    fn field_offsets_match_the_table() {
         let key = std::array::from_fn(|i| i as u8 + 1);
         let sqe = HashBlocks { slba: 0x1122_3344_5566_7788, blocks: 65536, key }.to_sqe(7, 1, Sgl::NONE);
         assert_eq!((sqe.cdw2.get(), sqe.cdw15.get()), (0x0403_0201, 0x100F_0E0D));
@@ -162,13 +162,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_built_is_parsed(slba in any::<u64>(), blocks in 1u32..=65536, key in any::<[u8; 16]>()) {
+        fn commands_round_trip(slba in any::<u64>(), blocks in 1u32..=65536, key in any::<[u8; 16]>()) {
             let command = HashBlocks { slba, blocks, key };
             prop_assert_eq!(HashBlocks::parse(&command.to_sqe(3, 1, Sgl::NONE)), Ok(command));
         }
 
         #[test]
-        fn whatever_the_bytes_are_it_is_parsed_or_refused(bytes in any::<[u8; 32]>(), more in any::<[u8; 32]>()) {
+        fn arbitrary_bytes_are_parsed_or_rejected(bytes in any::<[u8; 32]>(), more in any::<[u8; 32]>()) {
             let mut all = [0; 64];
             all[..32].copy_from_slice(&bytes);
             all[32..].copy_from_slice(&more);

@@ -56,12 +56,12 @@ impl ReservationType {
     }
 
     /// Whether registrants other than the holder keep access.
-    pub const fn lets_registrants_in(self) -> bool {
+    pub const fn allows_registrants(self) -> bool {
         !matches!(self, Self::WriteExclusive | Self::ExclusiveAccess)
     }
 
     /// Whether those without access may still read.
-    pub const fn lets_all_read(self) -> bool {
+    pub const fn allows_all_reads(self) -> bool {
         matches!(self, Self::WriteExclusive | Self::WriteExclusiveRegistrantsOnly | Self::WriteExclusiveAllRegistrants)
     }
 }

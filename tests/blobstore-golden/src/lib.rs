@@ -12,7 +12,7 @@ pub use sparse::Sparse;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-fn folder() -> &'static Path {
+fn directory() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
@@ -20,7 +20,7 @@ fn folder() -> &'static Path {
 pub fn cases() -> &'static [Case] {
     static CASES: OnceLock<Vec<Case>> = OnceLock::new();
     CASES.get_or_init(|| {
-        let text = std::fs::read(folder().join("manifest.json")).expect("manifest.json is beside the crate");
+        let text = std::fs::read(directory().join("manifest.json")).expect("manifest.json is beside the crate");
         manifest::parse(&text)
     })
 }
@@ -32,5 +32,5 @@ pub fn case(name: &str) -> &'static Case {
 
 /// The path of a packed image.
 fn packed(file: &str) -> PathBuf {
-    folder().join("images").join(file)
+    directory().join("images").join(file)
 }

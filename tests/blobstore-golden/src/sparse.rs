@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_come_back_and_zeroes_take_no_room() {
+    fn writes_read_back_and_zeroes_use_no_memory() {
         let mut sparse = Sparse::new(100_000);
         sparse.write(16_000, &[7; 1000]);
         let mut buf = vec![1; 3000];

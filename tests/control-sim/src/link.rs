@@ -19,7 +19,7 @@ const FAULTS_IN_A_ROW: u32 = 4;
 
 /// The kind of fault that a link injects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Weather {
+pub enum FaultMode {
     /// No faults.
     #[default]
     Fine,
@@ -28,7 +28,7 @@ pub enum Weather {
     /// About half of all writes are rejected with this HTTP status and are not applied.
     Refused(u16),
     /// About half of all writes are applied, but their responses are lost.
-    LostAnswers,
+    LostResponses,
     /// Watches end after three chunks.
     CutWatches,
 }
@@ -39,7 +39,7 @@ pub struct Link(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    weather: Weather,
+    weather: FaultMode,
     /// Cancels the open watches.
     cut: CancellationToken,
     requests: u64,
@@ -50,10 +50,10 @@ struct State {
 
 impl Link {
     /// Sets the fault mode for subsequent requests.
-    pub fn set(&self, weather: Weather) {
+    pub fn set(&self, weather: FaultMode) {
         let mut state = lock(&self.0);
         state.weather = weather;
-        if matches!(weather, Weather::Away | Weather::CutWatches) {
+        if matches!(weather, FaultMode::Away | FaultMode::CutWatches) {
             std::mem::take(&mut state.cut).cancel();
         }
     }
@@ -74,7 +74,7 @@ impl Link {
         Client::new(tower::service_fn(move |request| link.clone().send(server.clone(), request)), addax_api::NAMESPACE)
     }
 
-    fn judge<B>(&self, request: &Request<B>) -> (Weather, CancellationToken) {
+    fn choose_fault<B>(&self, request: &Request<B>) -> (FaultMode, CancellationToken) {
         let (mut state, writes) = (lock(&self.0), request.method() != Method::GET);
         if writes && !request.uri().path().contains("/leases") {
             state.writes.push(format!("{} {}", request.method(), request.uri().path()));
@@ -82,37 +82,37 @@ impl Link {
         state.requests += 1;
         let watches = request.uri().query().is_some_and(|query| query.contains("watch=true"));
         let is_met = match state.weather {
-            Weather::Fine => false,
-            Weather::Away => true,
-            Weather::Refused(_) | Weather::LostAnswers if writes => {
+            FaultMode::Fine => false,
+            FaultMode::Away => true,
+            FaultMode::Refused(_) | FaultMode::LostResponses if writes => {
                 let is_drawn = addax_plan::model::hash::hash(&[&state.requests.to_string()]) & 1 == 0;
                 let in_a_row = state.in_a_row.entry(request.uri().path().to_owned()).or_default();
                 *in_a_row = if is_drawn && *in_a_row < FAULTS_IN_A_ROW { *in_a_row + 1 } else { 0 };
                 *in_a_row > 0
             }
-            Weather::Refused(_) | Weather::LostAnswers => false,
-            Weather::CutWatches => watches,
+            FaultMode::Refused(_) | FaultMode::LostResponses => false,
+            FaultMode::CutWatches => watches,
         };
         state.faults += u64::from(is_met);
         (
-            if is_met { state.weather } else { Weather::Fine },
+            if is_met { state.weather } else { FaultMode::Fine },
             if watches { state.cut.clone() } else { CancellationToken::new() },
         )
     }
 
     async fn send(self, server: Client, request: Request<kube::client::Body>) -> Result<Response<Body>, BoxError> {
-        let (weather, cut) = self.judge(&request);
+        let (weather, cut) = self.choose_fault(&request);
         let pieces = match weather {
-            Weather::Away => return Err("the API server is away".into()),
-            Weather::Refused(code) => {
+            FaultMode::Away => return Err("the API server is away".into()),
+            FaultMode::Refused(code) => {
                 let status = json!({"kind": "Status", "status": "Failure", "message": "a storm", "reason": "Storm", "code": code});
                 return Ok(Response::builder().status(code).body(status.to_string().into())?);
             }
-            Weather::LostAnswers => {
+            FaultMode::LostResponses => {
                 return Err(format!("the answer {} was lost", server.send(request).await?.status()).into());
             }
-            Weather::CutWatches => 3,
-            Weather::Fine => usize::MAX,
+            FaultMode::CutWatches => 3,
+            FaultMode::Fine => usize::MAX,
         };
         let answer = server.send(request).await?;
         Ok(answer.map(|body| {

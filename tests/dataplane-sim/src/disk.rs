@@ -1,6 +1,6 @@
 //! The disk of a simulated machine, with a volatile cache.
 //!
-//! *What it is.* A [`Platter`] holds the contents, and survives process restarts and power losses. [`SimDisk`] is the
+//! *What it is.* A [`DiskImage`] holds the contents, and survives process restarts and power losses. [`SimDisk`] is the
 //! bdev through which one process accesses it.
 //!
 //! *Power loss.* Each block that was written since the last flush independently takes any of the values that it had
@@ -38,12 +38,12 @@ struct Medium {
     rng: Rng,
     hangs_until: Nanos,
     /// The disk acknowledges flushes without performing them.
-    lies: bool,
+    ignores_flushes: bool,
 }
 
 /// The contents of a simulated disk.
 #[derive(Debug, Clone)]
-pub struct Platter(Arc<Mutex<Medium>>);
+pub struct DiskImage(Arc<Mutex<Medium>>);
 
 impl Medium {
     fn write(&mut self, lba: u64, block: Block) {
@@ -59,7 +59,7 @@ impl Medium {
 
     /// Makes the writes up to sequence number `upto` durable for the blocks in `range`.
     fn keep(&mut self, upto: u64, range: std::ops::Range<u64>) {
-        if self.lies {
+        if self.ignores_flushes {
             return;
         }
         for (_, versions) in self.unflushed.range_mut(range) {
@@ -70,7 +70,7 @@ impl Medium {
     }
 }
 
-impl Platter {
+impl DiskImage {
     /// Creates an empty disk whose latencies and losses are generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -80,7 +80,7 @@ impl Platter {
             writes: 0,
             rng: Rng::new(seed),
             hangs_until: 0,
-            lies: false,
+            ignores_flushes: false,
         })))
     }
 
@@ -102,8 +102,8 @@ impl Platter {
     }
 
     /// Makes the disk ignore all further flushes.
-    pub fn lie(&self) {
-        self.lock().lies = true;
+    pub fn ignore_flushes(&self) {
+        self.lock().ignores_flushes = true;
     }
 
     /// Delays all I/O until `at`.
@@ -112,17 +112,17 @@ impl Platter {
     }
 }
 
-/// The bdev through which a process accesses a [`Platter`].
+/// The bdev through which a process accesses a [`DiskImage`].
 #[derive(Debug)]
 pub struct SimDisk {
     info: BdevInfo,
-    platter: Platter,
+    disk_image: DiskImage,
 }
 
 impl SimDisk {
     /// Creates a device with `num_blocks` blocks.
     #[must_use]
-    pub fn new(name: &str, uuid: Uuid, num_blocks: u64, platter: Platter) -> Self {
+    pub fn new(name: &str, uuid: Uuid, num_blocks: u64, disk_image: DiskImage) -> Self {
         let io_types = IoTypes { unmap: true, flush: true, reset: true, write_zeroes: true, ..IoTypes::READ_WRITE };
         let info = BdevInfo {
             name: name.to_owned(),
@@ -135,7 +135,7 @@ impl SimDisk {
             io_types,
             write_cache: true,
         };
-        Self { info, platter }
+        Self { info, disk_image }
     }
 }
 
@@ -147,7 +147,7 @@ impl Bdev for SimDisk {
         self.info.num_blocks
     }
     fn open(&self, _core: &Core) -> Result<Rc<dyn Channel>, BdevError> {
-        Ok(Rc::new(SimChannel(self.platter.clone())))
+        Ok(Rc::new(SimChannel(self.disk_image.clone())))
     }
     fn unmap_reads_zeroes(&self) -> bool {
         true
@@ -160,7 +160,7 @@ impl Bdev for SimDisk {
     }
 }
 
-struct SimChannel(Platter);
+struct SimChannel(DiskImage);
 
 impl SimChannel {
     fn run(medium: &mut Medium, io: &Io) -> Status {
@@ -194,8 +194,8 @@ fn read(medium: &Medium, lba: u64) -> Arc<[u8]> {
 
 impl Channel for SimChannel {
     fn submit(&self, core: &Core, io: Io) {
-        let (platter, now) = (self.0.clone(), core.now());
-        let mut medium = platter.lock();
+        let (disk_image, now) = (self.0.clone(), core.now());
+        let mut medium = disk_image.lock();
         let status = Self::run(&mut medium, &io);
         let writes = medium.writes;
         let takes = medium.rng.range(LATENCY_NS.0, LATENCY_NS.1) + medium.hangs_until.saturating_sub(now);
@@ -204,8 +204,8 @@ impl Channel for SimChannel {
         let answer = move |core: &Core| {
             let Some(io) = waiting.borrow_mut().take() else { return };
             match io.op {
-                IoOp::Flush => platter.lock().keep(writes, 0..u64::MAX),
-                IoOp::Write { fua: true } => platter.lock().keep(writes, io.lba..io.lba + io.blocks),
+                IoOp::Flush => disk_image.lock().keep(writes, 0..u64::MAX),
+                IoOp::Write { fua: true } => disk_image.lock().keep(writes, io.lba..io.lba + io.blocks),
                 _ => {}
             }
             core.complete(io, status);
@@ -227,8 +227,8 @@ mod tests {
     fn power_takes_only_what_was_not_flushed() {
         let mut kept = std::collections::BTreeSet::new();
         for seed in 0..64 {
-            let platter = Platter::new(seed);
-            let mut medium = platter.lock();
+            let disk_image = DiskImage::new(seed);
+            let mut medium = disk_image.lock();
             medium.write(1, block(1));
             medium.write(2, block(2));
             let flushed = medium.writes;
@@ -236,8 +236,8 @@ mod tests {
             medium.write(1, block(4));
             medium.keep(flushed, 0..u64::MAX);
             drop(medium);
-            platter.lose_power();
-            let medium = platter.lock();
+            disk_image.lose_power();
+            let medium = disk_image.lock();
             assert_eq!(read(&medium, 2)[0], 2);
             kept.insert(read(&medium, 1)[0]);
         }

@@ -1,4 +1,4 @@
-//! The reactor driver of a simulated machine. It uses the simulator's clock and the sockets of the [`Cable`].
+//! The reactor driver of a simulated machine. It uses the simulator's clock and the sockets of the [`Network`].
 //!
 //! Simulated disks are separate bdevs ([`crate::disk`]), so no disk operation reaches this driver.
 
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use addax_engine::reactor::disk::DiskOp;
 use addax_engine::reactor::driver::{self, Event, Nanos, Waker};
 
-use crate::net::Cable;
+use crate::net::Network;
 
 /// The reactor driver of one simulated machine.
 #[derive(Debug)]
 pub struct Driver {
-    cable: Cable,
+    network: Network,
     watched: Vec<(RawFd, u64)>,
     once: Vec<(RawFd, u64)>,
     writers: Vec<(RawFd, u64)>,
@@ -22,8 +22,8 @@ pub struct Driver {
 impl Driver {
     /// Creates a driver on the given network.
     #[must_use]
-    pub fn new(cable: &Cable) -> Self {
-        Self { cable: cable.clone(), watched: Vec::new(), once: Vec::new(), writers: Vec::new() }
+    pub fn new(network: &Network) -> Self {
+        Self { network: network.clone(), watched: Vec::new(), once: Vec::new(), writers: Vec::new() }
     }
 }
 
@@ -35,7 +35,7 @@ impl Waker for Awake {
 
 impl driver::Driver for Driver {
     fn now(&self) -> Nanos {
-        self.cable.now()
+        self.network.now()
     }
     fn submit_disk(&mut self, _op: &mut DiskOp, _token: u64) {
         panic!("the disks of a simulated machine are devices of their own");
@@ -55,10 +55,10 @@ impl driver::Driver for Driver {
         }
     }
     fn poll(&mut self, events: &mut Vec<Event>) {
-        let Self { cable, watched, once, writers } = self;
-        events.extend(watched.iter().filter(|w| cable.readable(w.0)).map(|w| Event::Readable { token: w.1 }));
-        events.extend(once.extract_if(.., |w| cable.readable(w.0)).map(|w| Event::Readable { token: w.1 }));
-        events.extend(writers.extract_if(.., |w| cable.writable(w.0)).map(|w| Event::Writable { token: w.1 }));
+        let Self { network, watched, once, writers } = self;
+        events.extend(watched.iter().filter(|w| network.readable(w.0)).map(|w| Event::Readable { token: w.1 }));
+        events.extend(once.extract_if(.., |w| network.readable(w.0)).map(|w| Event::Readable { token: w.1 }));
+        events.extend(writers.extract_if(.., |w| network.writable(w.0)).map(|w| Event::Writable { token: w.1 }));
     }
     fn park(&mut self, _until: Option<Nanos>, events: &mut Vec<Event>) {
         self.poll(events);

@@ -134,7 +134,7 @@ impl Hosts {
             while self.active.get() > 0 {
                 core.sleep(NANOS_PER_MS).await;
             }
-            site.tell(|| "hosts begin anew: no copy was certain to hold what they were told".to_owned());
+            site.log_event(|| "hosts begin anew: no copy was certain to hold what they were told".to_owned());
             if let Err(contradiction) = self.history.borrow().check() {
                 self.fail(contradiction.to_string());
             }
@@ -151,7 +151,7 @@ impl Hosts {
         let entry = site.process(machine).and_then(|p| p.app.registry().find(devices[0].as_str()?));
         let entry = entry.ok_or_else(|| CallError::Refused("the volume has no namespace".to_owned()))?;
         *self.path.borrow_mut() = Some((path, entry));
-        site.tell(|| format!("hosts use {}", serving.instance));
+        site.log_event(|| format!("hosts use {}", serving.instance));
         if let (Some((_, old)), Some(process)) = (old, site.process(self.machine(left))) {
             let there = process.app.core();
             for place in (0..self.blocks).step_by(64) {
@@ -277,7 +277,7 @@ impl Hosts {
     ///
     /// # Errors
     /// Returns the first violation.
-    pub async fn judge(&self, core: &Core) -> Result<(), String> {
+    pub async fn verify(&self, core: &Core) -> Result<(), String> {
         let entry = self.path.borrow().as_ref().map(|(_, entry)| Arc::clone(entry)).ok_or("hosts have no path")?;
         let chan = entry.open(core).map_err(|e| e.to_string())?;
         for block in (0..self.blocks).step_by(BLOCKS_MAX as usize) {

@@ -1,19 +1,20 @@
-//! Whole engines on simulated machines: the simulator of everything below the mirror's rules.
+//! Complete engines on simulated machines: a simulator for the data plane around the mirror state machine.
 //!
-//! *What it is.* `mirror-sim` runs the mirror's core on a model of what surrounds it, many thousand operations a second.
-//! Here the surroundings are the product's own: its reactor, NVMe/TCP target and initiator, logical volumes in SPDK's format, the
-//! mirror device. Only what an operating system would give is simulated: clock, network, disks and their power
-//! ([`net`], [`disk`], [`driver`]). Agents are a few tasks that keep the same order as the real ones ([`replica`], [`volume`]).
+//! *What it is.* `engine-sim` runs the mirror state machine against a model of its environment, at many thousands of
+//! operations per second. Here the environment is the product's own code: the reactor, the NVMe/TCP target and
+//! initiator, lvols in SPDK's format, and the mirror device. Only the operating system's part is simulated: clock,
+//! network, disks and power ([`net`], [`disk`], [`driver`]). The agents are a few tasks that perform the same steps in
+//! the same order as the real ones ([`replica`], [`volume`]).
 //!
-//! *Invariants.* One thread, no real time. A seed draws all delays, losses and faults.
+//! *Invariants.* The simulator uses one thread and no real time. The seed determines all delays, losses and faults.
 //!
-//! *When a run fails* it says why, with the seed; `--trace` prints what happened, by simulated time.
+//! *Failures.* A failing run reports the violation and its seed. `--trace` prints every event with its simulated time.
 #![forbid(unsafe_code)]
 
-pub mod arbiter;
 pub mod disk;
 pub mod driver;
 pub mod host;
+pub mod membership_store;
 pub mod net;
 pub mod replica;
 pub mod run;

@@ -1,6 +1,6 @@
 //! The network between simulated machines: byte streams that are delayed, split, stalled by partitions, and reset.
 //!
-//! *What it is.* [`Cable`] is the whole network. [`Cable::net`] returns the network interface for one machine's engine.
+//! *What it is.* [`Network`] is the whole network. [`Network::net`] returns the network interface for one machine's engine.
 //! Machine `n` has the address `10.0.0.n`.
 //!
 //! *Invariants.* A connection delivers data in order and exactly once, or is closed. No data arrives before its delay
@@ -78,12 +78,12 @@ struct Inner {
     listeners: BTreeMap<RawFd, Listening>,
     /// Pairs of partitioned machines, lower number first.
     cuts: BTreeSet<(usize, usize)>,
-    dark: BTreeSet<usize>,
+    powered_off: BTreeSet<usize>,
 }
 
 /// The simulated network. Clones share their state.
 #[derive(Debug, Clone)]
-pub struct Cable(Arc<Mutex<Inner>>);
+pub struct Network(Arc<Mutex<Inner>>);
 
 fn pair(a: usize, b: usize) -> (usize, usize) {
     (a.min(b), a.max(b))
@@ -98,12 +98,12 @@ impl Inner {
         !self.cuts.contains(&pair(end.machine, end.other_machine))
     }
 
-    fn has_come(&self, end: &End, at: Option<Nanos>) -> bool {
+    fn has_arrived(&self, end: &End, at: Option<Nanos>) -> bool {
         at.is_some_and(|at| at <= self.now) && self.joined(end)
     }
 
     fn is_reset(&self, end: &End) -> bool {
-        end.refused && end.ready_at <= self.now || self.has_come(end, end.reset_at)
+        end.refused && end.ready_at <= self.now || self.has_arrived(end, end.reset_at)
     }
 
     fn readable(&self, fd: RawFd) -> bool {
@@ -112,11 +112,11 @@ impl Inner {
         }
         self.ends.get(&fd).is_none_or(|end| {
             let first = end.inbox.front().map(|(at, _)| *at).or(end.ends_at);
-            self.is_reset(end) || self.has_come(end, first)
+            self.is_reset(end) || self.has_arrived(end, first)
         })
     }
 
-    fn room(&self, end: &End) -> usize {
+    fn free_window(&self, end: &End) -> usize {
         let waiting = end.other.and_then(|other| self.ends.get(&other)).map_or(0, |other| other.waiting);
         WINDOW_BYTES.saturating_sub(waiting)
     }
@@ -124,7 +124,7 @@ impl Inner {
     fn writable(&self, fd: RawFd) -> bool {
         self.ends.get(&fd).is_none_or(|end| {
             self.is_reset(end)
-                || (!end.refused && end.ready_at <= self.now && (end.other.is_none() || self.room(end) > 0))
+                || (!end.refused && end.ready_at <= self.now && (end.other.is_none() || self.free_window(end) > 0))
         })
     }
 
@@ -141,7 +141,7 @@ impl Inner {
     }
 }
 
-impl Cable {
+impl Network {
     /// Creates a network whose delays are generated from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -152,7 +152,7 @@ impl Cable {
             ends: BTreeMap::new(),
             listeners: BTreeMap::new(),
             cuts: BTreeSet::new(),
-            dark: BTreeSet::new(),
+            powered_off: BTreeSet::new(),
         })))
     }
 
@@ -163,7 +163,7 @@ impl Cable {
     /// Returns the network interface for a machine's engine.
     #[must_use]
     pub fn net(&self, machine: usize) -> Net {
-        Net { cable: self.clone(), machine }
+        Net { network: self.clone(), machine }
     }
 
     /// Returns the current simulated time.
@@ -201,7 +201,7 @@ impl Cable {
     #[must_use]
     pub fn joined(&self, a: usize, b: usize) -> bool {
         let inner = self.lock();
-        !inner.cuts.contains(&pair(a, b)) && !inner.dark.contains(&a) && !inner.dark.contains(&b)
+        !inner.cuts.contains(&pair(a, b)) && !inner.powered_off.contains(&a) && !inner.powered_off.contains(&b)
     }
 
     /// Resets all connections between two machines.
@@ -220,14 +220,14 @@ impl Cable {
         let ends: Vec<RawFd> = inner.ends.iter().filter(|(_, e)| e.machine == machine).map(|(fd, _)| *fd).collect();
         ends.into_iter().for_each(|fd| inner.close(fd, power, true));
         if power {
-            inner.dark.insert(machine);
+            inner.powered_off.insert(machine);
         }
     }
 
     /// Restores power to a machine. Peers with connections from before the power loss receive a reset.
-    pub fn lit(&self, machine: usize) {
+    pub fn power_on(&self, machine: usize) {
         let mut inner = self.lock();
-        if !inner.dark.remove(&machine) {
+        if !inner.powered_off.remove(&machine) {
             return;
         }
         let at = inner.now + inner.latency();
@@ -250,31 +250,31 @@ impl Cable {
 /// The network interface of one machine.
 #[derive(Debug, Clone)]
 pub struct Net {
-    cable: Cable,
+    network: Network,
     machine: usize,
 }
 
 impl net::Net for Net {
     fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn net::Listener>> {
-        let mut inner = self.cable.lock();
+        let mut inner = self.network.lock();
         if inner.listeners.values().any(|l| l.machine == self.machine && l.address == address) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         inner.next_fd += 1;
         let fd = inner.next_fd;
         inner.listeners.insert(fd, Listening { machine: self.machine, address, queue: VecDeque::new() });
-        Ok(Box::new(Listener { cable: self.cable.clone(), fd, address }))
+        Ok(Box::new(Listener { network: self.network.clone(), fd, address }))
     }
 
     fn connect(&self, to: SocketAddr, _from: Option<SocketAddr>) -> io::Result<Box<dyn net::Stream>> {
-        let mut inner = self.cable.lock();
+        let mut inner = self.network.lock();
         let there = machine_of(to);
         let (fd, theirs) = (inner.next_fd + 1, inner.next_fd + 2);
         inner.next_fd += 2;
         let arrives = inner.now + inner.latency();
         let answered = arrives + inner.latency();
         let local = address(self.machine, 40_000 + (fd % 20_000) as u16);
-        let silent = inner.dark.contains(&there) || inner.cuts.contains(&pair(self.machine, there));
+        let silent = inner.powered_off.contains(&there) || inner.cuts.contains(&pair(self.machine, there));
         let listener = inner.listeners.values_mut().find(|l| l.machine == there && l.address.port() == to.port());
         let found = listener.filter(|_| !silent).map(|l| l.queue.push_back((arrives, theirs))).is_some();
         let end = |machine, other_machine, other, ready_at, local, remote| End {
@@ -299,25 +299,25 @@ impl net::Net for Net {
         let mut ours = end(self.machine, there, found.then_some(theirs), ready_at, local, to);
         ours.refused = !found;
         inner.ends.insert(fd, ours);
-        Ok(Box::new(Stream { cable: self.cable.clone(), fd }))
+        Ok(Box::new(Stream { network: self.network.clone(), fd }))
     }
 }
 
 #[derive(Debug)]
 struct Listener {
-    cable: Cable,
+    network: Network,
     fd: RawFd,
     address: SocketAddr,
 }
 
 impl net::Listener for Listener {
     fn accept(&mut self) -> io::Result<Box<dyn net::Stream>> {
-        let mut inner = self.cable.lock();
+        let mut inner = self.network.lock();
         let now = inner.now;
         let queue = inner.listeners.get_mut(&self.fd).map(|l| &mut l.queue);
         let caller = queue.and_then(|queue| queue.pop_front_if(|(at, _)| *at <= now));
         let (_, fd) = caller.ok_or(io::ErrorKind::WouldBlock)?;
-        Ok(Box::new(Stream { cable: self.cable.clone(), fd }))
+        Ok(Box::new(Stream { network: self.network.clone(), fd }))
     }
     fn raw(&self) -> RawFd {
         self.fd
@@ -329,7 +329,7 @@ impl net::Listener for Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let mut inner = self.cable.lock();
+        let mut inner = self.network.lock();
         let callers = inner.listeners.remove(&self.fd).map(|l| l.queue).unwrap_or_default();
         callers.into_iter().for_each(|(_, fd)| inner.close(fd, false, true));
     }
@@ -337,19 +337,19 @@ impl Drop for Listener {
 
 #[derive(Debug)]
 struct Stream {
-    cable: Cable,
+    network: Network,
     fd: RawFd,
 }
 
 impl Stream {
     fn take(&self, mut put: impl FnMut(&[u8]) -> usize) -> io::Result<usize> {
-        let mut inner = self.cable.lock();
+        let mut inner = self.network.lock();
         let end = inner.ends.get(&self.fd).ok_or(io::ErrorKind::ConnectionReset)?;
         if inner.is_reset(end) {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
         let first = end.inbox.front().map(|(at, _)| *at);
-        if !inner.has_come(end, first.or(end.ends_at)) {
+        if !inner.has_arrived(end, first.or(end.ends_at)) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let Some(end) = inner.ends.get_mut(&self.fd) else { return Ok(0) };
@@ -385,7 +385,7 @@ impl net::Stream for Stream {
     }
 
     fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
-        let mut inner = self.cable.lock();
+        let mut inner = self.network.lock();
         let end = inner.ends.get(&self.fd).ok_or(io::ErrorKind::BrokenPipe)?;
         if inner.is_reset(end) || (end.other.is_none() && end.ends_at.is_some()) {
             return Err(io::ErrorKind::BrokenPipe.into());
@@ -393,7 +393,7 @@ impl net::Stream for Stream {
         if end.ready_at > inner.now {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let (room, other) = (inner.room(end), end.other);
+        let (free_window, other) = (inner.free_window(end), end.other);
         let mut bytes = Vec::new();
         for piece in pieces {
             match piece {
@@ -404,7 +404,7 @@ impl net::Stream for Stream {
         // Occasionally simulate a short write.
         let most =
             if inner.rng.permille(30) { inner.rng.range(1, bytes.len() as u64 + 1) as usize } else { bytes.len() };
-        bytes.truncate(most.min(room));
+        bytes.truncate(most.min(free_window));
         if bytes.is_empty() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -420,7 +420,7 @@ impl net::Stream for Stream {
     }
 
     fn connect_result(&mut self) -> io::Result<()> {
-        let inner = self.cable.lock();
+        let inner = self.network.lock();
         match inner.ends.get(&self.fd) {
             Some(end) if !end.refused => Ok(()),
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
@@ -431,15 +431,15 @@ impl net::Stream for Stream {
         self.fd
     }
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.cable.lock().ends.get(&self.fd).map(|end| end.local).ok_or_else(|| io::ErrorKind::NotConnected.into())
+        self.network.lock().ends.get(&self.fd).map(|end| end.local).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
     fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.cable.lock().ends.get(&self.fd).map(|end| end.remote).ok_or_else(|| io::ErrorKind::NotConnected.into())
+        self.network.lock().ends.get(&self.fd).map(|end| end.remote).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.cable.lock().close(self.fd, false, false);
+        self.network.lock().close(self.fd, false, false);
     }
 }

@@ -58,14 +58,14 @@ pub struct Replica {
     promoted: RefCell<(u64, String)>,
     formatted: Cell<bool>,
     one_at_a_time: Mutex<()>,
-    tells_of_power: bool,
+    reports_power_loss: bool,
 }
 
 impl Replica {
-    /// Creates the agent for a replica of `mib` MiB. Without `tells_of_power`, its boot ID does not change after a
+    /// Creates the agent for a replica of `mib` MiB. Without `reports_power_loss`, its boot ID does not change after a
     /// power loss.
     #[must_use]
-    pub fn new(machine: usize, mib: u64, tells_of_power: bool) -> Self {
+    pub fn new(machine: usize, mib: u64, reports_power_loss: bool) -> Self {
         let promoted = RefCell::new((0, String::new()));
         let one_at_a_time = Mutex::new(());
         Self {
@@ -75,7 +75,7 @@ impl Replica {
             promoted,
             formatted: Cell::new(false),
             one_at_a_time,
-            tells_of_power,
+            reports_power_loss,
         }
     }
 
@@ -90,13 +90,13 @@ impl Replica {
     }
 
     /// Supervises the data-plane process: after each start, registers the disk and exports the replica.
-    pub async fn tend(&self, core: &Core, site: &Site) {
+    pub async fn supervise(&self, core: &Core, site: &Site) {
         loop {
             if let Some(process) = site.process(self.machine).filter(|p| p.run != self.exported.get()) {
                 let _turn = self.one_at_a_time.lock().await;
                 match self.bring_up(core, site).await {
                     Ok(()) => self.exported.set(process.run),
-                    Err(error) => site.tell(|| format!("{}: {error:?}", name(self.machine))),
+                    Err(error) => site.log_event(|| format!("{}: {error:?}", name(self.machine))),
                 }
             }
             core.sleep(20 * NANOS_PER_MS).await;
@@ -107,7 +107,8 @@ impl Replica {
         let process = site.process(self.machine).ok_or(CallError::Away)?;
         if process.app.registry().find("disk").is_none() {
             let uuid = Uuid::from_u128(0xD15C_0000 + self.machine as u128);
-            let disk = SimDisk::new("disk", uuid, DISK_BYTES / BLOCK_BYTES as u64, site.platter(self.machine).clone());
+            let disk =
+                SimDisk::new("disk", uuid, DISK_BYTES / BLOCK_BYTES as u64, site.disk_image(self.machine).clone());
             let registered = process.app.registry().register(std::sync::Arc::new(disk), Vec::new(), "sim");
             registered.map_err(|error| CallError::Refused(error.to_string()))?;
         }
@@ -148,7 +149,7 @@ impl Replica {
     /// Returns the boot ID, which changes whenever unflushed data may have been lost.
     #[must_use]
     pub fn instance(&self, site: &Site) -> String {
-        format!("boot{}", if self.tells_of_power { site.boot(self.machine) } else { 1 })
+        format!("boot{}", if self.reports_power_loss { site.boot(self.machine) } else { 1 })
     }
 
     /// Fences all other engines and admits this one.
@@ -161,7 +162,7 @@ impl Replica {
         site: &Site,
         (from, epoch, instance): (usize, u64, &str),
     ) -> Result<ReplicaFacts, PromoteError> {
-        if !site.cable.joined(from, self.machine) {
+        if !site.network.joined(from, self.machine) {
             core.sleep(UNREACHED_NS).await;
             return Err(PromoteError::Unreachable);
         }
@@ -175,10 +176,10 @@ impl Replica {
         }
         *self.promoted.borrow_mut() = (epoch, instance.to_owned());
         self.admit(core, site, &host_nqn(epoch, instance)).await.map_err(|error| {
-            site.tell(|| format!("{} is not promoted: {error:?}", name(self.machine)));
+            site.log_event(|| format!("{} is not promoted: {error:?}", name(self.machine)));
             PromoteError::Unreachable
         })?;
-        site.tell(|| format!("{} admits {instance} of epoch {epoch}", name(self.machine)));
+        site.log_event(|| format!("{} admits {instance} of epoch {epoch}", name(self.machine)));
         Ok(ReplicaFacts { meta: true, volatile: true, instance: self.instance(site) })
     }
 

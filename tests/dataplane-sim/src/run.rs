@@ -4,7 +4,7 @@
 //! Machines 4 and 5 are the hosts.
 //!
 //! *Checks.* The hosts' reads and writes are linearizable under all faults. After the last fault, all replicas are in
-//! sync again within [`HEAL_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
+//! sync again within [`RECOVERY_TIMEOUT_NS`], the volume closes cleanly, and all replicas are byte-for-byte identical. No replica
 //! is reported as rolled back, and hosts are rejected only when every in-sync replica has lost power.
 
 use std::cell::{Cell, RefCell};
@@ -16,12 +16,12 @@ use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId};
 use mirror_sim::Rng;
 
-use crate::arbiter::{ARBITER, Arbiter};
 use crate::disk::BLOCK_BYTES;
 use crate::host::Hosts;
+use crate::membership_store::{MEMBERSHIP_STORE, MembershipStore};
 use crate::replica::{Replica, name};
 use crate::site::{Fleet, Order, Site};
-use crate::volume::{HEAL_NS, Serving, Volume};
+use crate::volume::{RECOVERY_TIMEOUT_NS, Serving, Volume};
 
 const REPLICAS: std::ops::RangeInclusive<usize> = 1..=3;
 const HOSTS: [usize; 2] = [4, 5];
@@ -47,7 +47,7 @@ enum Fault {
     /// An engine is killed and restarted.
     Kill(usize),
     /// A machine loses power for a while.
-    Darken(usize),
+    PowerOff(usize),
     /// Two machines are partitioned.
     Cut(usize, usize),
     /// All connections between two machines are reset.
@@ -62,7 +62,7 @@ fn draw(rng: &mut Rng) -> Fault {
     let (one, other) = (1 + rng.index(3), rng.index(5));
     match rng.range(0, 100) {
         0..20 => Fault::Kill(one),
-        20..35 => Fault::Darken(one),
+        20..35 => Fault::PowerOff(one),
         35..55 => Fault::Cut(one, other),
         55..75 => Fault::Reset(one, other),
         75..85 => Fault::Hang(one),
@@ -81,7 +81,7 @@ struct Run {
     moves: Cell<bool>,
     faults_over: Cell<bool>,
     /// Machines that have lost power.
-    darkened: RefCell<BTreeSet<usize>>,
+    lost_power: RefCell<BTreeSet<usize>>,
     outcome: Cell<Outcome>,
     end: RefCell<Option<Result<(), String>>>,
 }
@@ -122,19 +122,19 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, St
     let replica = |machine| (machine, Replica::new(machine, MIB, broken != Some(Broken::Power)));
     let replicas: BTreeMap<usize, Replica> = REPLICAS.map(replica).collect();
     if broken == Some(Broken::Flush) {
-        REPLICAS.for_each(|machine| site.platter(machine).lie());
+        REPLICAS.for_each(|machine| site.disk_image(machine).ignore_flushes());
     }
-    let arbiter = Arbiter::new(record(|error| error.to_string())?, seed);
+    let membership_store = MembershipStore::new(record(|error| error.to_string())?, seed);
     let run = Rc::new(Run {
         core: core.clone(),
         site: Rc::clone(&site),
-        volume: Rc::new(Volume::new(core.clone(), Rc::clone(&site), arbiter, replicas)),
+        volume: Rc::new(Volume::new(core.clone(), Rc::clone(&site), membership_store, replicas)),
         hosts: Rc::new(Hosts::new(HOSTS, (MIB << 20) / BLOCK_BYTES as u64)),
         serving: RefCell::default(),
         wanted: Cell::new(1),
         moves: Cell::new(false),
         faults_over: Cell::new(false),
-        darkened: RefCell::default(),
+        lost_power: RefCell::default(),
         outcome: Cell::default(),
         end: RefCell::default(),
     });
@@ -143,14 +143,14 @@ pub fn run(seed: u64, trace: bool, broken: Option<Broken>) -> Result<Outcome, St
     }
     for machine in REPLICAS {
         let volume = Rc::clone(&run.volume);
-        core.spawn(async move { volume.replicas[&machine].tend(&volume.core, &volume.site).await });
+        core.spawn(async move { volume.replicas[&machine].supervise(&volume.core, &volume.site).await });
     }
     core.spawn(Rc::clone(&run).manage());
     core.spawn(Rc::clone(&run).play(seed));
     let ended = Rc::clone(&run);
-    fleet.run(FAULTS_NS + 2 * HEAL_NS, move || ended.end.borrow().is_some())?;
+    fleet.run(FAULTS_NS + 2 * RECOVERY_TIMEOUT_NS, move || ended.end.borrow().is_some())?;
     let end = run.end.borrow_mut().take().unwrap_or(Ok(()));
-    let took_ns = site.cable.now();
+    let took_ns = site.network.now();
     for machine in 1..MACHINES {
         site.order(machine, Order::Kill);
     }
@@ -190,7 +190,7 @@ impl Run {
                 match serving {
                     Ok(serving) => self.serve(serving).await,
                     Err(error) => {
-                        self.site.tell(|| format!("not opened: {error}"));
+                        self.site.log_event(|| format!("not opened: {error}"));
                         self.wanted.set(self.wanted.get() % 3 + 1);
                     }
                 }
@@ -201,27 +201,27 @@ impl Run {
 
     async fn serve(self: &Rc<Self>, serving: Serving) {
         self.count(|outcome| outcome.openings += 1);
-        let spared = serving.members.iter().find(|machine| !self.darkened.borrow().contains(machine));
+        let spared = serving.members.iter().find(|machine| !self.lost_power.borrow().contains(machine));
         if let Some(machine) = spared.filter(|_| serving.hosts_must_detach) {
             self.end.borrow_mut().get_or_insert(Err(format!("hosts are refused although r{machine} never lost power")));
         }
         let (swaps, mends) = (Rc::clone(&self.volume), Rc::clone(&self.volume));
         let (for_swaps, for_mends) = (serving.clone(), serving.clone());
         self.core.spawn(async move { swaps.serve_swaps(for_swaps).await });
-        self.core.spawn(async move { mends.mend(for_mends).await });
+        self.core.spawn(async move { mends.maintain_replicas(for_mends).await });
         match self.hosts.attach(&self.core, &self.site, &serving).await {
             Ok(()) => *self.serving.borrow_mut() = Some(serving),
-            Err(error) => self.site.tell(|| format!("hosts cannot attach {}: {error:?}", serving.instance)),
+            Err(error) => self.site.log_event(|| format!("hosts cannot attach {}: {error:?}", serving.instance)),
         }
     }
 
     async fn play(self: Rc<Self>, seed: u64) {
-        let end = self.story(seed).await;
+        let end = self.run_scenario(seed).await;
         let alarm = self.volume.false_alarm.borrow_mut().take();
         self.end.borrow_mut().get_or_insert(end.and(alarm.map_or(Ok(()), Err)));
     }
 
-    async fn story(self: &Rc<Self>, seed: u64) -> Result<(), String> {
+    async fn run_scenario(self: &Rc<Self>, seed: u64) -> Result<(), String> {
         let mut rng = Rng::new(seed);
         while self.serving.borrow().is_none() {
             self.core.sleep(10 * NANOS_PER_MS).await;
@@ -239,38 +239,38 @@ impl Run {
             // About half of the faults end before any timeout expires.
             let most = if rng.permille(500) { 3 * NANOS_PER_S } else { NANOS_PER_S / 2 };
             let (fault, lasts) = (draw(&mut rng), rng.range(10 * NANOS_PER_MS, most));
-            self.core.spawn(Rc::clone(self).strike(fault, lasts));
+            self.core.spawn(Rc::clone(self).inject(fault, lasts));
         }
         self.core.sleep(4 * NANOS_PER_S).await;
         self.faults_over.set(true);
-        self.healed().await?;
+        self.wait_until_in_sync().await?;
         self.hosts.stop();
         while !self.hosts.are_done() {
             self.core.sleep(NANOS_PER_MS).await;
         }
-        self.judged().await?;
+        self.verify_hosts().await?;
         self.equal().await
     }
 
-    async fn strike(self: Rc<Self>, fault: Fault, lasts: Nanos) {
+    async fn inject(self: Rc<Self>, fault: Fault, lasts: Nanos) {
         self.count(|outcome| outcome.faults += 1);
-        self.site.tell(|| format!("fault {fault:?} for {} ms", lasts / NANOS_PER_MS));
+        self.site.log_event(|| format!("fault {fault:?} for {} ms", lasts / NANOS_PER_MS));
         match fault {
-            Fault::Kill(machine) | Fault::Darken(machine) => {
-                let order = if matches!(fault, Fault::Kill(_)) { Order::Kill } else { Order::Darken };
-                self.darkened.borrow_mut().extend(matches!(fault, Fault::Darken(_)).then_some(machine));
+            Fault::Kill(machine) | Fault::PowerOff(machine) => {
+                let order = if matches!(fault, Fault::Kill(_)) { Order::Kill } else { Order::PowerOff };
+                self.lost_power.borrow_mut().extend(matches!(fault, Fault::PowerOff(_)).then_some(machine));
                 self.site.order(machine, order);
                 self.core.sleep(lasts).await;
                 self.site.order(machine, Order::Start);
             }
             // A machine cannot be partitioned from itself.
             Fault::Cut(one, other) if one != other => {
-                self.site.cable.cut(one, other, true);
+                self.site.network.cut(one, other, true);
                 self.core.sleep(lasts).await;
-                self.site.cable.cut(one, other, false);
+                self.site.network.cut(one, other, false);
             }
-            Fault::Reset(one, other) if other != ARBITER => self.site.cable.reset(one, other),
-            Fault::Hang(machine) => self.site.platter(machine).hang_until(self.core.now() + lasts),
+            Fault::Reset(one, other) if other != MEMBERSHIP_STORE => self.site.network.reset(one, other),
+            Fault::Hang(machine) => self.site.disk_image(machine).hang_until(self.core.now() + lasts),
             Fault::Move(machine) => {
                 self.wanted.set(machine);
                 self.moves.set(true);
@@ -280,10 +280,10 @@ impl Run {
     }
 
     /// Waits until all replicas are in sync.
-    async fn healed(&self) -> Result<(), String> {
-        let limit = self.core.now() + HEAL_NS;
+    async fn wait_until_in_sync(&self) -> Result<(), String> {
+        let limit = self.core.now() + RECOVERY_TIMEOUT_NS;
         loop {
-            let record = self.volume.arbiter.record();
+            let record = self.volume.membership_store.record();
             let serving = self.serving.borrow().clone();
             let mirror = match &serving {
                 Some(serving) => self.volume.state(serving).await,
@@ -300,13 +300,13 @@ impl Run {
         }
     }
 
-    async fn judged(&self) -> Result<(), String> {
+    async fn verify_hosts(&self) -> Result<(), String> {
         let process = self.site.process(self.hosts.machine_in_use()).ok_or("a host's engine does not run")?;
         let there = process.app.core();
         let (answer, answered) = futures::channel::oneshot::channel();
         let (hosts, on) = (Rc::clone(&self.hosts), there.clone());
         there.spawn(async move {
-            let _ = answer.send(hosts.judge(&on).await);
+            let _ = answer.send(hosts.verify(&on).await);
         });
         answered.await.map_err(|_| "the hosts' engine has ended")?
     }

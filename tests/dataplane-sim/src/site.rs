@@ -22,14 +22,14 @@ use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
 use futures::channel::oneshot;
 use serde_json::Value;
 
-use crate::disk::Platter;
+use crate::disk::DiskImage;
 use crate::driver::Driver;
-use crate::net::Cable;
+use crate::net::Network;
 
 /// Timeout of an RPC call.
 const CALL_NS: Nanos = 20 * NANOS_PER_S;
 /// Number of poll iterations without the clock advancing after which an engine is considered stuck.
-const TURNS_MAX: u32 = 1_000_000;
+const POLLS_MAX: u32 = 1_000_000;
 
 /// Error of an RPC call.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,11 +56,11 @@ pub enum Order {
     /// Kills the machine's engine.
     Kill,
     /// Cuts the machine's power.
-    Darken,
+    PowerOff,
 }
 
 struct Machine {
-    platter: Platter,
+    disk_image: DiskImage,
     /// Number of times that the machine has booted.
     boot: Cell<u64>,
     process: RefCell<Option<Process>>,
@@ -68,7 +68,7 @@ struct Machine {
 
 /// The agents' interface to the simulated machines.
 pub struct Site {
-    pub cable: Cable,
+    pub network: Network,
     machines: Vec<Machine>,
     orders: RefCell<Vec<(usize, Order)>>,
     runs: Cell<u64>,
@@ -84,8 +84,8 @@ impl Site {
 
     /// Returns the contents of a machine's disk.
     #[must_use]
-    pub fn platter(&self, machine: usize) -> &Platter {
-        &self.machines[machine].platter
+    pub fn disk_image(&self, machine: usize) -> &DiskImage {
+        &self.machines[machine].disk_image
     }
 
     /// Returns the number of times that a machine has booted.
@@ -99,9 +99,9 @@ impl Site {
     }
 
     /// Prints an event if tracing is enabled.
-    pub fn tell(&self, text: impl FnOnce() -> String) {
+    pub fn log_event(&self, text: impl FnOnce() -> String) {
         if self.trace {
-            let now = self.cable.now();
+            let now = self.network.now();
             println!("{:>6}.{:03} {}", now / NANOS_PER_MS, now / 1000 % 1000, text());
         }
     }
@@ -132,12 +132,12 @@ pub struct Fleet {
     agents: Reactor,
 }
 
-fn reactor(cable: &Cable, buffers: u32) -> Reactor {
+fn reactor(network: &Network, buffers: u32) -> Reactor {
     let policy = MapPolicy::plain();
     let class = |bytes, count| ClassConfig { bytes, count };
     let config = PoolConfig { small: class(8 << 10, 4 * buffers), large: class(132 << 10, buffers), policy };
     let pool = BufPool::new(config).expect("memory for the buffers of a simulated machine");
-    let (reactor, peer) = Reactor::new(CONTROL, Box::new(Driver::new(cable)), pool, Policy::SLEEP);
+    let (reactor, peer) = Reactor::new(CONTROL, Box::new(Driver::new(network)), pool, Policy::SLEEP);
     reactor.set_peers(Arc::new(vec![peer]));
     reactor
 }
@@ -158,15 +158,15 @@ impl Fleet {
     /// Creates `machines` machines, all powered off.
     #[must_use]
     pub fn new(machines: usize, seed: u64, trace: bool) -> Self {
-        let cable = Cable::new(seed);
+        let network = Network::new(seed);
         let machine = |number: usize| Machine {
-            platter: Platter::new(seed.rotate_left(7) ^ number as u64),
+            disk_image: DiskImage::new(seed.rotate_left(7) ^ number as u64),
             boot: Cell::new(0),
             process: RefCell::default(),
         };
-        let agents = reactor(&cable, 1);
+        let agents = reactor(&network, 1);
         let (orders, runs) = (RefCell::default(), Cell::new(0));
-        let site = Rc::new(Site { cable, machines: (0..machines).map(machine).collect(), orders, runs, trace });
+        let site = Rc::new(Site { network, machines: (0..machines).map(machine).collect(), orders, runs, trace });
         Self { site, reactors: (0..machines).map(|_| None).collect(), agents }
     }
 
@@ -181,41 +181,41 @@ impl Fleet {
         self.agents.core()
     }
 
-    fn carry_out(&mut self, number: usize, order: Order) {
+    fn execute(&mut self, number: usize, order: Order) {
         let site = Rc::clone(&self.site);
         let machine = &site.machines[number];
-        site.tell(|| format!("machine {number}: {order:?}"));
+        site.log_event(|| format!("machine {number}: {order:?}"));
         match order {
             Order::Start if self.reactors[number].is_some() => {}
             Order::Start => {
-                site.cable.lit(number);
+                site.network.power_on(number);
                 if machine.boot.get() == 0 {
                     machine.boot.set(1);
                 }
                 site.runs.set(site.runs.get() + 1);
-                let reactor = reactor(&site.cable, 64);
+                let reactor = reactor(&site.network, 64);
                 let options = Options {
                     rpc_socket: "/nonexistent".into(),
                     cpus: vec![0],
                     interrupt_mode: false,
                     rebuild_limit: Arc::default(),
                 };
-                let app = App::new(reactor.core().clone(), Rc::new(site.cable.net(number)), options);
+                let app = App::new(reactor.core().clone(), Rc::new(site.network.net(number)), options);
                 app.set_phase(Phase::Runtime);
                 let methods = Rc::new(methods());
                 examine::start(&app, methods.examiners.clone());
                 *machine.process.borrow_mut() = Some(Process { app, methods, run: site.runs.get() });
                 self.reactors[number] = Some(reactor);
             }
-            Order::Kill | Order::Darken => {
-                let power = order == Order::Darken;
-                site.cable.ended(number, power);
+            Order::Kill | Order::PowerOff => {
+                let power = order == Order::PowerOff;
+                site.network.ended(number, power);
                 machine.process.borrow_mut().take();
                 if let Some(reactor) = self.reactors[number].take() {
                     reactor.dismantle();
                 }
                 if power {
-                    machine.platter.lose_power();
+                    machine.disk_image.lose_power();
                     machine.boot.set(machine.boot.get() + 1);
                 }
             }
@@ -225,7 +225,7 @@ impl Fleet {
     /// Executes the pending orders and shuts down the agents' reactor.
     pub fn close(mut self) {
         for (machine, order) in self.site.orders.take() {
-            self.carry_out(machine, order);
+            self.execute(machine, order);
         }
         self.agents.dismantle();
     }
@@ -241,27 +241,27 @@ impl Fleet {
                 let mut worked = false;
                 due = None;
                 for reactor in self.reactors.iter_mut().flatten().chain([&mut self.agents]) {
-                    let (any, next) = reactor.settle(TURNS_MAX).ok_or("an engine does not come to rest")?;
+                    let (any, next) = reactor.settle(POLLS_MAX).ok_or("an engine does not come to rest")?;
                     worked |= any;
                     due = [due, next].into_iter().flatten().min();
                 }
                 for (machine, order) in self.site.orders.take() {
                     worked = true;
-                    self.carry_out(machine, order);
+                    self.execute(machine, order);
                 }
                 if !worked {
                     break;
                 }
-                if turn > TURNS_MAX {
+                if turn > POLLS_MAX {
                     return Err("the engines do not come to rest".to_owned());
                 }
             }
             if done() {
                 return Ok(());
             }
-            let next = [due, self.site.cable.next_arrival()].into_iter().flatten().min();
+            let next = [due, self.site.network.next_arrival()].into_iter().flatten().min();
             match next {
-                Some(next) if next <= limit => self.site.cable.set_now(next.max(self.site.cable.now())),
+                Some(next) if next <= limit => self.site.network.set_now(next.max(self.site.network.now())),
                 _ => return Err(format!("not done after {} s", limit / NANOS_PER_S)),
             }
         }

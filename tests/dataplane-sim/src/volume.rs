@@ -24,8 +24,8 @@ use mirror_core::{
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::arbiter::Arbiter;
 use crate::disk::BLOCK_BYTES;
+use crate::membership_store::MembershipStore;
 use crate::net::address;
 use crate::replica::{Replica, controller, machine_of, name};
 use crate::site::{CallError, Site};
@@ -53,7 +53,7 @@ pub struct Serving {
 pub struct Volume {
     pub core: Core,
     pub site: Rc<Site>,
-    pub arbiter: Arbiter,
+    pub membership_store: MembershipStore,
     pub replicas: BTreeMap<usize, Replica>,
     openings: Cell<u64>,
     /// Incarnation ID of each replica's process when the replica was fenced.
@@ -63,7 +63,7 @@ pub struct Volume {
     pub false_alarm: RefCell<Option<String>>,
 }
 
-fn words(error: &CallError) -> String {
+fn describe(error: &CallError) -> String {
     format!("{error:?}")
 }
 
@@ -74,11 +74,16 @@ fn parse(record: &Value) -> Result<Config, String> {
 
 impl Volume {
     #[must_use]
-    pub fn new(core: Core, site: Rc<Site>, arbiter: Arbiter, replicas: BTreeMap<usize, Replica>) -> Self {
+    pub fn new(
+        core: Core,
+        site: Rc<Site>,
+        membership_store: MembershipStore,
+        replicas: BTreeMap<usize, Replica>,
+    ) -> Self {
         Self {
             core,
             site,
-            arbiter,
+            membership_store,
             replicas,
             openings: Cell::new(0),
             runs: RefCell::default(),
@@ -97,9 +102,9 @@ impl Volume {
     pub async fn open(&self, machine: usize) -> Result<Serving, String> {
         self.openings.set(self.openings.get() + 1);
         let instance = format!("e{}-{}", machine, self.openings.get());
-        self.site.tell(|| format!("{instance} opens"));
+        self.site.log_event(|| format!("{instance} opens"));
         let run = self.site.process(machine).ok_or("its engine does not run")?.run;
-        self.sweep(machine).await.map_err(|e| words(&e))?;
+        self.sweep(machine).await.map_err(|e| describe(&e))?;
         let params = self.decide(machine, &instance).await?;
         let serving = Serving {
             machine,
@@ -109,8 +114,8 @@ impl Volume {
             hosts_must_detach: params.hosts_must_detach,
             members: params.config.in_sync.iter().filter_map(|replica| machine_of(replica.as_str())).collect(),
         };
-        self.create(&serving, &params).await.map_err(|e| words(&e))?;
-        self.site.tell(|| format!("{} serves: {:?}", serving.instance, params.config));
+        self.create(&serving, &params).await.map_err(|e| describe(&e))?;
+        self.site.log_event(|| format!("{} serves: {:?}", serving.instance, params.config));
         Ok(serving)
     }
 
@@ -135,7 +140,7 @@ impl Volume {
             lineage: None,
             local: [ReplicaId::new(&name(machine)).map_err(text)?].into(),
             dead_engines: Default::default(),
-            in_vain: None,
+            unserved: None,
             previous: None,
             options: Options::default(),
             waits: OpenWaits::default(),
@@ -149,7 +154,9 @@ impl Volume {
             for action in actions {
                 match action {
                     OpenAction::ReadRecord => pending.push(Box::pin(async move {
-                        OpenInput::RecordRead { result: self.arbiter.read(&self.core, &self.site, machine).await }
+                        OpenInput::RecordRead {
+                            result: self.membership_store.read(&self.core, &self.site, machine).await,
+                        }
                     })),
                     OpenAction::DoCas { cas, expect, next } => {
                         epoch = next.epoch.0;
@@ -157,7 +164,7 @@ impl Volume {
                             let change = (&expect, &next);
                             OpenInput::CasAnswer {
                                 cas,
-                                outcome: self.arbiter.swap(&self.core, &self.site, machine, change).await,
+                                outcome: self.membership_store.swap(&self.core, &self.site, machine, change).await,
                             }
                         }));
                     }
@@ -183,7 +190,7 @@ impl Volume {
                     OpenAction::Event(OpenEvent::RolledBack(rollback)) => {
                         self.false_alarm.replace(Some(format!("{instance} reports a rollback: {rollback}")));
                     }
-                    OpenAction::Event(event) => self.site.tell(|| format!("{instance}: {event:?}")),
+                    OpenAction::Event(event) => self.site.log_event(|| format!("{instance}: {event:?}")),
                     OpenAction::Ready(params) => return Ok(*params),
                     OpenAction::Failed { reason } => return Err(reason.to_string()),
                 }
@@ -211,7 +218,7 @@ impl Volume {
         let _ = self.call(machine, "bdev_nvme_detach_controller", old).await;
         let attached = self.call(machine, "bdev_nvme_attach_controller", replica.attach_params(epoch, instance)).await;
         attached.map_err(|error| {
-            self.site.tell(|| format!("{instance} cannot connect r{there}: {error:?}"));
+            self.site.log_event(|| format!("{instance} cannot connect r{there}: {error:?}"));
             PromoteError::Unreachable
         })?;
         self.runs.borrow_mut().insert(*there, run);
@@ -279,7 +286,7 @@ impl Volume {
                 Some(swap) if answered != Some(swap) => {
                     answered = Some(swap);
                     if let Err(error) = self.swap(&serving, &mirror, pending).await {
-                        self.site.tell(|| format!("{}: swap {swap}: {error}", serving.instance));
+                        self.site.log_event(|| format!("{}: swap {swap}: {error}", serving.instance));
                     }
                 }
                 _ => self.core.sleep(5 * NANOS_PER_MS).await,
@@ -293,8 +300,8 @@ impl Volume {
         if let Some(number) = pending["expect_config_number"].as_u64() {
             expect.config_number = ConfigNumber(number);
         }
-        self.site.tell(|| format!("{} asks for {}", serving.instance, pending["reason"]));
-        let outcome = self.arbiter.swap(&self.core, &self.site, serving.machine, (&expect, &next)).await;
+        self.site.log_event(|| format!("{} asks for {}", serving.instance, pending["reason"]));
+        let outcome = self.membership_store.swap(&self.core, &self.site, serving.machine, (&expect, &next)).await;
         let mut answer = json!({ "name": MIRROR, "update": pending["update"], "outcome": "committed" });
         match outcome {
             SwapOutcome::Committed => {}
@@ -305,27 +312,27 @@ impl Volume {
             }
         }
         let answered = self.call(serving.machine, "addax_mirror_complete_update", answer).await;
-        answered.map(drop).map_err(|e| words(&e))
+        answered.map(drop).map_err(|e| describe(&e))
     }
 
     /// Reconnects or rebuilds replicas and records checkpoints for as long as the engine serves.
-    pub async fn mend(&self, serving: Serving) {
+    pub async fn maintain_replicas(&self, serving: Serving) {
         while let Some(mirror) = self.state(&serving).await {
             if let Ok(record) = parse(&mirror["config"]) {
-                self.arbiter.record_checkpoints(&self.site, serving.machine, &record);
+                self.membership_store.record_checkpoints(&self.site, serving.machine, &record);
             }
             for (there, replica) in &self.replicas {
                 let leg =
                     mirror["legs"].as_array().into_iter().flatten().find(|leg| leg["replica"] == name(*there).as_str());
-                if let Err(error) = self.mend_one(&serving, (*there, replica), leg).await {
-                    self.site.tell(|| format!("{}: r{there} is not back: {error}", serving.instance));
+                if let Err(error) = self.restore_leg(&serving, (*there, replica), leg).await {
+                    self.site.log_event(|| format!("{}: r{there} is not back: {error}", serving.instance));
                 }
             }
             self.core.sleep(200 * NANOS_PER_MS).await;
         }
     }
 
-    async fn mend_one(
+    async fn restore_leg(
         &self,
         serving: &Serving,
         (there, replica): (usize, &Replica),
@@ -338,7 +345,7 @@ impl Volume {
             let device = controller(there, serving.epoch);
             let leg = json!({ "name": MIRROR, "replica": name(there), "bdev_name": format!("{device}n1"),
                 "meta_bdev_name": format!("{device}n2"), "local": there == serving.machine, "boot_id": facts.instance });
-            return self.call(serving.machine, "addax_mirror_add_leg", leg).await.map(drop).map_err(|e| words(&e));
+            return self.call(serving.machine, "addax_mirror_add_leg", leg).await.map(drop).map_err(|e| describe(&e));
         };
         let run = self.site.process(there).map(|p| p.run);
         if leg["state"] != json!("lost") || run.is_none() || run == self.runs.borrow().get(&there).copied() {
@@ -348,13 +355,13 @@ impl Volume {
         // replica is fenced (rule 1).
         let instance = replica.instance(&self.site);
         let told = json!({ "name": MIRROR, "replica": name(there), "boot_id": instance });
-        self.call(serving.machine, "addax_mirror_set_boot_id", told).await.map_err(|e| words(&e))?;
+        self.call(serving.machine, "addax_mirror_set_boot_id", told).await.map_err(|e| describe(&e))?;
         replica.promote(&self.core, &self.site, who).await.map_err(|e| e.to_string())?;
         self.runs.borrow_mut().extend(run.map(|run| (there, run)));
         // The controller's reconnects were rejected until now. Without a reset it would wait for its full reconnect
         // delay, which exceeds the mirror's grace window.
         let connection = json!({ "name": controller(there, serving.epoch) });
-        self.call(serving.machine, "bdev_nvme_reset_controller", connection).await.map(drop).map_err(|e| words(&e))
+        self.call(serving.machine, "bdev_nvme_reset_controller", connection).await.map(drop).map_err(|e| describe(&e))
     }
 
     /// Closes the volume cleanly.
@@ -367,4 +374,4 @@ impl Volume {
 }
 
 /// Time after the last fault within which the volume must have recovered.
-pub const HEAL_NS: Nanos = 120 * NANOS_PER_S;
+pub const RECOVERY_TIMEOUT_NS: Nanos = 120 * NANOS_PER_S;

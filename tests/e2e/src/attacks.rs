@@ -28,7 +28,7 @@ pub const NQN: &str = "nqn.2026-11.io.addax:volume:attacked";
 const INSIDER: &str = "nqn.2026-11.io.addax:host:insider";
 /// An allowed host with a key that the attackers do not have.
 const KEYED: &str = "nqn.2026-11.io.addax:host:keyed";
-const STRANGER: &str = "nqn.2026-11.io.addax:host:stranger";
+const UNKNOWN_HOST: &str = "nqn.2026-11.io.addax:host:stranger";
 const KEY: &str = "DHHC-1:00:YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWF3F7HK:";
 const LARGE_BYTES: u32 = 128 << 10;
 /// The type of a C2HTermReq.
@@ -90,14 +90,14 @@ impl Victim {
         engine.rpc("bdev_malloc_create", json!({"name": "M", "num_blocks": 4096, "block_size": 4096}))?;
         let address = engine.export("M", NQN, free_port()?)?;
         engine.rpc("nvmf_subsystem_allow_any_host", json!({"nqn": NQN, "allow_any_host": false}))?;
-        let path = engine.folder().join("key");
+        let path = engine.directory().join("key");
         std::fs::write(&path, KEY).and_then(|()| std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)))?;
         engine.rpc("keyring_file_add_key", json!({"name": "key", "path": path}))?;
         engine.rpc("nvmf_subsystem_add_host", json!({"nqn": NQN, "host": KEYED, "dhchap_key": "key"}))?;
         for host in [HOST_NQN, INSIDER] {
             engine.rpc("nvmf_subsystem_add_host", json!({"nqn": NQN, "host": host}))?;
         }
-        Ok(Self { recorded: prove(address)?, engine, address })
+        Ok(Self { recorded: authenticate(address)?, engine, address })
     }
 
     /// Counts the target's connections: unassociated, admin and I/O.
@@ -112,7 +112,7 @@ impl Victim {
 }
 
 /// Sends an authentication message and returns the response.
-fn converse(queue: &mut Queue, message: &[u8]) -> Result<Vec<u8>> {
+fn auth_exchange(queue: &mut Queue, message: &[u8]) -> Result<Vec<u8>> {
     let (len, mut answer) = (u32::try_from(message.len())?, vec![0; MESSAGE_BYTES_MAX]);
     queue.exchange(
         FabricsCommand::AuthSend(AuthTransfer::nvme(len)).to_sqe(1, Sgl::transport(len)),
@@ -129,7 +129,7 @@ fn converse(queue: &mut Queue, message: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// Authenticates as the host with the key and returns the messages that it sent.
-fn prove(address: SocketAddr) -> Result<[Vec<u8>; 2]> {
+fn authenticate(address: SocketAddr) -> Result<[Vec<u8>; 2]> {
     let terms = Terms {
         hostnqn: KEYED.into(),
         subnqn: NQN.into(),
@@ -141,8 +141,8 @@ fn prove(address: SocketAddr) -> Result<[Vec<u8>; 2]> {
     let mut queue = Queue::open(address.port())?;
     queue.connect_as(KEYED, NQN, 0, CNTLID_DYNAMIC)?;
     let negotiate = host::negotiate(&terms, 1);
-    let (replied, reply) = host::reply(terms, 1, &converse(&mut queue, &negotiate)?)?;
-    replied.conclude(&converse(&mut queue, &reply)?)?;
+    let (replied, reply) = host::reply(terms, 1, &auth_exchange(&mut queue, &negotiate)?)?;
+    replied.conclude(&auth_exchange(&mut queue, &reply)?)?;
     queue.enable()?;
     Ok([negotiate, reply])
 }
@@ -194,15 +194,15 @@ impl<'a> Attacker<'a> {
         let port = self.victim.address.port();
         match self.attack {
             Attack::WrongHost => {
-                let outcome = Queue::open(port)?.connect_as(STRANGER, NQN, 0, CNTLID_DYNAMIC);
+                let outcome = Queue::open(port)?.connect_as(UNKNOWN_HOST, NQN, 0, CNTLID_DYNAMIC);
                 ensure!(is_refused(outcome, Status::CONNECT_INVALID_HOST), "a stranger was not refused");
             }
             Attack::Replay => {
                 let mut queue = Queue::open(port)?;
                 queue.connect_as(KEYED, NQN, 0, CNTLID_DYNAMIC)?;
-                converse(&mut queue, &self.victim.recorded[0])?;
+                auth_exchange(&mut queue, &self.victim.recorded[0])?;
                 // Failure1, because the secrets differ.
-                let verdict = converse(&mut queue, &self.victim.recorded[1])?;
+                let verdict = auth_exchange(&mut queue, &self.victim.recorded[1])?;
                 ensure!([verdict[1], verdict[7]] == [0xF1, 1], "the verdict is {:x?}", &verdict[..8]);
                 ensure!(queue.enable().is_err(), "a replayed proof was accepted");
             }
@@ -219,7 +219,7 @@ impl<'a> Attacker<'a> {
             }
             Attack::DiscoveryStorm => {
                 let mut queue = Queue::open(port)?;
-                queue.connect_as(STRANGER, DISCOVERY_NQN, 0, CNTLID_DYNAMIC)?;
+                queue.connect_as(UNKNOWN_HOST, DISCOVERY_NQN, 0, CNTLID_DYNAMIC)?;
                 queue.enable()?;
                 let (page, mut log) =
                     (GetLogPage { lid: lid::DISCOVERY, bytes: 4096, ..Default::default() }, [0; 4096]);

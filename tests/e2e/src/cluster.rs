@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::disk_image;
-use crate::door::Door;
+use crate::door::ApiProxy;
 use crate::engine::rpc_at;
 use crate::netns::{self, HOST_PLACE, HUB, Net, command_in};
 use crate::programs::{built, program};
@@ -36,7 +36,7 @@ pub use crate::verify::{Done, Load, Target};
 pub const HOST: &str = "nqn.2026-11.io.addax:host:e2e";
 
 /// Timeout for anything that a test waits for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// API server port of a cluster with an isolated network.
 const API_PORT: u16 = 7443;
@@ -47,13 +47,13 @@ const DISK_BYTES: u64 = 1 << 30;
 /// A local cluster in a temporary directory.
 #[derive(Debug)]
 pub struct LocalCluster {
-    folder: TempDir,
+    directory: TempDir,
     nodes: u32,
     port: u16,
     /// Additional arguments of `addax up`.
     up: Vec<String>,
     /// The API server proxy of each node. Empty without an isolated network.
-    doors: BTreeMap<String, Door>,
+    proxies: BTreeMap<String, ApiProxy>,
     net: Option<Net>,
     steps: Option<Steps>,
     /// The cluster lock, released when the file is closed.
@@ -97,7 +97,7 @@ impl LocalCluster {
     /// As [`Self::up`].
     pub fn stepped(nodes: u32) -> Result<(Self, Steps)> {
         let mut cluster = Self::plan(nodes, &[])?;
-        let steps = Steps::listen(cluster.folder.path().join("steps"))?;
+        let steps = Steps::listen(cluster.directory.path().join("steps"))?;
         cluster.steps = Some(steps.clone());
         cluster.up_again()?;
         Ok((cluster, steps))
@@ -111,9 +111,9 @@ impl LocalCluster {
         let turn = turn()?;
         // Below the ephemeral port range, and different for each test binary.
         let port = 12_000 + u16::try_from(std::process::id() % 10_000)?;
-        let folder = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;
+        let directory = tempfile::Builder::new().prefix("addax-e2e-").tempdir()?;
         let up = more.iter().map(|arg| (*arg).to_owned()).collect();
-        Ok(Self { folder, nodes, port, up, doors: BTreeMap::new(), net: None, steps: None, _turn: turn })
+        Ok(Self { directory, nodes, port, up, proxies: BTreeMap::new(), net: None, steps: None, _turn: turn })
     }
 
     /// As [`Self::up`], with an isolated network. Needs root.
@@ -144,8 +144,8 @@ impl LocalCluster {
         for node in &places {
             let net = cluster.net()?;
             let api = SocketAddr::from(([127, 0, 0, 1], API_PORT));
-            let door = Door::open(api, &net.file(node), &net.file(HUB))?;
-            cluster.doors.insert(node.clone(), door);
+            let door = ApiProxy::open(api, &net.file(node), &net.file(HUB))?;
+            cluster.proxies.insert(node.clone(), door);
         }
         places.iter().try_for_each(|node| cluster.start_node(node))?;
         cluster.up_again()?;
@@ -177,8 +177,8 @@ impl LocalCluster {
     ///
     /// # Errors
     /// The cluster has no isolated network.
-    pub fn door(&self, node: &str) -> Result<&Door> {
-        self.doors.get(node).with_context(|| format!("no door for {node}"))
+    pub fn door(&self, node: &str) -> Result<&ApiProxy> {
+        self.proxies.get(node).with_context(|| format!("no door for {node}"))
     }
 
     /// Runs `addax up` again, which starts any missing processes.
@@ -187,7 +187,7 @@ impl LocalCluster {
     /// The command fails. The error includes its output.
     pub fn up_again(&self) -> Result<()> {
         // Start missing processes in their nodes' namespaces.
-        for number in (1..=self.nodes).filter(|_| !self.doors.is_empty()) {
+        for number in (1..=self.nodes).filter(|_| !self.proxies.is_empty()) {
             self.start_node(&format!("node-{number}"))?;
         }
         let (nodes, port) = (self.nodes.to_string(), self.port.to_string());
@@ -198,7 +198,7 @@ impl LocalCluster {
 
     /// The cluster's directory.
     pub fn dir(&self) -> PathBuf {
-        self.folder.path().join("c")
+        self.directory.path().join("c")
     }
 
     /// An `addax` command for this cluster.
@@ -287,7 +287,7 @@ impl LocalCluster {
     /// # Errors
     /// The wait times out. The error includes the volume.
     pub fn wait(&self, volume: &str, what: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             let found = self.volume(volume)?;
             if holds(&found) {
@@ -344,7 +344,7 @@ impl LocalCluster {
     /// # Errors
     /// Some processes do not exit.
     pub fn kill_all(&self, mut shuffle: impl FnMut(&mut Vec<Pid>)) -> Result<()> {
-        end_all(|| {
+        kill_until_gone(|| {
             let mut found = self.processes();
             shuffle(&mut found);
             found
@@ -356,7 +356,7 @@ impl LocalCluster {
     /// # Errors
     /// Some processes do not exit.
     pub fn kill_node(&self, node: &str) -> Result<()> {
-        end_all(|| self.node_processes(node))
+        kill_until_gone(|| self.node_processes(node))
     }
 
     /// Sends a signal to processes, in the given order.
@@ -372,7 +372,7 @@ impl LocalCluster {
     /// # Errors
     /// The wait times out. The error includes the output of the last attempt.
     pub fn wait_api(&self) -> Result<()> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             match self.cli(&["volume", "ls"]) {
                 Err(error) if Instant::now() > until => return Err(error),
@@ -553,8 +553,8 @@ pub fn program_name(pid: Pid) -> String {
 }
 
 /// Kills the processes that `find` returns, until it returns none.
-fn end_all(mut find: impl FnMut() -> Vec<Pid>) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
+fn kill_until_gone(mut find: impl FnMut() -> Vec<Pid>) -> Result<()> {
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let found = find();
         if found.is_empty() {

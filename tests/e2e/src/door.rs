@@ -1,7 +1,7 @@
 //! A test-controlled proxy between a node and the API server. It can block all traffic, or intercept a single write or
 //! its response and release it after the client has timed out.
 //!
-//! *What it is.* [`Door`] listens on the API server's address in a node's network namespace and forwards each
+//! *What it is.* [`ApiProxy`] listens on the API server's address in a node's network namespace and forwards each
 //! connection on its own threads. The traffic is encrypted, so a write is recognized by its length: only writes carry a
 //! whole object. The small patches that record checkpoints are therefore never intercepted.
 //!
@@ -25,7 +25,7 @@ use nix::sched::{CloneFlags, setns};
 /// Maximum size of a request without an object.
 const SMALL_REQUEST: u64 = 1024;
 /// Interval at which a waiting thread checks whether it should exit.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that the server gets to process a request whose client has disconnected.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -67,11 +67,11 @@ impl Shared {
 
 /// The proxy; see the module documentation.
 #[derive(Debug)]
-pub struct Door {
+pub struct ApiProxy {
     shared: Arc<Shared>,
 }
 
-impl Door {
+impl ApiProxy {
     /// Listens on `address` in the namespace `inside` and forwards to the same address in `outside`.
     ///
     /// # Errors
@@ -107,10 +107,10 @@ impl Door {
     ///
     /// # Errors
     /// The wait times out.
-    pub fn wait_caught(&self, patience: Duration) -> Result<()> {
-        let until = Instant::now() + patience;
+    pub fn wait_caught(&self, timeout: Duration) -> Result<()> {
+        let until = Instant::now() + timeout;
         while self.shared.lock().caught == 0 {
-            ensure!(Instant::now() < until, "no write has come through the door in {patience:?}");
+            ensure!(Instant::now() < until, "no write has come through the door in {timeout:?}");
             thread::sleep(Duration::from_millis(2));
         }
         Ok(())
@@ -125,7 +125,7 @@ impl Door {
     }
 }
 
-impl Drop for Door {
+impl Drop for ApiProxy {
     fn drop(&mut self) {
         self.shared.lock().ended = true;
         self.shared.changed.notify_all();
@@ -162,7 +162,7 @@ fn accept(listener: &TcpListener, address: SocketAddr, outside: &Path, shared: &
 fn join(client: &TcpStream, server: &TcpStream, shared: &Arc<Shared>) -> std::io::Result<()> {
     for stream in [client, server] {
         stream.set_nonblocking(false)?;
-        stream.set_read_timeout(Some(LOOK))?;
+        stream.set_read_timeout(Some(POLL_INTERVAL))?;
         stream.set_nodelay(true)?;
     }
     let pair = Arc::new(Pair::default());
@@ -171,7 +171,7 @@ fn join(client: &TcpStream, server: &TcpStream, shared: &Arc<Shared>) -> std::io
     thread::spawn(move || pump_requests(&one, from, &to, &ours));
     let (from, to) = (server.try_clone()?, client.try_clone()?);
     let ours = shared.clone();
-    thread::spawn(move || pump_answers(&pair, from, &to, &ours));
+    thread::spawn(move || pump_responses(&pair, from, &to, &ours));
     Ok(())
 }
 
@@ -180,7 +180,7 @@ fn join(client: &TcpStream, server: &TcpStream, shared: &Arc<Shared>) -> std::io
 struct Pair {
     /// Bytes that the server has sent.
     answered: AtomicU64,
-    hold_answer: AtomicBool,
+    hold_response: AtomicBool,
     server_ended: AtomicBool,
 }
 
@@ -218,7 +218,7 @@ fn pump_requests(pair: &Pair, mut client: TcpStream, mut server: &TcpStream, sha
             state = shared.wait_while(state, |state| state.releases == releases);
         } else if is_write && state.armed == Some(Catch::Answer) {
             state.armed = None;
-            pair.hold_answer.store(true, Ordering::Release);
+            pair.hold_response.store(true, Ordering::Release);
         }
         drop(state);
         if server.write_all(&buffer[..count]).is_err() {
@@ -232,11 +232,11 @@ fn pump_requests(pair: &Pair, mut client: TcpStream, mut server: &TcpStream, sha
     let _ = server.shutdown(Shutdown::Both);
 }
 
-fn pump_answers(pair: &Pair, mut server: TcpStream, mut client: &TcpStream, shared: &Shared) {
+fn pump_responses(pair: &Pair, mut server: TcpStream, mut client: &TcpStream, shared: &Shared) {
     let mut buffer = vec![0; 64 << 10];
     while let Some(count) = read(&mut server, &mut buffer, shared) {
         let mut state = shared.wait_while(shared.lock(), |state| state.shut);
-        if pair.hold_answer.swap(false, Ordering::AcqRel) {
+        if pair.hold_response.swap(false, Ordering::AcqRel) {
             state.caught += 1;
             let releases = state.releases;
             state = shared.wait_while(state, |state| state.releases == releases);

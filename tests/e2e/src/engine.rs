@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// An engine in its own temporary directory. It is killed when dropped.
 #[derive(Debug)]
 pub struct Engine {
-    folder: TempDir,
+    directory: TempDir,
     process: Option<DataPlane>,
     args: Vec<String>,
     /// File of the network namespace in which it runs.
@@ -48,24 +48,24 @@ impl Engine {
 
     fn begin(namespace: Option<PathBuf>, args: &[&str]) -> Result<Self> {
         let args = args.iter().map(|a| (*a).to_owned()).collect();
-        let mut engine = Self { folder: tempfile::tempdir()?, process: None, args, namespace };
+        let mut engine = Self { directory: tempfile::tempdir()?, process: None, args, namespace };
         engine.restart()?;
         Ok(engine)
     }
 
     /// Its RPC socket.
     pub fn socket(&self) -> PathBuf {
-        self.folder.path().join("rpc.sock")
+        self.directory.path().join("rpc.sock")
     }
 
     /// Its temporary directory.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
     }
 
     /// Its output.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
     /// Whether the process still runs.
@@ -96,7 +96,7 @@ impl Engine {
     pub fn restart(&mut self) -> Result<()> {
         self.kill()?;
         let args = std::iter::once("--no-huge".to_owned()).chain(self.args.clone()).collect();
-        let (socket, log) = (self.socket(), self.folder.path().join("log"));
+        let (socket, log) = (self.socket(), self.directory.path().join("log"));
         let launch = Launch { program: self.program()?, args, socket, log, cpu: None };
         self.process = Some(DataPlane::start(launch)?);
         Ok(())
@@ -107,7 +107,7 @@ impl Engine {
         let (engine, Some(namespace)) = (program("addax-engine")?, &self.namespace) else {
             return program("addax-engine");
         };
-        let script = self.folder.path().join("start");
+        let script = self.directory.path().join("start");
         let text =
             format!("#!/bin/sh\nexec nsenter --net='{}' -- '{}' \"$@\"\n", namespace.display(), engine.display());
         std::fs::write(&script, text)?;
@@ -144,7 +144,7 @@ impl Engine {
     /// # Errors
     /// An RPC fails.
     pub fn thin_volume(&self, mib: u64) -> Result<()> {
-        let disk = self.folder().join("disk");
+        let disk = self.directory().join("disk");
         std::fs::File::create(&disk)?.set_len(1 << 30)?;
         self.rpc("bdev_uring_create", json!({"name": "disk", "filename": disk, "block_size": 4096}))?;
         self.rpc("bdev_lvol_create_lvstore", json!({"bdev_name": "disk", "lvs_name": "s", "cluster_sz": 1 << 20}))?;
@@ -157,7 +157,7 @@ impl Engine {
     /// # Errors
     /// The file cannot be written, or the name is taken.
     pub fn add_key(&self, name: &str, key: &str) -> Result<PathBuf> {
-        let path = self.folder().join(name);
+        let path = self.directory().join(name);
         std::fs::write(&path, key)?;
         std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         self.rpc("keyring_file_add_key", json!({"name": name, "path": path})).map(|_| path)

@@ -66,14 +66,14 @@ pub fn programs() -> Result<PathBuf> {
     hash.update(&linker_args);
     let digest = hash.finalize();
     let key: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    cached(&format!("realapi-{key}"), |folder| {
-        fs::create_dir_all(folder)?;
+    cached(&format!("realapi-{key}"), |directory| {
+        fs::create_dir_all(directory)?;
         // Use `nice`, because the build keeps every CPU busy for minutes.
         let output = Command::new("nice")
             .arg("go")
             .args(BUILD_ARGS)
             .args(["-ldflags", &linker_args, "-o"])
-            .arg(folder)
+            .arg(directory)
             .args(["./etcd", "./kube-apiserver", "./kube-controller-manager"])
             .current_dir(MODULE)
             .env("CGO_ENABLED", "0")
@@ -108,7 +108,7 @@ pub struct RealApi {
     helpers: Vec<Process>,
     apiserver: Process,
     etcd: Process,
-    folder: TempDir,
+    directory: TempDir,
     server: String,
 }
 
@@ -145,12 +145,13 @@ impl RealApi {
     }
 
     fn spawn(programs: &Path, is_strict: bool, address: Option<SocketAddr>) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let [client, peer, secure] = free_ports()?;
-        let etcd = spawn_etcd(&programs.join("etcd"), folder.path(), client, peer)?;
+        let etcd = spawn_etcd(&programs.join("etcd"), directory.path(), client, peer)?;
         let address = address.unwrap_or((Ipv4Addr::LOCALHOST, secure).into());
-        let apiserver = spawn_apiserver(&programs.join("kube-apiserver"), folder.path(), client, address, is_strict)?;
-        let api = Self { helpers: Vec::new(), apiserver, etcd, folder, server: format!("https://{address}") };
+        let apiserver =
+            spawn_apiserver(&programs.join("kube-apiserver"), directory.path(), client, address, is_strict)?;
+        let api = Self { helpers: Vec::new(), apiserver, etcd, directory, server: format!("https://{address}") };
         fs::write(api.kubeconfig(), api.kubeconfig_text(TOKEN))?;
         Ok(api)
     }
@@ -179,14 +180,14 @@ impl RealApi {
         self.start_helper("kube-controller-manager", &programs()?, &args)
     }
 
-    /// Starts a binary from `folder` with the kubeconfig. It is stopped with the server.
+    /// Starts a binary from `directory` with the kubeconfig. It is stopped with the server.
     ///
     /// # Errors
     /// It cannot be started.
-    pub fn start_helper(&mut self, name: &'static str, folder: &Path, args: &[&str]) -> Result<()> {
-        let mut command = Command::new(folder.join(name));
+    pub fn start_helper(&mut self, name: &'static str, directory: &Path, args: &[&str]) -> Result<()> {
+        let mut command = Command::new(directory.join(name));
         command.arg("--kubeconfig").arg(self.kubeconfig()).args(args);
-        self.helpers.push(Process::spawn(name, command, self.folder.path())?);
+        self.helpers.push(Process::spawn(name, command, self.directory.path())?);
         Ok(())
     }
 
@@ -195,7 +196,7 @@ impl RealApi {
     /// # Errors
     /// The server is not strict.
     pub fn refusals(&self) -> Result<Vec<String>> {
-        let log = fs::read_to_string(self.folder.path().join("audit.log"))?;
+        let log = fs::read_to_string(self.directory.path().join("audit.log"))?;
         // The last line may be half written.
         let events = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let refused = events.filter(|event| event["annotations"]["authorization.k8s.io/decision"] == "forbid");
@@ -225,7 +226,7 @@ impl RealApi {
 
     /// The kubeconfig file, for `$KUBECONFIG` and `--kubeconfig`.
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.path().join("kubeconfig")
+        self.directory.path().join("kubeconfig")
     }
 
     /// The URL that it serves.
@@ -257,7 +258,7 @@ impl RealApi {
     /// A kubeconfig with this token, as JSON, which is also valid YAML.
     pub fn kubeconfig_text(&self, token: &str) -> String {
         // The server writes this file at startup. It contains the server's certificate, then the CA certificate.
-        let authority = self.folder.path().join("certificates/apiserver.crt");
+        let authority = self.directory.path().join("certificates/apiserver.crt");
         json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "e2e",
             "clusters": [{"name": "e2e", "cluster": {"server": self.server, "certificate-authority": authority}}],
@@ -322,29 +323,35 @@ async fn wait_until_served(client: &Client, definition: &str) -> Result<()> {
     }
 }
 
-fn spawn_etcd(program: &Path, folder: &Path, client: u16, peer: u16) -> Result<Process> {
+fn spawn_etcd(program: &Path, directory: &Path, client: u16, peer: u16) -> Result<Process> {
     let client = format!("http://127.0.0.1:{client}");
     let peer = format!("http://127.0.0.1:{peer}");
     let mut command = Command::new(program);
     command
         .arg("--data-dir")
-        .arg(folder.join("etcd"))
+        .arg(directory.join("etcd"))
         .args(["--name", "e2e", "--listen-client-urls", &client, "--advertise-client-urls", &client])
         .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
         // The data does not need to survive a machine crash.
         .args(["--initial-cluster", &format!("e2e={peer}"), "--unsafe-no-fsync", "--log-level", "warn"]);
-    Process::spawn("etcd", command, folder)
+    Process::spawn("etcd", command, directory)
 }
 
-fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, address: SocketAddr, is_strict: bool) -> Result<Process> {
-    let tokens = folder.join("tokens.csv");
+fn spawn_apiserver(
+    program: &Path,
+    directory: &Path,
+    etcd: u16,
+    address: SocketAddr,
+    is_strict: bool,
+) -> Result<Process> {
+    let tokens = directory.join("tokens.csv");
     fs::write(&tokens, format!("{TOKEN},e2e,e2e,system:masters\n"))?;
-    let key = folder.join("service-account.key");
+    let key = directory.join("service-account.key");
     make_key(&key)?;
     let mut command = Command::new(program);
     command
         .arg("--cert-dir")
-        .arg(folder.join("certificates"))
+        .arg(directory.join("certificates"))
         .arg("--token-auth-file")
         .arg(&tokens)
         .arg("--service-account-key-file")
@@ -365,7 +372,7 @@ fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, address: SocketAddr
         let rules =
             json!([{"level": "Metadata", "userGroups": ["system:serviceaccounts"], "omitStages": ["RequestReceived"]}]);
         let policy = json!({"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": rules});
-        fs::write(folder.join("audit.json"), policy.to_string())?;
+        fs::write(directory.join("audit.json"), policy.to_string())?;
         command.args([
             "--authorization-mode=RBAC",
             "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
@@ -380,7 +387,7 @@ fn spawn_apiserver(program: &Path, folder: &Path, etcd: u16, address: SocketAddr
         // No controller creates service accounts here.
         command.args(["--authorization-mode=AlwaysAllow", "--disable-admission-plugins=ServiceAccount"]);
     }
-    Process::spawn("kube-apiserver", command, folder)
+    Process::spawn("kube-apiserver", command, directory)
 }
 
 /// Generates the key that signs service account tokens.
@@ -417,11 +424,11 @@ struct Process {
 }
 
 impl Process {
-    fn spawn(name: &'static str, mut command: Command, folder: &Path) -> Result<Self> {
-        let log = folder.join(format!("{name}.log"));
+    fn spawn(name: &'static str, mut command: Command, directory: &Path) -> Result<Self> {
+        let log = directory.join(format!("{name}.log"));
         let file = File::create(&log)?;
         let child = command
-            .current_dir(folder)
+            .current_dir(directory)
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)
             .stderr(file)

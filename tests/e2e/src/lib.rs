@@ -1,6 +1,6 @@
-//! End-to-end tests: what they share.
+//! Shared helpers for the end-to-end tests.
 //!
-//! The tests themselves are under `tests/`. `../setup.sh` installs the programs they
+//! The tests themselves are under `tests/`. `setup.sh`, next to this crate's manifest, installs the tools that they
 //! need.
 
 pub mod attacks;

@@ -49,7 +49,7 @@ impl Kind {
 /// The files and geometry of an lvstore.
 #[derive(Debug)]
 pub struct Disk {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     /// Bytes of a block.
     pub block_size: usize,
     tree: PathBuf,
@@ -64,21 +64,21 @@ impl Disk {
     /// # Errors
     /// The files cannot be created.
     pub fn new(tree: &Path, block_size: usize, size_mib: u64, external_mib: u64, external_tag: u32) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        fs::File::create(folder.path().join("image"))?.set_len(size_mib * MIB)?;
+        let directory = tempfile::tempdir()?;
+        fs::File::create(directory.path().join("image"))?.set_len(size_mib * MIB)?;
         let blocks = external_mib * MIB / block_size as u64;
-        fs::write(folder.path().join("external"), pattern::blocks(block_size, 0, blocks, external_tag))?;
-        Ok(Self { folder, block_size, tree: tree.to_owned() })
+        fs::write(directory.path().join("external"), pattern::blocks(block_size, 0, blocks, external_tag))?;
+        Ok(Self { directory, block_size, tree: tree.to_owned() })
     }
 
     /// The image file.
     pub fn image(&self) -> PathBuf {
-        self.folder.path().join("image")
+        self.directory.path().join("image")
     }
 
     /// Preserves the files of a failed test and returns their directory.
     pub fn keep(self) -> PathBuf {
-        self.folder.keep()
+        self.directory.keep()
     }
 }
 
@@ -114,7 +114,7 @@ impl Plane {
         };
         let plane = Self { process, socket, port: free_port()?, block_size: disk.block_size, kind };
         let device = |name: &str, file: &str, uuid: Option<&str>| {
-            let path = disk.folder.path().join(file);
+            let path = disk.directory.path().join(file);
             // Enable unmap. Without it, SPDK exposes old data in reused clusters.
             let mut params = json!({"name": name, "filename": path, "block_size": disk.block_size, "fallocate": true});
             if let Some(uuid) = uuid {

@@ -25,14 +25,14 @@ use kube::{Api, Client, Config};
 
 use crate::cluster::{HOST, LocalCluster, cpu_ticks, program_name};
 
-const COPIES: usize = 3;
+const REPLICAS: usize = 3;
 const LOST: &str = "node-3";
 /// Number of volumes created concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// Timeout for a wait that makes no progress.
 const STALL: Duration = Duration::from_secs(180);
 /// Idle time before and after the failure, in which the cluster's background writes are counted.
-const REST: Duration = Duration::from_secs(10);
+const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Results of the measurement.
 #[derive(Debug, Clone, Default)]
@@ -41,7 +41,7 @@ pub struct Outcome {
     /// Time from creating the first object until all volumes are attached and whole.
     pub attached: Duration,
     /// API writes per second while idle.
-    pub rest_writes: f64,
+    pub idle_writes: f64,
     /// For each volume, the time from the node's crash until its membership record no longer lists the lost replica.
     pub safe: Vec<Duration>,
     /// Membership updates from the crash until the cluster settled, and the maximum within one second.
@@ -71,7 +71,7 @@ impl Seen {
         let in_sync = status.config.as_ref().map_or(0, |config| config.in_sync.len());
         Self {
             attached: status.state == VolumeState::Attached,
-            whole: status.robustness == Robustness::Healthy && in_sync == COPIES,
+            whole: status.robustness == Robustness::Healthy && in_sync == REPLICAS,
             in_sync,
             record: status.config.as_ref().map_or((0, 0), |config| (config.epoch, config.config_number)),
         }
@@ -157,25 +157,25 @@ async fn run(cluster: &LocalCluster, total: usize) -> Result<Outcome> {
     let start = Instant::now();
     stream::iter(0..total)
         .map(|number| make(client.clone(), number))
-        .buffer_unordered(AT_ONCE)
+        .buffer_unordered(CONCURRENCY)
         .try_collect::<()>()
         .await?;
     watch.until("attached and whole", total, None, |seen| seen.attached && seen.whole).await?;
     outcome.attached = start.elapsed();
 
     let before = watch.revision().await?;
-    watch.until("", total, Some(REST), |_| false).await?;
+    watch.until("", total, Some(IDLE_TIME), |_| false).await?;
     let rest = watch.revision().await?;
-    outcome.rest_writes = (rest - before) as f64 / REST.as_secs_f64();
+    outcome.idle_writes = (rest - before) as f64 / IDLE_TIME.as_secs_f64();
 
-    let processors = processor_time(cluster);
+    let processors = cpu_time(cluster);
     watch.records.clear();
     cluster.kill_node(LOST)?;
     let death = Instant::now();
-    let safe = watch.until("safe", total, None, |seen| seen.attached && seen.in_sync == COPIES - 1).await?;
+    let safe = watch.until("safe", total, None, |seen| seen.attached && seen.in_sync == REPLICAS - 1).await?;
     outcome.safe = spans(death, safe);
     // Writes shortly afterwards also count toward the failure.
-    watch.until("", total, Some(REST), |_| false).await?;
+    watch.until("", total, Some(IDLE_TIME), |_| false).await?;
     outcome.all_writes = watch.revision().await? - rest;
     outcome.record_writes = watch.records.len();
     outcome.record_writes_peak = peak(&watch.records);
@@ -184,7 +184,7 @@ async fn run(cluster: &LocalCluster, total: usize) -> Result<Outcome> {
     let back = Instant::now();
     let whole = watch.until("whole", total, None, |seen| seen.attached && seen.whole).await?;
     outcome.whole = spans(back, whole);
-    for (program, ticks) in processor_time(cluster) {
+    for (program, ticks) in cpu_time(cluster) {
         let spent = ticks.saturating_sub(processors.get(&program).copied().unwrap_or(0));
         outcome.processor.insert(program, spent as f64 / 100.0);
     }
@@ -205,7 +205,7 @@ async fn make(client: Client, number: usize) -> Result<()> {
 }
 
 /// CPU time in clock ticks by component, summed over all nodes.
-fn processor_time(cluster: &LocalCluster) -> BTreeMap<String, u64> {
+fn cpu_time(cluster: &LocalCluster) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for pid in cluster.processes() {
         let name = program_name(pid);
@@ -256,7 +256,7 @@ pub fn report(outcome: &Outcome) -> String {
         let _ = writeln!(text, "| {what} | {figure} |");
     };
     row("made, attached and whole", format!("{:.1} s", outcome.attached.as_secs_f64()));
-    row("writes to the API at rest", format!("{:.1} per second", outcome.rest_writes));
+    row("writes to the API at rest", format!("{:.1} per second", outcome.idle_writes));
     let line = |spans: &[Duration]| {
         format!("{:.1} s the first, {:.1} s half, {:.1} s all", at(spans, 0.0), at(spans, 0.5), at(spans, 1.0))
     };

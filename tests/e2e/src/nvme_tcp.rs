@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The host NQN. A target with a list of allowed hosts must include it.
 pub const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:7d3a2b5c-6c1f-4a44-9c3c-0a3f0f1f6f01";
 /// Maximum transfer size of one command, in bytes.
-const MOST: usize = 128 << 10;
+const MAX_TRANSFER_BYTES: usize = 128 << 10;
 
 /// A namespace of a target.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl Namespace {
     pub fn read(&mut self, first: u64, count: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; usize::try_from(count)? * self.block_size];
         let mut at = first;
-        for part in bytes.chunks_mut(MOST) {
+        for part in bytes.chunks_mut(MAX_TRANSFER_BYTES) {
             let blocks = u32::try_from(part.len() / self.block_size)?;
             let command = IoCommand::Read(BlockRange::new(at, blocks));
             let sqe = command.to_sqe(1, self.nsid, Sgl::transport(u32::try_from(part.len())?));
@@ -98,7 +98,7 @@ impl Namespace {
     /// As [`Namespace::read`].
     pub fn write(&mut self, first: u64, bytes: &[u8]) -> Result<()> {
         let mut at = first;
-        for part in bytes.chunks(MOST) {
+        for part in bytes.chunks(MAX_TRANSFER_BYTES) {
             let blocks = u32::try_from(part.len() / self.block_size)?;
             let command = IoCommand::Write(BlockRange::new(at, blocks));
             let sqe = command.to_sqe(1, self.nsid, Sgl::transport(u32::try_from(part.len())?));

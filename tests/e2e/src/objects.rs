@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 /// Timeout for an expected state.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Additional kinds: the word used in paths, then API version, kind, plural and namespace.
 pub const FOREIGN: [[&str; 5]; 12] = [
@@ -52,7 +52,7 @@ pub fn wait<T: std::fmt::Debug>(look: impl Fn() -> T, wanted: impl Fn(&T) -> boo
         if wanted(&found) {
             return found;
         }
-        assert!(began.elapsed() < PATIENCE, "it stays {found:?}");
+        assert!(began.elapsed() < WAIT_TIMEOUT, "it stays {found:?}");
         std::thread::sleep((began.elapsed() / 8).clamp(Duration::from_millis(25), Duration::from_millis(250)));
     }
 }

@@ -19,7 +19,7 @@ use crate::guest::scenario::{self, Outage, scenario_outages};
 use crate::guest::{Guest, HOST_ADDRESS, nvme};
 use crate::load::Load;
 
-const COPIES: usize = 3;
+const REPLICAS: usize = 3;
 /// The node of the engine, which the guest can reach, and the node of the replica that fails.
 const ENGINE_NODE: &str = "node-1";
 const REPLICA_NODE: &str = "node-3";
@@ -66,12 +66,12 @@ pub fn measure(runs: usize) -> Result<Vec<Figure>> {
     let target = cluster.attach("pauses", ENGINE_NODE, 60)?;
     let kill = |cluster: &LocalCluster| LocalCluster::signal(&[cluster.engine(REPLICA_NODE)?], Signal::SIGKILL);
     let stop = |cluster: &LocalCluster| LocalCluster::signal(&[cluster.engine(REPLICA_NODE)?], Signal::SIGSTOP);
-    let dies = replica_suffers(&cluster, &target, runs, kill).context("a replica's process dies")?;
-    let hangs = replica_suffers(&cluster, &target, runs, stop).context("a replica's process hangs")?;
-    cluster.wait_healthy("pauses", COPIES)?;
+    let dies = measure_replica_fault(&cluster, &target, runs, kill).context("a replica's process dies")?;
+    let hangs = measure_replica_fault(&cluster, &target, runs, stop).context("a replica's process hangs")?;
+    cluster.wait_healthy("pauses", REPLICAS)?;
     let mut snapshots = measure_snapshots(&cluster, &target, runs * SNAPSHOTS)?;
     cluster.cli(&["volume", "detach", "pauses"])?;
-    let engine = engine_dies(&cluster, runs).context("the engine dies")?;
+    let engine = measure_engine_crash(&cluster, runs).context("the engine dies")?;
     let figure = |accident, goal_s, pauses| Figure { accident, goal: Duration::from_secs(goal_s), pauses };
     let mut all = vec![
         figure("the process of a replica is killed (SIGKILL)", 1, dies),
@@ -90,7 +90,7 @@ pub fn measure_snapshots_alone(count: usize) -> Result<Vec<Figure>> {
     let cluster = LocalCluster::up(3)?;
     cluster.create("pauses", 256)?;
     let target = cluster.attach("pauses", ENGINE_NODE, 60)?;
-    cluster.wait_healthy("pauses", COPIES)?;
+    cluster.wait_healthy("pauses", REPLICAS)?;
     measure_snapshots(&cluster, &target, count)
 }
 
@@ -130,7 +130,7 @@ fn measure_snapshots(cluster: &LocalCluster, target: &Target, count: usize) -> R
     Ok(vec![snapshot, figure("nothing happens for as long", idle)])
 }
 
-fn replica_suffers(
+fn measure_replica_fault(
     cluster: &LocalCluster,
     target: &Target,
     runs: usize,
@@ -141,7 +141,7 @@ fn replica_suffers(
     let load = ["--dir", &dir, "--host-nqn", HOST, "--rw", "randwrite", "--bs", "4k", "--qd", "1", "--time", "5m"];
     (0..runs)
         .map(|_| {
-            cluster.wait_healthy(&target.volume, COPIES)?;
+            cluster.wait_healthy(&target.volume, REPLICAS)?;
             let mut load = Load::start(address, &target.nqn, &load)?;
             std::thread::sleep(BEFORE);
             happen(cluster)?;
@@ -161,7 +161,7 @@ fn replica_suffers(
         .collect()
 }
 
-fn engine_dies(cluster: &LocalCluster, runs: usize) -> Result<Vec<Duration>> {
+fn measure_engine_crash(cluster: &LocalCluster, runs: usize) -> Result<Vec<Duration>> {
     let guest = Guest::boot(scenario::config()?)?;
     let host = guest.check("cat /etc/nvme/hostnqn", COMMAND_TIMEOUT)?;
     let attach = ["volume", "attach", "pauses", "--node", ENGINE_NODE, "--host-nqn", host.trim(), "--no-auth"];
@@ -170,7 +170,7 @@ fn engine_dies(cluster: &LocalCluster, runs: usize) -> Result<Vec<Duration>> {
     let nqn = endpoint["nqn"].as_str().context("no nqn")?.to_owned();
     let path = nvme::Target { traddr: HOST_ADDRESS.to_owned(), port: u16::try_from(port)?, nqn };
     let die = || {
-        cluster.wait_healthy("pauses", COPIES)?;
+        cluster.wait_healthy("pauses", REPLICAS)?;
         let before = cluster.epoch("pauses")?;
         LocalCluster::signal(&[cluster.engine(ENGINE_NODE)?], Signal::SIGKILL)?;
         let again = |found: &serde_json::Value| {

@@ -25,8 +25,8 @@ pub fn program(name: &str) -> Result<PathBuf> {
 }
 
 /// A file in a subdirectory of the target directory.
-pub fn built(folder: &str, name: &str) -> PathBuf {
+pub fn built(directory: &str, name: &str) -> PathBuf {
     let workspace = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
-    target.join(folder).join(name)
+    target.join(directory).join(name)
 }

@@ -14,8 +14,8 @@ const CLIENT: &str = "spdk==26.9";
 ///
 /// # Errors
 /// The client cannot be installed.
-pub fn client_folder() -> Result<PathBuf> {
-    cached(&format!("python-{CLIENT}"), |folder| {
+pub fn client_directory() -> Result<PathBuf> {
+    cached(&format!("python-{CLIENT}"), |directory| {
         let run = |command: &mut Command| -> Result<()> {
             let output = command.output().with_context(|| format!("cannot run {command:?}"))?;
             if !output.status.success() {
@@ -23,7 +23,7 @@ pub fn client_folder() -> Result<PathBuf> {
             }
             Ok(())
         };
-        run(Command::new("python3").args(["-m", "pip", "install", "--quiet", "--target"]).arg(folder).arg(CLIENT))
+        run(Command::new("python3").args(["-m", "pip", "install", "--quiet", "--target"]).arg(directory).arg(CLIENT))
     })
 }
 
@@ -33,7 +33,7 @@ pub fn client_folder() -> Result<PathBuf> {
 /// The script fails. The error includes its output.
 pub fn run(script: &str, args: &[&str]) -> Result<String> {
     let output = Command::new("python3")
-        .env("PYTHONPATH", client_folder()?)
+        .env("PYTHONPATH", client_directory()?)
         .arg("-c")
         .arg(script)
         .args(args)

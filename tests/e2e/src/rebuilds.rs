@@ -26,7 +26,7 @@ const BLOCK: u64 = 4096;
 /// Bytes of the volume.
 const SIZE: u64 = 2 << 30;
 const META: u64 = 16 << 20;
-const PATIENCE: Duration = Duration::from_secs(600);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 const REPLICA: &str = "nqn.2026-11.io.addax:replica:b";
 const VOLUME: &str = "nqn.2026-11.io.addax:volume:rebuilds";
 /// The host workload of each run.
@@ -82,7 +82,7 @@ impl Scene {
 
     /// Commits every membership update until the condition is true.
     fn until(&mut self, holds: impl Fn(&Value) -> bool) -> Result<()> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         while !holds(&self.mirror()?) {
             ensure!(Instant::now() < end, "it never comes: {:#}", self.mirror()?);
             let answer = self.a.rpc("addax_wait_events", json!({"after": self.seen, "timeout_ms": 20}))?;

@@ -46,7 +46,7 @@ pub fn free_port() -> Result<u16> {
 /// A target without any device, driven by its RPC socket; killed when dropped.
 #[derive(Debug)]
 pub struct BareTarget {
-    folder: TempDir,
+    directory: TempDir,
     process: Child,
 }
 
@@ -56,11 +56,11 @@ impl BareTarget {
     /// # Errors
     /// The tree is not built, or the target does not respond in time. The error includes the target's log.
     pub fn start(tree: &Path) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         let config = json!({"subsystems": [small_iscsi()]});
-        fs::write(folder.path().join("config.json"), config.to_string())?;
-        let process = spawn(tree, folder.path())?;
-        let mut target = Self { folder, process };
+        fs::write(directory.path().join("config.json"), config.to_string())?;
+        let process = spawn(tree, directory.path())?;
+        let mut target = Self { directory, process };
         let deadline = Instant::now() + START_TIMEOUT;
         while rpc_at(&target.socket(), "framework_wait_init", Value::Null).is_err() {
             if target.process.try_wait()?.is_some() || Instant::now() > deadline {
@@ -73,12 +73,12 @@ impl BareTarget {
 
     /// Its RPC socket.
     pub fn socket(&self) -> PathBuf {
-        self.folder.path().join("rpc.sock")
+        self.directory.path().join("rpc.sock")
     }
 
     /// Its output.
     pub fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
     /// Stops the target gracefully with SIGTERM.
@@ -108,15 +108,15 @@ impl Drop for BareTarget {
 }
 
 /// Starts a target whose configuration, log and socket are in one directory.
-fn spawn(tree: &Path, folder: &Path) -> Result<Child> {
-    let log = File::create(folder.join("log"))?;
+fn spawn(tree: &Path, directory: &Path) -> Result<Child> {
+    let log = File::create(directory.join("log"))?;
     let program = tree.join("build/bin/spdk_tgt");
     Command::new(&program)
         .args(["--no-huge", "-m", "0x1", "-s", &MEMORY_MIB.to_string()])
         .arg("-r")
-        .arg(folder.join("rpc.sock"))
+        .arg(directory.join("rpc.sock"))
         .arg("-c")
-        .arg(folder.join("config.json"))
+        .arg(directory.join("config.json"))
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
@@ -136,7 +136,7 @@ fn small_iscsi() -> Value {
 #[derive(Debug)]
 pub struct SpdkTarget {
     tree: PathBuf,
-    folder: TempDir,
+    directory: TempDir,
     port: u16,
     process: Option<Child>,
 }
@@ -147,12 +147,12 @@ impl SpdkTarget {
     /// # Errors
     /// When the tree is not built, or the target does not listen in time; with the target's log.
     pub fn start(tree: &Path, nqn: &str, size_mib: u64) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let disk = folder.path().join("disk");
+        let directory = tempfile::tempdir()?;
+        let disk = directory.path().join("disk");
         File::create(&disk)?.set_len(size_mib << 20)?;
         let port = free_port()?;
-        fs::write(folder.path().join("config.json"), configuration(nqn, &disk, port).to_string())?;
-        let mut target = Self { tree: tree.to_owned(), folder, port, process: None };
+        fs::write(directory.path().join("config.json"), configuration(nqn, &disk, port).to_string())?;
+        let mut target = Self { tree: tree.to_owned(), directory, port, process: None };
         target.restart()?;
         Ok(target)
     }
@@ -180,7 +180,7 @@ impl SpdkTarget {
     /// As [`SpdkTarget::start`].
     pub fn restart(&mut self) -> Result<()> {
         self.kill()?;
-        let process = spawn(&self.tree, self.folder.path())?;
+        let process = spawn(&self.tree, self.directory.path())?;
         self.process = Some(process);
         self.wait_until_listening()
     }
@@ -193,7 +193,7 @@ impl SpdkTarget {
                 None => None,
             };
             if ended.is_some() || Instant::now() >= deadline {
-                let log = fs::read_to_string(self.folder.path().join("log"))?;
+                let log = fs::read_to_string(self.directory.path().join("log"))?;
                 bail!("the SPDK target does not listen ({ended:?}):\n{log}");
             }
             std::thread::sleep(POLL_INTERVAL);

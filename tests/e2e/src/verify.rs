@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::cluster::{HOST, PATIENCE};
+use crate::cluster::{HOST, WAIT_TIMEOUT};
 use crate::netns::command_in;
 use crate::programs::program;
 
@@ -74,7 +74,7 @@ impl Target {
     /// # Errors
     /// There is a mismatch, or the volume does not become available in time.
     pub fn check(&self, log: &Path, more: &[&str]) -> Result<Value> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         let args = [&["--phase", "check", "--written-only", "--bs", "64k"], more].concat();
         loop {
             let done = self.verify(log, &args)?.finish()?;

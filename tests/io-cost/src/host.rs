@@ -57,7 +57,7 @@ impl Queue {
     }
 
     fn wait(&mut self, turn: &mut dyn FnMut()) -> Result<Pdu, Failed> {
-        for _ in 0..crate::PATIENCE {
+        for _ in 0..crate::ITERATIONS_MAX {
             turn();
             self.wire.receive(&mut self.inbox);
             if let Some(pdu) = self.next()? {

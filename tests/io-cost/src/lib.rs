@@ -78,7 +78,7 @@ impl std::fmt::Debug for Step {
 }
 
 /// Number of poll iterations without a response after which the engine is considered stuck.
-const PATIENCE: u32 = 100_000;
+const ITERATIONS_MAX: u32 = 100_000;
 
 impl Step {
     /// Creates an engine with `device` as namespace 1 of [`SUBSYSTEM`].
@@ -173,7 +173,7 @@ impl Step {
         self.reactor.core().spawn(async move {
             let _ = send.send(call.await);
         });
-        for _ in 0..PATIENCE {
+        for _ in 0..ITERATIONS_MAX {
             self.reactor.turn();
             if let Ok(Some(result)) = answer.try_recv() {
                 return result.map_err(|e| Failed(format!("{method}: {}", e.message)));
@@ -213,7 +213,7 @@ impl Step {
                 self.turn_engine();
                 host.receive()?;
                 turns += 1;
-                if turns > PATIENCE {
+                if turns > ITERATIONS_MAX {
                     return Err(Failed(format!("{} commands are not answered", host.outstanding())));
                 }
             }

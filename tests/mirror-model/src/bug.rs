@@ -1,6 +1,6 @@
 //! Bugs that can be injected into the model, to show that the checker detects them.
 //!
-//! A bug that also exists in `mirror_core::PlantedBug` has the same name. The others are plausible but wrong
+//! A bug that also exists in `mirror_core::InjectedBug` has the same name. The others are plausible but wrong
 //! interpretations of a rule. For each of them, the checker finds a trace that loses a write or returns a stale read.
 
 /// An injected bug.

@@ -1,7 +1,7 @@
 //! Runs the checker and reports its results. Counterexamples use the replica names of their initial state.
 //!
 //! *Failures.* A violated property is reported with the shortest trace that the search found. The states of that trace
-//! are in normal form, where replicas may be renamed at each step, so [`story`] replays it without renaming.
+//! are in normal form, where replicas may be renamed at each step, so [`format_trace`] replays it without renaming.
 
 use std::fmt::Write as _;
 
@@ -34,7 +34,7 @@ pub fn check(model: Mirror) -> Report {
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     let tell = |(name, path): (&'static str, stateright::Path<State, Step>)| {
         let states: Vec<State> = path.into_states();
-        (name, story(&teller, &states))
+        (name, format_trace(&teller, &states))
     };
     Report {
         states: checker.unique_state_count(),
@@ -47,7 +47,7 @@ pub fn check(model: Mirror) -> Report {
 
 /// Formats a trace of states in normal form, using stable replica names.
 #[must_use]
-pub fn story(model: &Mirror, states: &[State]) -> String {
+pub fn format_trace(model: &Mirror, states: &[State]) -> String {
     let mut state = model.first();
     let mut told = format!("      {}\n", describe(&state));
     for wanted in states.iter().skip(1) {

@@ -1,43 +1,43 @@
-//! An exhaustive model of the mirror's configuration protocol: every order of every step, within bounds.
+//! An exhaustive model of the mirror's membership protocol, which explores every order of steps within bounds.
 //!
-//! *What it is.* Two engines (each dies and starts anew), three replicas, one arbiter, one block of data; writes are
-//! increasing numbers. The simulator (`mirror-sim`) runs the product's code in many histories; this model writes the
-//! rules down once more, by hand and small, and looks at *all* histories. `cargo test` does so for the quick
-//! [`SCENARIOS`] and shows for each planted [`Bug`] that it is found; `make sim SIM=model` does all.
+//! *What it is.* Two engines (each can crash and restart), three replicas, one membership store, and one block of data.
+//! Writes are increasing numbers. The simulator (`engine-sim`) runs the product's code in many histories. This model is
+//! a small, independent specification of the rules, and is checked in *all* histories. `cargo test` checks the quick
+//! [`SCENARIOS`] and verifies that each injected [`Bug`] is detected. `make sim SIM=model` checks all scenarios.
 //!
-//! *Which step stands for which rule.*
+//! *Rules and their steps.*
 //!
 //! | Rule | Steps |
 //! |---|---|
-//! | 1 acknowledgement | [`Step::Acknowledge`]: every required replica has it |
-//! | 2 overlap | one [`state::Job`] per engine: a write, a copy or making equal holds the block's lock |
-//! | 3 reads wait | [`Step::Read`] is impossible while a write holds the lock |
-//! | 6 loss | [`Step::Eject`]; the member stays required until the swap is settled; never below `minInSync` |
-//! | 7 unknown outcome | the request stays in the queue: [`Step::LateSwap`] commits it at any time, also after its sender died; the engine goes on only by [`Step::Settle`], its own swap executed and answered |
-//! | 8 `k` rises | every change of the sets; looked at by the arbiter |
-//! | 9 bits of a joiner | [`Step::Join`] only with the bit durable on the joiner when the region is hot |
-//! | 10 join | [`Step::StartRebuild`], [`Step::Copy`] under the lock from a member, mirrored writes, required before [`Step::Join`] |
-//! | 13 one session | [`Step::Promote`], [`Step::Connect`]: end and drain the older one; lower epochs are refused; the disk's write of an ended session may land until then ([`Step::Land`]) |
-//! | 15 open | [`Step::Open`] swaps the epoch first; [`Step::Decide`] needs a promoted member, reads bits of promoted members only, takes the others out by a swap before serving |
-//! | 16 lease | [`Step::Read`] needs every required member connected or confirmed since the last [`Step::TimePasses`]; [`Step::Decide`] with members missing needs that time or [`Step::KnowDead`] |
-//! | 18 bits | [`Step::SetBit`] on all before data; [`Step::Equalise`] before reads and writes of what is inherited; [`Step::ClearBit`] only when idle |
+//! | 1 acknowledgement | [`Step::Acknowledge`]: every required replica has the write |
+//! | 2 overlap | one [`state::Job`] per engine: a write, a copy or a resync holds the block's lock |
+//! | 3 reads wait | [`Step::Read`] is disabled while a write holds the lock |
+//! | 6 loss | [`Step::Eject`]; the replica remains required until the update is settled; never below `minInSync` |
+//! | 7 unknown outcome | the request stays queued: [`Step::LateSwap`] may commit it at any time, even after its sender has crashed; the engine continues only through [`Step::Settle`], which executes its own update and returns the result |
+//! | 8 `k` rises | at every change of the sets; checked by the membership store |
+//! | 9 bits of a rebuild target | [`Step::Join`] requires the bit to be durable on the rebuild target if the region is active |
+//! | 10 join | [`Step::StartRebuild`], [`Step::Copy`] from an in-sync replica under the lock, and mirrored writes, all required before [`Step::Join`] |
+//! | 13 one session | [`Step::Promote`] and [`Step::Connect`] end and drain the older session and reject lower epochs; until then, a write of an ended session may still reach the disk ([`Step::Land`]) |
+//! | 15 open | [`Step::Open`] raises the epoch first; [`Step::Decide`] needs a fenced in-sync replica, reads bits only from fenced replicas, and ejects the others before serving |
+//! | 16 lease | [`Step::Read`] needs every required replica to be connected or to have confirmed the engine since the last [`Step::TimePasses`]; [`Step::Decide`] with missing replicas needs that step or [`Step::KnowDead`] |
+//! | 18 bits | [`Step::SetBit`] on all replicas before data; [`Step::Resync`] before reads and writes of a dirty region; [`Step::ClearBit`] only when idle |
 //!
-//! `tests/product` does the same with the product's own opener and core, within smaller bounds: what the model says of
-//! the rules, and what that says of the code, are two things.
+//! `tests/product` explores the product's own opener and mirror state machine in the same way, within smaller bounds.
+//! The model verifies the rules, and those tests verify the code.
 //!
-//! *What looks simpler than it is.* A partition, a paused process and a hanging disk are steps that do not come. A
-//! replica's crash is [`Step::Break`]: nothing is allowed in before the next promote or session, and its disk may have
-//! done its last write or not. A fenced engine has no step of its own: it can do nothing more but [`Step::Die`]. A read
-//! is one step, since one begun earlier may return less and one answered later passes the same checks later. Time is
-//! one step of T plus margin, since within T nothing depends on how much of it has passed.
+//! *Abstractions.* A partition, a paused process and a hanging disk are modeled as steps that are not taken. A replica
+//! crash is [`Step::Break`]: no I/O is admitted until the next fencing or session, and the disk may or may not have
+//! applied its last write. A fenced engine has no dedicated step, because it can only [`Step::Die`]. A read is a single
+//! step, because a read that starts earlier may return an older value, and one that completes later passes the same
+//! checks later. Time advances in single steps of T plus margin, because nothing depends on how much of T has elapsed.
 //!
-//! Rule 24 has a model of its own, with restored images as its fault: [`rollback`].
+//! Rule 24 has a separate model, whose fault is the restore of an image: [`rollback`].
 //!
-//! *Not here.* Rules 4, 5, 17 and 19 to 23; region stamps (every rebuild is a full copy); lost caches; rule 12, which
-//! is about when to eject, while here any member may be ejected at any time; one lineage, and an arbiter that
-//! forgets nothing; orderly closes.
+//! *Not modeled.* Rules 4, 5, 17 and 19 to 23; region generations (every rebuild is a full copy); lost caches; rule 12,
+//! which governs when to eject, whereas here any replica may be ejected at any time; multiple lineages and data loss in
+//! the membership store; clean closes.
 //!
-//! *When something is found.* The test fails with the shortest way to the violation that was met, step by step.
+//! *Failures.* A failing test prints the shortest trace to the violation that the search found.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![forbid(unsafe_code)]
@@ -54,7 +54,7 @@ pub mod state;
 mod steps;
 
 pub use bug::Bug;
-pub use check::{Report, check, story};
+pub use check::{Report, check, format_trace};
 pub use model::{Bounds, Coverage, Mirror, Seen};
 pub use scenarios::{SCENARIOS, Scenario};
 pub use set::{REPLICAS, Set};

@@ -25,8 +25,8 @@ fn main() -> io::Result<ExitCode> {
     for scenario in SCENARIOS.iter().filter(|s| s.name.contains(&arguments.only) && (s.quick || !arguments.quick)) {
         let report = check(Mirror::new(scenario.bounds, None));
         writeln!(out, "{}: {} states, {} steps, depth {}", scenario.name, report.states, report.steps, report.depth)?;
-        for (property, story) in &report.violations {
-            writeln!(out, "VIOLATED: {property}\n{story}")?;
+        for (property, format_trace) in &report.violations {
+            writeln!(out, "VIOLATED: {property}\n{format_trace}")?;
         }
         if report.unseen != scenario.unseen {
             writeln!(out, "NOT AS EXPECTED: {:?} did not happen, expected {:?}", report.unseen, scenario.unseen)?;

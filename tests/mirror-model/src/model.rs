@@ -100,7 +100,7 @@ pub enum Seen {
     /// A write was sent again on a new session.
     Replayed,
     /// In-sync replicas that differed were resynchronized.
-    EqualisedDifferent,
+    ResyncedDifferent,
     /// A write-intent bit was cleared.
     BitCleared,
 }
@@ -124,7 +124,7 @@ pub(crate) const SEEN: [Seen; 19] = [
     Seen::CommittedAfterSenderWasGone,
     Seen::OrphanLanded,
     Seen::Replayed,
-    Seen::EqualisedDifferent,
+    Seen::ResyncedDifferent,
     Seen::BitCleared,
 ];
 

@@ -33,11 +33,11 @@ impl Mirror {
                 state.engines[e].bits_read = state.engines[e].bits_read.with(r);
             }
         }
-        self.ask(state, e, Reason::Raise, next)
+        self.send_update(state, e, Reason::Raise, next)
     }
 
     /// Sends a membership update. Returns false if the model's request queue is full.
-    pub(crate) fn ask(&self, state: &mut State, e: usize, reason: Reason, next: Record) -> bool {
+    pub(crate) fn send_update(&self, state: &mut State, e: usize, reason: Reason, next: Record) -> bool {
         let request = Request { expect: state.engines[e].config.version, next };
         state.engines[e].pending = Some(Pending { reason, next });
         if state.queue.contains(&Some(request)) {
@@ -188,7 +188,7 @@ impl Mirror {
         record.rebuilding = record.rebuilding.minus(counted);
         record.version.number = self.next_number(record.version.number);
         next.engines[e].phase = Phase::Deciding;
-        self.ask(&mut next, e, Reason::Decide, record).then_some(next)
+        self.send_update(&mut next, e, Reason::Decide, record).then_some(next)
     }
 
     /// Starts serving host I/O.

@@ -70,7 +70,7 @@ impl Mirror {
         let mut record = engine.config;
         record.in_sync = members.without(r);
         record.version.number = self.next_number(record.version.number);
-        self.ask(&mut next, e, Reason::Leave, record).then_some(next)
+        self.send_update(&mut next, e, Reason::Leave, record).then_some(next)
     }
 
     /// Allows one membership update at a time, up to the number that the bounds permit.
@@ -89,7 +89,7 @@ impl Mirror {
         let mut record = engine.config;
         record.rebuilding = record.rebuilding.with(r);
         record.version.number = self.next_number(record.version.number);
-        self.ask(&mut next, e, Reason::Start, record).then_some(next)
+        self.send_update(&mut next, e, Reason::Start, record).then_some(next)
     }
 
     /// A copy holds the range lock, so no write overlaps it (rules 2 and 10). Its source is an in-sync replica.
@@ -99,7 +99,7 @@ impl Mirror {
         if !engine.is_serving() || engine.job != Job::None || engine.inherited || !wanted {
             return None;
         }
-        let value = self.take_from(state, e, source)?;
+        let value = self.source_data(state, e, source)?;
         let mut next = *state;
         next.violation = self.outside(state, e, source);
         let engine = &mut next.engines[e];
@@ -110,7 +110,7 @@ impl Mirror {
     }
 
     /// Returns a replica's data if it is a valid source.
-    fn take_from(&self, state: &State, e: usize, source: usize) -> Option<u8> {
+    fn source_data(&self, state: &State, e: usize, source: usize) -> Option<u8> {
         let engine = &state.engines[e];
         let lawful = engine.config.in_sync.minus(engine.leaving()).has(source);
         (lawful && state.replicas[source].serves(e)).then_some(state.replicas[source].data)
@@ -126,7 +126,7 @@ impl Mirror {
     /// required from then on. Rule 9: it must also have the write-intent bit.
     pub(crate) fn join(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
-        let has_bits = !self.bounds.bits || hot(state, e).is_empty() || state.replicas[r].bit;
+        let has_bits = !self.bounds.bits || with_bit_set(state, e).is_empty() || state.replicas[r].bit;
         let ready = engine.copied.has(r) && state.replicas[r].serves(e);
         if !self.may_swap(engine) || !ready || !(has_bits || self.broken(Bug::Rule09JoinWithoutBits)) {
             return None;
@@ -136,12 +136,12 @@ impl Mirror {
         record.rebuilding = record.rebuilding.without(r);
         record.in_sync = record.in_sync.with(r);
         record.version.number = self.next_number(record.version.number);
-        self.ask(&mut next, e, Reason::Join, record).then_some(next)
+        self.send_update(&mut next, e, Reason::Join, record).then_some(next)
     }
 
     /// Drops a rebuild target that no committed or pending record lists as in sync. It stays in `R`, and its copy
     /// restarts later.
-    pub(crate) fn drop_joiner(&self, state: &State, e: usize, r: usize) -> Option<State> {
+    pub(crate) fn drop_rebuild_target(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         if !engine.is_serving() || !engine.legs.has(r) || engine.required().has(r) {
             return None;
@@ -185,7 +185,7 @@ impl Mirror {
     pub(crate) fn set_bit(&self, state: &State, e: usize, r: usize) -> Option<State> {
         let engine = &state.engines[e];
         let writing = engine.need.has(r) && matches!(engine.job, Job::Write { .. });
-        let joining = engine.copied.has(r) && !hot(state, e).is_empty();
+        let joining = engine.copied.has(r) && !with_bit_set(state, e).is_empty();
         let possible = state.replicas[r].serves(e) && !state.replicas[r].bit && self.bounds.bits;
         (possible && engine.is_serving() && (writing || joining)).then(|| {
             let mut next = *state;
@@ -200,7 +200,7 @@ impl Mirror {
         let engine = &state.engines[e];
         let Job::Write { value, sent: false, replaced } = engine.job else { return };
         let mut needs_bit = engine.need.and(self.expected(engine));
-        if self.broken(Bug::Rule09JoinWithoutBits) && !hot(state, e).is_empty() {
+        if self.broken(Bug::Rule09JoinWithoutBits) && !with_bit_set(state, e).is_empty() {
             needs_bit = Set::EMPTY; // An active region is assumed to have its bit set, even on replicas that joined since.
         }
         let durable = needs_bit.iter().all(|r| state.replicas[r].bit);
@@ -223,7 +223,7 @@ impl Mirror {
         let finished = match engine.job {
             Job::None | Job::Write { .. } => false,
             Job::Copy { .. } => engine.need.is_in(engine.done),
-            Job::Equalise { .. } => engine.need.and(expected).is_in(engine.done),
+            Job::Resync { .. } => engine.need.and(expected).is_in(engine.done),
         };
         if finished {
             match engine.job {
@@ -307,7 +307,7 @@ impl Mirror {
         if !engine.is_serving() || !engine.waited || locked || engine.inherited || !self.has_lease(state, e) {
             return None;
         }
-        let value = self.take_from(state, e, r)?;
+        let value = self.source_data(state, e, r)?;
         self.saw(Seen::Read);
         if !engine.fresh.is_empty() {
             self.saw(Seen::ReadOnLease);
@@ -320,20 +320,20 @@ impl Mirror {
     }
 
     /// Rule 18: one in-sync replica's data is copied to all others before the region is read or written.
-    pub(crate) fn equalise(&self, state: &State, e: usize, source: usize) -> Option<State> {
+    pub(crate) fn resync(&self, state: &State, e: usize, source: usize) -> Option<State> {
         let engine = &state.engines[e];
         if !engine.is_serving() || engine.job != Job::None || !engine.inherited {
             return None;
         }
-        let value = self.take_from(state, e, source)?;
+        let value = self.source_data(state, e, source)?;
         let need = engine.required().or(engine.mirrored());
         if need.iter().any(|r| state.replicas[r].data != value) {
-            self.saw(Seen::EqualisedDifferent);
+            self.saw(Seen::ResyncedDifferent);
         }
         let mut next = *state;
         next.violation = self.outside(state, e, source);
         let engine = &mut next.engines[e];
-        engine.job = Job::Equalise { value };
+        engine.job = Job::Resync { value };
         engine.need = need;
         engine.done = Set::EMPTY.with(source);
         for r in need.without(source).iter().filter(|r| state.replicas[*r].serves(e)) {
@@ -346,7 +346,7 @@ impl Mirror {
 
 /// Returns the engine's replicas whose bit is durable. The engine knows these bits, because it read them when fencing
 /// or set them itself.
-fn hot(state: &State, e: usize) -> Set {
+fn with_bit_set(state: &State, e: usize) -> Set {
     let with_bit = |set: Set, r: usize| if state.replicas[r].bit { set.with(r) } else { set };
     state.engines[e].legs.iter().fold(Set::EMPTY, with_bit)
 }
@@ -354,7 +354,7 @@ fn hot(state: &State, e: usize) -> Set {
 /// Returns the value to resend to a reconnected leg.
 fn sent_value(job: Job) -> Option<u8> {
     match job {
-        Job::Write { value, sent: true, .. } | Job::Copy { value } | Job::Equalise { value } => Some(value),
+        Job::Write { value, sent: true, .. } | Job::Copy { value } | Job::Resync { value } => Some(value),
         Job::None | Job::Write { sent: false, .. } => None,
     }
 }

@@ -138,7 +138,7 @@ pub enum Job {
         value: u8,
     },
     /// A resync after an unclean shutdown (rule 18).
-    Equalise {
+    Resync {
         /// Value read from the source.
         value: u8,
     },
@@ -285,7 +285,7 @@ impl Engine {
             Job::None => (0, 0, 0),
             Job::Write { value, sent, replaced } => (1, value, u8::from(sent) | u8::from(replaced) << 1),
             Job::Copy { value } => (2, value, 0),
-            Job::Equalise { value } => (3, value, 0),
+            Job::Resync { value } => (3, value, 0),
         };
         let flags = flags | u8::from(self.waited) << 2 | u8::from(self.inherited) << 3;
         [

@@ -61,7 +61,7 @@ pub enum Step {
     /// A host reads (rules 3, 10, 15, 16 and 18).
     Read(usize, usize),
     /// The in-sync replicas are resynchronized from one of them (rule 18).
-    Equalise(usize, usize),
+    Resync(usize, usize),
     /// An engine crashes, or stops because it was fenced or superseded.
     Die(usize),
     /// An engine assumes that an update with an unknown outcome was committed (only when rule 7 is broken).
@@ -114,7 +114,7 @@ impl Step {
             Step::SetBit,
             Step::ClearBit,
             Step::Read,
-            Step::Equalise,
+            Step::Resync,
         ];
         alone.into_iter().for_each(|step| f(step(engine)));
         for replica in 0..REPLICAS {
@@ -145,7 +145,7 @@ impl Mirror {
             Step::StartRebuild(e, r) => self.start_rebuild(state, e, r),
             Step::Copy(e, r, source) => self.copy(state, e, r, source),
             Step::Join(e, r) => self.join(state, e, r),
-            Step::Drop(e, r) => self.drop_joiner(state, e, r),
+            Step::Drop(e, r) => self.drop_rebuild_target(state, e, r),
             Step::Write(e) => self.write(state, e),
             Step::SetBit(e, r) => self.set_bit(state, e, r),
             Step::Land(r) => self.land(state, r),
@@ -154,7 +154,7 @@ impl Mirror {
             Step::Acknowledge(e) => self.acknowledge(state, e),
             Step::ClearBit(e, r) => self.clear_bit(state, e, r),
             Step::Read(e, r) => self.read(state, e, r),
-            Step::Equalise(e, r) => self.equalise(state, e, r),
+            Step::Resync(e, r) => self.resync(state, e, r),
             Step::Die(e) => self.die(state, e),
             Step::AssumeCommitted(e) => self.assume_committed(state, e),
             Step::Reread(e) => self.reread(state, e),

@@ -34,7 +34,7 @@ pub(crate) struct Client {
     /// Sequence number of the host's connection.
     conn: u64,
     /// The superseded engine that this host still uses.
-    clings_to: Option<EngineRef>,
+    stale_engine: Option<EngineRef>,
 }
 
 #[derive(Debug, Clone)]
@@ -52,9 +52,9 @@ pub(crate) struct ClientOp {
     ghosts: Vec<u64>,
 }
 
-/// Lifetime of a write hotspot. `STRETCH_BLOCKS` is its size.
-const STRETCH_NS: u64 = 150 * MS;
-const STRETCH_BLOCKS: u64 = 6;
+/// Lifetime of a write hotspot. `HOTSPOT_BLOCKS` is its size.
+const HOTSPOT_NS: u64 = 150 * MS;
+const HOTSPOT_BLOCKS: u64 = 6;
 
 impl World {
     /// Lets a host choose and issue its next command.
@@ -82,15 +82,15 @@ impl World {
         // Half of the commands target a few blocks, so that they often overlap.
         let space = if self.rng.permille(500) { 6 } else { self.sizes.shown() };
         let lba = self.rng.range(0, space);
-        let lba = if self.wanders && op.changes_blocks() { self.wander(lba) } else { lba };
+        let lba = if self.has_hotspots && op.changes_blocks() { self.map_to_hotspot(lba) } else { lba };
         let blocks = self.rng.range(1, if reader { 2 } else { 5 }).min(self.sizes.shown() - lba);
         self.begin(client, op, lba, u32::try_from(blocks).unwrap_or(1));
     }
 
     /// Maps a block into the current write hotspot.
-    fn wander(&self, lba: u64) -> u64 {
-        let stretch = Rng::new(self.scenario.seed ^ (self.now / STRETCH_NS)).range(0, self.sizes.shown());
-        (stretch + lba % STRETCH_BLOCKS) % self.sizes.shown()
+    fn map_to_hotspot(&self, lba: u64) -> u64 {
+        let stretch = Rng::new(self.scenario.seed ^ (self.now / HOTSPOT_NS)).range(0, self.sizes.shown());
+        (stretch + lba % HOTSPOT_BLOCKS) % self.sizes.shown()
     }
 
     pub(crate) fn begin(&mut self, client: usize, op: Op, lba: u64, blocks: u32) {
@@ -114,7 +114,7 @@ impl World {
     /// Sends a command on the current path. If there is none, the command waits for the next path.
     pub(crate) fn submit(&mut self, id: HostId) {
         let Some(op) = self.ops.get(&id) else { return };
-        let path = self.clings_to(op.client).or(self.manager.active);
+        let path = self.stale_engine(op.client).or(self.manager.active);
         let Some(to) = path.filter(|to| op.sent_to != Some(*to)) else { return };
         if op.attempt.is_some() && op.op.changes_blocks() {
             self.replace_value(id, true);
@@ -171,30 +171,30 @@ impl World {
         self.ops.clear();
         self.attempts.clear();
         for client in &mut self.clients {
-            (client.inflight, client.clings_to) = (0, None);
+            (client.inflight, client.stale_engine) = (0, None);
             client.conn += 1;
         }
     }
 
     /// Returns the superseded engine that a host still uses, if that engine is still serving I/O.
-    fn clings_to(&self, client: usize) -> Option<EngineRef> {
-        let engine = self.clients[client].clings_to?;
+    fn stale_engine(&self, client: usize) -> Option<EngineRef> {
+        let engine = self.clients[client].stale_engine?;
         self.process_ref(engine).is_some_and(Process::is_serving).then_some(engine)
     }
 
     /// Keeps the last host on the old engine for a while after a new engine has started serving I/O.
-    pub(crate) fn cling(&mut self, old: Option<EngineRef>) {
+    pub(crate) fn stay_on_old_engine(&mut self, old: Option<EngineRef>) {
         let client = CLIENTS - 1;
-        if self.faults_over || self.clings_to(client).is_some() {
+        if self.faults_over || self.stale_engine(client).is_some() {
             return;
         }
-        self.clients[client].clings_to = old;
+        self.clients[client].stale_engine = old;
         let after = self.rng.range(20 * MS, 900 * MS);
-        self.post(after, Event::LetGo { client });
+        self.post(after, Event::LeaveOldEngine { client });
     }
 
-    pub(crate) fn let_go(&mut self, client: usize) {
-        self.clients[client].clings_to = None;
+    pub(crate) fn leave_old_engine(&mut self, client: usize) {
+        self.clients[client].stale_engine = None;
         self.switch_path();
     }
 
@@ -220,7 +220,7 @@ impl World {
         if result.is_err_and(HostError::is_retryable) {
             op.sent_to = None;
             let client = &mut self.clients[op.client];
-            client.clings_to = client.clings_to.filter(|e| *e != from);
+            client.stale_engine = client.stale_engine.filter(|e| *e != from);
             self.post(5 * MS, Event::Resubmit { id });
             return;
         }
@@ -254,7 +254,7 @@ impl World {
     }
 
     /// Sends writes to engines that have been superseded but have not noticed yet.
-    pub(crate) fn tempt_old_engines(&mut self) {
+    pub(crate) fn write_to_old_engines(&mut self) {
         for to in self.old_engines() {
             for _ in 0..2 {
                 let id = HostId(ZOMBIE + self.fresh_id());

@@ -30,7 +30,7 @@ pub(crate) struct Changes {
     /// Per region: the time of the last host write.
     changed_at: Vec<u64>,
     /// Epoch of the last engine that reset all region generations after a revert.
-    stamped_anew: Epoch,
+    generations_reset: Epoch,
 }
 
 impl Changes {
@@ -40,7 +40,7 @@ impl Changes {
             may_differ: vec![RegionBits::full(regions); REPLICAS],
             failed: vec![false; REPLICAS],
             changed_at: vec![0; regions as usize],
-            stamped_anew: Epoch(0),
+            generations_reset: Epoch(0),
         }
     }
 }
@@ -74,8 +74,8 @@ impl World {
     }
 
     /// Records that an engine resets all region generations.
-    pub(crate) fn note_stamped_anew(&mut self, epoch: Epoch) {
-        self.changes.stamped_anew = self.changes.stamped_anew.max(epoch);
+    pub(crate) fn note_generations_reset(&mut self, epoch: Epoch) {
+        self.changes.generations_reset = self.changes.generations_reset.max(epoch);
         self.note_unknown(None);
     }
 
@@ -102,11 +102,11 @@ impl World {
             }
             // A replica without a superblock of this lineage and a recent enough epoch may also have missed the initial
             // region generations, or those written after a revert.
-            let anew = self.changes.stamped_anew;
+            let afresh = self.changes.generations_reset;
             let is_like = |known: &Config| known.lineage == before.lineage && known.size_blocks == before.size_blocks;
             let known = self.replicas[r].superblock().map(|s| s.record);
             let kept_disk = self.replicas[r].past.image.is_none();
-            let carried = kept_disk && known.is_some_and(|known| is_like(&known) && known.epoch >= anew);
+            let carried = kept_disk && known.is_some_and(|known| is_like(&known) && known.epoch >= afresh);
             let all = || RegionBits::full(layout().regions());
             self.changes.may_differ[r] =
                 if carried && kept && !self.changes.failed[r] { self.unsettled() } else { all() };
@@ -152,7 +152,7 @@ impl World {
         }
         let epoch = process.epoch;
         self.outcome.copied += u64::from(blocks);
-        if self.arbiter.hold || epoch != self.arbiter.record.epoch || !self.scenario.check_bits {
+        if self.membership_store.hold || epoch != self.membership_store.record.epoch || !self.scenario.check_bits {
             return;
         }
         let (first, last) = layout().regions_of(lba, blocks);

@@ -16,16 +16,16 @@ use mirror_core::{
 };
 
 use crate::faults::MS;
-use crate::hashes::Told;
+use crate::hashes::KnownHashes;
 use crate::model_bug::ModelBug;
-use crate::revert::{Preparing, Serve};
+use crate::revert::{RevertAttempt, Serve};
 use crate::rot::sums;
-use crate::snapshot::Taking;
+use crate::snapshot::SnapshotAttempt;
 use crate::space::Evidence;
 use crate::suspicion::Losses;
 use crate::world::{
-    ConnId, ENGINES, EngineRef, Event, HostConn, REGION_BLOCKS, REPLICAS, ToArbiter, ToEngine, ToReplica, World, name,
-    replica_id, replica_index,
+    ConnId, ENGINES, EngineRef, Event, HostConn, REGION_BLOCKS, REPLICAS, ToEngine, ToMembershipStore, ToReplica,
+    World, name, replica_id, replica_index,
 };
 
 /// Duration of the read lease. It is longer than the grace window, as in the product.
@@ -43,7 +43,7 @@ pub(crate) struct Node {
     pub(crate) process: Option<Process>,
     pub(crate) paused_until: u64,
     /// Total time for which the node's clock was stopped. Zero unless an injected bug breaks the read lease (rule 16).
-    pub(crate) clock_stood: u64,
+    pub(crate) clock_stopped_ns: u64,
     pub(crate) inbox: VecDeque<ToEngine>,
     /// Engines of this node that, together with all their predecessors, are known to be dead when the next engine
     /// starts here (rule 16).
@@ -72,7 +72,7 @@ pub(crate) struct LegState {
 
 /// An in-flight I/O on a leg.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Flight {
+pub(crate) struct InFlightIo {
     pub(crate) leg: LegId,
     pub(crate) payload: Payload,
     pub(crate) sent: u64,
@@ -115,7 +115,7 @@ pub(crate) struct Process {
     /// Boot ID of each replica as of its last fencing or session.
     instances: BTreeMap<usize, String>,
     rpcs: BTreeMap<u64, Rpc>,
-    pub(crate) io: BTreeMap<IoId, Flight>,
+    pub(crate) io: BTreeMap<IoId, InFlightIo>,
     /// Newest connection of each host. Commands on older connections are ignored (rule 17).
     hosts: BTreeMap<usize, u64>,
     host_data: BTreeMap<HostId, Vec<u64>>,
@@ -127,7 +127,7 @@ pub(crate) struct Process {
     /// not eject any replica (suspicion, rule 12).
     alone: bool,
     pub(crate) losses: Losses,
-    pub(crate) told: Told,
+    pub(crate) known_hashes: KnownHashes,
     pub(crate) space: Evidence,
     reading: bool,
     /// Configuration number that was last verified in the superblocks of the in-sync replicas (rule 6).
@@ -138,11 +138,11 @@ pub(crate) struct Process {
     pub(crate) inherited: BTreeSet<u32>,
     pub(crate) meta_failed: Vec<usize>,
     /// The snapshot that the agent is taking.
-    pub(crate) snapshot: Option<Taking>,
+    pub(crate) snapshot: Option<SnapshotAttempt>,
     /// The revert that the agent is preparing.
-    pub(crate) revert: Option<Preparing>,
+    pub(crate) revert: Option<RevertAttempt>,
     /// Leg and first block of each read that returned corrupted data.
-    pub(crate) rotten: BTreeSet<(LegId, u64)>,
+    pub(crate) corrupted: BTreeSet<(LegId, u64)>,
     /// Per host read whose data has arrived: a block that the mirror knew to be corrupted, if any.
     pub(crate) known_wrong: BTreeMap<HostId, Option<u64>>,
     /// What each replica was asked to serve when it was fenced during the open.
@@ -207,7 +207,7 @@ impl World {
             copy_window_blocks: 3,
             copy_queue_depth: COPY_QUEUE_DEPTH,
             hash_blocks: 1,
-            sums: self.keeps_sums().then(|| self.rots.sum_options()),
+            sums: self.keeps_sums().then(|| self.bit_rot.sum_options()),
             paced: self.scenario.seed.is_multiple_of(2),
             prefer_local: self.rng.permille(500),
             lease_ns: LEASE_NS,
@@ -218,7 +218,7 @@ impl World {
             // Shorter than the idle time of a region in some runs, longer in others.
             checkpoint_interval_ns: if self.scenario.seed % 5 < 2 { 20 * MS } else { 60 * MS },
             snapshot_hold_max_ns: 250 * MS,
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             bug: self.scenario.bug,
         };
         let waits = OpenWaits {
@@ -236,7 +236,7 @@ impl World {
             lineage: None,
             local: [replica_id(node)].into(),
             dead_engines: self.dead_engines(node),
-            in_vain: self.in_vain[node].take(),
+            unserved: self.unserved[node].take(),
             previous: self.nodes[node].previous.clone(),
             options,
             waits,
@@ -257,7 +257,7 @@ impl World {
             swaps: BTreeMap::new(),
             alone: false,
             losses: Losses::default(),
-            told: Told::default(),
+            known_hashes: KnownHashes::default(),
             space: Evidence::default(),
             reading: false,
             carried: None,
@@ -266,7 +266,7 @@ impl World {
             meta_failed: Vec::new(),
             snapshot: None,
             revert: None,
-            rotten: BTreeSet::new(),
+            corrupted: BTreeSet::new(),
             known_wrong: BTreeMap::new(),
             promoted_to: BTreeMap::new(),
             evidence: Checkpoints::new(),
@@ -373,7 +373,7 @@ impl World {
             }
             ToEngine::Remove { replica } => {
                 if let Some(leg) = self.process(to).and_then(|p| p.leg_of(replica)) {
-                    self.removal_asked(to, replica);
+                    self.removal_requested(to, replica);
                     self.allow_departure(to, replica);
                     self.process(to).into_iter().for_each(|process| process.space.set_removing(replica, true));
                     self.feed_core(to, Input::RemoveLeg { leg });
@@ -427,10 +427,10 @@ impl World {
 
     /// Reads the membership record after a prospective rebuild target has reported a newer epoch. If none of its
     /// in-sync replicas was fenced, the mirror might otherwise never notice that it is superseded.
-    fn ask_whether_replaced(&mut self, me: EngineRef) {
+    fn check_superseded(&mut self, me: EngineRef) {
         let Some(process) = self.process(me).filter(|p| !p.reading) else { return };
         process.reading = true;
-        self.send_arbiter(me, ToArbiter::Read);
+        self.send_membership_store(me, ToMembershipStore::Read);
         self.post(100 * MS, Event::Engine { to: me, body: ToEngine::RecordTimeout });
     }
 
@@ -454,19 +454,19 @@ impl World {
         }
     }
 
-    fn ask_swap(&mut self, me: EngineRef, swap: mirror_core::SwapId, body: ToArbiter) {
+    fn request_swap(&mut self, me: EngineRef, swap: mirror_core::SwapId, body: ToMembershipStore) {
         let deadline = self.now + 60 * MS;
         if let Some(process) = self.process(me) {
             process.swaps.insert(swap, deadline);
         }
-        self.send_arbiter(me, body);
+        self.send_membership_store(me, body);
         let body = ToEngine::Swapped { swap, outcome: SwapOutcome::Unknown };
         self.post_at(deadline, Event::Engine { to: me, body });
     }
 
     /// Returns the time on a node's clock.
     fn clock(&self, node: usize) -> u64 {
-        self.now.saturating_sub(self.nodes[node].clock_stood)
+        self.now.saturating_sub(self.nodes[node].clock_stopped_ns)
     }
 
     pub(crate) fn feed_opener(&mut self, me: EngineRef, input: OpenInput) {
@@ -486,30 +486,30 @@ impl World {
                 if let Some(process) = self.process(me) {
                     process.reading = true;
                 }
-                self.send_arbiter(me, ToArbiter::Read);
+                self.send_membership_store(me, ToMembershipStore::Read);
                 self.post(100 * MS, Event::Engine { to: me, body: ToEngine::RecordTimeout });
             }
             OpenAction::DoCas { cas, expect, next } => {
-                self.ask_swap(me, cas, ToArbiter::Swap { swap: cas, expect, next: Box::new(next) });
+                self.request_swap(me, cas, ToMembershipStore::Swap { swap: cas, expect, next: Box::new(next) });
             }
             OpenAction::Promote { replica, epoch, head, member, confirmed, .. } => {
                 if let Some(process) = self.process(me) {
                     process.epoch = epoch;
                     process.promoted_to.insert(replica_index(&replica), Serve { head, member, confirmed });
                 }
-                self.ask_attach(me, replica_index(&replica), Purpose::Promote);
+                self.request_attach(me, replica_index(&replica), Purpose::Promote);
             }
             OpenAction::Connect { leg, replica } => {
                 let replica = replica_index(&replica);
                 if let Some(process) = self.process(me) {
                     process.legs.insert(leg, LegState { replica, conn: None, dropped: false, meta: false });
                 }
-                self.ask_attach(me, replica, Purpose::Connect(leg));
+                self.request_attach(me, replica, Purpose::Connect(leg));
             }
             OpenAction::ReadMeta { leg, block, blocks } => self.meta_io(me, leg, None, MetaOp::Read { block, blocks }),
             OpenAction::WakeAt { at } => {
                 if at < u64::MAX {
-                    let at = at + self.nodes[me.node].clock_stood;
+                    let at = at + self.nodes[me.node].clock_stopped_ns;
                     self.post_at(at, Event::Engine { to: me, body: ToEngine::Tick });
                 }
             }
@@ -526,7 +526,7 @@ impl World {
                     let job = std::mem::replace(&mut process.job, Job::Finished);
                     let instance = process.instance.clone();
                     if let Job::Opening(opener) = job {
-                        self.in_vain[me.node] = opener.raised_in_vain();
+                        self.unserved[me.node] = opener.unserved_epoch();
                         if opener.follows_dead() {
                             self.nodes[me.node].dead.insert(instance);
                         }
@@ -565,7 +565,7 @@ impl World {
         // area, it is also unknown when any region changed.
         let tells = |l: &mirror_core::LegInit| l.meta && params.config.in_sync.contains(&l.replica);
         if params.meta.as_ref().is_some_and(|meta| meta.reverted) {
-            self.note_stamped_anew(params.config.epoch);
+            self.note_generations_reset(params.config.epoch);
         }
         if params.legs.iter().any(|l| l.changed) || !params.legs.iter().any(tells) {
             self.note_unknown(None);
@@ -612,7 +612,7 @@ impl World {
 
     /// Sends a replica a fencing request or a session request. Both carry the epoch and engine instance, and both end
     /// older sessions.
-    fn ask_attach(&mut self, me: EngineRef, replica: usize, purpose: Purpose) {
+    fn request_attach(&mut self, me: EngineRef, replica: usize, purpose: Purpose) {
         let rpc = self.fresh_id();
         let conn = match purpose {
             Purpose::Promote => None,
@@ -670,9 +670,9 @@ impl World {
                             state.conn = conn;
                             process.instances.insert(replica, facts.instance.clone());
                             self.feed_core(me, Input::LegInstance { leg, instance: facts.instance });
-                            self.rots.replays = true;
+                            self.bit_rot.replays = true;
                             self.feed_core(me, Input::LegBack { leg, cache_lost: changed });
-                            self.rots.replays = false;
+                            self.bit_rot.replays = false;
                         }
                     }
                     Some(None) if !connect => self.feed_core(me, Input::LegFenced { leg }),
@@ -683,12 +683,12 @@ impl World {
                     }
                 }
             }
-            Purpose::Rejoin if matches!(admitted, Some(None)) && serving => self.ask_whether_replaced(me),
+            Purpose::Rejoin if matches!(admitted, Some(None)) && serving => self.check_superseded(me),
             // The agent reads the membership record, because an engine without writes may never notice that it is
             // superseded.
             Purpose::Rejoin if admitted == Some(None) => {
                 let epoch = process.epoch;
-                if self.arbiter.read().is_some_and(|record| record.epoch > epoch) {
+                if self.membership_store.read().is_some_and(|record| record.epoch > epoch) {
                     self.trace(|| format!("{me:?} is ended: a newer epoch exists"));
                     if let Some(process) = self.process(me) {
                         process.job = Job::Finished;
@@ -706,7 +706,7 @@ impl World {
                     process.legs.insert(leg, LegState { replica, conn, dropped: false, meta });
                     let local = replica == me.node;
                     if let Some(Job::Serving(core)) = self.process_ref(me).map(|p| &p.job) {
-                        self.make_room(replica, core.config().size_blocks);
+                        self.expand_replica(replica, core.config().size_blocks);
                     }
                     self.feed_core(me, Input::AddLeg { leg, replica: replica_id(replica), local, meta });
                     self.feed_core(me, Input::LegInstance { leg, instance });
@@ -728,7 +728,7 @@ impl World {
         let trying =
             process.rpcs.values().any(|r| matches!(r.purpose, Purpose::Reattach(l) | Purpose::Connect(l) if l == leg));
         if state.conn.is_none() && !state.dropped && !trying && matches!(process.job, Job::Serving(_)) {
-            self.ask_attach(me, state.replica, Purpose::Reattach(leg));
+            self.request_attach(me, state.replica, Purpose::Reattach(leg));
         }
     }
 
@@ -741,7 +741,7 @@ impl World {
         let replica = state.replica;
         let swapping = matches!(&process.job, Job::Serving(core) if core.status().swapping);
         process.alone = !swapping && process.legs.values().all(|l| l.conn.is_none());
-        process.forget_told(leg);
+        process.forget_hashes(leg);
         process.io.retain(|_, flight| flight.leg != leg);
         process.losses.lost(replica, now);
         process.space.lost(replica);
@@ -765,16 +765,16 @@ impl World {
         if result == Err(LegError::Gone) {
             return self.conn_lost(me, conn);
         }
-        let Some(Flight { payload, hashes, sums, changes, sent, .. }) = process.io.remove(&io) else { return };
+        let Some(InFlightIo { payload, hashes, sums, changes, sent, .. }) = process.io.remove(&io) else { return };
         if let Some(lba) = sums {
             return self.sums_done(me, (leg, io), lba, result);
         }
         if let Some(lba) = hashes {
             return self.hashes_done(me, (leg, io), (lba, sent), result);
         }
-        process.told.changed(leg, changes, now);
+        process.known_hashes.changed(leg, changes, now);
         if result.is_err() {
-            process.forget_told(leg);
+            process.forget_hashes(leg);
         }
         process.note_response(leg, payload, result.as_ref().err().copied());
         match result {
@@ -794,7 +794,7 @@ impl World {
     fn agent_step(&mut self, me: EngineRef) {
         self.post(40 * MS, Event::Engine { to: me, body: ToEngine::AgentStep });
         self.end_hung_legs(me);
-        self.rot_or_scrub(me);
+        self.corrupt_or_scrub(me);
         self.record_checkpoints(me);
         let Some(process) = self.process(me) else { return };
         if !matches!(process.job, Job::Serving(_)) {
@@ -807,7 +807,7 @@ impl World {
         let missing: Vec<usize> = (0..REPLICAS).filter(|r| !asked(process, *r)).collect();
         for replica in missing {
             if self.faults_over || self.rng.permille(500) {
-                self.ask_attach(me, replica, Purpose::Rejoin);
+                self.request_attach(me, replica, Purpose::Rejoin);
             }
         }
     }
@@ -875,9 +875,9 @@ impl World {
                 self.check_completion(me, id, result);
                 let data = self.process(me).and_then(|p| p.host_data.remove(&id));
                 let mut data = data.filter(|_| result.is_ok());
-                self.check_answer(me, id, &mut data);
+                self.check_read_data(me, id, &mut data);
                 if result.is_ok() && data.is_none() {
-                    self.check_carried(me); // The command was a write or a flush.
+                    self.check_superblocks(me); // The command was a write or a flush.
                     self.note_relied_on(me);
                 }
                 self.host_done(me, id, result, data);
@@ -888,15 +888,15 @@ impl World {
                     return self.fail(format!("{me:?} ejects members although it reaches none itself"));
                 }
                 if reason == SwapReason::Leave {
-                    self.asks_to_leave(me, &next);
+                    self.ejection_requested(me, &next);
                 }
                 if let Some(process) = self.process(me) {
                     process.joining.clone_from(&next.in_sync);
                 }
-                self.ask_swap(me, swap, ToArbiter::Swap { swap, expect, next });
+                self.request_swap(me, swap, ToMembershipStore::Swap { swap, expect, next });
             }
             Action::WakeAt { at } => {
-                let at = at.saturating_add(self.nodes[me.node].clock_stood).max(self.now);
+                let at = at.saturating_add(self.nodes[me.node].clock_stopped_ns).max(self.now);
                 self.post_at(at, Event::Engine { to: me, body: ToEngine::Tick });
             }
             Action::LegReset { leg } => self.reset_leg(me, leg),
@@ -980,7 +980,7 @@ impl World {
 
     fn drop_leg(&mut self, me: EngineRef, leg: LegId) {
         let Some(process) = self.process(me) else { return };
-        process.forget_told(leg);
+        process.forget_hashes(leg);
         let Some(state) = process.legs.get_mut(&leg) else { return };
         state.dropped = true;
         let (conn, replica) = (state.conn.take(), state.replica);
@@ -1001,8 +1001,8 @@ impl World {
         payload: Payload,
     ) {
         let (lba, blocks) = (range.0, range.1 as usize);
-        let (owner, now) = (self.arbiter.record.epoch, self.now);
-        let in_sync = |r: usize, w: &Self| w.arbiter.record.in_sync.contains(&replica_id(r));
+        let (owner, now) = (self.membership_store.record.epoch, self.now);
+        let in_sync = |r: usize, w: &Self| w.membership_store.record.in_sync.contains(&replica_id(r));
         // A guest may modify its buffer while the command is in flight. The captured payload must not change (rule 4).
         let scribble = self.breaks(ModelBug::Rule04CaptureAgain) && self.rng.permille(20);
         let Some(process) = self.process(me) else { return };
@@ -1026,9 +1026,9 @@ impl World {
             return self.fail(format!("the core sends to {leg:?}, which it was told is lost"));
         };
         let changes = if op.changes_blocks() { range } else { (0, 0) };
-        process.io.insert(io, Flight { leg, payload, sent: now, hashes: None, sums: None, changes });
+        process.io.insert(io, InFlightIo { leg, payload, sent: now, hashes: None, sums: None, changes });
         let reads = op == mirror_core::Op::Read && payload != Payload::Probe;
-        if reads && epoch == owner && !self.arbiter.hold && !in_sync(state.replica, self) {
+        if reads && epoch == owner && !self.membership_store.hold && !in_sync(state.replica, self) {
             return self
                 .fail(format!("replica r{} is read from but is not in the recorded in-sync set", state.replica));
         }
@@ -1039,7 +1039,7 @@ impl World {
             self.check_copy(me, slot, range);
         }
         if op.changes_blocks() {
-            self.check_told(me, leg, payload, range);
+            self.check_redundant_copy(me, leg, payload, range);
             let rebuilds = matches!(payload, Payload::Copy(slot) if slot.0 < COPY_QUEUE_DEPTH);
             if epoch == self.replicas[state.replica].epoch && (rebuilds || matches!(payload, Payload::Host(_))) {
                 self.note_write(me, state.replica, !rebuilds);

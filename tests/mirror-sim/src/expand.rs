@@ -33,7 +33,7 @@ pub(crate) struct Sizes {
     /// Largest size published to hosts, in blocks.
     shown: u64,
     /// Durable capacity of each replica, in blocks.
-    room: Vec<u64>,
+    capacity: Vec<u64>,
 }
 
 impl Sizes {
@@ -42,17 +42,17 @@ impl Sizes {
         let mut rng = Rng::new(seed.rotate_left(41) ^ 0x0000_6707);
         let wanted = rng.permille(300);
         let size = if wanted { SMALL_BLOCKS } else { BLOCKS };
-        Self { rng, wanted, shown: size, room: vec![size; REPLICAS] }
+        Self { rng, wanted, shown: size, capacity: vec![size; REPLICAS] }
     }
 
     /// Returns a replica's capacity in blocks.
-    pub(crate) fn room(&self, r: usize) -> usize {
-        usize::try_from(self.room[r]).unwrap_or(usize::MAX)
+    pub(crate) fn capacity(&self, r: usize) -> usize {
+        usize::try_from(self.capacity[r]).unwrap_or(usize::MAX)
     }
 
     /// Sets a replica's capacity to that of a restored image.
-    pub(crate) fn set_room(&mut self, r: usize, blocks: u64) {
-        self.room[r] = blocks;
+    pub(crate) fn set_capacity(&mut self, r: usize, blocks: u64) {
+        self.capacity[r] = blocks;
     }
 
     /// Returns the size published to hosts, in blocks.
@@ -72,7 +72,7 @@ impl World {
         }
     }
 
-    pub(crate) fn ask_expansion(&mut self) {
+    pub(crate) fn request_expansion(&mut self) {
         if let Some(active) = self.manager.active {
             self.post(0, Event::Engine { to: active, body: ToEngine::Expand });
         }
@@ -80,17 +80,17 @@ impl World {
 
     /// Expands a replica to `blocks`. A rebuild target is expanded to the volume's size before it joins (rule 10). The
     /// new blocks read as zeroes (rule 5).
-    pub(crate) fn make_room(&mut self, r: usize, blocks: u64) {
-        for at in self.sizes.room[r]..blocks {
+    pub(crate) fn expand_replica(&mut self, r: usize, blocks: u64) {
+        for at in self.sizes.capacity[r]..blocks {
             self.replicas[r].media.write(usize::try_from(at).unwrap_or(usize::MAX), 0, true);
         }
-        self.sizes.room[r] = self.sizes.room[r].max(blocks);
+        self.sizes.capacity[r] = self.sizes.capacity[r].max(blocks);
     }
 
     /// Handles the loss of a replica's disk. The replacement has the volume's current size and arbitrary contents.
-    pub(crate) fn lose_room(&mut self, r: usize) {
-        let size = self.arbiter.record.size_blocks;
-        self.sizes.room[r] = self.sizes.room[r].min(size);
+    pub(crate) fn reset_capacity(&mut self, r: usize) {
+        let size = self.membership_store.record.size_blocks;
+        self.sizes.capacity[r] = self.sizes.capacity[r].min(size);
     }
 
     pub(crate) fn begin_expansion(&mut self, me: EngineRef) {
@@ -105,9 +105,9 @@ impl World {
         for member in members {
             let r = replica_index(&member);
             if self.replicas[r].up && self.sizes.rng.permille(900) {
-                self.make_room(r, num_blocks);
+                self.expand_replica(r, num_blocks);
             }
-            if self.sizes.room[r] >= num_blocks {
+            if self.sizes.capacity[r] >= num_blocks {
                 grown.insert(member);
             }
         }
@@ -129,13 +129,13 @@ impl World {
         }
         let leaving = core.status().leaving;
         let leaves = |r: &usize| leaving.iter().filter_map(|l| process.legs.get(l)).any(|l| l.replica == *r);
-        let record = &self.arbiter.record;
+        let record = &self.membership_store.record;
         let members = record.in_sync.iter().map(replica_index).filter(|r| !leaves(r));
         let members: Vec<usize> = members.filter(|r| self.replicas[*r].past.image.is_none()).collect();
         let carries = |r: usize| self.replicas[r].superblock().is_some_and(|s| s.record.size_blocks >= num_blocks);
         let what = if record.size_blocks < num_blocks {
             Some(format!("the record has {}", record.size_blocks))
-        } else if let Some(small) = members.iter().find(|r| self.sizes.room[**r] < num_blocks) {
+        } else if let Some(small) = members.iter().find(|r| self.sizes.capacity[**r] < num_blocks) {
             Some(format!("r{small} has no room for them"))
         } else {
             let without = members.iter().find(|r| self.replicas[**r].has_meta() && !carries(**r));
@@ -150,8 +150,10 @@ impl World {
     fn owns_record(&self, me: EngineRef) -> bool {
         let Some(process) = self.process_ref(me) else { return false };
         let Job::Serving(core) = &process.job else { return false };
-        let (mine, record) = (core.config(), &self.arbiter.record);
-        !self.arbiter.hold && mine.epoch == record.epoch && mine.engine_incarnation == record.engine_incarnation
+        let (mine, record) = (core.config(), &self.membership_store.record);
+        !self.membership_store.hold
+            && mine.epoch == record.epoch
+            && mine.engine_incarnation == record.engine_incarnation
     }
 
     /// Checks the size in the membership record with which an engine opens the volume.
@@ -162,15 +164,16 @@ impl World {
         }
         for r in 0..REPLICAS {
             if config.rebuilding.contains(&replica_id(r)) {
-                self.make_room(r, config.size_blocks);
+                self.expand_replica(r, config.size_blocks);
             }
             if config.in_sync.contains(&replica_id(r))
-                && self.sizes.room[r] < config.size_blocks
+                && self.sizes.capacity[r] < config.size_blocks
                 && self.replicas[r].past.image.is_none()
                 && self.owns_record(me)
             {
-                let room = self.sizes.room[r];
-                return self.fail(format!("{me:?} opens {} blocks, and r{r} has room for {room}", config.size_blocks));
+                let capacity = self.sizes.capacity[r];
+                return self
+                    .fail(format!("{me:?} opens {} blocks, and r{r} has room for {capacity}", config.size_blocks));
             }
         }
     }

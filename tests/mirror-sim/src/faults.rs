@@ -25,7 +25,7 @@ pub enum FaultKind {
     /// A replica is unavailable for a long time. Meanwhile a second one is briefly unavailable and is rebuilt, and then
     /// the third one and the active engine crash. The first replica must then be rebuilt from the metadata that the
     /// second one inherited.
-    InTurns(usize),
+    StaggeredCrashes(usize),
     /// A replica's machine loses power. A disk with a volatile cache loses or tears unflushed writes.
     PowerLoss(usize),
     /// The machines of all replicas and of the active engine lose power.
@@ -40,17 +40,17 @@ pub enum FaultKind {
     /// node.
     Partition(usize),
     /// Like `Partition`, and the new engine crashes while it is waiting to open the volume.
-    PartedOpenerDies(usize),
+    PartitionAndOpenerCrash(usize),
     /// Like `Partition`, and the node is suspended for the first half of the fault.
-    SuspendParted(usize),
+    PartitionAndSuspend(usize),
     /// The connection of the active engine to a replica breaks once.
     Break(usize),
     /// An engine cannot reach the membership store.
-    CutArbiter(usize),
+    CutMembershipStore(usize),
     /// The membership store is restored from an old backup, or loses the record.
-    ArbiterRestore,
+    MembershipStoreRestore,
     /// Requests to the membership store are delayed for a long time.
-    SlowArbiter,
+    SlowMembershipStore,
     /// The active engine's process crashes.
     EngineCrash,
     /// The active engine is paused, as by `SIGSTOP`, and later resumes.
@@ -132,8 +132,8 @@ pub(crate) fn draw(
                 6..=8 => FaultKind::Cut(engine, replica),
                 9 => FaultKind::CutAll(engine),
                 10..=12 => FaultKind::Break(replica),
-                13..=14 => FaultKind::CutArbiter(engine),
-                15..=16 => FaultKind::SlowArbiter,
+                13..=14 => FaultKind::CutMembershipStore(engine),
+                15..=16 => FaultKind::SlowMembershipStore,
                 17..=19 => FaultKind::EngineCrash,
                 20..=21 => FaultKind::EnginePause,
                 22..=23 => FaultKind::Takeover,
@@ -144,15 +144,15 @@ pub(crate) fn draw(
                 29 => FaultKind::Full(replica),
                 30 => FaultKind::Remove(replica),
                 31..=33 => FaultKind::Partition(replica),
-                34 => FaultKind::SuspendParted(replica),
+                34 => FaultKind::PartitionAndSuspend(replica),
                 35..=38 => FaultKind::PowerLoss(replica),
                 39 if rng.permille(500) => FaultKind::Blackout,
-                40..=42 => FaultKind::ArbiterRestore,
+                40..=42 => FaultKind::MembershipStoreRestore,
                 43 => FaultKind::Delete(replica),
                 44..=45 => FaultKind::ManagerAway,
-                46..=47 => FaultKind::PartedOpenerDies(replica),
+                46..=47 => FaultKind::PartitionAndOpenerCrash(replica),
                 48..=51 => FaultKind::HostBreak(rng.index(hosts)),
-                _ => FaultKind::InTurns(replica),
+                _ => FaultKind::StaggeredCrashes(replica),
             };
             let long = rng.permille(300);
             let for_ns = rng.range(2 * MS, if long { 900 * MS } else { 150 * MS });

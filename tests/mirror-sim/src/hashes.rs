@@ -9,20 +9,20 @@ use std::sync::Arc;
 
 use mirror_core::{CopySlot, HASH_BYTES, Input, IoId, LegError, LegId, Op, Payload};
 
-use crate::engine::{COPY_QUEUE_DEPTH, Flight, Job, LegState, Process};
+use crate::engine::{COPY_QUEUE_DEPTH, InFlightIo, Job, LegState, Process};
 use crate::faults::MS;
 use crate::world::{EngineRef, Event, REPLICAS, ToEngine, ToReplica, World, replica_id};
 
 /// Block contents that replicas reported to an engine by hash and that have not been overwritten since.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct KnownHashes {
     values: BTreeMap<(u64, LegId), u64>,
     /// Last time at which a block was being written, as far as the engine knows. Hashes requested before then are
     /// stale.
     written: BTreeMap<(u64, LegId), u64>,
 }
 
-impl Told {
+impl KnownHashes {
     /// Records that blocks of a leg are being written (`until` is `u64::MAX`), or that the write completed at `until`.
     pub(crate) fn changed(&mut self, leg: LegId, (lba, blocks): (u64, u32), until: u64) {
         for lba in lba..lba + u64::from(blocks) {
@@ -54,18 +54,18 @@ impl Told {
     fn is_known(&self, lba: u64, leg: LegId, members: &[LegId]) -> bool {
         let Some(mine) = self.values.get(&(lba, leg)) else { return false };
         let all = (lba, LegId(0))..=(lba, LegId(u32::MAX));
-        let mut told = self.values.range(all).filter(|((_, l), _)| members.contains(l)).peekable();
-        told.peek().is_some() && told.all(|(_, value)| value == mine)
+        let mut known_hashes = self.values.range(all).filter(|((_, l), _)| members.contains(l)).peekable();
+        known_hashes.peek().is_some() && known_hashes.all(|(_, value)| value == mine)
     }
 }
 
 impl Process {
     /// Forgets a leg's hashes. Either its connection was lost, possibly with a response, so whole windows may be
     /// copied, or the leg has failed and receives no more writes.
-    pub(crate) fn forget_told(&mut self, leg: LegId) {
+    pub(crate) fn forget_hashes(&mut self, leg: LegId) {
         let asked = self.io.values().any(|flight| flight.leg == leg && flight.hashes.is_some());
-        self.told.values.retain(|(_, l), _| *l != leg && !asked);
-        self.told.written.retain(|(_, l), _| *l != leg);
+        self.known_hashes.values.retain(|(_, l), _| *l != leg && !asked);
+        self.known_hashes.written.retain(|(_, l), _| *l != leg);
     }
 }
 
@@ -93,7 +93,7 @@ impl World {
         };
         process.io.insert(
             io,
-            Flight { leg, payload: Payload::Probe, sent: now, hashes: Some(lba), sums: None, changes: (0, 0) },
+            InFlightIo { leg, payload: Payload::Probe, sent: now, hashes: Some(lba), sums: None, changes: (0, 0) },
         );
         if self.is_hashless(state.replica) {
             let body = ToEngine::IoReply { conn, leg, io, result: Err(LegError::Other) };
@@ -118,14 +118,14 @@ impl World {
         let Some(process) = self.process(me) else { return };
         let input = match result {
             Ok(values) => {
-                process.told.learn(leg, asked, &values);
+                process.known_hashes.learn(leg, asked, &values);
                 self.outcome.hashed += values.len() as u64;
                 let data: Arc<[u8]> = values.iter().flat_map(|value| hash(*value)).collect();
                 Input::Hashes { leg, io, data }
             }
             Err(error) => {
                 // Without hashes, whole windows may be copied.
-                process.told = Told::default();
+                process.known_hashes = KnownHashes::default();
                 Input::LegDone { leg, io, result: Err(error) }
             }
         };
@@ -133,7 +133,13 @@ impl World {
     }
 
     /// Checks that a write to a leg does not copy blocks that the replica is known to have.
-    pub(crate) fn check_told(&mut self, me: EngineRef, leg: LegId, payload: Payload, (lba, blocks): (u64, u32)) {
+    pub(crate) fn check_redundant_copy(
+        &mut self,
+        me: EngineRef,
+        leg: LegId,
+        payload: Payload,
+        (lba, blocks): (u64, u32),
+    ) {
         let now = self.now;
         let copies = matches!(payload, Payload::Copy(CopySlot(slot)) if slot < COPY_QUEUE_DEPTH);
         let Some(process) = self.process(me) else { return };
@@ -141,13 +147,14 @@ impl World {
         let in_sync = &core.config().in_sync;
         let is_member = |l: &LegState| in_sync.contains(&replica_id(l.replica));
         let members: Vec<LegId> = process.legs.iter().filter(|(_, l)| is_member(l)).map(|(id, _)| *id).collect();
-        let vain = (lba..lba + u64::from(blocks)).find(|lba| copies && process.told.is_known(*lba, leg, &members));
+        let vain =
+            (lba..lba + u64::from(blocks)).find(|lba| copies && process.known_hashes.is_known(*lba, leg, &members));
         if matches!(payload, Payload::Host(_)) {
             // A failed in-sync replica does not receive the write, so its contents become stale.
-            process.legs.keys().for_each(|other| process.told.outdate(*other, (lba, blocks), now));
+            process.legs.keys().for_each(|other| process.known_hashes.outdate(*other, (lba, blocks), now));
         }
-        process.told.changed(leg, (lba, blocks), u64::MAX);
-        if let Some(lba) = vain.filter(|lba| !self.has_rotten(*lba)) {
+        process.known_hashes.changed(leg, (lba, blocks), u64::MAX);
+        if let Some(lba) = vain.filter(|lba| !self.was_corrupted(*lba)) {
             self.fail(format!("block {lba} is copied to {leg:?}, which said that it holds it"));
         }
     }

@@ -1,46 +1,48 @@
-//! A seeded, deterministic simulator around the mirror core and its opener.
+//! A seeded, deterministic simulator for the mirror state machine and its opener.
 //!
-//! *What it is.* Two engines, three replicas with disks and sessions, one arbiter, a network that delays, loses and
-//! cuts, hosts that write unique values and retry, one that goes on reading from an engine that was replaced, and a
-//! manager that opens the volume elsewhere when it doubts the engine. The engines run `mirror_core::Mirror` and
-//! `mirror_core::Opener`: the very code of the product. One seed is one run; the same seed gives the same run.
+//! *What it is.* Two engines, three replicas with disks and sessions, one membership store, and a network that delays,
+//! drops and partitions. Hosts write unique values and retry, and one host keeps reading from a superseded engine. A
+//! manager opens the volume on another node when it suspects the engine. The engines run the product's own
+//! `mirror_core::Core` and `mirror_core::Opener`. The seed determines the whole run.
 //!
-//! *What is checked.*
-//! - Each block is linearisable: no acknowledged write lost, no stale read, no read that flips back ([`history`]).
-//! - Every record that the arbiter accepts is a lawful successor: `S` never empty nor below its minimum, `k` rises,
-//!   the epoch never falls.
-//! - A replica outside the recorded `S` is never read from by the engine that owns the epoch.
+//! *Checks.*
+//! - Each block is linearizable: no acknowledged write is lost, no read is stale, and no read returns an older value
+//!   than an earlier read ([`history`]).
+//! - Every record that the membership store accepts is a valid successor: the in-sync set is never empty or below its
+//!   minimum, the configuration number rises, and the epoch never falls.
+//! - The engine that owns the epoch never reads from a replica outside the recorded in-sync set.
 //! - An engine that reaches no replica ejects none.
 //! - A replica never admits an epoch below one that it admitted before.
-//! - An engine that was replaced acknowledges nothing that was given to it afterwards.
-//! - Data of a write is sent only when the write-intent bits of its regions are set on the disks of all recorded
-//!   members (rules 9 and 18), a bit is cleared only when all of them have flushed the region, and only regions that
-//!   were found set are made equal.
+//! - A superseded engine acknowledges no write that it received after it was superseded.
+//! - Write data is sent only when the write-intent bits of its regions are set on the disks of all recorded in-sync
+//!   replicas (rules 9 and 18). A bit is cleared only when all of them have flushed the region, and only dirty regions
+//!   are resynchronized.
 //! - A rebuild copies only regions that may have changed since the replica left ([`delta`]).
-//! - Nothing is acknowledged by a record that the members' superblocks do not carry (rule 6).
-//! - A record that was rebuilt has a lineage of its own (rule 11).
-//! - What an engine asks of the arbiter waits for nobody else, whether the manager is there or not (rule 23).
-//! - Hosts are made to detach only when every member may have lost its cache, and flushed writes survive that (rule 1).
-//! - When faults end, everything goes on: all commands are answered, all replicas rebuilt and byte-equal, the close
-//!   is recorded as clean.
-//! - A snapshot that the record names is the same on all members, and a moment of the history (rule 19).
-//! - After a revert hosts find exactly the snapshot, and no replica that missed it contributes anything older ([`revert`]).
-//! - A size that hosts were shown is in the record, on every member, and never taken back (rule 20).
+//! - No write is acknowledged under a membership record that is missing from the superblocks of its in-sync replicas
+//!   (rule 6).
+//! - A reconstructed membership record has a new lineage (rule 11).
+//! - An engine's requests to the membership store do not depend on the manager or any other component (rule 23).
+//! - Hosts must detach only when every in-sync replica may have lost its cache, and flushed writes survive that (rule
+//!   1).
+//! - After the last fault, all commands complete, all replicas are rebuilt and identical, and the close is recorded as
+//!   clean.
+//! - A recorded snapshot is identical on all in-sync replicas and corresponds to a point in the history (rule 19).
+//! - After a revert, hosts see exactly the snapshot, and no replica that missed the revert contributes older data
+//!   ([`revert`]).
+//! - A size that was published to hosts is in the record and on every in-sync replica, and never decreases (rule 20).
 //! - A replica that was restored to an earlier image is detected, and no other one is reported ([`rollback`]).
 //! - A full replica leaves the in-sync set if, and only if, enough others took the write (rule 27, [`space`]).
-//!
-//! - Nothing is read from a block that has rotten while the engine knows its checksum, and nothing right is refused
+//! - A corrupted block is never returned while the engine knows its checksum, and correct data is never rejected
 //!   ([`rot`]).
 //!
-//! *What is not simulated yet.* Deleting snapshots, forced opens.
+//! *Not simulated yet.* Snapshot deletion and forced opens.
 //!
-//! *When a run fails* it says why, with the seed; [`shrink`] then looks for a run with fewer faults and commands
-//! that fails too.
+//! *Failures.* A failing run reports the violation and its seed. [`shrink`] then searches for a failing run with fewer
+//! faults and commands.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![forbid(unsafe_code)]
 
-mod arbiter;
 mod client;
 mod delta;
 mod disk;
@@ -50,6 +52,7 @@ mod faults;
 mod hashes;
 pub mod history;
 mod manager;
+mod membership_store;
 mod meta;
 mod model_bug;
 mod replica;

@@ -34,18 +34,18 @@ struct Args {
     #[arg(long, value_parser = parse_model_bug)]
     model_bug: Option<ModelBug>,
     /// Name of a bug to inject into the mirror state machine.
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     #[arg(long, value_parser = parse_bug)]
-    bug: Option<mirror_core::PlantedBug>,
+    bug: Option<mirror_core::InjectedBug>,
 }
 
 fn parse_model_bug(text: &str) -> Result<ModelBug, String> {
     find_switch(ModelBug::ALL, text)
 }
 
-#[cfg(feature = "planted-bugs")]
-fn parse_bug(text: &str) -> Result<mirror_core::PlantedBug, String> {
-    find_switch(mirror_core::PlantedBug::ALL, text)
+#[cfg(feature = "injected-bugs")]
+fn parse_bug(text: &str) -> Result<mirror_core::InjectedBug, String> {
+    find_switch(mirror_core::InjectedBug::ALL, text)
 }
 
 fn find_switch<T: Copy + std::fmt::Debug>(all: &[T], text: &str) -> Result<T, String> {
@@ -72,7 +72,7 @@ fn main() -> ExitCode {
             trace: args.trace,
             model_bug: args.model_bug,
             check_bits: !args.no_check_bits,
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             bug: args.bug,
             ..Scenario::new(seed)
         };
@@ -114,7 +114,7 @@ fn main() -> ExitCode {
         total.cleared,
         total.inherited,
         total.inherited_of,
-        total.rotten,
+        total.corrupted,
         total.refused,
         total.restores,
         total.rollbacks_reported,
@@ -142,7 +142,7 @@ fn add(total: &mut Outcome, one: &Outcome) {
     total.cleared += one.cleared;
     total.inherited += one.inherited;
     total.inherited_of += one.inherited_of;
-    total.rotten += one.rotten;
+    total.corrupted += one.corrupted;
     total.refused += one.refused;
     total.restores += one.restores;
     total.rollbacks_reported += one.rollbacks_reported;

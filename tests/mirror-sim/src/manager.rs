@@ -31,7 +31,7 @@ pub(crate) struct Manager {
     /// The engine that hosts use.
     pub(crate) active: Option<EngineRef>,
     opening: Option<EngineRef>,
-    doubts: bool,
+    suspects_engine: bool,
     /// The engine that was asked to close, and the deadline after which it is killed.
     closing: Option<(EngineRef, u64)>,
     phase: Phase,
@@ -44,8 +44,8 @@ const CLOSE_NS: u64 = 1500 * MS;
 
 impl Manager {
     /// Makes the manager suspect that the active engine is dead.
-    pub(crate) fn doubt(&mut self) {
-        self.doubts = true;
+    pub(crate) fn suspect_engine(&mut self) {
+        self.suspects_engine = true;
     }
 
     pub(crate) fn failed(&mut self, engine: EngineRef) {
@@ -83,10 +83,10 @@ impl World {
             }
             let other = self.manager.active.map(|a| ENGINES - 1 - a.node).filter(|n| free.contains(n));
             let node = match other {
-                Some(node) if self.manager.doubts || self.rng.permille(600) => node,
+                Some(node) if self.manager.suspects_engine || self.rng.permille(600) => node,
                 _ => free[self.rng.index(free.len())],
             };
-            self.manager.doubts = false;
+            self.manager.suspects_engine = false;
             let opening = self.start_engine(node);
             self.manager.opening = Some(opening);
         }
@@ -97,7 +97,7 @@ impl World {
             return false;
         }
         let Some(active) = self.manager.active else { return true };
-        if self.manager.doubts {
+        if self.manager.suspects_engine {
             return true;
         }
         if self.is_paused(active.node) {
@@ -117,10 +117,10 @@ impl World {
         if newest {
             let old = self.manager.active.replace(engine);
             self.attach_hosts(engine);
-            self.cling(old);
+            self.stay_on_old_engine(old);
         }
         self.switch_path();
-        self.tempt_old_engines();
+        self.write_to_old_engines();
     }
 
     pub(crate) fn crash_active(&mut self) {
@@ -140,7 +140,7 @@ impl World {
             let stands = until.saturating_sub(self.nodes[active.node].paused_until.max(self.now));
             self.nodes[active.node].paused_until = until;
             if self.breaks(ModelBug::Rule16ClockStops) {
-                self.nodes[active.node].clock_stood += stands;
+                self.nodes[active.node].clock_stopped_ns += stands;
             }
             self.post_at(until, Event::Resume { node: active.node });
         }
@@ -208,7 +208,7 @@ impl World {
     }
 
     /// Ends the run because an operator must decide which history to continue.
-    pub(crate) fn operator_asked(&mut self) {
+    pub(crate) fn needs_operator(&mut self) {
         self.trace(|| "an operator is asked".to_owned());
         self.manager.phase = Phase::Done;
     }
@@ -219,7 +219,7 @@ impl World {
         if self.manager.phase == Phase::Closing && self.manager.active == Some(engine) {
             // A late response to a request from before the last fault may have ejected a replica. In that case, settle
             // again.
-            let complete = self.arbiter.record.in_sync.len() == REPLICAS;
+            let complete = self.membership_store.record.in_sync.len() == REPLICAS;
             if complete {
                 self.check_closed();
             }
@@ -230,13 +230,13 @@ impl World {
     /// Checks that all in-sync replicas are identical after a clean close.
     fn check_closed(&mut self) {
         self.check_snapshots();
-        let record = &self.arbiter.record;
+        let record = &self.membership_store.record;
         if !record.clean {
             let what = format!("closed, but the record is {record:?}");
             self.fail(what);
         }
         // Blocks beyond the end of the volume are unspecified.
-        let size = usize::try_from(self.arbiter.record.size_blocks).unwrap_or(usize::MAX);
+        let size = usize::try_from(self.membership_store.record.size_blocks).unwrap_or(usize::MAX);
         for r in 1..REPLICAS {
             let (a, b) = (&self.replicas[0].media.blocks()[..size], &self.replicas[r].media.blocks()[..size]);
             if a != b {
@@ -256,7 +256,7 @@ impl World {
                 Phase::Verify
             }
             // The record's checkpoints must catch up with the last write even without a close.
-            Phase::Verify if idle && self.is_settled() && self.unprotected(&self.arbiter.record).is_none() => {
+            Phase::Verify if idle && self.is_settled() && self.unprotected(&self.membership_store.record).is_none() => {
                 self.close_active();
                 Phase::Closing
             }
@@ -283,7 +283,7 @@ impl World {
     }
 
     fn is_settled(&self) -> bool {
-        if self.manager.opening.is_some() || self.manager.doubts || self.reverts.detached {
+        if self.manager.opening.is_some() || self.manager.suspects_engine || self.reverts.detached {
             return false;
         }
         let Some(active) = self.manager.active else { return false };
@@ -310,6 +310,6 @@ impl World {
             Job::Opening(opener) => format!("{opener:?}"),
             Job::Finished => "finished".to_owned(),
         });
-        format!("phase {phase:?}, waiting {ops:?}, record {:?}, engine {status:?}", self.arbiter.record)
+        format!("phase {phase:?}, waiting {ops:?}, record {:?}, engine {status:?}", self.membership_store.record)
     }
 }

@@ -68,9 +68,9 @@ impl World {
         match result {
             Err(LegError::Gone) => {}
             Ok(data) if reads => {
-                self.rots.replays = true; // The replay to a reconnected leg may be waiting for this superblock.
+                self.bit_rot.replays = true; // The replay to a reconnected leg may be waiting for this superblock.
                 self.feed_core(me, Input::MetaRead { leg, io, data });
-                self.rots.replays = false;
+                self.bit_rot.replays = false;
             }
             result => self.feed_core(me, Input::LegDone { leg, io, result: result.map(|_| ()) }),
         }
@@ -80,13 +80,13 @@ impl World {
     /// applies to a rebuild target (rule 9).
     pub(crate) fn check_bits(&mut self, me: EngineRef, (lba, blocks): (u64, u32)) {
         let Some(process) = self.process_ref(me) else { return };
-        if !process.keeps_bits || self.arbiter.hold || process.epoch != self.arbiter.record.epoch {
+        if !process.keeps_bits || self.membership_store.hold || process.epoch != self.membership_store.record.epoch {
             return;
         }
         let failed = process.meta_failed.clone();
         let geometry = layout();
         let (first, last) = geometry.regions_of(lba, blocks);
-        for member in self.arbiter.record.in_sync.iter().map(replica_index).filter(|m| !failed.contains(m)) {
+        for member in self.membership_store.record.in_sync.iter().map(replica_index).filter(|m| !failed.contains(m)) {
             let replica = &self.replicas[member];
             let keeps_bits = replica.has_meta() && replica.past.image.is_none();
             let bits = replica.bits(&geometry);
@@ -98,7 +98,7 @@ impl World {
 
     /// Checks that no write is acknowledged under a membership record that is missing from the superblocks of its
     /// in-sync replicas (rule 6).
-    pub(crate) fn check_carried(&mut self, me: EngineRef) {
+    pub(crate) fn check_superblocks(&mut self, me: EngineRef) {
         let Some(process) = self.process(me).filter(|p| p.keeps_bits) else { return };
         let Job::Serving(core) = &process.job else { return };
         let config = core.config();
@@ -157,7 +157,7 @@ impl World {
         });
         let cleared: Vec<u32> = before.iter().filter(|region| !after.contains(*region)).collect();
         self.outcome.cleared += cleared.len() as u64;
-        let recorded = self.arbiter.record.in_sync.iter().filter(|_| !self.arbiter.hold);
+        let recorded = self.membership_store.record.in_sync.iter().filter(|_| !self.membership_store.hold);
         let members: Vec<usize> = recorded.map(replica_index).collect();
         for region in cleared.into_iter().filter(|_| self.scenario.check_bits && members.contains(&r)) {
             if let Some(member) = members.iter().find(|m| self.replicas[**m].unflushed.contains(&region)) {

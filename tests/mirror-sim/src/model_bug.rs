@@ -1,10 +1,10 @@
 //! Bugs that can be injected into the simulated environment of the mirror.
 //!
-//! *What it is.* `mirror_core::PlantedBug` breaks rules that the mirror state machine and the opener enforce. Other
+//! *What it is.* `mirror_core::InjectedBug` breaks rules that the mirror state machine and the opener enforce. Other
 //! rules are enforced by replicas, target sessions, the driver and the agents. The models of these components can break
 //! those rules, to show that the checks detect it.
 
-mirror_core::planted_bugs! {
+mirror_core::injected_bugs! {
     /// A bug that is injected into a simulated component.
     pub enum ModelBug {
         /// Hosts continue to be served although writes acknowledged to them may be missing from every replica.

@@ -16,7 +16,7 @@ use crate::disk::Disk;
 use crate::model_bug::ModelBug;
 use crate::revert::{Serve, SpareHead};
 use crate::rng::Rng;
-use crate::rollback::Past;
+use crate::rollback::RollbackState;
 use crate::space::Shortage;
 use crate::world::{ConnId, EngineRef, layout};
 
@@ -70,7 +70,7 @@ pub(crate) struct Replica {
     pub(crate) meta: Vec<u8>,
     /// The replica may lack acknowledged writes, because its machine has lost power since an engine last relied on it.
     pub(crate) lost_power: bool,
-    pub(crate) past: Past,
+    pub(crate) past: RollbackState,
     /// Regions written since the last flush.
     pub(crate) unflushed: BTreeSet<u32>,
     pub(crate) epoch: Epoch,
@@ -109,7 +109,7 @@ impl Replica {
             starts: 1,
             meta: vec![0; usize::try_from(meta_blocks).unwrap_or(0) * META_BLOCK_BYTES],
             lost_power: false,
-            past: Past::default(),
+            past: RollbackState::default(),
             unflushed: BTreeSet::new(),
             epoch: Epoch(0),
             instance: None,

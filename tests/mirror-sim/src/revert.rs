@@ -55,7 +55,7 @@ pub(crate) struct SpareHead {
 
 /// An agent's attempt to prepare a revert.
 #[derive(Debug)]
-pub(crate) struct Preparing {
+pub(crate) struct RevertAttempt {
     head: Head,
     holders: BTreeSet<usize>,
     /// Replicas that have not responded yet.
@@ -124,9 +124,9 @@ impl Replica {
     }
 
     /// Removes injected corruption from all heads that the replica may still serve.
-    pub(crate) fn cure(&mut self) {
+    pub(crate) fn remove_corruption(&mut self) {
         let spares = self.heads.values_mut().map(|spare| &mut spare.disk);
-        spares.chain([&mut self.media]).for_each(|disk| disk.change(crate::rot::cured));
+        spares.chain([&mut self.media]).for_each(|disk| disk.change(crate::rot::clear_corruption));
     }
 
     /// Applies a power loss to the spare heads.
@@ -185,7 +185,7 @@ impl World {
         self.trace(|| format!("{me:?} begins to revert to {head:?}"));
         if let Some(process) = self.process(me) {
             let (waiting, prepared) = (BTreeSet::new(), BTreeSet::new());
-            process.revert = Some(Preparing { head: head.clone(), holders, waiting, prepared, failed: false });
+            process.revert = Some(RevertAttempt { head: head.clone(), holders, waiting, prepared, failed: false });
         }
         self.feed_core(me, Input::RevertBegin { head, within_ns: WITHIN_NS });
     }
@@ -239,7 +239,7 @@ impl World {
 
     pub(crate) fn prepare_timeout(&mut self, me: EngineRef, id: &HeadId) {
         let preparing = self.process(me).and_then(|p| p.revert.as_mut());
-        let late = |p: &&mut Preparing| p.head.id == *id && (!p.waiting.is_empty() || p.prepared.is_empty());
+        let late = |p: &&mut RevertAttempt| p.head.id == *id && (!p.waiting.is_empty() || p.prepared.is_empty());
         if let Some(preparing) = preparing.filter(late) {
             preparing.waiting.clear();
             preparing.failed = true;
@@ -315,7 +315,7 @@ impl World {
         let Some(process) = self.process_ref(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let (epoch, wanted) = (process.epoch, head.as_ref().map(|h| h.id.clone()));
-        let recorded = &self.arbiter.record.in_sync;
+        let recorded = &self.membership_store.record.in_sync;
         let members = core.config().in_sync.intersection(recorded).map(replica_index);
         let kept = |replica: &Replica| replica.epoch == epoch && replica.past.image.is_none();
         let other = |r: &usize| kept(&self.replicas[*r]) && self.replicas[*r].head != wanted;
@@ -347,7 +347,7 @@ impl World {
 
     /// Returns the snapshots that at least one in-sync replica has, each with all replicas that have it.
     fn held_snapshots(&self) -> Vec<(SnapshotId, BTreeSet<usize>)> {
-        let members: BTreeSet<usize> = self.arbiter.record.in_sync.iter().map(replica_index).collect();
+        let members: BTreeSet<usize> = self.membership_store.record.in_sync.iter().map(replica_index).collect();
         let held = |(_, holders): &(SnapshotId, BTreeSet<usize>)| !holders.is_disjoint(&members);
         self.recorded_snapshots().filter(held).collect()
     }

@@ -25,8 +25,8 @@ use crate::engine::Job;
 use crate::faults::{MS, Restore, Shutdown};
 use crate::model_bug::ModelBug;
 use crate::revert::SpareHead;
-use crate::rot::cured;
-use crate::world::{EngineRef, Event, REPLICAS, ToArbiter, World, replica_id, replica_index};
+use crate::rot::clear_corruption;
+use crate::world::{EngineRef, Event, REPLICAS, ToMembershipStore, World, replica_id, replica_index};
 
 /// All on-disk state of a replica.
 #[derive(Debug, Clone)]
@@ -37,12 +37,12 @@ pub(crate) struct Image {
     head: Option<HeadId>,
     heads: BTreeMap<Option<HeadId>, SpareHead>,
     meta: Vec<u8>,
-    room: u64,
+    capacity: u64,
 }
 
 /// The simulator's view of the rollbacks of one replica.
 #[derive(Debug, Default)]
-pub(crate) struct Past {
+pub(crate) struct RollbackState {
     /// All checkpoints to which the replica has been restored.
     restored_to: Vec<Checkpoint>,
     /// Checkpoint of the restored image, until an engine writes a later one.
@@ -54,7 +54,7 @@ pub(crate) struct Past {
     copied_at: Option<Checkpoint>,
 }
 
-impl Past {
+impl RollbackState {
     /// Records that the replica is rolled back to `checkpoint`.
     pub(crate) fn rewind(&mut self, checkpoint: Checkpoint) {
         self.restored_to.push(checkpoint);
@@ -87,8 +87,8 @@ impl World {
         let image = |replica: usize| {
             let r = &self.replicas[replica];
             let (media, snapshots, head) = (r.media.clone(), r.snapshots.clone(), r.head.clone());
-            let (heads, meta, room) = (r.heads.clone(), r.meta.clone(), self.sizes.room(replica) as u64);
-            Image { replica, media, snapshots, head, heads, meta, room }
+            let (heads, meta, capacity) = (r.heads.clone(), r.meta.clone(), self.sizes.capacity(replica) as u64);
+            Image { replica, media, snapshots, head, heads, meta, capacity }
         };
         let images = (0..REPLICAS).filter(|r| restore.replicas & (1 << r) != 0).map(image).collect();
         self.post(after, Event::Restore { images, restore });
@@ -117,7 +117,7 @@ impl World {
     }
 
     fn restore(&mut self, images: Vec<Image>, reboots: bool) {
-        for Image { replica: r, media, snapshots, head, heads, meta, room } in images {
+        for Image { replica: r, media, snapshots, head, heads, meta, capacity } in images {
             // Within the grace window, or after it.
             let away = if self.rng.permille(600) { self.rng.range(MS, 50 * MS) } else { self.rng.range(MS, 500 * MS) };
             self.crash_replica(r, away, false);
@@ -127,11 +127,11 @@ impl World {
             if reboots {
                 replica.lose_power(&mut self.rng); // The image was taken below the cache.
             }
-            replica.cure();
+            replica.remove_corruption();
             replica.flush();
             let checkpoint = replica.checkpoint();
             replica.past.rewind(checkpoint);
-            self.sizes.set_room(r, room);
+            self.sizes.set_capacity(r, capacity);
             self.note_unknown(Some(r));
             self.outcome.restores += 1;
             self.trace(|| format!("r{r} is restored to checkpoint {checkpoint}"));
@@ -141,8 +141,8 @@ impl World {
 
     /// Ends the run if the record and every good replica are lost, because rule 24 guarantees nothing in that case.
     pub(crate) fn end_if_nothing_survives(&mut self) {
-        if self.arbiter.hold && self.are_restored(&self.arbiter.lost_members) {
-            self.operator_asked();
+        if self.membership_store.hold && self.are_restored(&self.membership_store.lost_members) {
+            self.needs_operator();
         }
     }
 
@@ -152,8 +152,8 @@ impl World {
 
     /// Handles an opener that found no good replica. If none will return, only an operator can recover the volume.
     pub(crate) fn all_rolled_back(&mut self) {
-        if self.faults_over && self.are_restored(&self.arbiter.record.in_sync) {
-            self.operator_asked();
+        if self.faults_over && self.are_restored(&self.membership_store.record.in_sync) {
+            self.needs_operator();
         }
     }
 
@@ -177,7 +177,7 @@ impl World {
     /// Records that an opener has read the superblock slots of a metadata area.
     pub(crate) fn superblock_read(&mut self, me: EngineRef, slots: &[u8]) {
         let record = newest_superblock(slots).map(|superblock| superblock.record);
-        if let Some(record) = record.filter(|record| record.lineage == self.arbiter.record.lineage) {
+        if let Some(record) = record.filter(|record| record.lineage == self.membership_store.record.lineage) {
             self.give_evidence(me, &record.checkpoints);
         }
     }
@@ -197,7 +197,7 @@ impl World {
             return;
         }
         let mut blocks = replica.media.blocks().to_vec();
-        cured(&mut blocks);
+        clear_corruption(&mut blocks);
         let at = self.stamp();
         (0..).zip(blocks).for_each(|(block, value)| self.history.revive(block, value, at));
         self.note_unknown(None);
@@ -260,7 +260,7 @@ impl World {
         let forgets = self.breaks(ModelBug::Rule24RecordNotRefreshed);
         let Some(process) = self.process_ref(me).filter(|p| p.unrecorded && !forgets) else { return };
         if let Job::Serving(core) = &process.job {
-            self.send_arbiter(me, ToArbiter::Checkpoints { record: Box::new(core.record()) });
+            self.send_membership_store(me, ToMembershipStore::Checkpoints { record: Box::new(core.record()) });
         }
     }
 

@@ -16,42 +16,42 @@ use std::sync::Arc;
 use mirror_core::{HostId, Input, IoId, LegError, LegId, Op, Payload, SumOptions};
 
 use crate::client::ClientOp;
-use crate::engine::{Flight, Job};
+use crate::engine::{InFlightIo, Job};
 use crate::replica::{Replica, WIPED};
 use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
 /// Bit that marks a corrupted value. It is never set in a value that a host writes.
-const ROT: u64 = 1 << 61;
+const CORRUPTION_BIT: u64 = 1 << 61;
 /// Number of blocks that one checksum covers.
 pub(crate) const SUM_BLOCKS: u32 = 1;
 
 /// Bit-rot state of a run.
 #[derive(Debug)]
-pub(crate) struct Rots {
+pub(crate) struct BitRot {
     rng: Rng,
     wanted: bool,
     /// If set, the checksum setting varies between the volume's engines, and this generator chooses it.
-    fickle: Option<Rng>,
+    setting_rng: Option<Rng>,
     /// Blocks that were ever corrupted on any disk. In-sync replicas may report different contents for them.
     places: BTreeSet<u64>,
     /// The mirror is being notified that a leg has reconnected, and is replaying the writes that the leg missed.
     pub(crate) replays: bool,
 }
 
-impl Rots {
+impl BitRot {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed.rotate_left(29) ^ 0x0bad_b175);
         let wanted = rng.permille(600);
         let mut choices = Rng::new(seed.rotate_left(41) ^ 0xc401_ce55);
-        let fickle = choices.permille(300).then_some(choices);
-        Self { rng, wanted, fickle, places: BTreeSet::new(), replays: false }
+        let setting_rng = choices.permille(300).then_some(choices);
+        Self { rng, wanted, setting_rng, places: BTreeSet::new(), replays: false }
     }
 
     /// Returns the checksum options for the next engine. The cache is small, so that checksum pages are read
     /// repeatedly.
     pub(crate) fn sum_options(&mut self) -> SumOptions {
-        let kept = self.fickle.as_mut().is_none_or(|choices| choices.permille(500));
+        let kept = self.setting_rng.as_mut().is_none_or(|choices| choices.permille(500));
         SumOptions { kept, blocks: SUM_BLOCKS, zero: sum(0), cached_regions: 1 }
     }
 }
@@ -67,34 +67,34 @@ pub(crate) fn sums(values: &[u64]) -> Arc<[u32]> {
 }
 
 /// Removes injected corruption from values.
-pub(crate) fn cured(values: &mut [u64]) {
-    values.iter_mut().for_each(|value| *value &= !ROT);
+pub(crate) fn clear_corruption(values: &mut [u64]) {
+    values.iter_mut().for_each(|value| *value &= !CORRUPTION_BIT);
 }
 
 impl World {
     /// At random, corrupts blocks of in-sync replicas or starts a scrub.
-    pub(crate) fn rot_or_scrub(&mut self, me: EngineRef) {
-        if !self.rots.wanted || self.faults_over || self.manager.active != Some(me) {
+    pub(crate) fn corrupt_or_scrub(&mut self, me: EngineRef) {
+        if !self.bit_rot.wanted || self.faults_over || self.manager.active != Some(me) {
             return;
         }
-        if self.rots.rng.permille(100) {
+        if self.bit_rot.rng.permille(100) {
             self.feed_core(me, Input::ScrubBegin { from: 0, bytes_per_s: 0 });
         }
         for _ in 0..3 {
-            let (lba, r) = (self.rots.rng.range(0, 24), self.rots.rng.index(REPLICAS));
+            let (lba, r) = (self.bit_rot.rng.range(0, 24), self.bit_rot.rng.index(REPLICAS));
             let Some(process) = self.process_ref(me) else { return };
             let Job::Serving(core) = &process.job else { return };
             let known = lba < core.config().size_blocks && core.claims(lba, 1);
             let at = usize::try_from(lba).unwrap_or(0);
-            let member = |r: usize| self.arbiter.record.in_sync.contains(&replica_id(r));
+            let member = |r: usize| self.membership_store.record.in_sync.contains(&replica_id(r));
             let others = (0..REPLICAS).filter(|other| *other != r && member(*other));
-            let well =
-                others.clone().count() > 0 && !others.clone().any(|o| self.replicas[o].media.blocks()[at] & ROT != 0);
+            let well = others.clone().count() > 0
+                && !others.clone().any(|o| self.replicas[o].media.blocks()[at] & CORRUPTION_BIT != 0);
             if known && well && member(r) {
-                let value = self.replicas[r].media.blocks()[at] | ROT;
+                let value = self.replicas[r].media.blocks()[at] | CORRUPTION_BIT;
                 self.replicas[r].media.write(at, value, true);
-                self.outcome.rotten += 1;
-                self.rots.places.insert(lba);
+                self.outcome.corrupted += 1;
+                self.bit_rot.places.insert(lba);
                 self.trace(|| format!("r{r} block {lba} rots"));
             }
         }
@@ -103,9 +103,9 @@ impl World {
     /// Checksums are off under unrelated injected bugs, which must be detected by their effect on hosts and disks
     /// rather than by an incidental checksum mismatch.
     pub(crate) fn keeps_sums(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         {
-            use mirror_core::PlantedBug::{SumsClearedBeforeSaved, SumsNotCompared, SumsVoidPageBelieved};
+            use mirror_core::InjectedBug::{SumsClearedBeforeSaved, SumsNotCompared, SumsVoidPageBelieved};
             let own = [SumsClearedBeforeSaved, SumsNotCompared, SumsVoidPageBelieved];
             if self.scenario.bug.is_some_and(|bug| !own.contains(&bug)) {
                 return false;
@@ -115,13 +115,13 @@ impl World {
     }
 
     /// Returns whether a block was ever corrupted, so that in-sync replicas may disagree about it.
-    pub(crate) fn has_rotten(&self, lba: u64) -> bool {
-        self.rots.places.contains(&lba)
+    pub(crate) fn was_corrupted(&self, lba: u64) -> bool {
+        self.bit_rot.places.contains(&lba)
     }
 
     /// Removes all injected corruption from the disks.
-    pub(crate) fn cure_disks(&mut self) {
-        self.replicas.iter_mut().for_each(Replica::cure);
+    pub(crate) fn remove_all_corruption(&mut self) {
+        self.replicas.iter_mut().for_each(Replica::remove_corruption);
     }
 
     /// Passes a completed leg read to the mirror, with the checksums of the data.
@@ -131,12 +131,12 @@ impl World {
             && let Some((lba, _, payload)) = core.to_check(leg, io)
         {
             let knows_better = |(lba, value): &(u64, &u64)| {
-                *value & ROT != 0 && core.claims(*lba, 1) && !core.is_right(*lba, 1, &[sum(**value)])
+                *value & CORRUPTION_BIT != 0 && core.claims(*lba, 1) && !core.is_right(*lba, 1, &[sum(**value)])
             };
             let wrong = (lba..).zip(values).find(knows_better).map(|(lba, _)| lba);
             // In the simulator, a superseded engine's connection can outlive the deletion of its replica.
-            if values.iter().any(|value| value & ROT != 0 || *value == WIPED) {
-                process.rotten.insert((leg, lba));
+            if values.iter().any(|value| value & CORRUPTION_BIT != 0 || *value == WIPED) {
+                process.corrupted.insert((leg, lba));
             }
             if let Payload::Host(id) = payload {
                 process.known_wrong.insert(id, wrong);
@@ -146,11 +146,11 @@ impl World {
     }
 
     /// Checks that a host read does not return data that the mirror knew to be corrupted.
-    pub(crate) fn check_answer(&mut self, me: EngineRef, id: HostId, data: &mut Option<Vec<u64>>) {
+    pub(crate) fn check_read_data(&mut self, me: EngineRef, id: HostId, data: &mut Option<Vec<u64>>) {
         let Some(process) = self.process(me) else { return };
         let wrong = process.known_wrong.remove(&id).flatten();
         let Some(values) = data else { return };
-        cured(values);
+        clear_corruption(values);
         if let Some(lba) = wrong {
             self.fail(format!("block {lba} has rotten and is answered, although its checksum is known"));
         }
@@ -166,10 +166,10 @@ impl World {
                 && op.lba < lba + u64::from(blocks)
                 && lba < op.lba + u64::from(op.blocks)
         };
-        if (self.rots.replays && self.ops.values().any(zeroes)) || self.rollbacks.checksums_ahead {
+        if (self.bit_rot.replays && self.ops.values().any(zeroes)) || self.rollbacks.checksums_ahead {
             return;
         }
-        if self.process(me).is_some_and(|p| !p.rotten.contains(&(leg, lba))) {
+        if self.process(me).is_some_and(|p| !p.corrupted.contains(&(leg, lba))) {
             self.fail(format!("block {lba} of {leg:?} is refused although it holds what was written"));
         }
     }
@@ -184,7 +184,7 @@ impl World {
             return self.fail(format!("the core asks {leg:?} for checksums, which it was told is lost"));
         };
         let (payload, changes) = (Payload::Probe, (0, 0));
-        process.io.insert(io, Flight { leg, payload, sent: now, hashes: None, sums: Some(lba), changes });
+        process.io.insert(io, InFlightIo { leg, payload, sent: now, hashes: None, sums: Some(lba), changes });
         let data = vec![0; blocks as usize];
         self.send_replica(
             me,
@@ -209,14 +209,14 @@ impl World {
                 {
                     let unknown = (lba..).zip(&mut values).filter(|(lba, _)| !core.claims(*lba, 1));
                     let unknown: Vec<usize> = unknown
-                        .filter(|(_, value)| **value & ROT != 0)
+                        .filter(|(_, value)| **value & CORRUPTION_BIT != 0)
                         .map(|(lba, value)| {
-                            *value &= !ROT;
+                            *value &= !CORRUPTION_BIT;
                             usize::try_from(lba).unwrap_or(0)
                         })
                         .collect();
                     for replica in &mut self.replicas {
-                        unknown.iter().for_each(|at| replica.media.change_at(*at, cured));
+                        unknown.iter().for_each(|at| replica.media.change_at(*at, clear_corruption));
                     }
                 }
                 Input::Sums { leg, io, sums: sums(&values) }

@@ -29,7 +29,7 @@ const TAKE_NS: u64 = 80 * MS;
 
 /// An agent's attempt to take a snapshot.
 #[derive(Debug)]
-pub(crate) struct Taking {
+pub(crate) struct SnapshotAttempt {
     id: SnapshotId,
     /// Replicas that have not responded yet.
     waiting: BTreeSet<usize>,
@@ -103,7 +103,7 @@ impl World {
         Some(blocks)
     }
 
-    pub(crate) fn ask_snapshot(&mut self) {
+    pub(crate) fn request_snapshot(&mut self) {
         if let Some(active) = self.manager.active {
             self.post(0, Event::Engine { to: active, body: ToEngine::Snapshot });
         }
@@ -122,7 +122,8 @@ impl World {
             self.trace(|| format!("{me:?} begins snapshot {id}"));
             self.snapshots.asked.insert(id.clone(), at);
             if let Some(process) = self.process(me) {
-                let taking = Taking { id: id.clone(), waiting: BTreeSet::new(), taken: BTreeSet::new(), failed: false };
+                let taking =
+                    SnapshotAttempt { id: id.clone(), waiting: BTreeSet::new(), taken: BTreeSet::new(), failed: false };
                 process.snapshot = Some(taking);
             }
             self.feed_core(me, Input::SnapshotBegin { id, hold_ns: HOLD_NS });
@@ -157,9 +158,9 @@ impl World {
         let taken = owned && now >= replica.full_until;
         if taken {
             let mut disk = replica.media.clone();
-            disk.change(crate::rot::cured);
+            disk.change(crate::rot::clear_corruption);
             // The snapshot has the replica's current size. After a revert, the blocks beyond that size read as zeroes.
-            (self.sizes.room(r)..BLOCKS as usize).for_each(|at| disk.write(at, 0, true));
+            (self.sizes.capacity(r)..BLOCKS as usize).for_each(|at| disk.write(at, 0, true));
             replica.snapshots.entry(id.clone()).or_insert(disk);
         }
         self.trace(|| format!("r{r} takes {id}: {taken}"));

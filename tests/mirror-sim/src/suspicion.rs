@@ -82,20 +82,20 @@ impl World {
     }
 
     /// Records that a replica joined the in-sync set, possibly while no other in-sync replica was reachable.
-    pub(crate) fn joined(&mut self, me: EngineRef, joiner: LegId) {
+    pub(crate) fn joined(&mut self, me: EngineRef, rebuild_target: LegId) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
         let in_sync = &core.config().in_sync;
         let reached = |(id, leg): (&LegId, &LegState)| {
-            *id != joiner && process.losses.reaches(leg) && in_sync.contains(&replica_id(leg.replica))
+            *id != rebuild_target && process.losses.reaches(leg) && in_sync.contains(&replica_id(leg.replica))
         };
         if !process.legs.iter().any(reached) {
             process.losses.restart(now);
         }
     }
 
-    pub(crate) fn asks_to_leave(&mut self, me: EngineRef, next: &Config) {
+    pub(crate) fn ejection_requested(&mut self, me: EngineRef, next: &Config) {
         let now = self.now;
         let Some(process) = self.process(me) else { return };
         let Job::Serving(core) = &process.job else { return };
@@ -104,7 +104,7 @@ impl World {
     }
 
     /// Records that an operator is removing a replica. The suspicion rule does not apply to it, even if it is lost.
-    pub(crate) fn removal_asked(&mut self, me: EngineRef, replica: usize) {
+    pub(crate) fn removal_requested(&mut self, me: EngineRef, replica: usize) {
         if let Some(process) = self.process(me) {
             process.losses.unwanted.insert(replica);
         }

@@ -1,7 +1,7 @@
 //! The simulated world of a run: time, the event queue, the network, and all components.
 //!
 //! *Flow.* [`run`] builds a world from a [`Scenario`], dispatches events in time order until the run finishes or a rule
-//! is violated, and then checks the history. The components (`engine`, `replica`, `arbiter`, `client`, `manager`) only
+//! is violated, and then checks the history. The components (`engine`, `replica`, `membership_store`, `client`, `manager`) only
 //! post events, so nothing crosses the network instantly.
 //!
 //! *Invariants.* Events are totally ordered. Nothing depends on memory addresses or hash order.
@@ -12,12 +12,11 @@ use std::sync::Arc;
 
 use mirror_core::{
     Checkpoints, Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, Head, HeadId, HostId, HostResult, IoId,
-    LegError, LegId, Lineage, MetaOp, Op, RaisedInVain, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome,
+    LegError, LegId, Lineage, MetaOp, Op, ReplicaFacts, ReplicaId, SnapshotId, SwapId, SwapOutcome, UnservedEpoch,
 };
 
 use mirror_core::format::{Geometry, SumsArea};
 
-use crate::arbiter::Arbiter;
 use crate::client::{Client, ClientOp, DEPTH_MAX};
 use crate::delta::Changes;
 use crate::engine::Node;
@@ -25,12 +24,13 @@ use crate::expand::Sizes;
 use crate::faults::{Fault, FaultKind, MS, Restore, draw};
 use crate::history::{FIRST_STAMP, History, Stamp};
 use crate::manager::Manager;
+use crate::membership_store::MembershipStore;
 use crate::model_bug::ModelBug;
 use crate::replica::{Admission, Attach, DiskIo, Replica};
 use crate::revert::{Reverts, Serve};
 use crate::rng::Rng;
 use crate::rollback::{Image, Rollbacks};
-use crate::rot::{Rots, SUM_BLOCKS, cured};
+use crate::rot::{BitRot, SUM_BLOCKS, clear_corruption};
 use crate::snapshot::Snapshots;
 
 /// Number of replicas of the volume.
@@ -65,8 +65,8 @@ pub struct Scenario {
     /// detected only when a host reads wrong data.
     pub check_bits: bool,
     /// Bug to inject into the mirror state machine.
-    #[cfg(feature = "planted-bugs")]
-    pub bug: Option<mirror_core::PlantedBug>,
+    #[cfg(feature = "injected-bugs")]
+    pub bug: Option<mirror_core::InjectedBug>,
 }
 
 impl Scenario {
@@ -81,7 +81,7 @@ impl Scenario {
             trace: false,
             model_bug: None,
             check_bits: true,
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }
@@ -131,7 +131,7 @@ pub struct Outcome {
     /// Write-intent bits that were cleared.
     pub cleared: u64,
     /// Blocks that were corrupted by bit rot.
-    pub rotten: u32,
+    pub corrupted: u32,
     /// Leg reads that were rejected for a checksum mismatch.
     pub refused: u32,
     /// Changes that failed for lack of space.
@@ -209,7 +209,7 @@ pub(crate) enum ToReplica {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum ToArbiter {
+pub(crate) enum ToMembershipStore {
     Read,
     Swap { swap: SwapId, expect: ConfigVersion, next: Box<Config> },
     Checkpoints { record: Box<Config> },
@@ -311,9 +311,9 @@ pub(crate) enum Event {
         replica: usize,
         body: ToEngine,
     },
-    Arbiter {
+    MembershipStore {
         from: EngineRef,
-        body: ToArbiter,
+        body: ToMembershipStore,
         /// Latest time at which the network delivers the request.
         due: u64,
     },
@@ -331,7 +331,7 @@ pub(crate) enum Event {
         id: HostId,
     },
     /// A host that stayed on a superseded engine moves to the active one.
-    LetGo {
+    LeaveOldEngine {
         client: usize,
     },
     Fault(Fault),
@@ -399,7 +399,7 @@ pub(crate) struct World {
     next_order: u64,
     next_id: u64,
     next_stamp: Stamp,
-    pub(crate) arbiter: Arbiter,
+    pub(crate) membership_store: MembershipStore,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) clients: Vec<Client>,
@@ -413,18 +413,18 @@ pub(crate) struct World {
     pub(crate) snapshots: Snapshots,
     pub(crate) reverts: Reverts,
     pub(crate) sizes: Sizes,
-    pub(crate) rots: Rots,
+    pub(crate) bit_rot: BitRot,
     pub(crate) rollbacks: Rollbacks,
     pub(crate) outcome: Outcome,
     pub(crate) faults_over: bool,
     cut_until: [[u64; REPLICAS]; ENGINES],
-    arbiter_cut_until: [u64; ENGINES],
-    arbiter_slow_until: u64,
+    membership_store_cut_until: [u64; ENGINES],
+    membership_store_slow_until: u64,
     /// Per node: the state left by its last failed attempt to open the volume.
-    pub(crate) in_vain: [Option<RaisedInVain>; ENGINES],
+    pub(crate) unserved: [Option<UnservedEpoch>; ENGINES],
     pub(crate) changes: Changes,
     /// Host writes cluster around a moving hotspot, so that other regions become idle.
-    pub(crate) wanders: bool,
+    pub(crate) has_hotspots: bool,
 }
 
 /// Runs one scenario.
@@ -465,19 +465,19 @@ impl World {
     fn new(scenario: Scenario) -> Self {
         let mut rng = Rng::new(scenario.seed);
         let strict = rng.permille(250);
-        let wanders = rng.permille(500);
+        let has_hotspots = rng.permille(500);
         // Usually all replicas have a metadata area. In some runs only some do, or none.
         let (all, none) = (rng.permille(800), rng.permille(500));
         let geometry = layout();
         // Without metadata areas, the loss of a volatile cache cannot be detected.
         let volatile = all && rng.permille(500);
         // Some metadata areas predate checksums and have no space for them.
-        let room = |r: usize| match (scenario.seed / 8) % 16 {
+        let capacity = |r: usize| match (scenario.seed / 8) % 16 {
             old @ 0..=5 if old == r as u64 || old > 4 => geometry.blocks(),
             _ => SumsArea::new(&geometry, SUM_BLOCKS).end(),
         };
         let meta: Vec<u64> =
-            (0..REPLICAS).map(|r| if all || (!none && rng.permille(600)) { room(r) } else { 0 }).collect();
+            (0..REPLICAS).map(|r| if all || (!none && rng.permille(600)) { capacity(r) } else { 0 }).collect();
         let sizes = Sizes::new(scenario.seed);
         let record = Config {
             lineage: name(Lineage::new("l1")),
@@ -508,7 +508,7 @@ impl World {
             next_order: 0,
             next_id: 1,
             next_stamp: FIRST_STAMP,
-            arbiter: Arbiter::new(record),
+            membership_store: MembershipStore::new(record),
             replicas: meta.into_iter().map(|blocks| Replica::new(BLOCKS as usize, blocks, volatile)).collect(),
             nodes: (0..ENGINES).map(|_| Node::default()).collect(),
             clients,
@@ -519,17 +519,17 @@ impl World {
             history: History::default(),
             snapshots: Snapshots::new(scenario.seed),
             sizes,
-            rots: Rots::new(scenario.seed),
+            bit_rot: BitRot::new(scenario.seed),
             rollbacks: Rollbacks::default(),
             reverts: Reverts::new(scenario.seed),
             outcome: Outcome { faults: faults.clone(), ..Outcome::default() },
             faults_over: false,
             cut_until: [[0; REPLICAS]; ENGINES],
-            arbiter_cut_until: [0; ENGINES],
-            arbiter_slow_until: 0,
-            in_vain: [None; ENGINES],
+            membership_store_cut_until: [0; ENGINES],
+            membership_store_slow_until: 0,
+            unserved: [None; ENGINES],
             changes: Changes::new(),
-            wanders,
+            has_hotspots,
             scenario,
         };
         for fault in faults {
@@ -625,14 +625,14 @@ impl World {
         self.post(delay, Event::FromReplica { to, replica, body });
     }
 
-    pub(crate) fn send_arbiter(&mut self, from: EngineRef, body: ToArbiter) {
-        let slow = self.now < self.arbiter_slow_until && self.rng.permille(600);
+    pub(crate) fn send_membership_store(&mut self, from: EngineRef, body: ToMembershipStore) {
+        let slow = self.now < self.membership_store_slow_until && self.rng.permille(600);
         let mut delay = if slow { self.rng.range(20 * MS, 900 * MS) } else { self.rng.range(MS / 5, 4 * MS) };
         if self.breaks(ModelBug::Rule23ManagerSwaps) {
             delay += self.manager.away_until.saturating_sub(self.now);
         }
         let due = self.now + if slow { 900 * MS } else { 4 * MS };
-        self.post(delay, Event::Arbiter { from, body, due });
+        self.post(delay, Event::MembershipStore { from, body, due });
     }
 
     fn handle(&mut self, event: Event) {
@@ -648,7 +648,7 @@ impl World {
                 }
             }
             Event::Replica { replica, from, body } => self.replica_event(replica, from, body),
-            Event::Arbiter { from, body, due } => self.arbiter_event(from, body, due),
+            Event::MembershipStore { from, body, due } => self.membership_store_event(from, body, due),
             Event::DiskDone { replica, key } => self.disk_done(replica, key),
             Event::ReplicaUp { replica } => {
                 self.trace(|| format!("replica r{replica} is up"));
@@ -656,11 +656,11 @@ impl World {
             }
             Event::Client { client } => self.client_step(client),
             Event::Resubmit { id } => self.submit(id),
-            Event::LetGo { client } => self.let_go(client),
+            Event::LeaveOldEngine { client } => self.leave_old_engine(client),
             Event::Fault(fault) => self.fault(fault),
             Event::Manager => self.manager_step(),
-            Event::Snapshot => self.ask_snapshot(),
-            Event::Expand => self.ask_expansion(),
+            Event::Snapshot => self.request_snapshot(),
+            Event::Expand => self.request_expansion(),
             Event::Revert { until } => self.revert_step(until),
             Event::KillOpening => self.crash_opening(),
             Event::Resume { node } => self.resume(node),
@@ -740,7 +740,7 @@ impl World {
             self.lose_conn(owner, conn);
         }
         self.replicas[r].wipe();
-        self.lose_room(r);
+        self.reset_capacity(r);
         self.note_unknown(Some(r));
     }
 
@@ -781,10 +781,12 @@ impl World {
             }
             if self.replicas[r].past.image.is_some() {
                 // The agent expands a replica that is smaller than the size in the record.
-                self.make_room(r, self.arbiter.record.size_blocks);
+                self.expand_replica(r, self.membership_store.record.size_blocks);
             }
-            if attach.epoch == self.arbiter.record.epoch && !self.arbiter.record.in_sync.contains(&replica_id(r)) {
-                self.note_unconfirmed(&self.arbiter.record.clone());
+            if attach.epoch == self.membership_store.record.epoch
+                && !self.membership_store.record.in_sync.contains(&replica_id(r))
+            {
+                self.note_unconfirmed(&self.membership_store.record.clone());
             }
             if let Some(conn) = attach.conn {
                 self.replicas[r].session = Some((conn, attach.from));
@@ -802,7 +804,7 @@ impl World {
         }
         let mut io = self.replicas[r].disk.swap_remove(at);
         if self.faults_over {
-            cured(&mut io.data);
+            clear_corruption(&mut io.data);
         }
         if let Some(op) = &io.meta {
             self.meta_done(r, &io, op);
@@ -828,25 +830,25 @@ impl World {
         self.finish_attach(r);
     }
 
-    fn arbiter_event(&mut self, from: EngineRef, body: ToArbiter, due: u64) {
+    fn membership_store_event(&mut self, from: EngineRef, body: ToMembershipStore, due: u64) {
         if self.now > due {
             return self.fail(format!("what {from:?} asks of the arbiter waited for somebody else"));
         }
         // A partition drops either the request or the response. The engine cannot tell which (unknown outcome, rule 7).
-        let cut = self.now < self.arbiter_cut_until[from.node];
+        let cut = self.now < self.membership_store_cut_until[from.node];
         if cut && self.rng.permille(500) {
             return;
         }
         let answer = match body {
-            ToArbiter::Read => match self.arbiter.read() {
+            ToMembershipStore::Read => match self.membership_store.read() {
                 Some(config) => ToEngine::Record { config },
                 None => return,
             },
-            ToArbiter::Checkpoints { record } if self.arbiter.record_checkpoints(&record) => {
+            ToMembershipStore::Checkpoints { record } if self.membership_store.record_checkpoints(&record) => {
                 ToEngine::CheckpointsRecorded { checkpoints: record.checkpoints }
             }
-            ToArbiter::Checkpoints { .. } => return,
-            ToArbiter::Swap { swap, expect, next } => match self.swap(&expect, Config::clone(&next)) {
+            ToMembershipStore::Checkpoints { .. } => return,
+            ToMembershipStore::Swap { swap, expect, next } => match self.swap(&expect, Config::clone(&next)) {
                 Ok(None) => return,
                 Ok(Some(outcome)) => {
                     let done = outcome == SwapOutcome::Committed;
@@ -870,7 +872,7 @@ impl World {
         self.trace(|| format!("fault {:?} for {} ms", fault.kind, fault.for_ns / MS));
         match fault.kind {
             FaultKind::ReplicaCrash(r) => self.crash_replica(r, fault.for_ns, false),
-            FaultKind::InTurns(r) => self.crash_in_turns(r),
+            FaultKind::StaggeredCrashes(r) => self.crash_staggered(r),
             FaultKind::PowerLoss(r) => self.crash_replica(r, fault.for_ns, true),
             FaultKind::Blackout => {
                 (0..REPLICAS).for_each(|r| self.crash_replica(r, fault.for_ns, true));
@@ -879,14 +881,14 @@ impl World {
             FaultKind::Cut(e, r) => self.cut_until[e][r] = until,
             FaultKind::CutAll(e) => self.cut_until[e] = [until; REPLICAS],
             FaultKind::HostBreak(client) => self.break_host(client),
-            FaultKind::Partition(r) => self.part_active(r, until),
-            FaultKind::PartedOpenerDies(r) => {
-                self.part_active(r, until.max(self.now + 500 * MS));
+            FaultKind::Partition(r) => self.partition_active(r, until),
+            FaultKind::PartitionAndOpenerCrash(r) => {
+                self.partition_active(r, until.max(self.now + 500 * MS));
                 let after = self.rng.range(20 * MS, 250 * MS);
                 self.post(after, Event::KillOpening);
             }
-            FaultKind::SuspendParted(r) => {
-                self.part_active(r, until);
+            FaultKind::PartitionAndSuspend(r) => {
+                self.partition_active(r, until);
                 self.pause_active(self.now + fault.for_ns / 2);
             }
             FaultKind::Break(r) => {
@@ -894,13 +896,13 @@ impl World {
                     self.lose_conn(owner, conn);
                 }
             }
-            FaultKind::CutArbiter(e) => self.arbiter_cut_until[e] = until,
-            FaultKind::ArbiterRestore => self.restore_arbiter(),
-            FaultKind::SlowArbiter => self.arbiter_slow_until = until,
+            FaultKind::CutMembershipStore(e) => self.membership_store_cut_until[e] = until,
+            FaultKind::MembershipStoreRestore => self.restore_membership_store(),
+            FaultKind::SlowMembershipStore => self.membership_store_slow_until = until,
             FaultKind::ManagerAway => self.manager.away_until = until,
             FaultKind::EngineCrash => self.crash_active(),
             FaultKind::EnginePause => self.pause_active(until),
-            FaultKind::Takeover => self.manager.doubt(),
+            FaultKind::Takeover => self.manager.suspect_engine(),
             FaultKind::CleanSwitch => self.close_active(),
             FaultKind::DiskHang(r) => self.replicas[r].hang_until = until,
             FaultKind::WriteErrors(r) => self.replicas[r].write_errors_until = until,
@@ -923,7 +925,7 @@ impl World {
     }
 
     /// Partitions the active engine and one replica from all other components.
-    fn part_active(&mut self, kept: usize, until: u64) {
+    fn partition_active(&mut self, kept: usize, until: u64) {
         let Some(active) = self.manager.active else { return };
         for engine in 0..ENGINES {
             for replica in 0..REPLICAS {
@@ -932,11 +934,11 @@ impl World {
                 }
             }
         }
-        self.arbiter_cut_until[active.node] = until;
-        self.manager.doubt();
+        self.membership_store_cut_until[active.node] = until;
+        self.manager.suspect_engine();
     }
 
-    fn crash_in_turns(&mut self, first: usize) {
+    fn crash_staggered(&mut self, first: usize) {
         let (second, third) = ((first + 1) % REPLICAS, (first + 2) % REPLICAS);
         self.crash_replica(first, 900 * MS, false);
         let mut later = |from, to, for_ns, kind| {
@@ -975,10 +977,10 @@ impl World {
     fn end_of_faults(&mut self) {
         self.trace(|| "faults end".to_owned());
         self.faults_over = true;
-        self.cure_disks();
+        self.remove_all_corruption();
         self.cut_until = [[0; REPLICAS]; ENGINES];
-        self.arbiter_cut_until = [0; ENGINES];
-        self.arbiter_slow_until = 0;
+        self.membership_store_cut_until = [0; ENGINES];
+        self.membership_store_slow_until = 0;
         for replica in &mut self.replicas {
             replica.up = true;
             replica.hang_until = replica.hang_until.min(self.now);

@@ -103,7 +103,7 @@ const PREFIXES: &[(&str, Tier)] = &[
     ("spdk::", Spdk),
     // Crate tests that take too long for the fast tier.
     ("agent::volume::", Engine),
-    ("sim::planted::", Simulation),
+    ("sim::injected::", Simulation),
     ("model::", Simulation),
     ("store::", Simulation),
     ("step::", Simulation),

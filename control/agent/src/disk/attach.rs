@@ -1,6 +1,6 @@
 //! Opens the lvstore of a declared disk, after deciding whether the device may be used or formatted.
 //!
-//! [`Attach`] inspects the device and the data plane, and [`judge`] decides. The agent reads local devices itself,
+//! [`Attach`] inspects the device and the data plane, and [`decide_use`] decides. The agent reads local devices itself,
 //! including the lvstore name, and the data plane opens only accepted devices, because opening an lvstore writes to it.
 //! A remote namespace can only be inspected by having the data plane open it.
 //!
@@ -25,7 +25,7 @@ use addax_api::reason::DiskReason;
 use uuid::Uuid;
 
 use super::probe::{self, Content, ProbeError, Store};
-use super::{Away, CLUSTER_BYTES, health};
+use super::{CLUSTER_BYTES, NotReady, health};
 use crate::error::{AgentError, blocking};
 use crate::keys::Keys;
 use crate::rpc::{AttachParams, Lvstore, NewLvstore, RpcError};
@@ -46,28 +46,28 @@ const GROWTH_CLUSTERS_PER_MD_PAGE: u64 = 100;
 /// Why a disk is not used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    pub(super) away: Away,
+    pub(super) away: NotReady,
     /// Fingerprint of the device's contents, if the contents are the reason.
     pub(super) fingerprint: String,
     /// The lvstore that is on the device.
     pub(super) found: Option<Uuid>,
 }
 
-impl From<Away> for Refusal {
-    fn from(away: Away) -> Self {
+impl From<NotReady> for Refusal {
+    fn from(away: NotReady) -> Self {
         Self { away, fingerprint: String::new(), found: None }
     }
 }
 
 impl From<RpcError> for Refusal {
     fn from(error: RpcError) -> Self {
-        Away::passing(DiskReason::DataPlaneFailed, error).into()
+        NotReady::transient(DiskReason::DataPlaneFailed, error).into()
     }
 }
 
 impl From<AgentError> for Refusal {
     fn from(error: AgentError) -> Self {
-        Away::passing(DiskReason::AgentFailed, error).into()
+        NotReady::transient(DiskReason::AgentFailed, error).into()
     }
 }
 
@@ -79,7 +79,7 @@ impl From<ProbeError> for Refusal {
             ProbeError::InUse(_) => DiskReason::DeviceInUse,
             ProbeError::Io { .. } => DiskReason::DeviceFailed,
         };
-        Away::lasting(reason, error).into()
+        NotReady::lasting(reason, error).into()
     }
 }
 
@@ -103,7 +103,7 @@ enum Seen {
 
 /// The decision about a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Verdict {
+enum UseDecision {
     Form {
         wipe: bool,
     },
@@ -128,33 +128,39 @@ fn controller(record: &DiskRecord) -> String {
 }
 
 /// Decides how to handle a disk without a recorded identity. `device` is the identity of its device.
-fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
+fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
     let wish = &record.wish;
     let may_erase = |print: &str| wish.create && !print.is_empty() && wish.erase == print;
     let refuse = |reason, message: String, fingerprint: String| {
-        Verdict::Refuse(Refusal { fingerprint, ..Away::lasting(reason, message).into() })
+        UseDecision::Refuse(Refusal { fingerprint, ..NotReady::lasting(reason, message).into() })
     };
     let is_begun_here = begun(record, device).is_some();
     match seen {
-        Seen::Local(Content::Empty) if wish.create => Verdict::Form { wipe: false },
-        Seen::Local(Content::Empty) => {
-            refuse(DiskReason::NoLvstore, "the device is empty: there is no lvstore to import".to_owned(), String::new())
-        }
+        Seen::Local(Content::Empty) if wish.create => UseDecision::Form { wipe: false },
+        Seen::Local(Content::Empty) => refuse(
+            DiskReason::NoLvstore,
+            "the device is empty: there is no lvstore to import".to_owned(),
+            String::new(),
+        ),
         Seen::Local(Content::Blobstore { fingerprint, .. } | Content::Other { fingerprint, .. })
             if may_erase(&fingerprint) =>
         {
-            Verdict::Form { wipe: true }
+            UseDecision::Form { wipe: true }
         }
-        Seen::Local(Content::Other { what, fingerprint }) => {
-            refuse(DiskReason::NotEmpty, format!("the device holds {what}; only an empty device is formatted"), fingerprint)
-        }
+        Seen::Local(Content::Other { what, fingerprint }) => refuse(
+            DiskReason::NotEmpty,
+            format!("the device holds {what}; only an empty device is formatted"),
+            fingerprint,
+        ),
         Seen::Local(Content::Blobstore { store: Store::Named(names), fingerprint }) => {
-            match judge_store(record, device, names.uuid, &names.name, fingerprint) {
-                Verdict::Open { uuid, name } if begun(record, device) != Some(name.as_str()) => {
-                    let text = format!("the device holds the lvstore '{name}' ({uuid}), which is used once it is requested by UUID");
-                    Verdict::Refuse(Refusal {
+            match decide_lvstore_use(record, device, names.uuid, &names.name, fingerprint) {
+                UseDecision::Open { uuid, name } if begun(record, device) != Some(name.as_str()) => {
+                    let text = format!(
+                        "the device holds the lvstore '{name}' ({uuid}), which is used once it is requested by UUID"
+                    );
+                    UseDecision::Refuse(Refusal {
                         found: Some(uuid),
-                        ..Away::lasting(DiskReason::LvstoreFound, text).into()
+                        ..NotReady::lasting(DiskReason::LvstoreFound, text).into()
                     })
                 }
                 verdict => verdict,
@@ -162,7 +168,7 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
         }
         // This agent's format was interrupted. An lvstore that has been in use never looks like this.
         Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if is_begun_here && wish.create => {
-            Verdict::Form { wipe: true }
+            UseDecision::Form { wipe: true }
         }
         Seen::Local(Content::Blobstore { fingerprint, .. }) => refuse(
             DiskReason::Corrupted,
@@ -170,8 +176,10 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
             fingerprint,
         ),
         // An lvstore that the data plane has open cannot be erased, so offer no fingerprint.
-        Seen::Remote { store: Some(store), .. } => judge_store(record, device, store.uuid, &store.name, String::new()),
-        Seen::Remote { store: None, fingerprint } if may_erase(&fingerprint) => Verdict::Form { wipe: false },
+        Seen::Remote { store: Some(store), .. } => {
+            decide_lvstore_use(record, device, store.uuid, &store.name, String::new())
+        }
+        Seen::Remote { store: None, fingerprint } if may_erase(&fingerprint) => UseDecision::Form { wipe: false },
         Seen::Remote { store: None, fingerprint } => {
             let text = "the device holds no lvstore, and this data plane cannot check whether it is empty".to_owned();
             refuse(DiskReason::ContentUnknown, text, fingerprint)
@@ -179,13 +187,13 @@ fn judge(record: &DiskRecord, device: &str, seen: Seen) -> Verdict {
     }
 }
 
-/// Like [`judge`], for a device that holds an lvstore.
-fn judge_store(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, fingerprint: String) -> Verdict {
+/// Like [`decide_use`], for a device that holds an lvstore.
+fn decide_lvstore_use(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, fingerprint: String) -> UseDecision {
     if begun(record, device) == Some(name) || !record.wish.create {
-        return Verdict::Open { uuid, name: name.to_owned() };
+        return UseDecision::Open { uuid, name: name.to_owned() };
     }
     let text = format!("the device holds the lvstore '{name}' ({uuid}): import it, or erase it");
-    Verdict::Refuse(Refusal { fingerprint, found: Some(uuid), away: Away::lasting(DiskReason::NotEmpty, text) })
+    UseDecision::Refuse(Refusal { fingerprint, found: Some(uuid), away: NotReady::lasting(DiskReason::NotEmpty, text) })
 }
 
 /// Returns the name of the lvstore whose creation was started on this device, if any.
@@ -203,8 +211,8 @@ pub(super) struct Attach<'a> {
 }
 
 /// Number of retries while a device is locked, for example by a previous agent that is still exiting.
-const HOLD_TRIES: u32 = 20;
-const HOLD_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRIES: u32 = 20;
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Opens and locks a local device.
 async fn hold(path: &Path) -> Result<Arc<File>, Refusal> {
@@ -213,10 +221,10 @@ async fn hold(path: &Path) -> Result<Arc<File>, Refusal> {
         let wanted = path.to_owned();
         match blocking(move || probe::hold(&wanted)).await? {
             Ok(file) => return Ok(Arc::new(file)),
-            Err(ProbeError::InUse(_)) if tries < HOLD_TRIES => tries += 1,
+            Err(ProbeError::InUse(_)) if tries < LOCK_RETRIES => tries += 1,
             Err(error) => return Err(error.into()),
         }
-        tokio::time::sleep(HOLD_PAUSE).await;
+        tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
     }
 }
 
@@ -349,8 +357,11 @@ impl Attach<'_> {
             return Ok(());
         }
         let shown = if device.is_empty() { "a device without an identity" } else { device };
-        Err(Away::lasting(DiskReason::DeviceChanged, format!("the device has changed: found {shown} instead of {expected}"))
-            .into())
+        Err(NotReady::lasting(
+            DiskReason::DeviceChanged,
+            format!("the device has changed: found {shown} instead of {expected}"),
+        )
+        .into())
     }
 
     fn expected_store(&self) -> Result<Option<Uuid>, Refusal> {
@@ -359,7 +370,7 @@ impl Attach<'_> {
         match (recorded, wished) {
             (Some(recorded), Some(wished)) if recorded != wished => {
                 let text = format!("the node has recorded the lvstore {recorded} for this disk, not {wished}");
-                Err(Away::lasting(DiskReason::DiskChanged, text).into())
+                Err(NotReady::lasting(DiskReason::DiskChanged, text).into())
             }
             _ => Ok(recorded.or(wished)),
         }
@@ -369,7 +380,7 @@ impl Attach<'_> {
     async fn known(&self, expected: Uuid) -> Result<Step, Refusal> {
         let changed = |what: String, found: Option<Uuid>| {
             let text = format!("the device holds {what} instead of the lvstore {expected}");
-            Err(Refusal { found, ..Away::lasting(DiskReason::DiskChanged, text).into() })
+            Err(Refusal { found, ..NotReady::lasting(DiskReason::DiskChanged, text).into() })
         };
         let mut name = String::new();
         if let Some((path, _)) = self.local() {
@@ -394,18 +405,19 @@ impl Attach<'_> {
         let is_twin = |store: &&Lvstore| store.uuid == expected || store.name == name;
         if let Some(twin) = all.iter().filter(|store| store.base_bdev != base).find(is_twin) {
             let text = format!("the lvstore '{}' ({}) is already open on {}", twin.name, twin.uuid, twin.base_bdev);
-            return Err(Away::lasting(DiskReason::DuplicateDisk, text).into());
+            return Err(NotReady::lasting(DiskReason::DuplicateDisk, text).into());
         }
         match self.open_store().await? {
             Some(store) if store.uuid == expected => Ok(Step::Use(store)),
             Some(store) => {
-                let text = format!("the device holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
-                Err(Away::lasting(DiskReason::DiskChanged, text).into())
+                let text =
+                    format!("the device holds the lvstore '{}' ({}) instead of {expected}", store.name, store.uuid);
+                Err(NotReady::lasting(DiskReason::DiskChanged, text).into())
             }
             None => {
                 let reason = if self.local().is_some() { DiskReason::Corrupted } else { DiskReason::DiskChanged };
                 let text = format!("cannot open an lvstore on the device; expected the lvstore {expected}");
-                Err(Away::lasting(reason, text).into())
+                Err(NotReady::lasting(reason, text).into())
             }
         }
     }
@@ -414,11 +426,11 @@ impl Attach<'_> {
         if self.local().is_none() {
             let store = self.open_store().await?;
             let seen = Seen::Remote { store: store.clone(), fingerprint: remote_fingerprint(device) };
-            return match (judge(self.record, device, seen), store) {
-                (Verdict::Open { .. }, Some(store)) => Ok(Step::Use(store)),
-                (Verdict::Open { uuid, name }, None) => self.open(uuid, &name).await,
-                (Verdict::Form { wipe }, _) => Ok(Step::Form { wipe }),
-                (Verdict::Refuse(refusal), _) => Err(refusal),
+            return match (decide_use(self.record, device, seen), store) {
+                (UseDecision::Open { .. }, Some(store)) => Ok(Step::Use(store)),
+                (UseDecision::Open { uuid, name }, None) => self.open(uuid, &name).await,
+                (UseDecision::Form { wipe }, _) => Ok(Step::Form { wipe }),
+                (UseDecision::Refuse(refusal), _) => Err(refusal),
             };
         }
         if self.is_open().await? {
@@ -430,16 +442,16 @@ impl Attach<'_> {
             }
             self.close().await?;
         }
-        match judge(self.record, device, Seen::Local(self.content().await?)) {
-            Verdict::Form { wipe } => Ok(Step::Form { wipe }),
-            Verdict::Open { uuid, name } => self.open(uuid, &name).await,
-            Verdict::Refuse(refusal) => Err(refusal),
+        match decide_use(self.record, device, Seen::Local(self.content().await?)) {
+            UseDecision::Form { wipe } => Ok(Step::Form { wipe }),
+            UseDecision::Open { uuid, name } => self.open(uuid, &name).await,
+            UseDecision::Refuse(refusal) => Err(refusal),
         }
     }
 
     async fn content(&self) -> Result<Content, Refusal> {
         let (path, block) =
-            self.local().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "the disk is not a local device"))?;
+            self.local().ok_or_else(|| NotReady::lasting(DiskReason::WrongKind, "the disk is not a local device"))?;
         Ok(blocking(move || probe::probe(&path, block)).await??.content)
     }
 
@@ -463,7 +475,9 @@ impl Attach<'_> {
         if self.is_open().await? {
             return Ok(());
         }
-        let path = path.to_str().ok_or_else(|| Away::lasting(DiskReason::WrongKind, "the device path is not valid UTF-8"))?;
+        let path = path
+            .to_str()
+            .ok_or_else(|| NotReady::lasting(DiskReason::WrongKind, "the device path is not valid UTF-8"))?;
         let name = base_bdev(self.record);
         let place = PathBuf::from(path);
         let block_size = blocking(move || probe::block_size(&place)).await??;
@@ -472,7 +486,9 @@ impl Attach<'_> {
             blocking(move || probe::pad_file(&place, block_size)).await??;
         }
         let opened = self.plane.client.create_base_bdev(self.plane.has_uring(), &name, path, block_size).await;
-        opened.map_err(|error| Away::passing(DiskReason::DeviceFailed, format!("cannot open the device: {error}")).into())
+        opened.map_err(|error| {
+            NotReady::transient(DiskReason::DeviceFailed, format!("cannot open the device: {error}")).into()
+        })
     }
 
     async fn open_store(&self) -> Result<Option<Lvstore>, Refusal> {
@@ -487,14 +503,16 @@ impl Attach<'_> {
     pub(super) async fn require_connection(&self) -> Result<(), Refusal> {
         let Place::Nvme { traddr, trsvcid, .. } = &self.record.wish.place else { return Ok(()) };
         match self.plane.client.nvme_controller_is_lost(&controller(self.record)).await? {
-            true => Err(Away::passing(DiskReason::Unreachable, format!("{traddr}:{trsvcid} is not connected")).into()),
+            true => {
+                Err(NotReady::transient(DiskReason::Unreachable, format!("{traddr}:{trsvcid} is not connected")).into())
+            }
             false => Ok(()),
         }
     }
 
     async fn connect(&self) -> Result<String, Refusal> {
         let Place::Nvme { traddr, trsvcid, subnqn, .. } = &self.record.wish.place else {
-            return Err(Away::lasting(DiskReason::WrongKind, "the disk is not a remote namespace").into());
+            return Err(NotReady::lasting(DiskReason::WrongKind, "the disk is not a remote namespace").into());
         };
         let (client, name, bdev) = (&self.plane.client, controller(self.record), base_bdev(self.record));
         if let Some(found) = client.find_bdev(&bdev).await? {
@@ -517,12 +535,12 @@ impl Attach<'_> {
             addax_no_replay: false,
         };
         let attached = self.plane.attach(&params, &Keys::default(), CONNECT_DEADLINE).await;
-        attached.map_err(|error| Away::lasting(DiskReason::Unreachable, format!("{traddr}:{trsvcid}: {error}")))?;
+        attached.map_err(|error| NotReady::lasting(DiskReason::Unreachable, format!("{traddr}:{trsvcid}: {error}")))?;
         match client.find_bdev(&bdev).await? {
             Some(found) => Ok(found.uuid),
             None => {
                 client.bdev_nvme_detach_controller(&params.name).await?;
-                Err(Away::lasting(DiskReason::DeviceMissing, format!("{subnqn} has no such namespace")).into())
+                Err(NotReady::lasting(DiskReason::DeviceMissing, format!("{subnqn} has no such namespace")).into())
             }
         }
     }
@@ -531,10 +549,10 @@ impl Attach<'_> {
     async fn require_permission(&self, wipe: bool) -> Result<(), Refusal> {
         let device = self.device().await?;
         self.check_device(&device)?;
-        match judge(self.record, &device, Seen::Local(self.content().await?)) {
-            verdict if begun(self.record, &device).is_some() && verdict == (Verdict::Form { wipe }) => Ok(()),
-            Verdict::Refuse(refusal) => Err(refusal),
-            _ => Err(Away::passing(DiskReason::DeviceFailed, "the device changed just before formatting").into()),
+        match decide_use(self.record, &device, Seen::Local(self.content().await?)) {
+            verdict if begun(self.record, &device).is_some() && verdict == (UseDecision::Form { wipe }) => Ok(()),
+            UseDecision::Refuse(refusal) => Err(refusal),
+            _ => Err(NotReady::transient(DiskReason::DeviceFailed, "the device changed just before formatting").into()),
         }
     }
 
@@ -554,8 +572,10 @@ impl Attach<'_> {
         let name = self.record.forming.as_ref().map(|forming| forming.lvstore.as_str()).unwrap_or_default();
         let block_size = self.block_size().await?;
         if block_size != BLOCK_SIZE {
-            let text = format!("the device has {block_size}-byte blocks, but replicas need {BLOCK_SIZE}, so it was not formatted");
-            return Err(Away::lasting(DiskReason::UnsupportedBlockSize, text).into());
+            let text = format!(
+                "the device has {block_size}-byte blocks, but replicas need {BLOCK_SIZE}, so it was not formatted"
+            );
+            return Err(NotReady::lasting(DiskReason::UnsupportedBlockSize, text).into());
         }
         let clusters = self.size().await? / CLUSTER_BYTES;
         let md_pages_per_100_clusters = md_pages_per_100_clusters(clusters);
@@ -568,9 +588,13 @@ impl Attach<'_> {
             max_bytes: self.plane.is_own().then_some(md_pages * GROWTH_CLUSTERS_PER_MD_PAGE * CLUSTER_BYTES),
         };
         let made = client.bdev_lvol_create_lvstore(&new).await;
-        made.map_err(|error| Away::passing(DiskReason::FormatFailed, format!("cannot format the device: {error}")))?;
+        made.map_err(|error| {
+            NotReady::transient(DiskReason::FormatFailed, format!("cannot format the device: {error}"))
+        })?;
         let store = client.lvstore_on(&base).await?;
-        store.ok_or_else(|| Away::passing(DiskReason::FormatFailed, "the new lvstore was not found after formatting").into())
+        store.ok_or_else(|| {
+            NotReady::transient(DiskReason::FormatFailed, "the new lvstore was not found after formatting").into()
+        })
     }
 
     /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe that size;
@@ -646,12 +670,12 @@ fn remote_fingerprint(device: &str) -> String {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::state::{DiskWish, Forming};
+    use crate::state::{DesiredDisk, PendingFormat};
     use blobstore_format::lvs::StoreNames;
 
     /// `forming` is the device on which a format was started.
     fn record(create: bool, erase: &str, forming: Option<&str>) -> DiskRecord {
-        let wish = DiskWish {
+        let wish = DesiredDisk {
             name: "d".to_owned(),
             place: Place::Block { path: "/dev/x".into() },
             create,
@@ -661,7 +685,7 @@ mod tests {
             reserved: 0,
             over_provisioning: None,
         };
-        let forming = forming.map(|device| Forming { lvstore: "mine".to_owned(), device: device.to_owned() });
+        let forming = forming.map(|device| PendingFormat { lvstore: "mine".to_owned(), device: device.to_owned() });
         DiskRecord { wish, identity: None, forming }
     }
 
@@ -682,11 +706,11 @@ mod tests {
 
     /// Returns `form`, `wipe`, `open` or the rejection reason for the device `serial`.
     fn verdict(record: &DiskRecord, seen: Seen) -> String {
-        match judge(record, "serial", seen) {
-            Verdict::Form { wipe: false } => "form".to_owned(),
-            Verdict::Form { wipe: true } => "wipe".to_owned(),
-            Verdict::Open { .. } => "open".to_owned(),
-            Verdict::Refuse(refusal) => refusal.away.reason.to_string(),
+        match decide_use(record, "serial", seen) {
+            UseDecision::Form { wipe: false } => "form".to_owned(),
+            UseDecision::Form { wipe: true } => "wipe".to_owned(),
+            UseDecision::Open { .. } => "open".to_owned(),
+            UseDecision::Refuse(refusal) => refusal.away.reason.to_string(),
         }
     }
 
@@ -745,7 +769,7 @@ mod tests {
     }
 
     #[test]
-    fn small_disks_have_room_for_the_metadata_of_many_lvols() {
+    fn small_disks_have_metadata_space_for_many_lvols() {
         for (clusters, pages) in [(0, 100), (256, 100), (4096, 50), (20_480, 10), (1 << 20, 10)] {
             assert_eq!(md_pages_per_100_clusters(clusters), pages, "{clusters}");
         }

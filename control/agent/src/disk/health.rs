@@ -36,7 +36,7 @@ use nix::sys::statvfs::{FsFlags, fstatvfs};
 use tokio::task::JoinHandle;
 use uuid::Uuid;
 
-use super::Away;
+use super::NotReady;
 use super::probe::{self, Store};
 use super::space::FileSystem;
 use crate::error::blocking;
@@ -58,11 +58,11 @@ const CONDEMNED: &[u8] = b"addax-condemned\0";
 /// The condition of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Health {
-    Sound,
+    Healthy,
     /// The data must be moved off. What can be read is correct, so the replicas keep running as rebuild sources.
-    AtRisk(Away),
+    AtRisk(NotReady),
     /// Nothing correct can be read: the device must be closed.
-    Lost(Away),
+    Lost(NotReady),
 }
 
 /// The result of one check.
@@ -135,7 +135,7 @@ struct Checker {
 impl Checker {
     fn confirmed_check(&mut self) -> Report {
         let report = self.check();
-        if report.health == Health::Sound {
+        if report.health == Health::Healthy {
             return report;
         }
         std::thread::sleep(CONFIRM_PAUSE);
@@ -171,7 +171,7 @@ impl Checker {
         if device.is_file && !self.preallocated {
             self.preallocated = device.preallocate_metadata(&geometry);
         }
-        let Some(offset) = heartbeat_offset(&geometry) else { return Ok(Health::Sound) };
+        let Some(offset) = heartbeat_offset(&geometry) else { return Ok(Health::Healthy) };
         let found = device.read_page(offset)?;
         if found == page(CONDEMNED, self.lvstore, Uuid::nil())
             || !(self.tokens.is_empty() || self.tokens.contains(&found))
@@ -185,7 +185,7 @@ impl Checker {
             Err(error) if is_write_protected(&error) => Ok(Health::AtRisk(read_only(&self.path))),
             // A full file system is no fault of the disk (rule 27).
             Err(error) if !is_out_of_space(&error) => Err(error),
-            _ => Ok(Health::Sound),
+            _ => Ok(Health::Healthy),
         }
     }
 
@@ -305,7 +305,7 @@ pub(super) fn handle_path(held: &File) -> PathBuf {
 }
 
 /// Why the device of `held` could not be opened by `path` again once every handle to it is closed; `None` if it could.
-pub(super) fn detachment(held: &File, path: &Path) -> Option<Away> {
+pub(super) fn detachment(held: &File, path: &Path) -> Option<NotReady> {
     let ours = held.metadata().ok()?;
     let is_loop = |attribute, test: fn(&str) -> bool| !ours.is_file() && test(&block_attribute(&ours, attribute));
     let (reason, problem) = match fs::metadata(path) {
@@ -325,13 +325,13 @@ pub(super) fn detachment(held: &File, path: &Path) -> Option<Away> {
     Some(detached(reason, path, problem))
 }
 
-pub(super) fn detached(reason: DiskReason, path: &Path, problem: &str) -> Away {
+pub(super) fn detached(reason: DiskReason, path: &Path, problem: &str) -> NotReady {
     let message = format!(
         "{} {problem} while the disk was in use. The disk is still open, and its replicas serve as rebuild sources. Restore \
          the path, set the new path with `addax disk set-path`, or keep the node running until the replicas have moved and then remove the disk",
         path.display()
     );
-    Away::lasting(reason, message)
+    NotReady::lasting(reason, message)
 }
 
 /// Whether closing `held` and the data plane's handle would destroy the file.
@@ -366,7 +366,7 @@ pub(super) fn find_open(pid: i32, path: &Path, lvstore: Uuid) -> Option<PathBuf>
 
 /// Refuses a device that [`Monitor::condemn`] has marked. A file that was truncated while it was closed is marked here, because
 /// it would look intact again after it was extended.
-pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), Away> {
+pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), NotReady> {
     let mark = page(CONDEMNED, lvstore, Uuid::nil());
     let marked_at = || {
         let device = Direct::open(path).ok()?;
@@ -389,29 +389,29 @@ pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), Away> {
     Err(away)
 }
 
-pub(super) fn failed(place: &Path, cause: impl std::fmt::Display) -> Away {
+pub(super) fn failed(place: &Path, cause: impl std::fmt::Display) -> NotReady {
     let message = format!(
         "{} failed a health check: {cause}. Check the kernel log, and repair or replace the device",
         place.display()
     );
-    Away::lasting(DiskReason::DeviceFailed, message)
+    NotReady::lasting(DiskReason::DeviceFailed, message)
 }
 
-fn read_only(path: &Path) -> Away {
+fn read_only(path: &Path) -> NotReady {
     let message = format!(
         "{} has become read-only. Check the kernel log, and make the device or its file system writable again",
         path.display()
     );
-    Away::lasting(DiskReason::DeviceReadOnly, message)
+    NotReady::lasting(DiskReason::DeviceReadOnly, message)
 }
 
-pub(super) fn overwritten(place: &Path) -> Away {
+pub(super) fn overwritten(place: &Path) -> NotReady {
     let message = format!(
         "{} was truncated, or overwritten while the disk was in use, so its content cannot be trusted, and it was closed. \
          Remove the disk once its replicas have been replaced, or copy a complete image of the disk over it",
         place.display()
     );
-    Away::lasting(DiskReason::DeviceOverwritten, message)
+    NotReady::lasting(DiskReason::DeviceOverwritten, message)
 }
 
 #[cfg(test)]
@@ -429,13 +429,13 @@ mod tests {
         FakeStore { uuid: lvstore.to_string(), name: "s".to_owned(), clusters: 8, lvols: [].into() }.write_names(&path);
         let held = Arc::new(File::open(&path).unwrap());
         let mut checker = Checker { held, path: path.clone(), lvstore, tokens: Vec::new(), preallocated: false };
-        assert_eq!(checker.check().health, Health::Sound);
+        assert_eq!(checker.check().health, Health::Healthy);
         (directory, path, checker)
     }
 
     fn outcome(checker: &mut Checker) -> String {
         match checker.check().health {
-            Health::Sound => "sound".to_owned(),
+            Health::Healthy => "sound".to_owned(),
             Health::AtRisk(away) => format!("serves: {}", away.reason),
             Health::Lost(away) => format!("closes: {}", away.reason),
         }
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_26_mishaps_with_the_file_are_noticed() {
+    fn rule_26_disk_file_faults_are_detected() {
         let mishaps: [(fn(&Path), &str); 8] = [
             (|path| fs::remove_file(path).unwrap(), "serves: DeviceUnlinked"),
             (|path| fs::rename(path, path.with_extension("old")).unwrap(), "serves: DeviceUnlinked"),
@@ -545,7 +545,7 @@ mod tests {
         assert!(
             matches!(monitor.poll().await.unwrap().health, Health::AtRisk(away) if away.reason == DiskReason::DeviceFailed)
         );
-        release.send(Health::Sound.into()).unwrap();
-        assert_eq!(monitor.poll().await, Some(Health::Sound.into()));
+        release.send(Health::Healthy.into()).unwrap();
+        assert_eq!(monitor.poll().await, Some(Health::Healthy.into()));
     }
 }

@@ -48,7 +48,7 @@ use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
 use crate::machine::Machine;
 use crate::state::slots::SlotsError;
-use crate::state::{DiskRecord, DiskStore, DiskWish, Place};
+use crate::state::{DesiredDisk, DiskRecord, DiskStore, Place};
 use crate::supervise::{Plane, PlaneStatus};
 pub use ledger::{Claim, Grant, Ledger};
 use owner::{Command, Owner};
@@ -114,12 +114,12 @@ pub enum DiskState {
     /// The disk is usable.
     Ready(Arc<ReadyDisk>),
     /// The disk is not usable.
-    Away(Away),
+    NotReady(NotReady),
 }
 
 /// Why a disk cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Away {
+pub struct NotReady {
     /// Machine-readable reason.
     pub reason: DiskReason,
     /// Human-readable message.
@@ -128,9 +128,9 @@ pub struct Away {
     pub lasting: bool,
 }
 
-impl Away {
+impl NotReady {
     /// Creates a transient reason, which clears without intervention.
-    pub(crate) fn passing(reason: DiskReason, message: impl ToString) -> Self {
+    pub(crate) fn transient(reason: DiskReason, message: impl ToString) -> Self {
         Self { reason, message: message.to_string(), lasting: false }
     }
 
@@ -233,7 +233,7 @@ impl Entry {
 }
 
 fn undeclared() -> DiskState {
-    DiskState::Away(Away::lasting(DiskReason::NotConfigured, "the disk is not declared on this node"))
+    DiskState::NotReady(NotReady::lasting(DiskReason::NotConfigured, "the disk is not declared on this node"))
 }
 
 /// The shared table of disks.
@@ -340,7 +340,7 @@ impl Disks {
     pub fn ready(&self) -> Vec<(String, Arc<ReadyDisk>)> {
         let ready = |(name, entry): (&String, &Entry)| match &*entry.state.borrow() {
             DiskState::Ready(disk) => Some((name.clone(), disk.clone())),
-            DiskState::Away(_) => None,
+            DiskState::NotReady(_) => None,
         };
         self.table.lock().iter().filter_map(ready).collect()
     }
@@ -407,13 +407,16 @@ impl Disks {
                 self.spawn(record)
             }
         };
-        ask(&commands, CALL_DEADLINE, |reply| Command::Put { wish, reply }).await?;
-        self.context.hub.disk(&name).ok_or_else(|| AgentError::Internal(format!("the state of disk '{name}' has not been published")))
+        call_owner(&commands, CALL_DEADLINE, |reply| Command::Put { wish, reply }).await?;
+        self.context
+            .hub
+            .disk(&name)
+            .ok_or_else(|| AgentError::Internal(format!("the state of disk '{name}' has not been published")))
     }
 
     /// Returns the owner of a known disk, or `None` for a new one. Rejects a new disk that duplicates a device or
     /// exceeds the limit.
-    fn admit(&self, wish: &DiskWish) -> Result<Option<mpsc::Sender<Command>>, AgentError> {
+    fn admit(&self, wish: &DesiredDisk) -> Result<Option<mpsc::Sender<Command>>, AgentError> {
         let table = self.table.lock();
         // A known disk may move to another disk's path, because two disks that exchange paths are updated one at a
         // time.
@@ -456,7 +459,7 @@ impl Disks {
     async fn close(&self, name: &str, release: bool) -> Result<(), AgentError> {
         let commands = self.table.lock().get(name).and_then(|entry| entry.commands.clone());
         let Some(commands) = commands else { return Ok(()) };
-        match ask(&commands, REMOVE_DEADLINE, |reply| Command::Remove { release, reply }).await {
+        match call_owner(&commands, REMOVE_DEADLINE, |reply| Command::Remove { release, reply }).await {
             // A concurrent request already removed the disk.
             Err(_) if !self.table.is_declared(name) => Ok(()),
             result => result,
@@ -472,7 +475,9 @@ impl Disks {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         entry.commands = Some(commands.clone());
         entry.place = Some(record.wish.place.clone());
-        entry.state.send_replace(DiskState::Away(Away::passing(DiskReason::Starting, "the disk is being opened")));
+        entry
+            .state
+            .send_replace(DiskState::NotReady(NotReady::transient(DiskReason::Starting, "the disk is being opened")));
         let owner =
             Owner::new(record, self.context.clone(), self.records.clone(), self.table.clone(), entry.look.clone());
         tokio::spawn(owner.run(queue));
@@ -480,18 +485,20 @@ impl Disks {
     }
 }
 
-async fn ask<T>(
+async fn call_owner<T>(
     commands: &mpsc::Sender<Command>,
     deadline: Duration,
     command: impl FnOnce(oneshot::Sender<Result<T, AgentError>>) -> Command,
 ) -> Result<T, AgentError> {
     let (reply, answer) = oneshot::channel();
     let exchange = async {
-        let ended = || AgentError::Unavailable("the disk has just been removed, or the agent is shutting down".to_owned());
+        let ended =
+            || AgentError::Unavailable("the disk has just been removed, or the agent is shutting down".to_owned());
         commands.send(command(reply)).await.map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     };
-    let late = || AgentError::Unavailable(format!("timed out after {deadline:?}; the operation may still be in progress"));
+    let late =
+        || AgentError::Unavailable(format!("timed out after {deadline:?}; the operation may still be in progress"));
     tokio::time::timeout(deadline, exchange).await.map_err(|_| late())?
 }
 
@@ -507,14 +514,14 @@ fn invalid(field: &'static str, value: impl ToString, allowed: impl ToString) ->
     AgentError::Invalid { field, value: value.to_string(), allowed: allowed.to_string() }
 }
 
-fn parse(request: pb::PutDiskRequest) -> Result<DiskWish, AgentError> {
+fn parse(request: pb::PutDiskRequest) -> Result<DesiredDisk, AgentError> {
     name::validate_label("name", &request.name, name::MAX_LABEL)
         .map_err(|error| invalid("name", &request.name, error))?;
     let uuid = match request.uuid.as_str() {
         "" => None,
         text => Some(text.parse().map_err(|_| invalid("uuid", text, "must be a UUID"))?),
     };
-    Ok(DiskWish {
+    Ok(DesiredDisk {
         place: parse_place(&request)?,
         name: request.name,
         create: request.create,

@@ -1,13 +1,13 @@
 //! The owner task of one disk. It opens the lvstore, keeps it open, and reports its usage.
 //!
-//! *States.* `Away`, with a reason, is retried every [`RETRY`] while the data plane is up. In `Ready`, health, size and
+//! *States.* `NotReady`, with a reason, is retried every [`RETRY`] while the data plane is up. In `Ready`, health, size and
 //! free space are checked every [`CHECK`].
 //!
 //! *Invariants.* The identity is durable before the disk first becomes `Ready`. The name and device of a new lvstore
 //! are durable before it is created. A disk is removed and its device unlocked only when no data plane can have it
 //! open. This task checks that no replica uses the disk and blocks new replicas in one atomic step.
 //!
-//! *Failures.* The disk becomes `Away` if its lvstore disappears (the device was unplugged), is replaced, or is on a
+//! *Failures.* The disk becomes `NotReady` if its lvstore disappears (the device was unplugged), is replaced, or is on a
 //! remote namespace whose target is lost. It is used again when the device returns. A device that disappeared and
 //! returned between two checks is detected by exports that lost their namespaces, and counts as reopened. A device at
 //! risk stays open and is reported with its fault. A lost device is closed (see [`Health`]).
@@ -30,12 +30,15 @@ use uuid::Uuid;
 use super::attach::{Attach, Refusal, Step};
 use super::health::{self, Health, Monitor, Report};
 use super::space::FileSystem;
-use super::{Away, DiskContext, DiskState, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, status};
+use super::{
+    DiskContext, DiskState, NotReady, ReadyDisk, Records, Table, Unmanaged, Usage, is_same_place, probe, status,
+};
 use crate::error::{AgentError, blocking};
 use crate::hub::Key;
 use crate::rpc::{Lvol, Lvstore, RpcError};
 use crate::state::{
-    BLOCK_SIZE, DiskIdentity, DiskRecord, DiskWish, Forming, Place, is_part_lvol, lvol_prefixes, meta_lvol_name,
+    BLOCK_SIZE, DesiredDisk, DiskIdentity, DiskRecord, PendingFormat, Place, is_part_lvol, lvol_prefixes,
+    meta_lvol_name,
 };
 use crate::supervise::Plane;
 
@@ -46,19 +49,19 @@ const CHECK: Duration = Duration::from_secs(5);
 /// Minimum time between two reports of space that hosts have written or freed. It bounds the API writes under load.
 const REPORT: Duration = Duration::from_secs(10);
 /// How often all exports and lvols of an open disk are listed, even if nothing seems to have changed.
-const LOOK: Duration = Duration::from_secs(30);
+const FULL_CHECK: Duration = Duration::from_secs(30);
 /// Retry interval for a remote namespace whose contents were rejected. It is long because each probe opens the
 /// namespace.
-const LOOK_INSIDE: Duration = Duration::from_secs(300);
+const REMOTE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// Consecutive checks that must find the target lost before the disk is unusable, so that a brief reconnect does not
 /// count.
-const LOST_LOOKS: u32 = 2;
+const LOST_CHECKS: u32 = 2;
 
 /// Measurements take at most one part in this many of the time, even if replicas change constantly.
 const MEASURE_SHARE: u32 = 20;
 
 /// Waits until `earliest`, and then for a change.
-async fn noticed(changes: &Notify, earliest: Instant) {
+async fn wait_for_change(changes: &Notify, earliest: Instant) {
     sleep_until(earliest).await;
     changes.notified().await;
 }
@@ -88,7 +91,7 @@ impl OwnNames {
 /// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
-    Put { wish: DiskWish, reply: oneshot::Sender<Result<(), AgentError>> },
+    Put { wish: DesiredDisk, reply: oneshot::Sender<Result<(), AgentError>> },
     Remove { release: bool, reply: oneshot::Sender<Result<(), AgentError>> },
 }
 
@@ -111,7 +114,7 @@ pub(super) struct Owner {
     /// Checks `held` while the lvstore is open.
     monitor: Option<Monitor>,
     /// Why the open disk is at risk.
-    fault: Option<Away>,
+    fault: Option<NotReady>,
     /// The file system under a disk file, as of the last check.
     file_system: Option<FileSystem>,
     /// Size of the device in bytes when the lvstore last grew or reached its limit.
@@ -129,14 +132,14 @@ pub(super) struct Owner {
 }
 
 /// Result of rechecking an open lvstore.
-enum Still {
+enum LvstoreCheck {
     /// The lvstore is still open.
     Open(Lvstore),
     /// The lvstore was closed and reopened since the last check.
     Reopened,
     /// The remote target does not respond.
     Lost(Refusal),
-    Gone(Away),
+    Gone(NotReady),
 }
 
 impl Owner {
@@ -147,7 +150,7 @@ impl Owner {
         table: Table,
         look: Arc<Notify>,
     ) -> Self {
-        let state = DiskState::Away(Away::passing(DiskReason::Starting, "the disk is being opened"));
+        let state = DiskState::NotReady(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
         let device = record.identity.as_ref().map(|identity| identity.device.clone()).unwrap_or_default();
         Self {
             record,
@@ -185,8 +188,10 @@ impl Owner {
             let pause = match &self.state {
                 _ if std::mem::take(&mut first) => Duration::ZERO,
                 DiskState::Ready(_) => CHECK,
-                DiskState::Away(away) if self.attach_is_to_look() && away.is_about_content() => LOOK_INSIDE,
-                DiskState::Away(_) => RETRY,
+                DiskState::NotReady(away) if self.probe_requires_attach() && away.is_about_content() => {
+                    REMOTE_PROBE_INTERVAL
+                }
+                DiskState::NotReady(_) => RETRY,
             };
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -212,8 +217,8 @@ impl Owner {
                     Ok(()) => self.settle().await,
                     Err(_) => return,
                 },
-                () = noticed(&self.look, self.next_measure) => self.measure().await,
-                () = sleep_until(self.checked + pause) => self.step(self.looked.elapsed() >= LOOK).await,
+                () = wait_for_change(&self.look, self.next_measure) => self.measure().await,
+                () = sleep_until(self.checked + pause) => self.step(self.looked.elapsed() >= FULL_CHECK).await,
             }
         }
     }
@@ -222,22 +227,23 @@ impl Owner {
         &self.record.wish.name
     }
 
-    fn plane(&self) -> Result<Arc<Plane>, Away> {
+    fn plane(&self) -> Result<Arc<Plane>, NotReady> {
         let status = self.context.plane.borrow();
-        let down = || Away::passing(DiskReason::DataPlaneDown, format!("the data plane is down: {}", status.reason));
+        let down =
+            || NotReady::transient(DiskReason::DataPlaneDown, format!("the data plane is down: {}", status.reason));
         status.plane.clone().ok_or_else(down)
     }
 
     // --- commands ---
 
-    async fn put(&mut self, wish: DiskWish) -> Result<(), AgentError> {
+    async fn put(&mut self, wish: DesiredDisk) -> Result<(), AgentError> {
         if wish == self.record.wish {
             return Ok(());
         }
         let mut record = DiskRecord { wish, ..self.record.clone() };
         let is_moved = !is_same_place(&self.record.wish.place, &record.wish.place);
         if is_moved && !self.is_open_at(&record.wish.place).await {
-            self.leave_place().await?;
+            self.close_old_location().await?;
             // The lvstore identifies the disk at its new location. The device found there is recorded later.
             record.identity.iter_mut().for_each(|identity| identity.device.clear());
             record.forming = None;
@@ -264,9 +270,9 @@ impl Owner {
     }
 
     /// Closes the device at the old location. Fails if the disk is in use there.
-    async fn leave_place(&mut self) -> Result<(), AgentError> {
+    async fn close_old_location(&mut self) -> Result<(), AgentError> {
         let is_lost =
-            matches!(&self.state, DiskState::Away(away) if away.lasting || away.reason == DiskReason::Unreachable);
+            matches!(&self.state, DiskState::NotReady(away) if away.lasting || away.reason == DiskReason::Unreachable);
         if let Some(plane) = self.plane().ok().filter(|_| !is_lost)
             && self.attach(&plane).store().await?.is_some()
         {
@@ -279,7 +285,7 @@ impl Owner {
         self.close().await?;
         self.held = None;
         self.found = None;
-        self.away(Away::passing(DiskReason::Starting, "the disk is being opened"));
+        self.away(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
         Ok(())
     }
 
@@ -319,7 +325,7 @@ impl Owner {
     }
 
     /// Returns whether the device can only be inspected by opening it.
-    fn attach_is_to_look(&self) -> bool {
+    fn probe_requires_attach(&self) -> bool {
         matches!(self.record.wish.place, Place::Nvme { .. })
     }
 
@@ -344,19 +350,19 @@ impl Owner {
         };
         let ready = match &self.state {
             DiskState::Ready(ready) => Some(ready.clone()),
-            DiskState::Away(_) => None,
+            DiskState::NotReady(_) => None,
         };
         let is_same =
             |ready: &Arc<ReadyDisk>| ready.plane.instance == plane.instance && !ready.plane.client.is_closed();
         if let Some(ready) = ready.filter(is_same) {
-            let still = self.look_again(&ready, thorough).await;
-            self.lost = if matches!(still, Ok(Still::Lost(_))) { self.lost + 1 } else { 0 };
+            let still = self.recheck(&ready, thorough).await;
+            self.lost = if matches!(still, Ok(LvstoreCheck::Lost(_))) { self.lost + 1 } else { 0 };
             match still {
-                Ok(Still::Open(store)) => return self.check(&ready, &store, thorough).await,
-                Ok(Still::Reopened) => tracing::warn!(disk = %self.name(), "the device was briefly unavailable"),
-                Ok(Still::Lost(_)) if self.lost < LOST_LOOKS => return,
-                Ok(Still::Lost(refusal)) => return self.away(refusal.away),
-                Ok(Still::Gone(away)) => self.away(away),
+                Ok(LvstoreCheck::Open(store)) => return self.check(&ready, &store, thorough).await,
+                Ok(LvstoreCheck::Reopened) => tracing::warn!(disk = %self.name(), "the device was briefly unavailable"),
+                Ok(LvstoreCheck::Lost(_)) if self.lost < LOST_CHECKS => return,
+                Ok(LvstoreCheck::Lost(refusal)) => return self.away(refusal.away),
+                Ok(LvstoreCheck::Gone(away)) => self.away(away),
                 Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot check the disk"),
             }
         }
@@ -376,29 +382,35 @@ impl Owner {
     }
 
     /// Checks that the lvstore is still open and unchanged.
-    async fn look_again(&self, ready: &ReadyDisk, thorough: bool) -> Result<Still, RpcError> {
+    async fn recheck(&self, ready: &ReadyDisk, thorough: bool) -> Result<LvstoreCheck, RpcError> {
         let attach = self.attach(&ready.plane);
         let store = match attach.store().await? {
             Some(store) if store.uuid == ready.store => store,
             Some(store) => {
-                let text = format!("the device holds the lvstore '{}' ({}) instead of {}", store.name, store.uuid, ready.store);
-                return Ok(Still::Gone(Away::lasting(DiskReason::DiskChanged, text)));
+                let text = format!(
+                    "the device holds the lvstore '{}' ({}) instead of {}",
+                    store.name, store.uuid, ready.store
+                );
+                return Ok(LvstoreCheck::Gone(NotReady::lasting(DiskReason::DiskChanged, text)));
             }
             None => {
-                return Ok(Still::Gone(Away::lasting(DiskReason::DeviceMissing, "the data plane has lost the device")));
+                return Ok(LvstoreCheck::Gone(NotReady::lasting(
+                    DiskReason::DeviceMissing,
+                    "the data plane has lost the device",
+                )));
             }
         };
         if let Err(refusal) = attach.require_connection().await {
-            return Ok(Still::Lost(refusal));
+            return Ok(LvstoreCheck::Lost(refusal));
         }
         if !thorough {
-            return Ok(Still::Open(store));
+            return Ok(LvstoreCheck::Open(store));
         }
         // A namespace is removed with its lvol and is not restored when the lvol returns.
         let nqns: Vec<String> = self.table.replicas(self.name()).iter().map(|replica| replica_nqn(replica)).collect();
         let subsystems = ready.plane.client.nvmf_get_subsystems().await?;
         let is_bare = subsystems.iter().any(|found| found.namespaces.is_empty() && nqns.contains(&found.nqn));
-        Ok(if is_bare { Still::Reopened } else { Still::Open(store) })
+        Ok(if is_bare { LvstoreCheck::Reopened } else { LvstoreCheck::Open(store) })
     }
 
     /// Opens the disk and returns its lvstore and block size in bytes.
@@ -427,12 +439,12 @@ impl Owner {
         if self.record.forming.as_ref().is_none_or(|forming| forming.device != self.device) {
             // The name must be globally unique, because the disk may later move to another node.
             let lvstore = format!("addax-{}", Uuid::new_v4().simple());
-            let forming = Some(Forming { lvstore, device: self.device.clone() });
+            let forming = Some(PendingFormat { lvstore, device: self.device.clone() });
             let record = DiskRecord { forming, ..self.record.clone() };
             self.records.put(&record).await?;
             self.record = record;
         }
-        self.away(Away::passing(DiskReason::Formatting, "the disk is being formatted"));
+        self.away(NotReady::transient(DiskReason::Formatting, "the disk is being formatted"));
         tracing::info!(disk = %self.name(), forming = ?self.record.forming, wipe, "formatting");
         self.attach(plane).form(wipe).await
     }
@@ -478,7 +490,7 @@ impl Owner {
         };
         let Some(Report { health, size, file_system }) = report else { return true };
         let fault = match health {
-            Health::Sound => None,
+            Health::Healthy => None,
             Health::AtRisk(away) => Some(away),
             Health::Lost(away) => {
                 self.close_lost(&ready.plane, away).await;
@@ -487,7 +499,9 @@ impl Owner {
         };
         match &fault {
             _ if fault == self.fault => {}
-            Some(Away { reason, message, .. }) => tracing::error!(disk = %self.name(), %reason, message, "the disk is at risk"),
+            Some(NotReady { reason, message, .. }) => {
+                tracing::error!(disk = %self.name(), %reason, message, "the disk is at risk")
+            }
             None => tracing::info!(disk = %self.name(), "the disk is healthy again"),
         }
         self.fault = fault;
@@ -517,15 +531,15 @@ impl Owner {
 
     async fn check_remote(&self, ready: &ReadyDisk) -> Option<Report> {
         let (attach, place) = (self.attach(&ready.plane), Path::new("the remote namespace"));
-        let mut health = Health::Sound;
+        let mut health = Health::Healthy;
         // A bad result counts only if the second read confirms it.
         for _ in 0..2 {
             health = match attach.read_first_page().await {
                 Some(Ok(page)) if SuperBlock::parse(&page).is_err() => Health::Lost(health::overwritten(place)),
                 Some(Err(error)) => Health::AtRisk(health::failed(place, error)),
-                Some(Ok(_)) | None => Health::Sound,
+                Some(Ok(_)) | None => Health::Healthy,
             };
-            if health == Health::Sound {
+            if health == Health::Healthy {
                 break;
             }
         }
@@ -535,7 +549,7 @@ impl Owner {
     }
 
     /// Closes a device from which nothing correct can be read. If that fails, the next check of the device tries again.
-    async fn close_lost(&mut self, plane: &Plane, away: Away) {
+    async fn close_lost(&mut self, plane: &Plane, away: NotReady) {
         let overwritten = self.monitor.take().filter(|_| away.reason == DiskReason::DeviceOverwritten);
         self.away(away);
         if let Some(monitor) = &overwritten {
@@ -580,13 +594,13 @@ impl Owner {
         }
     }
 
-    fn away(&mut self, away: Away) {
-        let known = matches!(&self.state, DiskState::Away(before) if *before == away);
+    fn away(&mut self, away: NotReady) {
+        let known = matches!(&self.state, DiskState::NotReady(before) if *before == away);
         if !known {
             if away.reason != DiskReason::DataPlaneDown && away.reason != DiskReason::Formatting {
                 tracing::warn!(disk = %self.name(), reason = %away.reason, message = %away.message, "the disk cannot be used");
             }
-            self.state = DiskState::Away(away);
+            self.state = DiskState::NotReady(away);
             self.table.set_state(self.name(), self.state.clone());
         }
         self.tell();
@@ -597,12 +611,12 @@ impl Owner {
     /// Measures the disk's usage and publishes it.
     async fn measure(&mut self) {
         let begun = Instant::now();
-        self.look_inside().await;
+        self.update_usage().await;
         self.measured = begun;
         self.next_measure = Instant::now() + begun.elapsed() * (MEASURE_SHARE - 1);
     }
 
-    async fn look_inside(&mut self) {
+    async fn update_usage(&mut self) {
         if let DiskState::Ready(ready) = &self.state {
             match self.count(ready).await {
                 Ok(usage) if usage == *self.usage => {}
@@ -656,7 +670,7 @@ impl Owner {
             ..pb::Disk::default()
         };
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
-        let is_offered = matches!(&self.state, DiskState::Away(away) if away.reason == DiskReason::LvstoreFound);
+        let is_offered = matches!(&self.state, DiskState::NotReady(away) if away.reason == DiskReason::LvstoreFound);
         disk.uuid = recorded.or(self.found.filter(|_| is_offered)).map(|uuid| uuid.to_string()).unwrap_or_default();
         disk.found_uuid = self.found.map(|uuid| uuid.to_string()).unwrap_or_default();
         match &self.state {
@@ -664,14 +678,14 @@ impl Owner {
                 disk.cluster_bytes = ready.cluster_bytes;
                 disk.block_bytes = ready.block_bytes;
                 disk.lvstore = ready.store_name.clone();
-                disk.no_overcommit = !ready.plane.tells_full();
+                disk.no_overcommit = !ready.plane.reports_out_of_space();
                 disk.expansion_error = self.expansion_error.clone();
                 if let Some(fault) = &self.fault {
                     disk.reason = fault.reason.to_string();
                     disk.message = fault.message.clone();
                 }
             }
-            DiskState::Away(away) => {
+            DiskState::NotReady(away) => {
                 disk.reason = away.reason.to_string();
                 disk.message = away.message.clone();
             }

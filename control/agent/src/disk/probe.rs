@@ -348,9 +348,9 @@ fn size_of(mut file: &File) -> io::Result<u64> {
 /// Returns an identity that stays the same when a block device is moved: the UUID of a partition or mapped volume, the
 /// serial number, or else the WWN.
 fn block_identity(sys: &Path, device: u64) -> String {
-    let folder = sysfs_directory(sys, device);
+    let directory = sysfs_directory(sys, device);
     let read = |name: &str| {
-        let text = fs::read_to_string(folder.join(name)).unwrap_or_default();
+        let text = fs::read_to_string(directory.join(name)).unwrap_or_default();
         let text = text.trim().to_owned();
         (!text.is_empty()).then_some(text)
     };
@@ -369,10 +369,10 @@ pub fn has_cache(path: &Path) -> bool {
 }
 
 fn has_block_cache(sys: &Path, device: u64) -> bool {
-    let folder = sysfs_directory(sys, device);
+    let directory = sysfs_directory(sys, device);
     // A partition has its disk's queue.
     let said =
-        ["queue/write_cache", "../queue/write_cache"].iter().find_map(|at| fs::read_to_string(folder.join(at)).ok());
+        ["queue/write_cache", "../queue/write_cache"].iter().find_map(|at| fs::read_to_string(directory.join(at)).ok());
     said.is_none_or(|said| said.trim() != "write through")
 }
 
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_named() {
+    fn known_signatures_are_described() {
         let named = |at, mark: &[u8]| match content(4 << 20, &[(at, mark)]) {
             Content::Other { what, .. } => what,
             other => panic!("{other:?}"),
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fingerprint_is_of_just_what_is_there() {
+    fn fingerprint_changes_with_the_contents() {
         let (_dir, path) = file(4 << 20, &[(0, b"one")]);
         let print = || match probe(&path, false).unwrap().content {
             Content::Other { fingerprint, .. } => fingerprint,
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn absent_and_wrong_things_are_told_apart() {
+    fn missing_path_and_wrong_kind_are_distinguished() {
         let (dir, path) = file(4096, &[]);
         assert!(matches!(probe(&dir.path().join("none"), false), Err(ProbeError::Missing(_))));
         assert!(matches!(probe(&path, true), Err(ProbeError::WrongKind { .. })));
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_there_with_its_size_or_not_at_all() {
+    fn file_creation_is_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let (path, new) = (dir.path().join("disk"), dir.path().join(".disk.addax-new"));
         // Simulate crashes before the file was sized, and after it was linked.
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_held_by_one() {
+    fn device_lock_is_exclusive() {
         let (dir, path) = file(4096, &[]);
         let held = hold(&path).unwrap();
         assert!(matches!(hold(&path), Err(ProbeError::InUse(_))));
@@ -510,20 +510,20 @@ mod tests {
     }
 
     #[test]
-    fn a_block_device_is_known_by_what_stays_with_it() {
+    fn block_device_identity_is_stable() {
         let sys = tempfile::tempdir().unwrap();
         let (disk, part) = (nix::sys::stat::makedev(8, 0), nix::sys::stat::makedev(8, 1));
         assert_eq!(block_identity(sys.path(), disk), "");
-        let folder = sys.path().join("8:0");
-        fs::create_dir_all(folder.join("device")).unwrap();
-        fs::write(folder.join("wwid"), "eui.01\n").unwrap();
+        let directory = sys.path().join("8:0");
+        fs::create_dir_all(directory.join("device")).unwrap();
+        fs::write(directory.join("wwid"), "eui.01\n").unwrap();
         assert_eq!(block_identity(sys.path(), disk), "eui.01");
-        fs::write(folder.join("device/serial"), " S3R1AL \n").unwrap();
+        fs::write(directory.join("device/serial"), " S3R1AL \n").unwrap();
         assert_eq!(block_identity(sys.path(), disk), "S3R1AL");
         // As in sysfs, a partition's directory is inside its disk's.
-        fs::create_dir_all(folder.join("sda1")).unwrap();
-        std::os::unix::fs::symlink(folder.join("sda1"), sys.path().join("8:1")).unwrap();
-        fs::write(folder.join("sda1/partition"), "1\n").unwrap();
+        fs::create_dir_all(directory.join("sda1")).unwrap();
+        std::os::unix::fs::symlink(directory.join("sda1"), sys.path().join("8:1")).unwrap();
+        fs::write(directory.join("sda1/partition"), "1\n").unwrap();
         assert_eq!(block_identity(sys.path(), part), "S3R1AL-part1");
     }
 }

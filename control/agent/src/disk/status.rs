@@ -3,13 +3,13 @@
 use addax_proto::engine_v1 as pb;
 
 use super::Usage;
-use crate::state::{DiskWish, Place};
+use crate::state::{DesiredDisk, Place};
 
 /// Maximum number of unmanaged lvols that are listed.
 const UNMANAGED_MAX: usize = 64;
 
 /// Converts a disk's spec to the request that declares it.
-pub(super) fn wish(wish: &DiskWish) -> pb::PutDiskRequest {
+pub(super) fn wish(wish: &DesiredDisk) -> pb::PutDiskRequest {
     let mut request = pb::PutDiskRequest {
         name: wish.name.clone(),
         create: wish.create,

@@ -18,7 +18,7 @@ struct Node {
 }
 
 async fn connect(plane: &FakePlane) -> PlaneStatus {
-    let plane: Plane = supervise::tests::greet(&plane.socket).await;
+    let plane: Plane = supervise::tests::initialize(&plane.socket).await;
     PlaneStatus { plane: Some(Arc::new(plane)), ..PlaneStatus::default() }
 }
 
@@ -127,7 +127,7 @@ impl Node {
 }
 
 #[tokio::test]
-async fn a_new_file_is_made_formatted_once_and_opened_again() {
+async fn new_file_is_created_formatted_once_and_reopened() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     let disk = node.until("d", "").await;
@@ -147,7 +147,7 @@ async fn a_new_file_is_made_formatted_once_and_opened_again() {
 }
 
 #[tokio::test]
-async fn a_disk_of_one_agent_is_not_anothers() {
+async fn two_agents_cannot_share_a_disk() {
     let (one, other) = (node().await, node().await);
     one.disks.put(one.wish("d", true)).await.unwrap();
     let made = one.until("d", "").await;
@@ -159,7 +159,7 @@ async fn a_disk_of_one_agent_is_not_anothers() {
 }
 
 #[tokio::test]
-async fn what_holds_anything_is_formatted_only_with_its_own_fingerprint() {
+async fn non_empty_device_is_formatted_only_with_its_fingerprint() {
     let node = node().await;
     let file = std::fs::File::create(node.file("d")).unwrap();
     file.set_len(32 << 20).unwrap();
@@ -293,7 +293,7 @@ async fn a_disk_grows_with_its_file_and_reports_the_limit() {
 }
 
 #[tokio::test]
-async fn a_manager_that_knows_another_disk_is_told() {
+async fn mismatch_with_the_requested_identity_is_reported() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     let disk = node.until("d", "").await;
@@ -327,7 +327,7 @@ async fn bad_requests_name_field_value_and_rule() {
 }
 
 #[tokio::test]
-async fn a_formatting_that_was_cut_short_is_not_gone_on_with_on_what_cannot_be_read() {
+async fn interrupted_format_is_not_resumed_on_unreadable_contents() {
     let node = node().await;
     let failure = (-32602, "No space".to_owned());
     node.with_plane(|plane| plane.failing.insert("bdev_lvol_create_lvstore".to_owned(), failure));
@@ -353,7 +353,7 @@ async fn a_formatting_that_was_cut_short_is_not_gone_on_with_on_what_cannot_be_r
 }
 
 #[tokio::test]
-async fn what_is_refused_is_not_opened() {
+async fn rejected_device_is_not_opened() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     let known = node.until("d", "").await;
@@ -406,7 +406,7 @@ fn opening(state: &watch::Receiver<DiskState>) -> Uuid {
 }
 
 #[tokio::test]
-async fn a_device_that_was_gone_for_a_moment_counts_as_opened_anew() {
+async fn briefly_missing_device_counts_as_reopened() {
     use crate::testing::data_plane::FakeSubsystem;
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
@@ -426,8 +426,8 @@ async fn a_device_that_was_gone_for_a_moment_counts_as_opened_anew() {
     assert_eq!(opening(&state), first);
     export(Vec::new());
     node.reconnect().await;
-    let anew = |state: &DiskState| matches!(state, DiskState::Ready(ready) if ready.opening != first);
-    tokio::time::timeout(Duration::from_secs(30), state.wait_for(anew)).await.unwrap().unwrap();
+    let afresh = |state: &DiskState| matches!(state, DiskState::Ready(ready) if ready.opening != first);
+    tokio::time::timeout(Duration::from_secs(30), state.wait_for(afresh)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -448,7 +448,7 @@ async fn the_connection_of_a_disk_is_that_of_its_data_plane() {
 }
 
 #[tokio::test]
-async fn a_removal_that_fails_or_is_given_up_leaves_the_disk_as_it_was() {
+async fn failed_or_cancelled_removal_leaves_the_disk_unchanged() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "").await;
@@ -482,7 +482,7 @@ async fn a_removal_that_fails_or_is_given_up_leaves_the_disk_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_remote_disk_is_away_while_its_target_is() {
+async fn remote_disk_is_unusable_while_its_target_is_down() {
     let node = node().await;
     node.disks.put(node.wish("d", true)).await.unwrap();
     node.until("d", "").await;

@@ -29,7 +29,7 @@ pub(super) const POLL: Duration = Duration::from_millis(200);
 /// timed out (2 s) and its own device has been reset, which takes several connection attempts.
 const SETTLE: Duration = Duration::from_secs(10);
 /// Maximum idle time that one poll can add.
-const LOOK_COUNTS: Duration = Duration::from_millis(400);
+const POLL_CREDIT_MAX: Duration = Duration::from_millis(400);
 
 /// Known state of one array.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ pub(super) struct State {
     pub(super) seen: Option<View>,
     looked: Option<Instant>,
     /// How long each rebuild target has been observed idle.
-    rests: BTreeMap<String, Duration>,
+    idle: BTreeMap<String, Duration>,
 }
 
 /// One observation of an array, in terms of replicas.
@@ -56,7 +56,7 @@ pub(super) struct View {
     /// Replicas in the array, with their devices.
     pub(super) bases: BTreeMap<String, String>,
     /// Number of base devices that are not replicas of this volume and epoch: placeholders left by an interrupted open.
-    strangers: usize,
+    placeholders: usize,
     /// The replica being rebuilt, and the number of blocks copied.
     rebuilding: Option<(String, u64)>,
     /// Bytes written to the device of each idle rebuild target.
@@ -69,26 +69,26 @@ impl View {
             |bdev: &str| parse_leg(bdev).filter(|leg| leg.0 == volume && leg.2 == epoch).map(|leg| leg.1.to_owned());
         let bases: BTreeMap<String, String> =
             raid.bases().filter_map(|bdev| Some((replica(bdev)?, bdev.to_owned()))).collect();
-        let strangers = raid.bases().count() - bases.len();
+        let placeholders = raid.bases().count() - bases.len();
         let process = raid.process.as_ref();
         let rebuilding = process.and_then(|process| Some((replica(&process.target)?, process.progress.blocks)));
-        Self { bases, strangers, rebuilding, written: BTreeMap::new() }
+        Self { bases, placeholders, rebuilding, written: BTreeMap::new() }
     }
 
     /// Returns whether the array can be adopted under this record: it must be serving, and only from replicas. An array
     /// left by an interrupted open contains null devices, which return undefined data.
     pub(super) fn may_be_adopted(&self, config: &MirrorConfig) -> bool {
-        self.strangers == 0 && !config.clean && config.in_sync.iter().any(|replica| self.bases.contains_key(replica))
+        self.placeholders == 0 && !config.clean && config.in_sync.iter().any(|replica| self.bases.contains_key(replica))
     }
 
-    fn rests(&self, replica: &str) -> bool {
+    fn idle(&self, replica: &str) -> bool {
         self.bases.contains_key(replica) && self.rebuilding.as_ref().is_none_or(|(busy, _)| busy != replica)
     }
 
     /// Returns the idle rebuild targets, with their devices.
-    pub(super) fn resting(&self, config: &MirrorConfig) -> Vec<(String, String)> {
-        let joiners = config.rebuilding.iter().filter(|replica| self.rests(replica));
-        joiners.filter_map(|replica| Some((replica.clone(), self.bases.get(replica)?.clone()))).collect()
+    pub(super) fn idle_targets(&self, config: &MirrorConfig) -> Vec<(String, String)> {
+        let rebuild_targets = config.rebuilding.iter().filter(|replica| self.idle(replica));
+        rebuild_targets.filter_map(|replica| Some((replica.clone(), self.bases.get(replica)?.clone()))).collect()
     }
 
     /// Records the bytes written to a rebuild target's device since it was connected.
@@ -121,12 +121,12 @@ enum Rebuild {
     Failed,
 }
 
-fn rebuild_of(state: &State, view: &View, joiner: &str) -> Rebuild {
-    let rest = state.rests.get(joiner).copied().unwrap_or_default();
-    if !view.rests(joiner) || rest < SETTLE {
+fn rebuild_of(state: &State, view: &View, rebuild_target: &str) -> Rebuild {
+    let rest = state.idle.get(rebuild_target).copied().unwrap_or_default();
+    if !view.idle(rebuild_target) || rest < SETTLE {
         return Rebuild::Runs;
     }
-    let written = view.written.get(joiner).copied().unwrap_or(0);
+    let written = view.written.get(rebuild_target).copied().unwrap_or(0);
     if written >= state.config.size { Rebuild::Done } else { Rebuild::Failed }
 }
 
@@ -137,7 +137,7 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     }
     let config = &state.config;
     let member = |replica: &str| config.in_sync.iter().any(|name| name == replica);
-    let joiner = |replica: &str| config.rebuilding.iter().any(|name| name == replica);
+    let rebuild_target = |replica: &str| config.rebuilding.iter().any(|name| name == replica);
     let Some(view) = seen.filter(|view| config.in_sync.iter().any(|name| view.bases.contains_key(name))) else {
         return Step::Stop;
     };
@@ -151,14 +151,14 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     if let Some(lost) = config.rebuilding.iter().find(|r| !present(r) && !state.joining.contains_key(*r)) {
         return Step::Swap(without(config, lost), "a rebuild failed");
     }
-    if let Some(replica) = state.leaving.iter().find(|replica| member(replica) || joiner(replica)) {
+    if let Some(replica) = state.leaving.iter().find(|replica| member(replica) || rebuild_target(replica)) {
         let last = config.in_sync.len() == 1 && member(replica);
         if !last {
             return Step::Swap(without(config, replica), "removal requested");
         }
     }
     // Remove devices that the membership record does not list.
-    if let Some((_, bdev)) = view.bases.iter().find(|(replica, _)| !member(replica) && !joiner(replica)) {
+    if let Some((_, bdev)) = view.bases.iter().find(|(replica, _)| !member(replica) && !rebuild_target(replica)) {
         return Step::Remove(bdev.clone());
     }
     if state.closing {
@@ -179,7 +179,7 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
         return Step::Nothing;
     };
     // Record the rebuild target before adding its device, or the check above would remove the device again.
-    if !joiner(replica) {
+    if !rebuild_target(replica) {
         let mut next = config.clone();
         next.rebuilding.push(replica.clone());
         next.config_number += 1;
@@ -212,7 +212,7 @@ impl State {
             stopped: false,
             seen: None,
             looked: None,
-            rests: BTreeMap::new(),
+            idle: BTreeMap::new(),
         }
     }
 
@@ -225,19 +225,19 @@ impl State {
             self.joining.retain(|replica, _| !view.bases.contains_key(replica));
         }
         let passed = self.looked.replace(now).map_or(Duration::ZERO, |before| now.saturating_duration_since(before));
-        self.rest(view.as_ref(), passed.min(LOOK_COUNTS));
+        self.rest(view.as_ref(), passed.min(POLL_CREDIT_MAX));
         self.seen = view;
         differs
     }
 
     fn rest(&mut self, view: Option<&View>, passed: Duration) {
-        let resting = view.map(|view| view.resting(&self.config)).unwrap_or_default();
-        let rests = resting.into_iter().map(|(replica, _)| {
+        let idle_targets = view.map(|view| view.idle_targets(&self.config)).unwrap_or_default();
+        let idle = idle_targets.into_iter().map(|(replica, _)| {
             // Idle time starts at the first idle observation, because the state before it is unknown.
-            let rest = self.rests.get(&replica).map_or(Duration::ZERO, |rest| *rest + passed);
+            let rest = self.idle.get(&replica).map_or(Duration::ZERO, |rest| *rest + passed);
             (replica, rest)
         });
-        self.rests = rests.collect();
+        self.idle = idle.collect();
     }
 
     pub(super) fn ask(&mut self, next: MirrorConfig, reason: &str) {
@@ -271,7 +271,7 @@ impl State {
             () => "open",
         };
         let view = self.seen.clone().unwrap_or_default();
-        let leg = |replica: &String, joiner: bool| {
+        let leg = |replica: &String, rebuild_target: bool| {
             let rested = view.written.get(replica).map_or(0, |bytes| num_blocks.min(bytes / u64::from(BLOCK_SIZE)));
             let running = view.rebuilding.as_ref().filter(|(busy, _)| busy == replica);
             let copied = running.map_or(rested, |(_, blocks)| *blocks);
@@ -279,21 +279,21 @@ impl State {
             Some(MirrorLeg {
                 replica: replica.clone(),
                 bdev_name: bdev.clone(),
-                state: if joiner { "rebuilding" } else { "in_sync" }.to_owned(),
+                state: if rebuild_target { "rebuilding" } else { "in_sync" }.to_owned(),
                 copied_blocks: copied,
-                total_blocks: if joiner { num_blocks } else { 0 },
+                total_blocks: if rebuild_target { num_blocks } else { 0 },
                 boot_id: String::new(),
             })
         };
         let members = self.config.in_sync.iter().filter_map(|replica| leg(replica, false));
-        let joiners: BTreeSet<&String> = self.config.rebuilding.iter().chain(self.joining.keys()).collect();
-        let joiners = joiners.into_iter().filter_map(|replica| leg(replica, true));
+        let rebuild_targets: BTreeSet<&String> = self.config.rebuilding.iter().chain(self.joining.keys()).collect();
+        let rebuild_targets = rebuild_targets.into_iter().filter_map(|replica| leg(replica, true));
         MirrorState {
             name: name.to_owned(),
             volume: volume.to_owned(),
             state: state.to_owned(),
             config: self.config.clone(),
-            legs: members.chain(joiners).collect(),
+            legs: members.chain(rebuild_targets).collect(),
             pending_update: self.pending.clone(),
             frozen: false,
             resyncing: false,
@@ -340,9 +340,9 @@ mod tests {
     }
 
     /// Like [`view`], with `bytes` written to a rebuild target.
-    fn written(bases: &[&str], joiner: &str, bytes: u64) -> View {
+    fn written(bases: &[&str], rebuild_target: &str, bytes: u64) -> View {
         let mut view = view(bases, None);
-        view.set_written(joiner, bytes);
+        view.set_written(rebuild_target, bytes);
         view
     }
 
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joiner_is_recorded_then_rebuilt_then_a_member() {
+    fn rebuild_target_is_recorded_then_rebuilt_then_in_sync() {
         let mut state = state(&["a"], &[]);
         state.joining.insert("b".to_owned(), "m.v.b.1n1".to_owned());
         assert_eq!(step(&state, Some(&view(&["a"], None))), "a/b");
@@ -407,7 +407,7 @@ mod tests {
 
     /// SPDK reports the same state before a rebuild, after a failed one, and after a successful one.
     #[test]
-    fn a_joiner_without_a_rebuild_is_no_member_before_it_has_rested_and_was_written_in_full() {
+    fn idle_target_is_in_sync_only_after_settling_and_a_full_write() {
         let mut state = state(&["a"], &["b", "c"]);
         state.joining.insert("c".to_owned(), "m.v.c.1n1".to_owned());
         let mut now = Instant::now();
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_being_rebuilt_is_none_unless_it_is_the_last() {
+    fn in_sync_replica_under_rebuild_is_removed_unless_it_is_the_last() {
         assert_eq!(step(&state(&["a", "b"], &[]), Some(&view(&["a", "b"], Some("b")))), "a/");
         assert_eq!(step(&state(&["b"], &[]), Some(&view(&["b"], Some("b")))), "nothing");
     }
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_leaves_is_out_of_the_record_before_the_array() {
+    fn removed_replica_leaves_the_record_before_the_array() {
         let mut state = state(&["a", "b"], &[]);
         state.leaving.insert("b".to_owned());
         let all = view(&["a", "b"], None);
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_swap_stops_it() {
+    fn rejected_membership_update_stops_the_array() {
         let mut state = state(&["a", "b"], &[]);
         state.ask(config(&["a"], &[]), "loss");
         state.answer(1, "refused");

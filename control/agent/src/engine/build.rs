@@ -20,7 +20,7 @@ use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::Promotion;
 use crate::rpc::{AttachParams, Client, RpcError};
-use crate::state::MemberWish;
+use crate::state::DesiredMember;
 use crate::supervise::Plane;
 
 /// Deadline of attaching to a replica.
@@ -103,7 +103,7 @@ pub(super) fn is_stock(plane_instance: &str) -> bool {
 pub(super) async fn attach(
     plane: &Plane,
     identity: &Identity,
-    member: &MemberWish,
+    member: &DesiredMember,
     plane_instance: &str,
     peers: &Peers,
 ) -> Result<bool, AgentError> {
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn controllers_are_told_apart_by_volume_replica_and_epoch() {
+    fn controller_names_encode_volume_replica_and_epoch() {
         let identity = Identity {
             volume: "v".to_owned(),
             epoch: 12,

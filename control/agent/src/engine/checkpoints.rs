@@ -12,22 +12,27 @@ use std::time::Duration;
 
 use super::Signals;
 use super::device::Device;
-use crate::arbiter::{Arbiter, Concluded, mirror_to_config};
+use crate::membership_store::{MembershipStore, WriteOutcome, mirror_to_config};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 /// Runs until it is dropped, or another engine has the volume.
-pub(super) async fn keep_recorded(volume: String, device: Device, arbiter: Arc<dyn Arbiter>, signals: Arc<Signals>) {
+pub(super) async fn keep_recorded(
+    volume: String,
+    device: Device,
+    membership_store: Arc<dyn MembershipStore>,
+    signals: Arc<Signals>,
+) {
     let mut backoff = BACKOFF_MIN;
     loop {
-        match record(&volume, &device, &*arbiter).await {
-            Concluded::Refused => return,
-            Concluded::Done => {
+        match record(&volume, &device, &*membership_store).await {
+            WriteOutcome::Refused => return,
+            WriteOutcome::Done => {
                 backoff = BACKOFF_MIN;
                 signals.checkpoints.notified().await;
             }
-            Concluded::Unknown => {
+            WriteOutcome::Unknown => {
                 tokio::time::sleep(backoff).await;
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }
@@ -36,11 +41,11 @@ pub(super) async fn keep_recorded(volume: String, device: Device, arbiter: Arc<d
 }
 
 /// Records the mirror's checkpoints once. A mirror that has none, or whose clean close has recorded them, needs no request.
-pub(super) async fn record(volume: &str, device: &Device, arbiter: &dyn Arbiter) -> Concluded {
-    let Ok(mirror) = device.get().await else { return Concluded::Unknown };
+pub(super) async fn record(volume: &str, device: &Device, membership_store: &dyn MembershipStore) -> WriteOutcome {
+    let Ok(mirror) = device.get().await else { return WriteOutcome::Unknown };
     let record = mirror.and_then(|mirror| mirror_to_config(&mirror.config).ok());
     match record.filter(|record| !record.clean && record.checkpoints.values().any(|at| at.epoch == record.epoch)) {
-        Some(record) => arbiter.record_checkpoints(volume, &record).await,
-        None => Concluded::Done,
+        Some(record) => membership_store.record_checkpoints(volume, &record).await,
+        None => WriteOutcome::Done,
     }
 }

@@ -13,10 +13,10 @@ use mirror_core::RecordError;
 use super::Signals;
 use super::build::mirror_name;
 use super::raid::{self, Raid};
-use crate::arbiter::{Arbiter, config_to_mirror};
 use crate::error::AgentError;
+use crate::membership_store::{MembershipStore, config_to_mirror};
 use crate::rpc::{Client, LegParams, MirrorParams, MirrorState, RpcError};
-use crate::state::EngineWish;
+use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
 /// A volume's running device; cheap to clone.
@@ -44,18 +44,20 @@ impl Device {
     /// Finds a running device that this agent created before it restarted.
     pub(super) async fn find(
         plane: &Plane,
-        wish: &EngineWish,
-        arbiter: &dyn Arbiter,
+        wish: &DesiredEngine,
+        membership_store: &dyn MembershipStore,
         signals: Arc<Signals>,
     ) -> Result<Option<(Self, MirrorState)>, AgentError> {
         let (client, name) = (plane.client.clone(), mirror_name(&wish.volume));
         let device = if plane.has_mirror() {
             Self::Mirror { client, name }
         } else {
-            let record = match arbiter.read(&wish.volume).await {
+            let record = match membership_store.read(&wish.volume).await {
                 Ok(record) => config_to_mirror(&record),
                 Err(RecordError::NotFound) => return Ok(None),
-                Err(error) => return Err(AgentError::Unavailable(format!("cannot read the membership record: {error}"))),
+                Err(error) => {
+                    return Err(AgentError::Unavailable(format!("cannot read the membership record: {error}")));
+                }
             };
             match Raid::adopt(client, record, &wish.volume, signals).await? {
                 Some(raid) => Self::Raid(raid),
@@ -70,7 +72,7 @@ impl Device {
         match found.filter(mine) {
             Some(state) => Ok(Some((device, state))),
             None => {
-                device.let_go();
+                device.stop_tasks();
                 Ok(None)
             }
         }
@@ -82,9 +84,9 @@ impl Device {
     }
 
     /// Stops the device's background task. The device itself keeps running.
-    pub(super) fn let_go(&self) {
+    pub(super) fn stop_tasks(&self) {
         if let Self::Raid(raid) = self {
-            raid.let_go();
+            raid.stop_tasks();
         }
     }
 

@@ -19,22 +19,22 @@ use tokio_util::sync::CancellationToken;
 use super::Signals;
 use super::build::Identity;
 use super::device::Device;
-use crate::arbiter::{Arbiter, RecordParseError, config_to_mirror, mirror_to_config};
+use crate::membership_store::{MembershipStore, RecordParseError, config_to_mirror, mirror_to_config};
 use crate::rpc::{Client, MirrorState, PendingSwap};
 
 /// Delay before a retry.
 const PAUSE: Duration = Duration::from_millis(200);
 
-pub(super) struct SwapServer {
+pub(super) struct MembershipUpdater {
     pub(super) client: Client,
     pub(super) device: Device,
-    pub(super) arbiter: Arc<dyn Arbiter>,
+    pub(super) membership_store: Arc<dyn MembershipStore>,
     pub(super) identity: Identity,
     pub(super) signals: Arc<Signals>,
     pub(super) stop: CancellationToken,
 }
 
-impl SwapServer {
+impl MembershipUpdater {
     pub(super) async fn run(self) {
         while !self.client.is_closed() {
             let mut pause = None;
@@ -74,7 +74,7 @@ impl SwapServer {
         if !self.is_ours(&next) || expect.lineage != next.lineage || expect.epoch != next.epoch {
             return Err(format!("the proposal does not belong to this engine: {:?}", pending.next));
         }
-        let outcome = self.arbiter.swap(&self.identity.volume, &expect, &next).await;
+        let outcome = self.membership_store.swap(&self.identity.volume, &expect, &next).await;
         let (word, config) = match &outcome {
             SwapOutcome::Committed => ("committed", Some(config_to_mirror(&next))),
             SwapOutcome::Refused { current } => ("refused", Some(config_to_mirror(current))),

@@ -43,15 +43,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::arbiter::Arbiter;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::keys::Keys;
 use crate::machine::Machine;
+use crate::membership_store::MembershipStore;
 use crate::replica::check_size;
 use crate::rpc::MirrorOptions;
 use crate::state::slots::SlotsError;
-use crate::state::{AccessPolicy, EngineStore, EngineWish, MemberWish};
+use crate::state::{AccessPolicy, DesiredEngine, DesiredMember, EngineStore};
 use crate::supervise::PlaneStatus;
 use crate::supervise::isolated::Isolator;
 use owner::{Command, Owner};
@@ -82,7 +82,7 @@ pub struct RevertRequest {
 }
 
 /// Replicas that may still have a snapshot, each with the deletion error.
-pub type Left = Vec<(String, AgentError)>;
+pub type FailedDeletions = Vec<(String, AgentError)>;
 
 /// State shared by the owner tasks of all engines.
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ pub struct EngineContext {
     /// Starts dedicated processes for isolated volumes. `None` if the data plane is managed externally.
     pub isolator: Option<Isolator>,
     /// The membership store.
-    pub arbiter: Arc<dyn Arbiter>,
+    pub membership_store: Arc<dyn MembershipStore>,
     /// The agents of replicas.
     pub peers: Peers,
     /// This machine.
@@ -123,7 +123,7 @@ struct Signals {
 struct SignalState {
     stale: bool,
     progress: BTreeMap<String, (u64, u64)>,
-    progress_told: Option<Instant>,
+    progress_reported: Option<Instant>,
     trim: Option<pb::Trim>,
 }
 
@@ -142,8 +142,8 @@ impl Signals {
         state.progress.insert(replica.to_owned(), (copied, total));
         let now = Instant::now();
         // A separate event reports the end of a rebuild, so the last progress update can be delayed.
-        if state.progress_told.is_none_or(|told| now.duration_since(told) >= PROGRESS_INTERVAL) {
-            state.progress_told = Some(now);
+        if state.progress_reported.is_none_or(|told| now.duration_since(told) >= PROGRESS_INTERVAL) {
+            state.progress_reported = Some(now);
             self.changes.notify_one();
         }
     }
@@ -167,9 +167,9 @@ struct Handle {
 
 /// The durable desired state of the engines. Writes block, so they run outside the async worker threads.
 #[derive(Clone, Debug)]
-struct Wishes(Arc<Mutex<EngineStore>>);
+struct DesiredStore(Arc<Mutex<EngineStore>>);
 
-impl Wishes {
+impl DesiredStore {
     async fn change<F>(&self, work: F) -> Result<(), AgentError>
     where
         F: FnOnce(&mut EngineStore) -> Result<(), SlotsError> + Send + 'static,
@@ -179,7 +179,7 @@ impl Wishes {
         Ok(())
     }
 
-    async fn put(&self, wish: &EngineWish) -> Result<(), AgentError> {
+    async fn put(&self, wish: &DesiredEngine) -> Result<(), AgentError> {
         let wish = wish.clone();
         self.change(move |store| store.put(&wish)).await
     }
@@ -194,18 +194,18 @@ impl Wishes {
 #[derive(Clone, Debug)]
 pub struct Engines {
     context: EngineContext,
-    wishes: Wishes,
+    wishes: DesiredStore,
     owners: Arc<Mutex<BTreeMap<String, Handle>>>,
 }
 
 impl Engines {
     /// Restores the engines recorded in the store.
     pub fn open(store: EngineStore, context: EngineContext) -> Self {
-        let wishes: Vec<EngineWish> = store.all().cloned().collect();
+        let wishes: Vec<DesiredEngine> = store.all().cloned().collect();
         if let Some(isolator) = &context.isolator {
             isolator.sweep(&wishes.iter().filter_map(|wish| wish.own_port).collect());
         }
-        let engines = Self { context, wishes: Wishes(Arc::new(Mutex::new(store))), owners: Arc::default() };
+        let engines = Self { context, wishes: DesiredStore(Arc::new(Mutex::new(store))), owners: Arc::default() };
         for wish in wishes {
             engines.spawn(wish, false);
         }
@@ -250,7 +250,7 @@ impl Engines {
                 })
             })
             .transpose()?;
-        let mut wish = parse_wish(request)?;
+        let mut wish = parse_desired(request)?;
         isolator.map_or(Ok(()), |isolator| isolator.images.require(&wish.image))?;
         let status = self.context.plane.borrow().plane.clone();
         if status.is_some_and(|plane| !plane.can_serve()) {
@@ -360,7 +360,7 @@ impl Engines {
     ///
     /// # Errors
     /// See [`AgentError`].
-    pub async fn delete_snapshot(&self, volume: &str, snapshot: Uuid) -> Result<Left, AgentError> {
+    pub async fn delete_snapshot(&self, volume: &str, snapshot: Uuid) -> Result<FailedDeletions, AgentError> {
         let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
         self.ask(&handle, |reply| Command::DeleteSnapshot { snapshot, reply }).await
     }
@@ -385,7 +385,7 @@ impl Engines {
         self.ask(&handle, |reply| Command::Verify { request, reply }).await
     }
 
-    fn spawn(&self, wish: EngineWish, asked: bool) -> Handle {
+    fn spawn(&self, wish: DesiredEngine, asked: bool) -> Handle {
         let mut owners = self.lock();
         if let Some(handle) = owners.get(&wish.volume).filter(|handle| !handle.commands.is_closed()) {
             return handle.clone();
@@ -443,11 +443,17 @@ impl Engines {
     ) -> Result<T, AgentError> {
         let (reply, answer) = oneshot::channel();
         let exchange = async {
-            let ended = || AgentError::Unavailable("the engine has just been stopped, or the agent is shutting down".to_owned());
+            let ended = || {
+                AgentError::Unavailable("the engine has just been stopped, or the agent is shutting down".to_owned())
+            };
             handle.commands.send(command(reply)).await.map_err(|_| ended())?;
             answer.await.map_err(|_| ended())?
         };
-        let late = || AgentError::Unavailable(format!("timed out after {CALL_DEADLINE:?}; the operation may still be in progress"));
+        let late = || {
+            AgentError::Unavailable(format!(
+                "timed out after {CALL_DEADLINE:?}; the operation may still be in progress"
+            ))
+        };
         tokio::time::timeout(CALL_DEADLINE, exchange).await.map_err(|_| late())?
     }
 }
@@ -460,7 +466,7 @@ fn invalid(field: &'static str, value: impl ToString, allowed: impl ToString) ->
     AgentError::Invalid { field, value: value.to_string(), allowed: allowed.to_string() }
 }
 
-fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError> {
+fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, AgentError> {
     name::validate_volume_name(&request.volume).map_err(|error| invalid("volume", &request.volume, error))?;
     let uuid = request.uuid.parse().map_err(|_| invalid("uuid", &request.uuid, "must be a UUID"))?;
     if request.replicas.is_empty() || request.replicas.len() > MEMBERS_MAX {
@@ -481,7 +487,7 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
             return Err(invalid("replicas", twice.replica, "each replica may be named once"));
         }
     }
-    Ok(EngineWish {
+    Ok(DesiredEngine {
         volume: request.volume,
         size: request.size_bytes,
         uuid,
@@ -494,7 +500,7 @@ fn parse_wish(request: pb::StartEngineRequest) -> Result<EngineWish, AgentError>
         options: MirrorOptions { checksums: request.checksums, write_through: request.write_through },
         leg_keys: Keys::generate(request.encrypt_replica_traffic)?,
         image: request.image,
-        ..EngineWish::default()
+        ..DesiredEngine::default()
     })
 }
 
@@ -507,7 +513,7 @@ fn parse_terms(access_policy: Option<pb::AccessPolicy>) -> Result<AccessPolicy, 
     }
 }
 
-fn parse_member(member: pb::ReplicaEndpoint) -> Result<MemberWish, AgentError> {
+fn parse_member(member: pb::ReplicaEndpoint) -> Result<DesiredMember, AgentError> {
     name::validate_label("replica", &member.replica, name::MAX_LABEL)
         .map_err(|error| invalid("replica", &member.replica, error))?;
     let address = member.address.unwrap_or_default();
@@ -521,7 +527,7 @@ fn parse_member(member: pb::ReplicaEndpoint) -> Result<MemberWish, AgentError> {
     if member.agent.is_empty() {
         return Err(invalid("agent", "", "host:port of the replica's agent is required"));
     }
-    Ok(MemberWish {
+    Ok(DesiredMember {
         replica: member.replica,
         agent: member.agent,
         traddr: traddr.to_string(),

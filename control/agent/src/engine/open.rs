@@ -33,7 +33,7 @@ use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
     Checkpoint, Config, EngineIncarnation, Head, LegId, MetaUnreadable, OpenAction, OpenError, OpenEvent, OpenInput,
-    OpenParams, Opener, OpenerParams, Options, PromoteError, RaisedInVain, ReplicaFacts, ReplicaId, SwapOutcome,
+    OpenParams, Opener, OpenerParams, Options, PromoteError, ReplicaFacts, ReplicaId, SwapOutcome, UnservedEpoch,
     VolumeId,
 };
 use tokio::sync::watch;
@@ -43,25 +43,25 @@ use super::Signals;
 use super::build::{self, Identity};
 use super::device::Device;
 use super::peers::Peers;
-use crate::arbiter::{Arbiter, block_size, checkpoint_to_api, config_to_mirror, mirror_to_config};
 use crate::error::AgentError;
-use crate::replica::{HeadWish, Promotion};
+use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror, mirror_to_config};
+use crate::replica::{DesiredHead, Promotion};
 use crate::rpc::{LegParams, MirrorParams};
-use crate::state::{EngineWish, MemberWish};
+use crate::state::{DesiredEngine, DesiredMember};
 use crate::supervise::Plane;
 
 /// Inputs of one attempt to open a volume.
 #[derive(Clone, Debug)]
 pub(super) struct Attempt {
     pub(super) plane: Arc<Plane>,
-    pub(super) arbiter: Arc<dyn Arbiter>,
+    pub(super) membership_store: Arc<dyn MembershipStore>,
     pub(super) peers: Peers,
     /// The current desired state. Replica addresses may arrive while the attempt runs.
-    pub(super) wish: watch::Receiver<EngineWish>,
+    pub(super) wish: watch::Receiver<DesiredEngine>,
     pub(super) instance: String,
     pub(super) signals: Arc<Signals>,
     /// Epochs that earlier attempts raised but did not use. This attempt updates the value.
-    pub(super) in_vain: InVain,
+    pub(super) unserved: FailedAttempts,
     /// The record of the last mirror that stopped on its own.
     pub(super) previous: Option<Config>,
     /// The engine that last served here, if it is known to have ended, or runs in `plane` and will be removed first.
@@ -70,17 +70,17 @@ pub(super) struct Attempt {
 
 /// State left by failed attempts, shared with later ones.
 #[derive(Clone, Debug, Default)]
-pub(super) struct InVain(Arc<Mutex<Vain>>);
+pub(super) struct FailedAttempts(Arc<Mutex<FailedAttemptsState>>);
 
 #[derive(Clone, Debug, Default)]
-struct Vain {
-    raised: Option<RaisedInVain>,
+struct FailedAttemptsState {
+    raised: Option<UnservedEpoch>,
     /// Instances that never served and whose predecessors have all ended.
     dead: BTreeSet<EngineIncarnation>,
 }
 
-impl InVain {
-    fn get(&self) -> Vain {
+impl FailedAttempts {
+    fn get(&self) -> FailedAttemptsState {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -88,16 +88,16 @@ impl InVain {
     fn note(&self, instance: &EngineIncarnation, opener: Option<&Opener>) {
         let mut vain = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match opener {
-            Some(opener) if opener.raised_in_vain().is_none() => {}
+            Some(opener) if opener.unserved_epoch().is_none() => {}
             Some(opener) => {
-                vain.raised = opener.raised_in_vain();
+                vain.raised = opener.unserved_epoch();
                 if opener.follows_dead() {
                     vain.dead.insert(instance.clone());
                 } else {
                     vain.dead.remove(instance);
                 }
             }
-            None => *vain = Vain::default(),
+            None => *vain = FailedAttemptsState::default(),
         }
     }
 }
@@ -141,7 +141,7 @@ impl Attempt {
         self.wish.borrow().volume.clone()
     }
 
-    fn member(&self, replica: &str) -> Option<MemberWish> {
+    fn member(&self, replica: &str) -> Option<DesiredMember> {
         self.wish.borrow().members.get(replica).cloned()
     }
 }
@@ -214,7 +214,7 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
         opener.apply(now, input, &mut actions);
         // Once the opener is ready, a mirror may write, so this epoch no longer counts as unused.
         let is_ready = actions.iter().any(|action| matches!(action, OpenAction::Ready(_)));
-        attempt.in_vain.note(&instance, Some(&opener).filter(|_| !is_ready));
+        attempt.unserved.note(&instance, Some(&opener).filter(|_| !is_ready));
         for action in actions {
             run.act(action);
         }
@@ -234,7 +234,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     let wish = attempt.wish.borrow();
     let local = wish.members.keys().filter(|replica| attempt.peers.is_local(replica));
     let local = local.map(|replica| ReplicaId::new(replica)).collect::<Result<_, _>>().map_err(OpenError::from)?;
-    let Vain { raised: in_vain, dead } = attempt.in_vain.get();
+    let FailedAttemptsState { raised: unserved, dead } = attempt.unserved.get();
     let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
     let served = served.map_err(OpenError::from)?;
     // Failed attempts count as dead only if the engine that served before them is dead too.
@@ -246,7 +246,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
         lineage: None,
         local,
         dead_engines,
-        in_vain,
+        unserved,
         previous: attempt.previous.clone(),
         options: Options::default(),
         waits: mirror_core::OpenWaits::default(),
@@ -258,18 +258,18 @@ impl<'a> Run<'a> {
         let attempt = self.attempt;
         match action {
             OpenAction::ReadRecord => self.pending.push(Box::pin(async move {
-                let result = attempt.arbiter.read(&attempt.volume()).await;
+                let result = attempt.membership_store.read(&attempt.volume()).await;
                 OpenInput::RecordRead { result }
             })),
             OpenAction::DoCas { cas, expect, next } => {
                 self.config = Some(next.clone());
                 self.pending.push(Box::pin(async move {
-                    let outcome = attempt.arbiter.swap(&attempt.volume(), &expect, &next).await;
+                    let outcome = attempt.membership_store.swap(&attempt.volume(), &expect, &next).await;
                     OpenInput::CasAnswer { cas, outcome }
                 }));
             }
             OpenAction::Promote { replica, epoch, head, member, confirmed, .. } => {
-                self.promote(replica, epoch.0, head_wish(head.as_ref(), member), confirmed);
+                self.promote(replica, epoch.0, head_desired(head.as_ref(), member), confirmed);
             }
             // The replica was already connected when it was fenced; see the module's invariants.
             OpenAction::Connect { leg, replica } => {
@@ -310,7 +310,7 @@ impl<'a> Run<'a> {
         }));
     }
 
-    fn promote(&mut self, replica: ReplicaId, epoch: u64, head: HeadWish, confirmed: Option<Checkpoint>) {
+    fn promote(&mut self, replica: ReplicaId, epoch: u64, head: DesiredHead, confirmed: Option<Checkpoint>) {
         let Some(config) = &self.config else { return };
         let (attempt, known) = (self.attempt, self.known.clone());
         let identity = self.identity(config, epoch);
@@ -338,16 +338,16 @@ impl<'a> Run<'a> {
 }
 
 /// Returns the head that a fenced replica must serve.
-pub(super) fn head_wish(head: Option<&Head>, member: bool) -> HeadWish {
+pub(super) fn head_desired(head: Option<&Head>, member: bool) -> DesiredHead {
     let text = |name: Option<String>| name.unwrap_or_default();
-    HeadWish { head: text(head.map(|h| h.id.to_string())), of: text(head.map(|h| h.of.to_string())), member }
+    DesiredHead { head: text(head.map(|h| h.id.to_string())), of: text(head.map(|h| h.of.to_string())), member }
 }
 
 async fn promote_and_attach(
     attempt: &Attempt,
     identity: &Identity,
     replica: &str,
-    (members, head, confirmed): (&[String], HeadWish, Option<Checkpoint>),
+    (members, head, confirmed): (&[String], DesiredHead, Option<Checkpoint>),
     known: &Mutex<Known>,
 ) -> Result<ReplicaFacts, PromoteError> {
     // A manager may still provide the replica's address.
@@ -359,7 +359,7 @@ async fn promote_and_attach(
     }
     // Fence only after the check above, because fencing clears the `fresh` flag that identifies an emptied replica.
     let promoted = attempt.peers.promote(&member, Promotion { head: Some(head), ..identity.promotion() }).await?;
-    let (volatile, instance) = (promoted.volatile, power_instance(&promoted));
+    let (volatile, instance) = (promoted.volatile, boot_id_of(&promoted));
     let plane = promoted.data_plane_incarnation;
     let attached = build::attach(&attempt.plane, identity, &member, &plane, &attempt.peers).await;
     let has_meta = attached.map_err(|error| {
@@ -371,7 +371,7 @@ async fn promote_and_attach(
 }
 
 /// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
-pub(super) fn power_instance(replica: &pb::Replica) -> String {
+pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
     match replica.volatile {
         false => String::new(),
         // An lvol of upstream SPDK acknowledges a flush without passing it to the device (rule 28).
@@ -385,7 +385,7 @@ pub(super) fn power_instance(replica: &pb::Replica) -> String {
 /// Rejects a replica in `S` that has never admitted an engine if another one has; see the module's invariants.
 async fn check_not_emptied(
     attempt: &Attempt,
-    member: &MemberWish,
+    member: &DesiredMember,
     members: &[String],
     known: &Mutex<Known>,
 ) -> Result<(), PromoteError> {
@@ -457,7 +457,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     if !attempt.plane.has_mirror()
         && let Some(source) = mirror.resync_from.take()
     {
-        let next = leave_unequal(config, &source);
+        let next = rebuild_all_but_source(config, &source);
         // Commit this before the array exists, so that replicas that may differ are out of the in-sync set before any
         // host I/O.
         settle(attempt, config, &next).await?;
@@ -482,7 +482,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
 
 /// Moves all in-sync replicas except the source to the rebuilding set, because an array cannot resynchronize them
 /// before it serves hosts.
-fn leave_unequal(config: &Config, source: &str) -> Config {
+fn rebuild_all_but_source(config: &Config, source: &str) -> Config {
     let mut next = config.clone();
     let (stay, leave) = next.in_sync.into_iter().partition(|member| member.as_str() == source);
     next.in_sync = stay;
@@ -493,10 +493,14 @@ fn leave_unequal(config: &Config, source: &str) -> Config {
 
 /// Updates the membership record, or fails the attempt.
 async fn settle(attempt: &Attempt, now: &Config, next: &Config) -> Result<(), AgentError> {
-    match attempt.arbiter.swap(&attempt.volume(), &now.version(), next).await {
+    match attempt.membership_store.swap(&attempt.volume(), &now.version(), next).await {
         SwapOutcome::Committed => Ok(()),
-        SwapOutcome::Refused { .. } => Err(AgentError::Superseded("the membership record has changed concurrently".to_owned())),
-        SwapOutcome::Unknown => Err(AgentError::Unavailable("the outcome of the membership update is unknown".to_owned())),
+        SwapOutcome::Refused { .. } => {
+            Err(AgentError::Superseded("the membership record has changed concurrently".to_owned()))
+        }
+        SwapOutcome::Unknown => {
+            Err(AgentError::Unavailable("the outcome of the membership update is unknown".to_owned()))
+        }
     }
 }
 

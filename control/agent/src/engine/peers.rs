@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::error::AgentError;
 use crate::replica::{HeadRequest, Holder, PartRequest, Promotion, Replicas, SnapshotRequest};
-use crate::state::MemberWish;
+use crate::state::DesiredMember;
 
 /// Deadline of connecting to another agent.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl Peers {
     ///
     /// # Errors
     /// See [`PromoteError`].
-    pub async fn promote(&self, member: &MemberWish, promotion: Promotion) -> Result<pb::Replica, PromoteError> {
+    pub async fn promote(&self, member: &DesiredMember, promotion: Promotion) -> Result<pb::Replica, PromoteError> {
         if self.is_local(&member.replica) {
             let promotion = Promotion { keys: promotion.keys.towards(true), ..promotion };
             return self.local.promote(&member.replica, promotion).await.map_err(|error| local_error(&error));
@@ -83,7 +83,7 @@ impl Peers {
     ///
     /// # Errors
     /// [`PromoteError::Unreachable`].
-    pub async fn replica(&self, member: &MemberWish) -> Result<Option<pb::Replica>, PromoteError> {
+    pub async fn replica(&self, member: &DesiredMember) -> Result<Option<pb::Replica>, PromoteError> {
         if self.is_local(&member.replica) {
             return Ok(self.local.list().into_iter().find(|replica| replica.name == member.replica));
         }
@@ -100,7 +100,7 @@ impl Peers {
     ///
     /// # Errors
     /// Fails if the replica did not confirm the snapshot.
-    pub async fn snapshot(&self, member: &MemberWish, request: SnapshotRequest) -> Result<(), AgentError> {
+    pub async fn snapshot(&self, member: &DesiredMember, request: SnapshotRequest) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.snapshot(&member.replica, request).await.map(drop);
         }
@@ -111,14 +111,14 @@ impl Peers {
             engine_incarnation: request.instance,
         };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        called(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
+        call_result(tokio::time::timeout(CALL_DEADLINE, client.snapshot_replica(request)).await)
     }
 
     /// Creates a new head from a snapshot on a replica.
     ///
     /// # Errors
     /// Fails if the replica did not confirm the head.
-    pub async fn prepare_head(&self, member: &MemberWish, request: HeadRequest) -> Result<(), AgentError> {
+    pub async fn prepare_head(&self, member: &DesiredMember, request: HeadRequest) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.prepare_head(&member.replica, request).await;
         }
@@ -130,34 +130,34 @@ impl Peers {
             engine_incarnation: request.instance,
         };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        called(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)
+        call_result(tokio::time::timeout(CALL_DEADLINE, client.prepare_head(request)).await)
     }
 
     /// Deletes a prepared head on a replica.
     ///
     /// # Errors
     /// Fails if the replica may still have the head.
-    pub async fn discard_head(&self, member: &MemberWish, head: Uuid) -> Result<(), AgentError> {
+    pub async fn discard_head(&self, member: &DesiredMember, head: Uuid) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.discard_head(&member.replica, head).await;
         }
         let request = pb::DiscardHeadRequest { name: member.replica.clone(), head: head.to_string() };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        called(tokio::time::timeout(CALL_DEADLINE, client.discard_head(request)).await)
+        call_result(tokio::time::timeout(CALL_DEADLINE, client.discard_head(request)).await)
     }
 
     /// Deletes a snapshot on a replica.
     ///
     /// # Errors
     /// Fails if the replica may still have the snapshot.
-    pub async fn delete_snapshot(&self, member: &MemberWish, snapshot: Uuid) -> Result<(), AgentError> {
+    pub async fn delete_snapshot(&self, member: &DesiredMember, snapshot: Uuid) -> Result<(), AgentError> {
         if self.is_local(&member.replica) {
             return self.local.delete_snapshot(&member.replica, snapshot).await;
         }
         let (name, snapshot) = (member.replica.clone(), snapshot.to_string());
         let request = pb::DeleteReplicaSnapshotRequest { name, snapshot };
         let mut client = self.client(&member.agent).map_err(|error| AgentError::Unavailable(error.to_string()))?;
-        called(tokio::time::timeout(CALL_DEADLINE, client.delete_replica_snapshot(request)).await)
+        call_result(tokio::time::timeout(CALL_DEADLINE, client.delete_replica_snapshot(request)).await)
     }
 
     /// Copies a range of a replica's snapshot to a namespace on this node.
@@ -211,7 +211,7 @@ impl Peers {
 }
 
 /// Converts the result of a call to another agent.
-fn called<T>(
+fn call_result<T>(
     call: Result<Result<tonic::Response<T>, tonic::Status>, tokio::time::error::Elapsed>,
 ) -> Result<(), AgentError> {
     match call {
@@ -237,7 +237,7 @@ fn local_error(error: &AgentError) -> PromoteError {
     }
 }
 
-fn remote_error(member: &MemberWish, status: &tonic::Status) -> PromoteError {
+fn remote_error(member: &DesiredMember, status: &tonic::Status) -> PromoteError {
     tracing::warn!(replica = %member.replica, agent = %member.agent, code = ?status.code(), message = status.message(),
         "the call to the replica's agent failed");
     match status.code() {

@@ -10,7 +10,7 @@
 //!   replica and fails before the membership update, a replica without the last acknowledged writes may be opened.
 //!   `Volume.status` reports `consistency: bestEffort`.
 //! - A lost session can reconnect for two seconds without fencing, contrary to session rules 13 and 14. With the
-//!   options of [`Client::set_stock_options`], a write of the lost session is not replayed: it fails, and the array
+//!   options of [`Client::set_upstream_options`], a write of the lost session is not replayed: it fails, and the array
 //!   drops the base device. Without them, it is a ghost write.
 //! - An array cannot be flushed, so a clean shutdown is recorded for replicas that may still diverge on power loss.
 //!
@@ -38,7 +38,7 @@ use crate::rpc::{Client, LegParams, MirrorConfig, MirrorParams, MirrorState, Rai
 use crate::state::BLOCK_SIZE;
 
 /// Spare base device slots of an array: one for a rebuild and one for a move.
-const SPARE_PLACES: usize = 2;
+const SPARE_SLOTS: usize = 2;
 
 /// The array of one volume; cheap to clone.
 #[derive(Clone, Debug)]
@@ -59,10 +59,11 @@ impl Raid {
         signals: Arc<Signals>,
     ) -> Result<Self, AgentError> {
         let member = |leg: &&LegParams| params.config.in_sync.contains(&leg.replica);
-        let (members, joiners): (Vec<&LegParams>, Vec<&LegParams>) = params.legs.iter().partition(|leg| member(leg));
+        let (members, rebuild_targets): (Vec<&LegParams>, Vec<&LegParams>) =
+            params.legs.iter().partition(|leg| member(leg));
         let num_blocks = params.size_bytes / u64::from(BLOCK_SIZE);
         let mut bases: Vec<String> = members.iter().map(|leg| leg.bdev_name.clone()).collect();
-        let places = params.legs.len().max(2) + SPARE_PLACES;
+        let places = params.legs.len().max(2) + SPARE_SLOTS;
         // An array must be created with all slots filled. The spare slots are freed before any host is served.
         let pads: Vec<String> = (bases.len()..places).map(|place| pad_name(&params.volume, place)).collect();
         for pad in &pads {
@@ -76,7 +77,7 @@ impl Raid {
             client.bdev_raid_remove_base_bdev(pad).await?;
             client.bdev_null_delete(pad).await?;
         }
-        let joining = joiners.iter().map(|leg| (leg.replica.clone(), leg.bdev_name.clone())).collect();
+        let joining = rebuild_targets.iter().map(|leg| (leg.replica.clone(), leg.bdev_name.clone())).collect();
         Ok(Self::over(client, &params.volume, num_blocks, State::new(params.config.clone(), joining), signals))
     }
 
@@ -113,7 +114,7 @@ impl Raid {
     }
 
     /// Stops polling. The array keeps running.
-    pub(super) fn let_go(&self) {
+    pub(super) fn stop_tasks(&self) {
         self.end.cancel();
     }
 
@@ -187,7 +188,7 @@ impl Raid {
     async fn view(&self, raid: &RaidBdev) -> Result<View, RpcError> {
         let config = self.lock().config.clone();
         let mut view = View::of(&self.volume, config.epoch, raid);
-        for (replica, bdev) in view.resting(&config) {
+        for (replica, bdev) in view.idle_targets(&config) {
             match self.client.bdev_bytes_written(&bdev).await {
                 Ok(bytes) => view.set_written(&replica, bytes),
                 // The device was just lost, which the next poll will show.

@@ -35,7 +35,7 @@ use jiff::Timestamp;
 use mirror_core::format::{ReplicaState, SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use mirror_core::opener::force::{ForceEvidence, ForceRefusal, Forced, Found, force_open};
 use mirror_core::opener::recover::{
-    AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, recover, with_checkpoints,
+    Evidence, ManualRecoveryReason, Recovery, ReplicaView, Report, fence_epoch, recover, with_checkpoints,
 };
 use mirror_core::{
     Checkpoint, Config, ConfigError, EngineIncarnation, Epoch, Head, HeadId, Lineage, OpenWaits, Options, PromoteError,
@@ -46,18 +46,18 @@ use uuid::Uuid;
 
 use super::build::{self, Identity};
 use super::{EngineContext, Engines, invalid, parse_member};
-use crate::arbiter::{Concluded, Conclusion, History, config_to_record};
 use crate::error::AgentError;
 use crate::keys::Keys;
-use crate::state::MemberWish;
+use crate::membership_store::{Conclusion, History, WriteOutcome, config_to_record};
+use crate::state::DesiredMember;
 use crate::supervise::Plane;
 
 /// Overall deadline of a recovery, including the wait for an old engine's read lease.
 const DEADLINE: Duration = Duration::from_secs(55);
 /// Number of attempts to fence a replica, because draining may outlast one call.
-const PROMOTES: u32 = 4;
+const FENCE_ATTEMPTS: u32 = 4;
 /// Number of attempts of a membership update whose outcome is unknown.
-const SWAPS: u32 = 4;
+const UPDATE_ATTEMPTS: u32 = 4;
 /// Delay between attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of replicas in a request, including quarantined ones.
@@ -73,7 +73,7 @@ struct Request {
     /// The replica from which a forced open recovers the volume.
     chosen: Option<ReplicaId>,
     /// All known replicas, with their addresses if they have any.
-    replicas: BTreeMap<ReplicaId, Option<MemberWish>>,
+    replicas: BTreeMap<ReplicaId, Option<DesiredMember>>,
     lost: BTreeSet<ReplicaId>,
     /// Known to the manager as rolled back. Reading their superblocks would fence them, which a refused request must not do.
     rolled_back: Vec<String>,
@@ -159,9 +159,9 @@ fn parse(request: pb::RecoverVolumeRequest) -> Result<Request, AgentError> {
         replicas.insert(replica, place);
     }
     let lost = request.lost.iter().map(|replica| id("lost", replica)).collect::<Result<BTreeSet<_>, _>>()?;
-    if let Some(stranger) = lost.iter().find(|replica| !replicas.contains_key(*replica)) {
+    if let Some(unauthenticated) = lost.iter().find(|replica| !replicas.contains_key(*replica)) {
         let known = replicas.keys().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ");
-        return Err(invalid("lost", stranger, format!("must be one of the volume's replicas: {known}")));
+        return Err(invalid("lost", unauthenticated, format!("must be one of the volume's replicas: {known}")));
     }
     let not_after = match request.not_after_unix_ms {
         0 => None,
@@ -186,10 +186,13 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
     let plane = context.plane.borrow().plane.clone();
     let plane = plane.ok_or_else(|| AgentError::Unavailable("the data plane of this node is down".to_owned()))?;
     if !plane.has_mirror() {
-        let text = format!("the data plane of this node ({}) cannot read superblocks; use a node that runs addax-engine", plane.version);
+        let text = format!(
+            "the data plane of this node ({}) cannot read superblocks; use a node that runs addax-engine",
+            plane.version
+        );
         return Err(AgentError::Forbidden(text));
     }
-    let history = context.arbiter.read_history(&request.volume).await.map_err(|error| match error {
+    let history = context.membership_store.read_history(&request.volume).await.map_err(|error| match error {
         RecordError::NotFound => AgentError::NotFound { kind: "volume", name: request.volume.clone() },
         RecordError::Unavailable => AgentError::Unavailable("the API server does not respond".to_owned()),
     })?;
@@ -234,11 +237,11 @@ impl Work<'_> {
         let fenced = Instant::now();
         let held = self.head_of(chosen).await?;
         let forced = self.decide_force(&raised, &found, chosen, held).map_err(refused)?;
-        let message = told_by_force(chosen, record, knows.as_ref(), &forced);
+        let message = forced_open_message(chosen, record, knows.as_ref(), &forced);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
         let account = self.account(message, Some(record), &forced.config, quarantined);
         if !record.clean {
-            self.outlast_lease(fenced).await;
+            self.wait_for_lease_expiry(fenced).await;
         }
         self.conclude(Some(&raised), forced.config, account).await
     }
@@ -261,7 +264,7 @@ impl Work<'_> {
     }
 
     /// Waits until an older engine's read lease has expired, so that it cannot serve stale data under the new record.
-    async fn outlast_lease(&self, fenced: Instant) {
+    async fn wait_for_lease_expiry(&self, fenced: Instant) {
         let (lease, margin) = (Options::default().lease_ns, OpenWaits::default().lease_margin_ns);
         let over = fenced + Duration::from_nanos(lease.saturating_add(margin));
         tracing::info!(volume = self.request.volume, "waiting for the previous engine's read lease to expire");
@@ -289,7 +292,7 @@ impl Work<'_> {
 
     async fn rebuild(&self) -> Result<String, AgentError> {
         let found = self.look().await;
-        self.check_all_there(&found)?;
+        self.check_all_reachable(&found)?;
         if let Some(record) = self.unused(&found) {
             let message = "the record is right: no replica was ever used".to_owned();
             let account = self.account(message, Some(record), record, Vec::new());
@@ -310,12 +313,14 @@ impl Work<'_> {
         let (next, message) = match (&raised, recover(&evidence)) {
             (Some(raised), Recovery::Keep) => (keep(raised), "the record is right: no replica is newer".to_owned()),
             // Nothing contradicts the record: the replicas are older, or the operator has excluded them.
-            (Some(raised), Recovery::Ask(AskReason::NoData)) if self.is_ahead(raised, &found, &reports) => {
+            (Some(raised), Recovery::Ask(ManualRecoveryReason::NoData)) if self.is_ahead(raised, &found, &reports) => {
                 (keep(raised), "the record stays: no replica that was read contradicts it".to_owned())
             }
             // A replica has since been fenced with a higher epoch.
             (_, Recovery::Raise(config)) => (*config, "the record is right: no replica is newer".to_owned()),
-            (_, Recovery::Keep) => return Err(AgentError::Internal("cannot keep a membership record that does not exist".to_owned())),
+            (_, Recovery::Keep) => {
+                return Err(AgentError::Internal("cannot keep a membership record that does not exist".to_owned()));
+            }
             (_, Recovery::Rebuild(config)) => {
                 let message = format!(
                     "the record was rebuilt from the replicas: in sync {}, configuration {}",
@@ -325,7 +330,7 @@ impl Work<'_> {
                 (*config, message)
             }
             (_, Recovery::Wait(unread)) => return Err(AgentError::Forbidden(unread_text(&unread, &reasons))),
-            (_, Recovery::Ask(reason)) => return Err(AgentError::Forbidden(ask_text(&reason, &reports))),
+            (_, Recovery::Ask(reason)) => return Err(AgentError::Forbidden(undecided_message(&reason, &reports))),
         };
         let mut account = self.account(message, self.history.record.as_ref(), &next, lost);
         if account.from.is_none() {
@@ -334,13 +339,13 @@ impl Work<'_> {
         }
         // Without lost replicas, all replicas were read and therefore fenced, so no wait is needed.
         if !self.request.lost.is_empty() && !self.is_clean(&reports) {
-            self.outlast_lease(fenced).await;
+            self.wait_for_lease_expiry(fenced).await;
         }
         self.conclude(raised.as_ref(), next, account).await
     }
 
     /// Rejects the request, before anything changes, if a required replica cannot be read.
-    fn check_all_there(&self, found: &BTreeMap<ReplicaId, Found>) -> Result<(), AgentError> {
+    fn check_all_reachable(&self, found: &BTreeMap<ReplicaId, Found>) -> Result<(), AgentError> {
         let missing = found.iter().filter(|(replica, _)| self.counts(replica)).filter_map(|(replica, found)| {
             let reason = missing_text(*found)?;
             Some((replica.clone(), reason.to_owned()))
@@ -446,7 +451,7 @@ impl Work<'_> {
         if present.is_some_and(|present| present != found) && self.history.accounts.iter().any(is_over) {
             return Ok(Some(Report::Empty));
         }
-        Ok(Some(Report::Knows(Box::new(ReplicaKnows::of(&superblock, epoch)))))
+        Ok(Some(Report::Knows(Box::new(ReplicaView::of(&superblock, epoch)))))
     }
 
     // --- I/O ---
@@ -486,16 +491,20 @@ impl Work<'_> {
     /// Acquires a new epoch for the recovery, which supersedes any current or concurrently opening engine.
     async fn raise(&self, record: &Config, epoch: Epoch) -> Result<Config, AgentError> {
         let next = Config { epoch, engine_incarnation: self.author.clone(), clean: false, ..record.clone() };
-        for _ in 0..SWAPS {
-            match self.context.arbiter.swap(&self.request.volume, &record.version(), &next).await {
+        for _ in 0..UPDATE_ATTEMPTS {
+            match self.context.membership_store.swap(&self.request.volume, &record.version(), &next).await {
                 SwapOutcome::Committed => return Ok(next),
                 SwapOutcome::Refused { .. } => {
-                    return Err(AgentError::Superseded("the membership record has changed concurrently; retry the request".to_owned()));
+                    return Err(AgentError::Superseded(
+                        "the membership record has changed concurrently; retry the request".to_owned(),
+                    ));
                 }
                 SwapOutcome::Unknown => tokio::time::sleep(PAUSE).await,
             }
         }
-        Err(AgentError::Unavailable("the API server did not confirm that the epoch was raised; retry the request".to_owned()))
+        Err(AgentError::Unavailable(
+            "the API server did not confirm that the epoch was raised; retry the request".to_owned(),
+        ))
     }
 
     /// Fences a replica and reads its superblock over the new session. Returns `None` if it has none.
@@ -534,8 +543,8 @@ impl Work<'_> {
         }
     }
 
-    async fn promote(&self, member: &MemberWish, identity: &Identity) -> Result<pb::Replica, PromoteError> {
-        let mut left = PROMOTES;
+    async fn promote(&self, member: &DesiredMember, identity: &Identity) -> Result<pb::Replica, PromoteError> {
+        let mut left = FENCE_ATTEMPTS;
         loop {
             left -= 1;
             match self.context.peers.promote(member, identity.promotion()).await {
@@ -581,18 +590,21 @@ impl Work<'_> {
             in_sync = ?config.in_sync, quarantined = ?account.quarantined, "replacing the membership record: {message}");
         let conclusion = Conclusion { config, account, generation: self.request.generation };
         let expect = expect.map(Config::version);
-        for _ in 0..SWAPS {
-            match self.context.arbiter.conclude(volume, expect.as_ref(), &conclusion).await {
-                Concluded::Done => return Ok(message),
-                Concluded::Refused => {
+        for _ in 0..UPDATE_ATTEMPTS {
+            match self.context.membership_store.conclude(volume, expect.as_ref(), &conclusion).await {
+                WriteOutcome::Done => return Ok(message),
+                WriteOutcome::Refused => {
                     let text = "the membership record has changed concurrently, or the request was already completed; \
                      retry the request";
                     return Err(AgentError::Superseded(text.to_owned()));
                 }
-                Concluded::Unknown => tokio::time::sleep(PAUSE).await,
+                WriteOutcome::Unknown => tokio::time::sleep(PAUSE).await,
             }
         }
-        Err(AgentError::Unavailable("the API server did not confirm that the membership record was written; check the volume's status".to_owned()))
+        Err(AgentError::Unavailable(
+            "the API server did not confirm that the membership record was written; check the volume's status"
+                .to_owned(),
+        ))
     }
 }
 
@@ -630,7 +642,7 @@ fn names(replicas: &BTreeSet<ReplicaId>) -> String {
     }
 }
 
-fn told_by_force(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>, forced: &Forced) -> String {
+fn forced_open_message(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>, forced: &Forced) -> String {
     let knew = match knows {
         Some(s) => format!("it had configuration {} of lineage {}", s.record.config_number, s.record.lineage),
         None => NO_SUPERBLOCK.to_owned(),
@@ -654,7 +666,7 @@ fn unread_text(unread: &BTreeSet<ReplicaId>, reasons: &BTreeMap<ReplicaId, Strin
     format!("every known replica must be read or declared lost; could not read {}", why.join("; "))
 }
 
-fn ask_text(reason: &AskReason, reports: &BTreeMap<ReplicaId, Report>) -> String {
+fn undecided_message(reason: &ManualRecoveryReason, reports: &BTreeMap<ReplicaId, Report>) -> String {
     let knows = reports.iter().map(|(replica, report)| match report {
         Report::Unread => format!("{replica} was not read"),
         Report::Empty => format!("{replica} counts as empty"),

@@ -70,7 +70,7 @@ fn trimmed(said: &str) -> Option<u64> {
 /// One writable mount point of each file system on the volume.
 fn mounts(root: &Path, uuid: Uuid) -> io::Result<Vec<PathBuf>> {
     let read = |device: &Path, name: &str| Some(fs::read_to_string(device.join(name)).ok()?.trim().to_owned());
-    let inside = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    let inside = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut devices: Vec<PathBuf> =
         inside(root.join("sys/block")).filter(|device| read(device, "uuid") == Some(uuid.to_string())).collect();
     // Match by device number and by path, because btrfs reports its own device number.

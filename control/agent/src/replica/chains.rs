@@ -33,7 +33,7 @@ use crate::state::{
 };
 
 /// Number of bytes copied between progress records.
-const NOTE_EVERY: u64 = 256 << 20;
+const SAVE_PROGRESS_BYTES: u64 = 256 << 20;
 /// Number of clusters copied per rebase step. The owner does nothing else during a step.
 const REBASE_CLUSTERS: u64 = 16;
 /// Pause between rebase steps.
@@ -43,7 +43,7 @@ const STEPS: u64 = 20;
 
 /// A pending rebase of an lvol onto a snapshot, both given by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Over {
+pub(super) struct Rebase {
     lvol: String,
     snapshot: String,
 }
@@ -62,7 +62,8 @@ impl Owner {
         let record = self.known_record()?.clone();
         let snapshot = request.snapshot;
         let is_data = wants_data(&record, snapshot);
-        if record.copied.contains(&snapshot) || (record.lvol.is_some() && record.began_as() == Some(snapshot)) {
+        if record.copied.contains(&snapshot) || (record.lvol.is_some() && record.source_snapshot_id() == Some(snapshot))
+        {
             return Ok(());
         }
         if let Some(copying) = &self.copying {
@@ -76,7 +77,7 @@ impl Owner {
         let disk = self.require_disk()?;
         if let Some(part) = record.part.as_ref().filter(|part| part.whole && part.snapshot == snapshot) {
             self.name_copy(&disk, part).await?;
-            self.list_anew().await;
+            self.refresh_snapshots().await;
             return Ok(());
         }
         if !is_data {
@@ -90,7 +91,7 @@ impl Owner {
         let copy = Copy { replica, disk, ledger, lvol: part.lvol, address, request, done: part.done };
         self.copying = Some(copy.start(copier));
         // Refresh the snapshot list, because there is now a partial copy that can be deleted.
-        self.list_anew().await;
+        self.refresh_snapshots().await;
         Ok(())
     }
 
@@ -150,14 +151,14 @@ impl Owner {
     }
 
     /// Handles a progress report from the copy task.
-    pub(super) async fn copy_told(&mut self) {
+    pub(super) async fn handle_copy_progress(&mut self) {
         let Some(copying) = &self.copying else { return };
         let now = copying.progress.borrow().clone();
         // A task that ended without reporting a result has failed.
         let ended = now.ended.or(copying.progress.has_changed().is_err().then_some(false));
         let noted = match (ended, self.record.as_ref().and_then(|record| record.part.clone())) {
             (Some(true), Some(part)) => self.complete(part).await,
-            (None, Some(part)) if now.done < part.done + NOTE_EVERY => Ok(()),
+            (None, Some(part)) if now.done < part.done + SAVE_PROGRESS_BYTES => Ok(()),
             (_, Some(part)) => self.save_part(Some(Part { done: now.done, ..part })).await,
             (_, None) => Ok(()),
         };
@@ -188,7 +189,7 @@ impl Owner {
             self.save_part(Some(Part { whole: true, ..part.clone() })).await?;
         }
         self.name_copy(&disk, &part).await?;
-        self.list_anew().await;
+        self.refresh_snapshots().await;
         Ok(())
     }
 
@@ -197,7 +198,7 @@ impl Owner {
         let client = &disk.plane.client;
         let name = snapshot_lvol_name(&self.name, &part.snapshot);
         match client.bdev_lvol_snapshot(&part.lvol.to_string(), &name).await {
-            Err(error) if !error.is_there_already() => return Err(error.into()),
+            Err(error) if !error.is_already_exists() => return Err(error.into()),
             _ => {}
         }
         let mut record = self.known_record()?.clone();
@@ -206,15 +207,15 @@ impl Owner {
         tracing::info!(replica = %self.name, snapshot = %part.snapshot, "copied a missed snapshot");
         client.bdev_lvol_delete(&part.lvol.to_string()).await?;
         if let Some(base) = &part.base {
-            self.find_over(disk, &snapshot_lvol_name(&self.name, base), Some(&name)).await?;
+            self.queue_rebases(disk, &snapshot_lvol_name(&self.name, base), Some(&name)).await?;
         }
-        self.look_at_disk();
+        self.measure_disk();
         Ok(())
     }
 
     /// Queues the siblings of a copied snapshot for a rebase onto it, so that each snapshot in the chain can be
     /// deleted.
-    async fn find_over(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
+    async fn queue_rebases(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
         if !disk.plane.has_mirror() {
             return Ok(());
         }
@@ -227,16 +228,16 @@ impl Owner {
             Some(copy) => lvol == copy,
             None => snapshot_of_lvol(&self.name, lvol).is_some_and(|of| record.copied.contains(&of)),
         };
-        let mut grown = disk.plane.client.kin_of(&disk.lvol_alias(base)).await?.clones;
+        let mut grown = disk.plane.client.relatives_of(&disk.lvol_alias(base)).await?.clones;
         grown.retain(is_own);
         let Some(copy) = grown.iter().position(is_copy).map(|index| grown.swap_remove(index)) else { return Ok(()) };
-        let over = |lvol: String| Over { lvol, snapshot: copy.clone() };
+        let over = |lvol: String| Rebase { lvol, snapshot: copy.clone() };
         self.over.extend(grown.into_iter().map(over));
         Ok(())
     }
 
     /// Performs one rebase step.
-    pub(super) async fn put_over(&mut self) {
+    pub(super) async fn rebase_step(&mut self) {
         let (Some(next), Ok(disk)) = (self.over.first().cloned(), self.require_disk()) else { return };
         let (lvol, snapshot) = (disk.lvol_alias(&next.lvol), disk.lvol_alias(&next.snapshot));
         if self.copy_failed.as_ref().is_some_and(|(at, _)| at.elapsed() < PAUSE) {
@@ -260,14 +261,14 @@ impl Owner {
             Err(error) => tracing::warn!(replica = %self.name, lvol, %error, "cannot rebase the lvol"),
         }
         self.over.remove(0);
-        if let Err(error) = self.find_over(&disk, &next.snapshot, None).await {
+        if let Err(error) = self.queue_rebases(&disk, &next.snapshot, None).await {
             tracing::debug!(replica = %self.name, %error, "the snapshot chain will be checked when the disk is next opened");
         }
     }
 
     /// Finishes copies that a crash interrupted. Runs once each time the disk is opened.
-    pub(super) async fn mend_copies(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
-        if self.copying.is_some() || self.mended == Some(disk.opening) {
+    pub(super) async fn finish_interrupted_copies(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
+        if self.copying.is_some() || self.copies_checked == Some(disk.opening) {
             return Ok(());
         }
         let record = self.known_record()?.clone();
@@ -275,13 +276,13 @@ impl Owner {
             self.name_copy(disk, part).await?;
         }
         if record.part.is_some() || !record.copied.is_empty() {
-            self.mend_chain(disk).await?;
+            self.repair_chain(disk).await?;
         }
-        self.mended = Some(disk.opening);
+        self.copies_checked = Some(disk.opening);
         Ok(())
     }
 
-    async fn mend_chain(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
+    async fn repair_chain(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
         let client = &disk.plane.client;
         let lvols = client.lvols_of(&disk.store).await?;
         let mut record = self.known_record()?.clone();
@@ -298,11 +299,11 @@ impl Owner {
         }
         let mut bases = BTreeSet::new();
         for copy in &record.copied {
-            let kin = client.kin_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, copy))).await?;
+            let kin = client.relatives_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, copy))).await?;
             bases.extend(kin.base_snapshot);
         }
         for base in bases {
-            self.find_over(disk, &base, None).await?;
+            self.queue_rebases(disk, &base, None).await?;
         }
         Ok(())
     }

@@ -128,7 +128,7 @@ impl Drop for Copying {
 }
 
 /// Waits for the next progress report of a copy, or forever if there is no copy.
-pub(super) async fn news(copying: &mut Option<Copying>) {
+pub(super) async fn next_progress(copying: &mut Option<Copying>) {
     match copying {
         // A closed channel means that the task failed, which the caller detects.
         Some(copying) => drop(copying.progress.changed().await),
@@ -190,7 +190,7 @@ impl Copy {
         copied
     }
 
-    async fn require_room(&self) -> Result<(), AgentError> {
+    async fn require_free_space(&self) -> Result<(), AgentError> {
         let stores = self.disk.plane.client.bdev_lvol_get_lvstores().await?;
         let full = stores.iter().find(|store| store.uuid == self.disk.store).is_none_or(|store| {
             store.free_clusters.saturating_mul(100) < store.total_data_clusters.saturating_mul(FREE_PERCENT)
@@ -222,7 +222,7 @@ impl Copy {
     ) -> Result<(), AgentError> {
         let mut most = PART_MIN;
         loop {
-            self.require_room().await?;
+            self.require_free_space().await?;
             let grant = match &self.ledger {
                 Some(ledger) => Some(ledger.admit(&self.disk, Claim::Copy(most)).await?),
                 None => None,

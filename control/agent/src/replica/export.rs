@@ -50,7 +50,7 @@ pub(super) async fn make(
     {
         // The replica's head has changed, so remove the export of the old one.
         drain(client, &nqn, found.hosts(), None).await?;
-        unmake(plane, &record.replica).await?;
+        unexport(plane, &record.replica).await?;
     }
     if client.find_subsystem(&nqn).await?.is_none() {
         let serial = serial(&record.uuid);
@@ -85,7 +85,7 @@ pub(super) async fn make(
 }
 
 /// Removes the export and ends all of its sessions.
-pub(super) async fn unmake(plane: &Plane, replica: &str) -> Result<(), AgentError> {
+pub(super) async fn unexport(plane: &Plane, replica: &str) -> Result<(), AgentError> {
     Ok(plane.client.nvmf_delete_subsystem(&replica_nqn(replica)).await?)
 }
 

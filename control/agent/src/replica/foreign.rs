@@ -38,11 +38,11 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     let external = || reject("it depends on an external snapshot; inflate it in the system that created it");
     // An lvol whose external snapshot is missing has no bdev.
     client.find_bdev(&lvol.uuid.to_string()).await?.ok_or_else(external)?;
-    let head = client.kin_of(&lvol.uuid.to_string()).await?;
+    let head = client.relatives_of(&lvol.uuid.to_string()).await?;
     let (mut tree, mut is_exclusive) = (SnapshotTree::new(), disk.plane.has("addax_lvol_rename_snapshot"));
     let mut kin = head.clone();
     while let Some(parent) = kin.base_snapshot.clone() {
-        kin = client.kin_of(&disk.lvol_alias(&parent)).await?;
+        kin = client.relatives_of(&disk.lvol_alias(&parent)).await?;
         is_exclusive =
             is_exclusive && managed_by(&parent).is_none() && add_subtree(disk, &lvols, name, parent, &mut tree).await?;
     }
@@ -75,7 +75,7 @@ async fn add_subtree(
     let (mut added, mut pending) = (SnapshotTree::new(), vec![root]);
     while let Some(name) = pending.pop() {
         let Some(lvol) = lvols.iter().find(|lvol| lvol.name == name && lvol.is_snapshot) else { return Ok(false) };
-        let kin = disk.plane.client.kin_of(&lvol.uuid.to_string()).await?;
+        let kin = disk.plane.client.relatives_of(&lvol.uuid.to_string()).await?;
         pending.extend(kin.clones.iter().filter(|clone| *clone != head && !tree.contains_key(*clone)).cloned());
         added.insert(name, (lvol.uuid, kin));
     }

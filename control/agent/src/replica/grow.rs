@@ -34,7 +34,7 @@ impl Owner {
         }
         tracing::info!(replica = %self.name, from = record.size, to = size, "larger");
         self.save(ReplicaRecord { size, ..record }).await?;
-        self.look_at_disk();
+        self.measure_disk();
         self.tell();
         Ok(())
     }

@@ -12,7 +12,7 @@
 //!   before any host is admitted.
 //!
 //! *Failures.* [`AgentError`]. A head left by a failed call is in the record, and is deleted once an engine with a
-//! higher epoch is admitted. A failed deletion is retried every [`TIDY`].
+//! higher epoch is admitted. A failed deletion is retried every [`HEAD_CLEANUP_INTERVAL`].
 
 use std::time::Duration;
 
@@ -22,13 +22,13 @@ use uuid::Uuid;
 
 use super::owner::Owner;
 use super::permit::read_superblock;
-use super::{HeadRequest, HeadWish};
+use super::{DesiredHead, HeadRequest};
 use crate::disk::{CLUSTER_BYTES, ReadyDisk};
 use crate::error::AgentError;
 use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, snapshot_lvol_name};
 
 /// Interval between attempts to delete obsolete heads.
-pub(super) const TIDY: Duration = Duration::from_secs(2);
+pub(super) const HEAD_CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Converts a head's name to the mirror's ID type.
 fn named(head: &str) -> Result<Option<HeadId>, ConfigError> {
@@ -40,7 +40,7 @@ fn damaged(error: ConfigError) -> AgentError {
 }
 
 /// Updates the record for the head that a new engine requests. Returns whether the served lvol changes.
-pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &HeadWish, epoch: u64) -> Result<bool, AgentError> {
+pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &DesiredHead, epoch: u64) -> Result<bool, AgentError> {
     let place = record.heads.iter().position(|spare| spare.head == wish.head && spare.lvol.is_some());
     if std::mem::take(&mut record.head_unconfirmed) {
         // The name of an lvol does not show that a rebuild has renamed its head, so the only head is the wanted one.
@@ -127,14 +127,16 @@ impl Owner {
         let head = head.to_string();
         let spare = self.known_record()?.heads.iter().find(|spare| spare.head == head).cloned();
         match spare {
-            Some(spare) if spare.left => Err(AgentError::Forbidden(format!("head {head} has been served and cannot be discarded"))),
+            Some(spare) if spare.left => {
+                Err(AgentError::Forbidden(format!("head {head} has been served and cannot be discarded")))
+            }
             Some(spare) => self.delete_head(&spare).await,
             None => Ok(()),
         }
     }
 
     /// Deletes heads that can no longer be needed.
-    pub(super) async fn tidy_heads(&mut self) {
+    pub(super) async fn delete_obsolete_heads(&mut self) {
         if let Err(error) = self.tidy().await {
             tracing::debug!(replica = %self.name, %error, "cannot delete obsolete heads yet");
         }
@@ -172,7 +174,7 @@ impl Owner {
         let mut record = self.known_record()?.clone();
         record.heads.retain(|other| other.head != spare.head);
         self.save(record).await?;
-        self.look_at_disk();
+        self.measure_disk();
         Ok(())
     }
 
@@ -213,12 +215,12 @@ mod tests {
         record
     }
 
-    fn wish(head: &str, member: bool) -> HeadWish {
-        HeadWish { head: head.to_owned(), of: if head.is_empty() { String::new() } else { "s".to_owned() }, member }
+    fn wish(head: &str, member: bool) -> DesiredHead {
+        DesiredHead { head: head.to_owned(), of: if head.is_empty() { String::new() } else { "s".to_owned() }, member }
     }
 
     #[test]
-    fn rule_19_a_promote_changes_over_to_a_prepared_head_and_back_to_the_one_that_was_left() {
+    fn rule_19_fencing_switches_to_a_prepared_head_and_back() {
         let mut changed = record();
         assert!(promoted_to(&mut changed, &wish("h", true), 4).unwrap());
         assert_eq!((changed.head.as_str(), changed.head_parent.as_str()), ("h", "s"));

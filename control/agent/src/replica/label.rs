@@ -22,8 +22,8 @@ use crate::state::{self, ReplicaRecord, meta_lvol_name};
 impl Owner {
     /// Reads the cached record.
     pub(super) async fn load(&mut self) {
-        let (folder, name) = (self.context.folder.clone(), self.name.clone());
-        let cached = blocking(move || state::cached_replica(&folder, &name)).await.ok().flatten();
+        let (directory, name) = (self.context.directory.clone(), self.name.clone());
+        let cached = blocking(move || state::cached_replica(&directory, &name)).await.ok().flatten();
         self.record = cached.map(|record| ReplicaRecord { disk: self.disk.clone(), ..record });
     }
 
@@ -43,7 +43,7 @@ impl Owner {
                 }
                 None => {
                     tracing::warn!(replica = %self.name, disk = %self.disk, "the disk does not hold the cached replica");
-                    super::export::unmake(&disk.plane, &self.name).await?;
+                    super::export::unexport(&disk.plane, &self.name).await?;
                     self.forget().await;
                 }
             }
@@ -126,15 +126,15 @@ impl Owner {
     }
 
     async fn cache(&self, record: ReplicaRecord) -> Result<(), AgentError> {
-        let folder = self.context.folder.clone();
-        Ok(blocking(move || state::cache_replica(&folder, &record)).await??)
+        let directory = self.context.directory.clone();
+        Ok(blocking(move || state::cache_replica(&directory, &record)).await??)
     }
 
     /// Drops the record. A cached record that cannot be removed does no harm: the next agent compares it with the disk.
     pub(super) async fn forget(&mut self) {
         self.record = None;
-        let (folder, name) = (self.context.folder.clone(), self.name.clone());
-        if let Ok(Err(error)) = blocking(move || state::remove_replica(&folder, &name)).await {
+        let (directory, name) = (self.context.directory.clone(), self.name.clone());
+        if let Ok(Err(error)) = blocking(move || state::remove_replica(&directory, &name)).await {
             tracing::warn!(replica = %self.name, %error, "cannot remove the cached replica record");
         }
     }
@@ -142,8 +142,9 @@ impl Owner {
     /// Rejects an engine that the membership record has superseded, and any engine if the Replica object names another disk.
     /// Returns whether there was a membership record to check against; during a recovery there may be none.
     pub(super) async fn check_membership(&self, promotion: &Promotion) -> Result<bool, AgentError> {
-        let (name, arbiter) = (&self.name, &self.context.arbiter);
-        let (record, placement) = tokio::join!(arbiter.read(&promotion.volume), arbiter.placement(name));
+        let (name, membership_store) = (&self.name, &self.context.membership_store);
+        let (record, placement) =
+            tokio::join!(membership_store.read(&promotion.volume), membership_store.placement(name));
         match (record, placement) {
             (Err(RecordError::Unavailable), _) | (_, Err(RecordError::Unavailable)) => {
                 Err(AgentError::Unavailable(format!(

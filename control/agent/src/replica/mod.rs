@@ -38,13 +38,13 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::arbiter::Arbiter;
 use crate::disk::{CLUSTER_BYTES, Disks, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::keys::Keys;
 use crate::machine::Machine;
+use crate::membership_store::MembershipStore;
 use crate::state::{self, ReplicaSource};
 use crate::supervise::PlaneStatus;
 use chains::Located;
@@ -68,9 +68,9 @@ pub struct ReplicaContext {
     /// Name of the node.
     pub node: String,
     /// The membership store, against which restored fencing state is checked.
-    pub arbiter: Arc<dyn Arbiter>,
+    pub membership_store: Arc<dyn MembershipStore>,
     /// Directory of the cached replica records.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The data plane.
     pub plane: watch::Receiver<PlaneStatus>,
     /// The hub to which changes are published.
@@ -97,14 +97,14 @@ pub struct Promotion {
     /// The boot ID that the replica must have, if set (acknowledgement, rule 1).
     pub expected: Option<String>,
     /// The head to serve from now on. `None` keeps the current head.
-    pub head: Option<HeadWish>,
+    pub head: Option<DesiredHead>,
     /// Keys with which the engine must authenticate.
     pub keys: Keys,
 }
 
 /// The head that a fenced replica must serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeadWish {
+pub struct DesiredHead {
     /// The head in the membership record. Empty if the volume was never reverted.
     pub head: String,
     /// The head's parent snapshot. Empty if the volume was never reverted.
@@ -128,7 +128,7 @@ pub struct HeadRequest {
 
 /// Desired state of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ReplicaWish {
+struct DesiredReplica {
     volume: String,
     size: u64,
     /// The snapshot from which the data is initialized. `None` for an empty replica.
@@ -161,7 +161,7 @@ pub struct Replicas {
     context: ReplicaContext,
     owners: Arc<Mutex<BTreeMap<String, Handle>>>,
     /// Permit that allows one snapshot copy at a time.
-    copy_turn: Arc<Semaphore>,
+    copy_permit: Arc<Semaphore>,
 }
 
 impl Replicas {
@@ -170,9 +170,9 @@ impl Replicas {
     /// # Errors
     /// [`AgentError::Internal`] when the runtime is shutting down.
     pub async fn open(disks: Disks, context: ReplicaContext) -> Result<Self, AgentError> {
-        let folder = context.folder.clone();
-        let replicas = Self { disks, context, owners: Arc::default(), copy_turn: Arc::new(Semaphore::new(1)) };
-        for record in blocking(move || state::cached_replicas(&folder)).await? {
+        let directory = context.directory.clone();
+        let replicas = Self { disks, context, owners: Arc::default(), copy_permit: Arc::new(Semaphore::new(1)) };
+        for record in blocking(move || state::cached_replicas(&directory)).await? {
             if check_name("name", &record.replica).is_ok() && replicas.owner_on(&record.replica, &record.disk).is_ok() {
                 replicas.disks.look(&record.disk);
             }
@@ -213,7 +213,7 @@ impl Replicas {
             if self.owner(&replica).is_ok_and(|handle| handle.disk == name) {
                 continue;
             }
-            let found = async { ask(&self.owner_on(&replica, name)?, |reply| Command::Find { reply }).await };
+            let found = async { call_owner(&self.owner_on(&replica, name)?, |reply| Command::Find { reply }).await };
             outcome = found.await.and(outcome);
         }
         self.disks.look(name);
@@ -247,10 +247,10 @@ impl Replicas {
         }
         let handle = self.owner_on(&request.name, &request.disk)?;
         let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, .. } = request;
-        let wish = ReplicaWish { volume, size, source, adopt_lvol };
+        let wish = DesiredReplica { volume, size, source, adopt_lvol };
         // If nothing is created, the owner frees the name itself, because this call may be cancelled before the
         // response.
-        ask(&handle, |reply| Command::Start { wish, create, reply }).await
+        call_owner(&handle, |reply| Command::Start { wish, create, reply }).await
     }
 
     /// Stores the description of a replica's volume in the replica label.
@@ -263,7 +263,7 @@ impl Replicas {
             return Err(invalid("description", &format!("{} bytes", description.len()), allowed));
         }
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::Describe { description, reply }).await
+        call_owner(&handle, |reply| Command::Describe { description, reply }).await
     }
 
     /// Removes a replica's export.
@@ -272,7 +272,7 @@ impl Replicas {
     /// See [`AgentError`].
     pub async fn stop(&self, name: &str) -> Result<(), AgentError> {
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::Stop { reply }).await
+        call_owner(&handle, |reply| Command::Stop { reply }).await
     }
 
     /// Deletes a replica and its data unconditionally. Succeeds if the replica does not exist.
@@ -294,7 +294,7 @@ impl Replicas {
             Err(AgentError::NotFound { .. }) => return Ok(()),
             handle => handle?,
         };
-        ask(&handle, |reply| Command::Delete { permit, reply }).await?;
+        call_owner(&handle, |reply| Command::Delete { permit, reply }).await?;
         self.context.hub.remove(Key::Replica(name.to_owned()));
         Ok(())
     }
@@ -322,7 +322,7 @@ impl Replicas {
             SnapshotId::new(&wish.of).map_err(|error| invalid("head_parent", &wish.of, error))?;
         }
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::Promote { promotion, reply }).await
+        call_owner(&handle, |reply| Command::Promote { promotion, reply }).await
     }
 
     /// Takes a snapshot of a replica for its admitted engine.
@@ -331,7 +331,7 @@ impl Replicas {
     /// [`AgentError::Superseded`] for any other engine.
     pub async fn snapshot(&self, name: &str, request: SnapshotRequest) -> Result<pb::ReplicaSnapshot, AgentError> {
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::Snapshot { request, reply }).await
+        call_owner(&handle, |reply| Command::Snapshot { request, reply }).await
     }
 
     /// Creates a head from a snapshot, alongside the served head.
@@ -341,7 +341,7 @@ impl Replicas {
     /// not have the snapshot.
     pub async fn prepare_head(&self, name: &str, request: HeadRequest) -> Result<(), AgentError> {
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::PrepareHead { request, reply }).await
+        call_owner(&handle, |reply| Command::PrepareHead { request, reply }).await
     }
 
     /// Deletes a prepared head. Succeeds if the head does not exist.
@@ -350,7 +350,7 @@ impl Replicas {
     /// See [`AgentError`].
     pub async fn discard_head(&self, name: &str, head: Uuid) -> Result<(), AgentError> {
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::DiscardHead { head, reply }).await
+        call_owner(&handle, |reply| Command::DiscardHead { head, reply }).await
     }
 
     /// Starts copying a snapshot that the replica missed or is initialized from. The copy continues in the background.
@@ -363,8 +363,8 @@ impl Replicas {
             return Err(invalid("holders", "", "at least one replica that has the snapshot is required"));
         }
         let handle = self.owner(name)?;
-        let copier = Copier { peers, turn: self.copy_turn.clone() };
-        ask(&handle, |reply| Command::Copy { request, copier, reply }).await
+        let copier = Copier { peers, turn: self.copy_permit.clone() };
+        call_owner(&handle, |reply| Command::Copy { request, copier, reply }).await
     }
 
     /// Copies a part of a replica's snapshot onto another data plane's namespace.
@@ -379,7 +379,8 @@ impl Replicas {
         let handle = self.owner(name)?;
         let (snapshot, base) = (request.snapshot, request.base);
         // Copy outside the owner task, so that it stays responsive.
-        let Located { disk, lvol, base } = ask(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        let Located { disk, lvol, base } =
+            call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
         copies::send(&disk, lvol, base, request).await
     }
 
@@ -395,7 +396,8 @@ impl Replicas {
         first: u64,
     ) -> Result<pb::CompareSnapshotsResponse, AgentError> {
         let handle = self.owner(name)?;
-        let Located { disk, lvol, base } = ask(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
+        let Located { disk, lvol, base } =
+            call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
         if !disk.plane.has_mirror() {
             return Err(AgentError::Forbidden(format!(
                 "replica '{name}' is on upstream SPDK, which cannot compare snapshots"
@@ -417,7 +419,7 @@ impl Replicas {
     /// See [`AgentError`].
     pub async fn delete_snapshot(&self, name: &str, snapshot: Uuid) -> Result<(), AgentError> {
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::DeleteSnapshot { snapshot, reply }).await
+        call_owner(&handle, |reply| Command::DeleteSnapshot { snapshot, reply }).await
     }
 
     /// The snapshots of a replica.
@@ -426,7 +428,7 @@ impl Replicas {
     /// See [`AgentError`].
     pub async fn snapshots(&self, name: &str) -> Result<Vec<pb::ReplicaSnapshot>, AgentError> {
         let handle = self.owner(name)?;
-        ask(&handle, |reply| Command::Snapshots { reply }).await
+        call_owner(&handle, |reply| Command::Snapshots { reply }).await
     }
 
     fn owner(&self, name: &str) -> Result<Handle, AgentError> {
@@ -460,17 +462,20 @@ impl Replicas {
     }
 }
 
-async fn ask<T>(
+async fn call_owner<T>(
     handle: &Handle,
     command: impl FnOnce(oneshot::Sender<Result<T, AgentError>>) -> Command,
 ) -> Result<T, AgentError> {
     let (reply, answer) = oneshot::channel();
     let exchange = async {
-        let ended = || AgentError::Unavailable("the replica is being deleted, or the agent is shutting down".to_owned());
+        let ended =
+            || AgentError::Unavailable("the replica is being deleted, or the agent is shutting down".to_owned());
         handle.commands.send(command(reply)).await.map_err(|_| ended())?;
         answer.await.map_err(|_| ended())?
     };
-    let late = || AgentError::Unavailable(format!("timed out after {CALL_DEADLINE:?}; the operation may still be in progress"));
+    let late = || {
+        AgentError::Unavailable(format!("timed out after {CALL_DEADLINE:?}; the operation may still be in progress"))
+    };
     tokio::time::timeout(CALL_DEADLINE, exchange).await.map_err(|_| late())?
 }
 

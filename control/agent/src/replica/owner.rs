@@ -35,19 +35,19 @@ use pb::event::Object;
 use tokio::sync::{mpsc, oneshot, watch};
 use uuid::Uuid;
 
-use super::chains::{Located, Over, REBASE_PAUSE};
-use super::copies::{Copier, CopyRequest, Copying, news};
+use super::chains::{Located, REBASE_PAUSE, Rebase};
+use super::copies::{Copier, CopyRequest, Copying, next_progress};
 use super::export::Lvols;
-use super::heads::{TIDY, promoted_to};
+use super::heads::{HEAD_CLEANUP_INTERVAL, promoted_to};
 use super::permit::{Permit, read_superblock};
 use super::snapshots::Listing;
 use super::{
-    HeadRequest, Promotion, ReplicaContext, ReplicaWish, SnapshotRequest, export, foreign, host_nqn, rollback,
+    DesiredReplica, HeadRequest, Promotion, ReplicaContext, SnapshotRequest, export, foreign, host_nqn, rollback,
 };
-use crate::arbiter::describe_rollback;
-use crate::disk::{Away, CLUSTER_BYTES, Claim, DiskState, Disks, Ledger, ReadyDisk, Usage};
+use crate::disk::{CLUSTER_BYTES, Claim, DiskState, Disks, Ledger, NotReady, ReadyDisk, Usage};
 use crate::error::AgentError;
 use crate::hub::Key;
+use crate::membership_store::describe_rollback;
 use crate::state::{BLOCK_SIZE, MetaArea, ReplicaRecord, meta_lvol_name};
 
 /// Pause before a failed export is tried again.
@@ -59,7 +59,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "commands are rare, and their queue is short")]
 pub(super) enum Command {
-    Start { wish: ReplicaWish, create: bool, reply: Reply<pb::Replica> },
+    Start { wish: DesiredReplica, create: bool, reply: Reply<pb::Replica> },
     Stop { reply: Reply<()> },
     Delete { permit: Option<Permit>, reply: Reply<()> },
     Find { reply: Reply<()> },
@@ -115,9 +115,9 @@ pub(super) struct Owner {
     /// Time and reason of the last failure to complete a copy.
     pub(super) copy_failed: Option<(Instant, String)>,
     /// Pending rebases onto copied snapshots.
-    pub(super) over: Vec<Over>,
+    pub(super) over: Vec<Rebase>,
     /// The opening of the disk in which interrupted copies were last finished.
-    pub(super) mended: Option<Uuid>,
+    pub(super) copies_checked: Option<Uuid>,
 }
 
 impl Owner {
@@ -141,7 +141,7 @@ impl Owner {
             copying: None,
             copy_failed: None,
             over: Vec::new(),
-            mended: None,
+            copies_checked: None,
         }
     }
 
@@ -179,9 +179,9 @@ impl Owner {
                     self.tell();
                 }
                 () = tokio::time::sleep(RETRY), if retry => self.settle().await,
-                () = tokio::time::sleep(TIDY), if has_spares => self.tidy_heads().await,
-                () = news(&mut self.copying) => self.copy_told().await,
-                () = tokio::time::sleep(REBASE_PAUSE), if ready && !self.over.is_empty() => self.put_over().await,
+                () = tokio::time::sleep(HEAD_CLEANUP_INTERVAL), if has_spares => self.delete_obsolete_heads().await,
+                () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
+                () = tokio::time::sleep(REBASE_PAUSE), if ready && !self.over.is_empty() => self.rebase_step().await,
             }
         }
     }
@@ -222,7 +222,7 @@ impl Owner {
             Command::Snapshot { request, reply } => {
                 // Reply before listing the snapshots, because host I/O is paused until the response arrives.
                 let _ = reply.send(self.take_snapshot(&request).await);
-                self.list_anew().await;
+                self.refresh_snapshots().await;
             }
             Command::PrepareHead { request, reply } => {
                 let _ = reply.send(self.prepare_head(&request).await);
@@ -232,9 +232,9 @@ impl Owner {
             }
             Command::DeleteSnapshot { snapshot, reply } => {
                 // An obsolete head may be all that blocks the deletion.
-                self.tidy_heads().await;
+                self.delete_obsolete_heads().await;
                 let _ = reply.send(self.delete_snapshot(&snapshot).await);
-                self.list_anew().await;
+                self.refresh_snapshots().await;
             }
             Command::Snapshots { reply } => {
                 let _ = reply.send(self.list_snapshots().await);
@@ -262,7 +262,7 @@ impl Owner {
 
     /// Whether the disk was removed from this node with the replica on it.
     fn is_released(&self) -> bool {
-        matches!(&*self.disk_state.borrow(), DiskState::Away(away) if away.reason == DiskReason::NotConfigured)
+        matches!(&*self.disk_state.borrow(), DiskState::NotReady(away) if away.reason == DiskReason::NotConfigured)
     }
 
     /// Whether the disk is open, but the record has not been compared with it yet.
@@ -281,9 +281,10 @@ impl Owner {
 
     fn disk_now(&self) -> DiskState {
         match self.disk_state.borrow().clone() {
-            DiskState::Ready(disk) if self.restored != Some(disk.opening) => {
-                DiskState::Away(Away::passing(DiskReason::Starting, "the replica label has not been read yet"))
-            }
+            DiskState::Ready(disk) if self.restored != Some(disk.opening) => DiskState::NotReady(NotReady::transient(
+                DiskReason::Starting,
+                "the replica label has not been read yet",
+            )),
             state => state,
         }
     }
@@ -291,13 +292,15 @@ impl Owner {
     pub(super) fn require_disk(&self) -> Result<Arc<ReadyDisk>, AgentError> {
         match self.disk_now() {
             DiskState::Ready(ready) => Ok(ready),
-            DiskState::Away(away) => Err(AgentError::Unavailable(format!("disk '{}': {}", self.disk, away.message))),
+            DiskState::NotReady(away) => {
+                Err(AgentError::Unavailable(format!("disk '{}': {}", self.disk, away.message)))
+            }
         }
     }
 
     // --- commands ---
 
-    async fn start(&mut self, wish: ReplicaWish, create: bool) -> Result<pb::Replica, AgentError> {
+    async fn start(&mut self, wish: DesiredReplica, create: bool) -> Result<pb::Replica, AgentError> {
         if self.is_damaged() {
             // An operator may have repaired the damage.
             self.export = Export::Stopped;
@@ -305,7 +308,8 @@ impl Owner {
         let size = wish.size;
         let mut record = match &self.record {
             Some(record) if record.deleted => {
-                let text = format!("replica '{}' was deleted; its data will be removed when its disk is back", self.name);
+                let text =
+                    format!("replica '{}' was deleted; its data will be removed when its disk is back", self.name);
                 return Err(AgentError::Exists(text));
             }
             Some(record) => self.check_same(record, &wish, create)?.clone(),
@@ -331,10 +335,10 @@ impl Owner {
     fn check_same<'a>(
         &self,
         record: &'a ReplicaRecord,
-        wish: &ReplicaWish,
+        wish: &DesiredReplica,
         create: bool,
     ) -> Result<&'a ReplicaRecord, AgentError> {
-        let ReplicaWish { volume, source, .. } = wish;
+        let DesiredReplica { volume, source, .. } = wish;
         if record.volume != *volume {
             let text = format!("replica '{}' is of volume '{}', not of '{volume}'", self.name, record.volume);
             return Err(AgentError::Exists(text));
@@ -348,7 +352,7 @@ impl Owner {
     }
 
     /// Builds the record of a new replica. Fails if an lvol has the replica's name or the source snapshot is missing.
-    async fn new_record(&mut self, wish: ReplicaWish) -> Result<ReplicaRecord, AgentError> {
+    async fn new_record(&mut self, wish: DesiredReplica) -> Result<ReplicaRecord, AgentError> {
         let disk = self.require_disk()?;
         if disk.block_bytes != BLOCK_SIZE {
             let text =
@@ -365,7 +369,7 @@ impl Owner {
                 )));
             }
         }
-        let ReplicaWish { volume, size, source, adopt_lvol } = wish;
+        let DesiredReplica { volume, size, source, adopt_lvol } = wish;
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
@@ -404,7 +408,7 @@ impl Owner {
         if let Some(record) = self.record.clone().filter(|record| record.running) {
             self.save(ReplicaRecord { running: false, ..record }).await?;
         }
-        let unmade = self.unmake().await;
+        let unmade = self.unexport().await;
         if !self.is_damaged() {
             self.export = match &unmade {
                 Ok(()) => Export::Stopped,
@@ -417,11 +421,11 @@ impl Owner {
 
     /// Removes the export. An exited data plane has none. An unreachable one may still have the export and its
     /// sessions, so the removal is retried until it succeeds.
-    async fn unmake(&mut self) -> Result<(), AgentError> {
+    async fn unexport(&mut self) -> Result<(), AgentError> {
         self.may_linger = true;
         let status = self.context.plane.borrow().clone();
         match status.plane {
-            Some(plane) => export::unmake(&plane, &self.name).await?,
+            Some(plane) => export::unexport(&plane, &self.name).await?,
             None if status.ended => {}
             None => {
                 let text = format!("the data plane cannot be reached, and may export replica '{}'", self.name);
@@ -437,7 +441,7 @@ impl Owner {
         if self.record.is_none() {
             // The disk may hold the replica, unless it has been searched or is gone.
             return match self.disk_now() {
-                DiskState::Away(away) if !away.lasting => self.require_disk().map(drop),
+                DiskState::NotReady(away) if !away.lasting => self.require_disk().map(drop),
                 _ => Ok(()),
             };
         }
@@ -448,14 +452,14 @@ impl Owner {
             self.check_permit(&permit).await?;
         }
         self.copying = None;
-        self.unmake().await?;
+        self.unexport().await?;
         if !self.is_damaged() {
             self.export = Export::Stopped;
         }
         match self.disk_now() {
             DiskState::Ready(disk) => self.destroy(&disk).await?,
-            DiskState::Away(away) if !away.lasting => return self.require_disk().map(drop),
-            DiskState::Away(_) => {
+            DiskState::NotReady(away) if !away.lasting => return self.require_disk().map(drop),
+            DiskState::NotReady(_) => {
                 if let Some(record) = self.record.clone() {
                     self.save(ReplicaRecord { deleted: true, running: false, ..record }).await?;
                 }
@@ -472,8 +476,8 @@ impl Owner {
         let Some(record) = &self.record else { return Ok(()) };
         let superblock = match self.disk_now() {
             DiskState::Ready(disk) => read_superblock(&disk, record).await?,
-            DiskState::Away(away) if !away.lasting => return self.require_disk().map(drop),
-            DiskState::Away(_) => None,
+            DiskState::NotReady(away) if !away.lasting => return self.require_disk().map(drop),
+            DiskState::NotReady(_) => None,
         };
         permit.check(record, superblock.as_ref())
     }
@@ -497,7 +501,7 @@ impl Owner {
     async fn end_if_gone(&mut self) {
         let ended = match self.disk_now() {
             _ if self.record.is_none() => return,
-            _ if self.is_released() => self.unmake().await,
+            _ if self.is_released() => self.unexport().await,
             DiskState::Ready(disk) if self.is_deleted() => self.destroy(&disk).await,
             _ if self.is_deleted() => return self.disks.unregister(&self.disk, &self.name),
             _ => return,
@@ -511,7 +515,7 @@ impl Owner {
     async fn promote(&mut self, promotion: Promotion) -> Result<pb::Replica, AgentError> {
         self.check_promotion(&promotion)?;
         let plane = self.require_disk()?.plane.clone();
-        plane.check_can_demand(&promotion.keys)?;
+        plane.check_can_enforce(&promotion.keys)?;
         self.settle().await;
         let record = self.check_promotion(&promotion)?;
         let (_, instance) = self.power();
@@ -546,7 +550,7 @@ impl Owner {
         }
         self.fenced = is_checked;
         if changes {
-            self.export_anew().await?;
+            self.reexport().await?;
         }
         // Admit the new engine last, when its epoch is durable and the export serves the requested head.
         let host = host_nqn(&promotion.volume, promotion.epoch, &promotion.instance);
@@ -557,10 +561,10 @@ impl Owner {
     }
 
     /// Recreates the export with the lvol that the record now names.
-    async fn export_anew(&mut self) -> Result<(), AgentError> {
+    async fn reexport(&mut self) -> Result<(), AgentError> {
         tracing::info!(replica = %self.name, lvol = self.record.as_ref().map(ReplicaRecord::data_name), "switching to another head");
         self.export = Export::Waiting("the replica is switching to another head".to_owned());
-        self.look_at_disk();
+        self.measure_disk();
         self.settle().await;
         match &self.export {
             Export::Running { .. } => Ok(()),
@@ -571,7 +575,7 @@ impl Owner {
     }
 
     /// Schedules a measurement of the disk after the replica's space usage has changed.
-    pub(super) fn look_at_disk(&self) {
+    pub(super) fn measure_disk(&self) {
         self.disks.look(&self.disk);
     }
 
@@ -631,7 +635,7 @@ impl Owner {
             self.may_linger = true;
             self.export = self.export_now(&record).await;
         } else if self.may_linger && self.is_unwanted() {
-            match self.unmake().await {
+            match self.unexport().await {
                 Ok(()) => self.export = Export::Stopped,
                 Err(error) => tracing::debug!(replica = %self.name, %error, "the export may still exist"),
             }
@@ -642,9 +646,9 @@ impl Owner {
         self.tell();
     }
 
-    pub(super) async fn list_anew(&mut self) {
+    pub(super) async fn refresh_snapshots(&mut self) {
         self.listing.of = None;
-        self.look_at_disk();
+        self.measure_disk();
         self.list().await;
         self.tell();
     }
@@ -704,7 +708,7 @@ impl Owner {
         let client = &disk.plane.client;
         let internal = |error: mirror_core::format::MetaError| AgentError::Internal(error.to_string());
         let (bytes, least) =
-            (MetaArea::bytes_for(size).map_err(internal)?, MetaArea::least_for(size).map_err(internal)?);
+            (MetaArea::bytes_for(size).map_err(internal)?, MetaArea::min_bytes_for(size).map_err(internal)?);
         let name = meta_lvol_name(&self.name);
         let alias = disk.lvol_alias(&name);
         let found = client.find_bdev(&alias).await?;
@@ -845,7 +849,10 @@ impl Owner {
             snapshots: self.listing.told.clone(),
             head: record.map(|record| record.head.clone()).unwrap_or_default(),
             head_parent: record.map(|record| record.head_parent.clone()).unwrap_or_default(),
-            source_snapshot: record.and_then(ReplicaRecord::began_as).map(|uuid| uuid.to_string()).unwrap_or_default(),
+            source_snapshot: record
+                .and_then(ReplicaRecord::source_snapshot_id)
+                .map(|uuid| uuid.to_string())
+                .unwrap_or_default(),
             copying: self.copying_now(),
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),

@@ -12,14 +12,14 @@ use std::collections::BTreeSet;
 use addax_api::VolumeConfig;
 use addax_proto::engine_v1 as pb;
 use mirror_core::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
-use mirror_core::opener::recover::{ReplicaKnows, Report, may_delete};
+use mirror_core::opener::recover::{ReplicaView, Report, may_delete};
 use mirror_core::{Config, ConfigNumber, Epoch, Lineage, ReplicaId};
 use uuid::Uuid;
 
 use super::invalid;
-use crate::arbiter::record_to_config;
 use crate::disk::ReadyDisk;
 use crate::error::AgentError;
+use crate::membership_store::record_to_config;
 use crate::state::{BLOCK_SIZE, ReplicaRecord, meta_lvol_name};
 
 /// A membership record, and the lineages that it is known to supersede.
@@ -69,11 +69,11 @@ impl Permit {
             .map_err(|reason| AgentError::Forbidden(format!("the data of replica '{name}' stays: {reason}")))
     }
 
-    fn knows(&self, replica: &ReplicaRecord, superblock: Option<&Superblock>) -> Result<ReplicaKnows, AgentError> {
+    fn knows(&self, replica: &ReplicaRecord, superblock: Option<&Superblock>) -> Result<ReplicaView, AgentError> {
         let promoted = Epoch(replica.activated_epoch);
         let damaged = |error: mirror_core::ConfigError| AgentError::Damaged(error.to_string());
         let mut knows = match superblock {
-            Some(superblock) => ReplicaKnows::of(superblock, promoted),
+            Some(superblock) => ReplicaView::of(superblock, promoted),
             None => {
                 // A record that was derived from the lvols has no lineage.
                 let lineage = if replica.lineage.is_empty() { self.record.lineage.as_str() } else { &replica.lineage };
@@ -85,7 +85,7 @@ impl Permit {
                     clean: false,
                     ..self.record.clone()
                 };
-                ReplicaKnows { record, promoted, checkpoint: Default::default() }
+                ReplicaView { record, promoted, checkpoint: Default::default() }
             }
         };
         // Anything from a superseded lineage is older than the record.
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_none_is_refused() {
+    fn invalid_record_is_rejected() {
         let error = Permit::parse(pb::MembershipRecord { lineage: "l".to_owned(), ..pb::MembershipRecord::default() })
             .unwrap_err();
         assert!(matches!(error, AgentError::Invalid { field: "record", .. }), "{error}");

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::permit::superblock_of;
 use crate::disk::{CLUSTER_BYTES, ReadyDisk};
 use crate::error::AgentError;
-use crate::rpc::{Kin, Lvol};
+use crate::rpc::{Lvol, LvolRelatives};
 use crate::state::{
     META_SUFFIX, MetaArea, ReplicaRecord, ReplicaSource, SpareHead, head_of_lvol, lvol_prefixes, meta_lvol_name,
     snapshot_of_lvol,
@@ -127,10 +127,10 @@ pub(super) async fn derive(
         return Ok(None);
     };
     let is_own = belongs_to(replica);
-    let mut root = disk.plane.client.kin_of(&data.uuid.to_string()).await?;
+    let mut root = disk.plane.client.relatives_of(&data.uuid.to_string()).await?;
     let size = root.size / CLUSTER_BYTES * CLUSTER_BYTES;
     while let Some(parent) = root.base_snapshot.as_ref().filter(|parent| is_own(parent)) {
-        root = disk.plane.client.kin_of(&disk.lvol_alias(parent)).await?;
+        root = disk.plane.client.relatives_of(&disk.lvol_alias(parent)).await?;
     }
     let source = root.base_snapshot.and_then(|base| {
         let of = |replica: String| Some(ReplicaSource { snapshot: snapshot_of_lvol(&replica, &base)?, replica });
@@ -187,16 +187,16 @@ pub(super) async fn describe_unknown_snapshots(
     };
     let mut tree = SnapshotTree::new();
     for (id, lvol) in own {
-        tree.insert(lvol.name.clone(), (id, disk.plane.client.kin_of(&lvol.uuid.to_string()).await?));
+        tree.insert(lvol.name.clone(), (id, disk.plane.client.relatives_of(&lvol.uuid.to_string()).await?));
     }
-    let newest = disk.plane.client.kin_of(&data.to_string()).await?.base_snapshot;
+    let newest = disk.plane.client.relatives_of(&data.to_string()).await?.base_snapshot;
     describe_tree(&mut description, &tree, newest.as_deref(), record);
     (record.description, record.labeled) = (description.to_json(), false);
     Ok(())
 }
 
 /// Snapshot lvols by name, each with the UUID of its snapshot.
-pub(super) type SnapshotTree = BTreeMap<String, (Uuid, Kin)>;
+pub(super) type SnapshotTree = BTreeMap<String, (Uuid, LvolRelatives)>;
 
 /// Adds an entry for each snapshot of `tree` that has none. `newest` is the parent of the record's head.
 pub(super) fn describe_tree(

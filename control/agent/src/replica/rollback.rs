@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::owner::Owner;
 use super::permit::read_superblock;
-use crate::arbiter::checkpoint_to_api;
+use crate::membership_store::checkpoint_to_api;
 
 /// Pause before a comparison that failed is repeated.
 const RETRY: Duration = Duration::from_secs(2);
@@ -30,10 +30,10 @@ impl Owner {
     pub(super) fn start_check(&self) -> Option<Check> {
         let (record, disk) = (self.record.clone()?, self.require_disk().ok()?);
         let id = ReplicaId::new(&self.name).ok().filter(|_| disk.plane.has_mirror())?;
-        let arbiter = self.context.arbiter.clone();
+        let membership_store = self.context.membership_store.clone();
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
-                match arbiter.read(&record.volume).await {
+                match membership_store.read(&record.volume).await {
                     Err(RecordError::Unavailable) => {}
                     Err(_) => return None,
                     Ok(config) => {

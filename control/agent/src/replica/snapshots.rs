@@ -43,7 +43,7 @@ impl Owner {
     pub(super) async fn list(&mut self) {
         let Some(opening) = self.opening() else { return };
         if let Ok(disk) = self.require_disk()
-            && let Err(error) = self.mend_copies(&disk).await
+            && let Err(error) = self.finish_interrupted_copies(&disk).await
         {
             tracing::warn!(replica = %self.name, %error, "cannot finish interrupted snapshot copies yet");
         }
@@ -71,8 +71,8 @@ impl Owner {
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
         let _grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
         let taken = disk.plane.client.bdev_lvol_snapshot(&lvol.to_string(), &name).await;
-        let uuid =
-            taken.map_err(|error| if error.is_there_already() { AgentError::Exists(there()) } else { error.into() })?;
+        let uuid = taken
+            .map_err(|error| if error.is_already_exists() { AgentError::Exists(there()) } else { error.into() })?;
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
         Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), allocated_bytes: 0, copied: false })
     }

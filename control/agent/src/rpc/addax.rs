@@ -275,18 +275,18 @@ pub struct MirrorIntegrity {
     pub position: u64,
     /// Results of the scrub.
     #[serde(default)]
-    pub pass: MirrorFound,
+    pub pass: ScrubResults,
     /// Whether unrepairable corruption was found.
     #[serde(default)]
     pub corrupted: bool,
     /// The most recent corrupted ranges, oldest first.
     #[serde(default)]
-    pub corruptions: Vec<MirrorPlace>,
+    pub corruptions: Vec<CorruptedRange>,
 }
 
 /// Results of a scrub, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct MirrorFound {
+pub struct ScrubResults {
     /// Bytes that were repaired.
     pub repaired_bytes: u64,
     /// Bytes that are corrupted on every replica.
@@ -297,7 +297,7 @@ pub struct MirrorFound {
 
 /// A corrupted range on a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct MirrorPlace {
+pub struct CorruptedRange {
     /// The replica.
     pub replica: String,
     /// Offset in bytes.

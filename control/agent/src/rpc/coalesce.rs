@@ -8,7 +8,7 @@
 //! of each kind is in flight on a connection.
 //!
 //! *Failures.* Only the caller that made the RPC gets its error, and the next caller retries. No caller queues for
-//! longer than [`TURN_DEADLINE`].
+//! longer than [`QUEUE_DEADLINE`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,36 +17,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::{Lvol, RpcError, TURN_DEADLINE};
+use super::{Lvol, QUEUE_DEADLINE, RpcError};
 
 /// The coalesced lists of one connection.
 #[derive(Debug, Default)]
-pub(super) struct Looks {
-    pub(super) controllers: Look<BTreeSet<String>>,
-    pub(super) lvols: Look<Vec<Lvol>>,
+pub(super) struct CoalescedLists {
+    pub(super) controllers: CoalescedList<BTreeSet<String>>,
+    pub(super) lvols: CoalescedList<Vec<Lvol>>,
 }
 
 /// One coalesced list.
 #[derive(Debug)]
-pub(super) struct Look<T> {
+pub(super) struct CoalescedList<T> {
     /// Number of listings started.
     begun: AtomicU64,
     /// The latest successful listing and its number. The lock is held during a listing, so waiters get the next one.
     latest: Mutex<Option<(u64, Arc<T>)>>,
 }
 
-impl<T> Default for Look<T> {
+impl<T> Default for CoalescedList<T> {
     fn default() -> Self {
         Self { begun: AtomicU64::new(0), latest: Mutex::new(None) }
     }
 }
 
-impl<T> Look<T> {
+impl<T> CoalescedList<T> {
     /// Returns the list as of some time after this call started.
     pub(super) async fn get(&self, look: impl AsyncFnOnce() -> Result<T, RpcError>) -> Result<Arc<T>, RpcError> {
         let asked = self.begun.load(Ordering::Acquire);
-        let turn = timeout(TURN_DEADLINE, self.latest.lock()).await;
-        let mut latest = turn.map_err(|_| RpcError::Timeout { method: "a list".to_owned(), after: TURN_DEADLINE })?;
+        let turn = timeout(QUEUE_DEADLINE, self.latest.lock()).await;
+        let mut latest = turn.map_err(|_| RpcError::Timeout { method: "a list".to_owned(), after: QUEUE_DEADLINE })?;
         if let Some((number, list)) = &*latest
             && *number > asked
         {
@@ -70,8 +70,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_while_one_is_under_way_gets_the_next_one_with_all_others() {
-        let (look, calls) = (Look::default(), Cell::new(0));
+    async fn requests_during_a_listing_share_the_next_one() {
+        let (look, calls) = (CoalescedList::default(), Cell::new(0));
         let list = async || {
             calls.set(calls.get() + 1);
             let now = calls.get();
@@ -86,7 +86,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_is_not_kept() {
-        let look = Look::<()>::default();
+        let look = CoalescedList::<()>::default();
         let gone = async || Err(RpcError::Disconnected { method: "m".to_owned() });
         assert!(look.get(gone).await.is_err());
         assert!(look.get(async || Ok(())).await.is_ok());

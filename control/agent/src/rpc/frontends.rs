@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::lvol::absent_is_fine;
+use super::lvol::ignore_not_found;
 use super::{CALL_DEADLINE, Client, RpcError};
 
 /// Deadline of a call that waits for I/O to drain, or for the kernel to detect that a process has exited.
@@ -41,7 +41,7 @@ impl Client {
         }
         match self.call_as("addax_nvmf_get_reservations", json!({"nqn": nqn, "nsid": 1}), CALL_DEADLINE).await {
             Ok(Answer { proposed }) => Ok(proposed),
-            Err(error) => absent_is_fine(Err(error)).map(|()| None),
+            Err(error) => ignore_not_found(Err(error)).map(|()| None),
         }
     }
 
@@ -64,7 +64,7 @@ impl Client {
 
     /// Removes an NBD export and closes its connections.
     pub(crate) async fn addax_nbd_remove_export(&self, socket: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("addax_nbd_remove_export", json!({"address": socket}), SETTLE_DEADLINE).await)
+        ignore_not_found(self.call("addax_nbd_remove_export", json!({"address": socket}), SETTLE_DEADLINE).await)
     }
 
     /// Exposes a device through ublk, reusing a kernel device that is waiting for it. Returns the device path.

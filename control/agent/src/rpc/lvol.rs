@@ -116,7 +116,7 @@ pub struct CopiedPart {
 /// The parent and children of an lvol, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Kin {
+pub struct LvolRelatives {
     /// The parent snapshot.
     pub base_snapshot: Option<String>,
     /// The children.
@@ -177,7 +177,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn kin_of(&self, lvol: &str) -> Result<Kin, RpcError> {
+    pub async fn relatives_of(&self, lvol: &str) -> Result<LvolRelatives, RpcError> {
         #[derive(Default, Deserialize)]
         #[serde(default)]
         struct Described {
@@ -188,11 +188,11 @@ impl Client {
         #[derive(Default, Deserialize)]
         #[serde(default)]
         struct Specific {
-            lvol: Kin,
+            lvol: LvolRelatives,
         }
         let found: Vec<Described> = self.call_as("bdev_get_bdevs", json!({"name": lvol}), CALL_DEADLINE).await?;
         let Described { block_size, num_blocks, driver_specific } = found.into_iter().next().unwrap_or_default();
-        Ok(Kin { size: block_size.saturating_mul(num_blocks), ..driver_specific.lvol })
+        Ok(LvolRelatives { size: block_size.saturating_mul(num_blocks), ..driver_specific.lvol })
     }
 
     /// The label of an lvol; empty if it has none. Only `addax-engine` has this method.
@@ -240,7 +240,7 @@ impl Client {
     /// See [`RpcError`].
     pub async fn delete_base_bdev(&self, uring: bool, name: &str) -> Result<(), RpcError> {
         let method = if uring { "bdev_uring_delete" } else { "bdev_aio_delete" };
-        absent_is_fine(self.call(method, json!({"name": name}), SLOW_DEADLINE).await)
+        ignore_not_found(self.call(method, json!({"name": name}), SLOW_DEADLINE).await)
     }
 
     /// Examines a device for lvstores, now and whenever it reappears. Does nothing if automatic examination is enabled.
@@ -379,11 +379,11 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_lvol_delete(&self, name: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("bdev_lvol_delete", json!({"name": name}), SLOW_DEADLINE).await)
+        ignore_not_found(self.call("bdev_lvol_delete", json!({"name": name}), SLOW_DEADLINE).await)
     }
 }
 
-pub(super) fn absent_is_fine(result: Result<Value, RpcError>) -> Result<(), RpcError> {
+pub(super) fn ignore_not_found(result: Result<Value, RpcError>) -> Result<(), RpcError> {
     match result {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),

@@ -19,13 +19,13 @@ mod raid;
 mod spdk;
 
 pub use addax::{
-    Departure, Event, EventBatch, LegParams, MirrorConfig, MirrorFound, MirrorIntegrity, MirrorLeg, MirrorOptions,
-    MirrorParams, MirrorPlace, MirrorState, PendingSwap, PlaneInfo,
+    CorruptedRange, Departure, Event, EventBatch, LegParams, MirrorConfig, MirrorIntegrity, MirrorLeg, MirrorOptions,
+    MirrorParams, MirrorState, PendingSwap, PlaneInfo, ScrubResults,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
-pub use lvol::{CopiedPart, Difference, DifferencePart, Kin, Lvol, Lvstore, NewLvstore};
+pub use lvol::{CopiedPart, Difference, DifferencePart, Lvol, LvolRelatives, Lvstore, NewLvstore};
 pub use raid::{RaidBdev, RaidProcess, RaidProgress};
-pub use spdk::{AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, PathUse, Subsystem};
+pub use spdk::{AnaState, AttachParams, Bdev, Controller, Listener, Namespace, NewSubsystem, Subsystem};
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -41,7 +41,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use self::coalesce::Looks;
+use self::coalesce::CoalescedLists;
 
 /// Maximum number of calls in flight on one connection. The socket buffers 256 KiB of requests, and requests are below
 /// 4 KiB except for large labels.
@@ -49,7 +49,7 @@ pub const CALLS_MAX: usize = 32;
 /// Deadline of calls that only read or create objects.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a call may wait until fewer than [`CALLS_MAX`] others are in flight. Each of them has a deadline.
-pub const TURN_DEADLINE: Duration = Duration::from_secs(60);
+pub const QUEUE_DEADLINE: Duration = Duration::from_secs(60);
 /// Deadline of connecting to the socket.
 pub const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -123,7 +123,7 @@ impl RpcError {
     }
 
     /// Returns whether the object to create already exists. Some methods report this only in the message.
-    pub fn is_there_already(&self) -> bool {
+    pub fn is_already_exists(&self) -> bool {
         match self {
             Self::Method { code: code::EXISTS, .. } => true,
             Self::Method { message, .. } => message.contains("File exists"),
@@ -165,7 +165,7 @@ pub struct Client {
     ids: Arc<AtomicU64>,
     permits: Arc<Semaphore>,
     closed: CancellationToken,
-    looks: Arc<Looks>,
+    looks: Arc<CoalescedLists>,
 }
 
 impl Client {
@@ -194,7 +194,7 @@ impl Client {
             closed: CancellationToken::new(),
             looks: Arc::default(),
         };
-        tokio::spawn(read_answers(read, client.waiters.clone(), client.closed.clone()));
+        tokio::spawn(read_responses(read, client.waiters.clone(), client.closed.clone()));
         tokio::spawn(write_requests(write, queue, client.closed.clone()));
         client
     }
@@ -210,15 +210,16 @@ impl Client {
     }
 
     /// Calls a method and waits at most `deadline` for its result. The deadline starts when the call is sent, after
-    /// queuing for up to [`TURN_DEADLINE`]. `params` is omitted if it is `Null`.
+    /// queuing for up to [`QUEUE_DEADLINE`]. `params` is omitted if it is `Null`.
     ///
     /// # Errors
     /// See [`RpcError`].
     pub async fn call(&self, method: &str, params: Value, deadline: Duration) -> Result<Value, RpcError> {
         let late = |after| RpcError::Timeout { method: method.to_owned(), after };
-        let turn = tokio::time::timeout(TURN_DEADLINE, self.permits.acquire()).await;
-        let _permit =
-            turn.map_err(|_| late(TURN_DEADLINE))?.map_err(|_| RpcError::Disconnected { method: method.to_owned() })?;
+        let turn = tokio::time::timeout(QUEUE_DEADLINE, self.permits.acquire()).await;
+        let _permit = turn
+            .map_err(|_| late(QUEUE_DEADLINE))?
+            .map_err(|_| RpcError::Disconnected { method: method.to_owned() })?;
         tokio::time::timeout(deadline, self.exchange(method, params)).await.map_err(|_| late(deadline))?
     }
 
@@ -242,7 +243,7 @@ impl Client {
         let gone = || RpcError::Disconnected { method: method.to_owned() };
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let (answer, wait) = oneshot::channel();
-        let _forget = Forget { waiters: &self.waiters, id };
+        let _forget = WaiterGuard { waiters: &self.waiters, id };
         lock(&self.waiters).insert(id, answer);
         if self.is_closed() {
             return Err(gone());
@@ -257,12 +258,12 @@ impl Client {
 }
 
 /// Removes a call's waiter on drop, so that cancelled calls leave nothing behind.
-struct Forget<'a> {
+struct WaiterGuard<'a> {
     waiters: &'a Waiters,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         lock(self.waiters).remove(&self.id);
     }
@@ -300,7 +301,7 @@ async fn write_requests(mut write: OwnedWriteHalf, mut queue: mpsc::Receiver<Vec
     closed.cancel();
 }
 
-async fn read_answers(mut read: OwnedReadHalf, waiters: Waiters, closed: CancellationToken) {
+async fn read_responses(mut read: OwnedReadHalf, waiters: Waiters, closed: CancellationToken) {
     let mut framer = Framer::new();
     let mut chunk = vec![0_u8; 16 * 1024];
     loop {

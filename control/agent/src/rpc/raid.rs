@@ -9,7 +9,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::lvol::absent_is_fine;
+use super::lvol::ignore_not_found;
 use super::{CALL_DEADLINE, Client, RpcError};
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -104,7 +104,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_raid_delete(&self, name: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("bdev_raid_delete", json!({"name": name}), CALL_DEADLINE).await)
+        ignore_not_found(self.call("bdev_raid_delete", json!({"name": name}), CALL_DEADLINE).await)
     }
 
     /// Adds a base device to a free slot, which starts its rebuild.
@@ -121,7 +121,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_raid_remove_base_bdev(&self, base: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("bdev_raid_remove_base_bdev", json!({"name": base}), CALL_DEADLINE).await)
+        ignore_not_found(self.call("bdev_raid_remove_base_bdev", json!({"name": base}), CALL_DEADLINE).await)
     }
 
     /// Returns the bytes successfully written to a device since it was created.
@@ -151,7 +151,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_null_delete(&self, name: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("bdev_null_delete", json!({"name": name}), CALL_DEADLINE).await)
+        ignore_not_found(self.call("bdev_null_delete", json!({"name": name}), CALL_DEADLINE).await)
     }
 
     /// Resets a controller, which replaces its session with a new one.

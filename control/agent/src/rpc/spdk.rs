@@ -16,7 +16,7 @@ use addax_api::access::Reservations;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::lvol::absent_is_fine;
+use super::lvol::ignore_not_found;
 use super::{CALL_DEADLINE, Client, RpcError, code};
 
 /// Margin added to a timeout that the data plane enforces, so that its own response arrives first.
@@ -99,7 +99,7 @@ pub struct Namespace {
 /// ANA state of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum PathUse {
+pub enum AnaState {
     /// Hosts should use the path.
     Optimized,
     /// Hosts use other paths, or queue their commands until this one is accessible again.
@@ -230,7 +230,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn set_stock_options(&self) -> Result<(), RpcError> {
+    pub async fn set_upstream_options(&self) -> Result<(), RpcError> {
         self.call("bdev_set_options", json!({"bdev_auto_examine": false}), CALL_DEADLINE).await?;
         let initiator = json!({"bdev_retry_count": 0, "dhchap_dhgroups": LEG_GROUPS});
         let mut flushing = initiator.clone();
@@ -256,11 +256,11 @@ impl Client {
         self.call("bdev_nvme_set_options", json!({"dhchap_dhgroups": LEG_GROUPS}), CALL_DEADLINE).await.map(drop)
     }
 
-    /// Returns whether the options of [`Self::set_stock_options`] are set. Unreported options count as unset.
+    /// Returns whether the options of [`Self::set_upstream_options`] are set. Unreported options count as unset.
     ///
     /// # Errors
     /// See [`RpcError`].
-    pub async fn has_stock_options(&self) -> Result<bool, RpcError> {
+    pub async fn has_upstream_options(&self) -> Result<bool, RpcError> {
         let config: Value = self.call_as("framework_get_config", json!({"name": "bdev"}), CALL_DEADLINE).await?;
         let option = |method: &str, name: &str| {
             let entries = config.as_array().into_iter().flatten();
@@ -385,7 +385,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn nvmf_delete_subsystem(&self, nqn: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("nvmf_delete_subsystem", json!({"nqn": nqn}), CALL_DEADLINE).await)
+        ignore_not_found(self.call("nvmf_delete_subsystem", json!({"nqn": nqn}), CALL_DEADLINE).await)
     }
 
     /// Adds a device as a namespace, under a UUID of its own: a namespace that carried its device's UUID could not be
@@ -438,7 +438,7 @@ impl Client {
         &self,
         nqn: &str,
         listener: &Listener,
-        state: PathUse,
+        state: AnaState,
     ) -> Result<(), RpcError> {
         let params = json!({"nqn": nqn, "listen_address": listener, "ana_state": state});
         self.call("nvmf_subsystem_listener_set_ana_state", params, CALL_DEADLINE).await.map(drop)
@@ -477,7 +477,7 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn bdev_nvme_detach_controller(&self, name: &str) -> Result<(), RpcError> {
-        absent_is_fine(self.call("bdev_nvme_detach_controller", json!({"name": name}), CALL_DEADLINE).await)
+        ignore_not_found(self.call("bdev_nvme_detach_controller", json!({"name": name}), CALL_DEADLINE).await)
     }
 
     /// Returns whether a controller has lost all paths to its target. Returns false if it is not attached.

@@ -28,7 +28,7 @@ fn echo(request: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn answers_out_of_order_reach_their_callers() {
+async fn out_of_order_responses_reach_their_callers() {
     let (near, far) = UnixStream::pair().unwrap();
     tokio::spawn(serve(far, |requests| requests.iter().rev().map(echo).collect(), 5));
     let client = Client::over(near);
@@ -41,7 +41,7 @@ async fn answers_out_of_order_reach_their_callers() {
 }
 
 #[tokio::test]
-async fn errors_keep_code_and_words() {
+async fn errors_keep_code_and_message() {
     let (near, far) = UnixStream::pair().unwrap();
     let refuse = |requests: Vec<Value>| {
         requests

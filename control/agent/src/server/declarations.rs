@@ -9,8 +9,8 @@ use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 
-use crate::arbiter::READ_DEADLINE;
 use crate::error::AgentError;
+use crate::membership_store::READ_DEADLINE;
 
 /// The disks and engine images that the API declares for one node.
 #[derive(Clone)]

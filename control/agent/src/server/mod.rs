@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use uuid::Uuid;
 
-use crate::diagnose::{self, Whereabouts};
+use crate::diagnose::{self, DataPlaneLocation};
 use crate::disk::Disks;
 use crate::engine::Engines;
 use crate::engine::RevertRequest;
@@ -32,7 +32,7 @@ use crate::error::{AgentError, blocking};
 use crate::hub::Hub;
 use crate::keys::Keys;
 use crate::replica::{
-    CopyRequest, HeadRequest, HeadWish, Holder, PartRequest, Permit, Promotion, Replicas, SnapshotRequest,
+    CopyRequest, DesiredHead, HeadRequest, Holder, PartRequest, Permit, Promotion, Replicas, SnapshotRequest,
 };
 use crate::supervise::images::Images;
 pub use declarations::Declarations;
@@ -59,7 +59,7 @@ pub struct Services {
     /// The engine images on this node.
     pub images: Images,
     /// Location of the data planes, for diagnostics.
-    pub whereabouts: Whereabouts,
+    pub data_plane_location: DataPlaneLocation,
     /// The API's view of this node. With `None`, which is for tests, requests are not verified against it.
     pub declarations: Option<Declarations>,
     /// Ends the watch streams.
@@ -183,7 +183,7 @@ impl pb::replicas_server::Replicas for Services {
             instance: request.engine_incarnation,
             lineage: request.lineage,
             expected: request.expected_boot_id,
-            head: request.head.map(|head| HeadWish { head, of: request.head_parent, member: request.in_sync }),
+            head: request.head.map(|head| DesiredHead { head, of: request.head_parent, member: request.in_sync }),
         };
         answer(self.replicas.promote(&request.name, promotion).await)
     }
@@ -392,7 +392,7 @@ impl pb::data_planes_server::DataPlanes for Services {
     }
 
     async fn diagnose(&self, _request: Request<pb::DiagnoseRequest>) -> Answer<pb::DiagnoseResponse> {
-        let files = self.whereabouts.gather().await;
+        let files = self.data_plane_location.gather().await;
         let packed =
             blocking(move || diagnose::pack(&files).map_err(|error| AgentError::Internal(error.to_string()))).await;
         answer(packed.flatten().map(|archive| pb::DiagnoseResponse { archive }))

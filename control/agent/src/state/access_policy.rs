@@ -95,13 +95,13 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_that_goes_or_is_spoilt_neither_opens_a_volume_nor_locks_its_host_out() {
+    fn missing_or_invalid_secret_neither_grants_nor_revokes_access() {
         let keys = Keys::generate(false).unwrap();
         let good = access_policy("s", "1", keys.to_message());
         assert_eq!((good.keys_of("h"), good.keys_of("other")), (Some(keys.clone()), Some(Keys::default())));
         assert_eq!((good.problems().count(), good.describe().secrets[0].keys.clone()), (0, None));
-        let spoilt = pb::Keys { dhchap: "DHHC-1:00:x:".to_owned(), ..pb::Keys::default() };
-        for (version, given) in [("", pb::Keys::default()), ("2", pb::Keys::default()), ("2", spoilt)] {
+        let invalid = pb::Keys { dhchap: "DHHC-1:00:x:".to_owned(), ..pb::Keys::default() };
+        for (version, given) in [("", pb::Keys::default()), ("2", pb::Keys::default()), ("2", invalid)] {
             let bad = access_policy("s", version, given.clone());
             assert_eq!((bad.keys_of("h"), bad.problems().count()), (None, 1));
             assert_eq!(bad.clone().after(&bad.after(&good)).keys_of("h"), Some(keys.clone()));

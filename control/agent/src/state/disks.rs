@@ -49,7 +49,7 @@ pub enum Place {
 /// Desired state of a disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct DiskWish {
+pub struct DesiredDisk {
     /// Its name on this node.
     pub name: String,
     /// Location of the disk's storage.
@@ -86,7 +86,7 @@ pub struct DiskIdentity {
 /// A format in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Forming {
+pub struct PendingFormat {
     /// Name of the lvstore being created.
     pub lvstore: String,
     /// Identity of the device being formatted. Empty if it has none.
@@ -98,13 +98,13 @@ pub struct Forming {
 #[serde(rename_all = "camelCase")]
 pub struct DiskRecord {
     /// The desired state.
-    pub wish: DiskWish,
+    pub wish: DesiredDisk,
     /// The identity, once the disk has been opened.
     #[serde(default)]
     pub identity: Option<DiskIdentity>,
     /// The format in progress, if any.
     #[serde(default)]
-    pub forming: Option<Forming>,
+    pub forming: Option<PendingFormat>,
 }
 
 /// The disks of this node, by name.
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_survive_and_go() {
+    fn disks_are_persisted_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         let place = |n: u32| match n {
             0 => Place::File { path: "/d/file".into(), size: 1 << 30 },
@@ -132,7 +132,7 @@ mod tests {
             _ => Place::Nvme { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, subnqn: "nqn.x".to_owned(), nsid: 1 },
         };
         let record = |n: u32| DiskRecord {
-            wish: DiskWish {
+            wish: DesiredDisk {
                 name: format!("d{n}"),
                 place: place(n),
                 create: n == 0,
@@ -143,7 +143,7 @@ mod tests {
                 over_provisioning: None,
             },
             identity: (n == 1).then(|| DiskIdentity { lvstore: Uuid::new_v4(), device: "serial".to_owned() }),
-            forming: (n == 2).then(|| Forming { lvstore: "addax-1".to_owned(), device: "serial".to_owned() }),
+            forming: (n == 2).then(|| PendingFormat { lvstore: "addax-1".to_owned(), device: "serial".to_owned() }),
         };
         let records = [record(0), record(1), record(2)];
         let mut store = DiskStore::open(dir.path());

@@ -26,7 +26,7 @@ const INSTANCES_MAX: usize = 8;
 /// A replica that an engine may use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct MemberWish {
+pub struct DesiredMember {
     /// Its name.
     pub replica: String,
     /// `host:port` of the agent that holds it.
@@ -42,7 +42,7 @@ pub struct MemberWish {
 /// Desired state of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct EngineWish {
+pub struct DesiredEngine {
     /// The volume.
     pub volume: String,
     /// Its size in bytes.
@@ -50,7 +50,7 @@ pub struct EngineWish {
     /// UUID of its namespace.
     pub uuid: uuid::Uuid,
     /// Its replicas by name.
-    pub members: BTreeMap<String, MemberWish>,
+    pub members: BTreeMap<String, DesiredMember>,
     /// Hosts that may connect.
     pub allowed_hosts: Vec<String>,
     /// Access policy for the hosts.
@@ -101,7 +101,7 @@ pub struct Served {
     pub boot: String,
 }
 
-impl EngineWish {
+impl DesiredEngine {
     /// Returns the admitted hosts, each with the keys with which it must authenticate.
     pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
         let welcome = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
@@ -123,9 +123,9 @@ impl EngineWish {
 }
 
 /// The engines that this node holds, by volume.
-pub type EngineStore = Table<EngineWish>;
+pub type EngineStore = Table<DesiredEngine>;
 
-impl Row for EngineWish {
+impl Row for DesiredEngine {
     const FILE: &str = "engines";
 
     fn key(&self) -> &str {
@@ -139,13 +139,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rule_01_a_host_that_must_detach_is_let_in_again_once_it_was_not_wanted() {
-        let mut wish = EngineWish {
+    fn rule_01_a_host_that_must_detach_is_admitted_after_leaving_the_allow_list() {
+        let mut wish = DesiredEngine {
             volume: "v".to_owned(),
             size: 1,
             allowed_hosts: vec!["h1".to_owned(), "h2".to_owned()],
             must_detach: ["h1".to_owned(), "h2".to_owned()].into(),
-            ..EngineWish::default()
+            ..DesiredEngine::default()
         };
         wish.allowed_hosts = vec!["h2".to_owned(), "h3".to_owned()];
         wish.forget_detached();
@@ -156,14 +156,14 @@ mod tests {
     }
 
     #[test]
-    fn wishes_survive_and_go() {
+    fn engines_are_persisted_and_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut wish = EngineWish {
+        let mut wish = DesiredEngine {
             volume: "v".to_owned(),
             size: 1,
             uuid: uuid::Uuid::new_v4(),
             allowed_hosts: vec!["h".to_owned()],
-            ..EngineWish::default()
+            ..DesiredEngine::default()
         };
         (0..20).for_each(|n| wish.remember(&n.to_string()));
         assert_eq!(wish.instances.len(), INSTANCES_MAX);

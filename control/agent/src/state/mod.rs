@@ -17,8 +17,8 @@ pub mod slots;
 mod table;
 
 pub use access_policy::AccessPolicy;
-pub use disks::{DiskIdentity, DiskRecord, DiskStore, DiskWish, Forming, Place};
-pub use engines::{EngineStore, EngineWish, MemberWish, Served};
+pub use disks::{DesiredDisk, DiskIdentity, DiskRecord, DiskStore, PendingFormat, Place};
+pub use engines::{DesiredEngine, DesiredMember, EngineStore, Served};
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,7 +28,7 @@ use mirror_core::format::{Geometry, META_BLOCK_BYTES, MetaError, SumsArea, sum_b
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use slots::{Slots, SlotsError, remove_file, sync_folder};
+use slots::{Slots, SlotsError, remove_file, sync_directory};
 
 /// Replica sizes are multiples of this.
 pub const BLOCK_SIZE: u32 = 4096;
@@ -141,7 +141,7 @@ impl MetaArea {
     ///
     /// # Errors
     /// Fails if the volume size is invalid.
-    pub fn least_for(size: u64) -> Result<u64, MetaError> {
+    pub fn min_bytes_for(size: u64) -> Result<u64, MetaError> {
         let geometry = Geometry::for_volume(size / u64::from(BLOCK_SIZE), BLOCK_SIZE)?;
         Ok(geometry.blocks().saturating_mul(META_BLOCK_BYTES as u64))
     }
@@ -288,7 +288,7 @@ impl ReplicaRecord {
     }
 
     /// Returns the snapshot from which the data was initialized, once the data lvol exists.
-    pub fn began_as(&self) -> Option<Uuid> {
+    pub fn source_snapshot_id(&self) -> Option<Uuid> {
         self.lvol.and(self.source.as_ref()).map(|source| source.snapshot)
     }
 
@@ -318,36 +318,36 @@ pub fn parse_record(name: &str, bytes: &[u8]) -> Option<ReplicaRecord> {
 }
 
 /// The cached record of a replica, if there is a readable one.
-pub fn cached_replica(folder: &Path, name: &str) -> Option<ReplicaRecord> {
-    parse_record(name, &Slots::open(folder, name).1?)
+pub fn cached_replica(directory: &Path, name: &str) -> Option<ReplicaRecord> {
+    parse_record(name, &Slots::open(directory, name).1?)
 }
 
 /// Writes a record to the cache durably.
 ///
 /// # Errors
 /// See [`SlotsError`].
-pub fn cache_replica(folder: &Path, record: &ReplicaRecord) -> Result<(), SlotsError> {
+pub fn cache_replica(directory: &Path, record: &ReplicaRecord) -> Result<(), SlotsError> {
     // The directory may have been deleted under the running agent. If it cannot be created, the write reports why.
-    let _ = fs::create_dir_all(folder);
-    Slots::open(folder, &record.replica).0.write(record.to_json().as_bytes())
+    let _ = fs::create_dir_all(directory);
+    Slots::open(directory, &record.replica).0.write(record.to_json().as_bytes())
 }
 
 /// Removes the cached record of a replica, whatever is in its files.
 ///
 /// # Errors
 /// See [`SlotsError`].
-pub fn remove_replica(folder: &Path, name: &str) -> Result<(), SlotsError> {
-    remove_file(&folder.join(format!("{name}.a")))?;
-    remove_file(&folder.join(format!("{name}.b")))?;
-    if folder.exists() { sync_folder(folder) } else { Ok(()) }
+pub fn remove_replica(directory: &Path, name: &str) -> Result<(), SlotsError> {
+    remove_file(&directory.join(format!("{name}.a")))?;
+    remove_file(&directory.join(format!("{name}.b")))?;
+    if directory.exists() { sync_directory(directory) } else { Ok(()) }
 }
 
 /// All readable records in the cache.
-pub fn cached_replicas(folder: &Path) -> Vec<ReplicaRecord> {
-    let files = fs::read_dir(folder).into_iter().flatten().flatten();
+pub fn cached_replicas(directory: &Path) -> Vec<ReplicaRecord> {
+    let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let name = |file: fs::DirEntry| Some(file.file_name().to_str()?.rsplit_once('.')?.0.to_owned());
     let names: BTreeSet<String> = files.filter_map(name).collect();
-    names.iter().filter_map(|name| cached_replica(folder, name)).collect()
+    names.iter().filter_map(|name| cached_replica(directory, name)).collect()
 }
 
 #[cfg(test)]
@@ -410,10 +410,10 @@ pub(crate) mod tests {
         assert_ne!(snapshot_lvol_name(&long, &snapshot), snapshot_lvol_name(&other, &snapshot));
         // Two superblock slots, one bitmap block, and one block of region generations.
         assert_eq!(
-            (MetaArea::least_for(1 << 20).unwrap(), MetaArea::bytes_for(1 << 20).unwrap()),
+            (MetaArea::min_bytes_for(1 << 20).unwrap(), MetaArea::bytes_for(1 << 20).unwrap()),
             (4 * 4096, 5 * 4096)
         );
-        assert!(MetaArea::least_for(1 << 40).unwrap() < 9 << 20, "the most regions that there are");
+        assert!(MetaArea::min_bytes_for(1 << 40).unwrap() < 9 << 20, "the most regions that there are");
         assert!(MetaArea::bytes_for(1 << 40).unwrap() < (1 << 40) / 250, "of which only what is written takes space");
         assert!(MetaArea::bytes_for(0).is_err());
     }
@@ -428,7 +428,7 @@ pub(crate) mod tests {
         let replica = serde_json::to_value(record("r1")).unwrap();
         let stored_keys = ["promotedEpoch", "promotedInstance", "headOf"];
         assert!(stored_keys.iter().all(|key| replica.get(key).is_some()), "{replica}");
-        let engine = serde_json::to_value(EngineWish::default()).unwrap();
+        let engine = serde_json::to_value(DesiredEngine::default()).unwrap();
         assert!(engine.get("terms").is_some(), "{engine}");
     }
 }

@@ -45,16 +45,16 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> SlotsError + '_ {
 /// A record in two files.
 #[derive(Debug)]
 pub struct Slots {
-    folder: PathBuf,
+    directory: PathBuf,
     name: String,
     sequence: u64,
     next: usize,
 }
 
 impl Slots {
-    /// Opens the record `name` in `folder`. The payload is `None` if neither file holds a valid record.
-    pub fn open(folder: &Path, name: &str) -> (Self, Option<Vec<u8>>) {
-        let mut slots = Self { folder: folder.to_owned(), name: name.to_owned(), sequence: 0, next: 0 };
+    /// Opens the record `name` in `directory`. The payload is `None` if neither file holds a valid record.
+    pub fn open(directory: &Path, name: &str) -> (Self, Option<Vec<u8>>) {
+        let mut slots = Self { directory: directory.to_owned(), name: name.to_owned(), sequence: 0, next: 0 };
         let whole = (0..SUFFIXES.len()).filter_map(|slot| Some((slots.read(slot)?, slot)));
         let Some(((sequence, payload), slot)) = whole.max() else { return (slots, None) };
         (slots.sequence, slots.next) = (sequence, 1 - slot);
@@ -62,7 +62,7 @@ impl Slots {
     }
 
     fn path(&self, slot: usize) -> PathBuf {
-        self.folder.join(format!("{}.{}", self.name, SUFFIXES[slot]))
+        self.directory.join(format!("{}.{}", self.name, SUFFIXES[slot]))
     }
 
     /// The sequence number and the payload in a slot.
@@ -86,14 +86,14 @@ impl Slots {
         let sequence = self.sequence + 1;
         let (path, bytes) = (self.path(self.next), encode(sequence, payload));
         let staged = path.with_added_extension("new");
-        let written = reserve::with_space(&self.folder, || {
+        let written = reserve::with_space(&self.directory, || {
             if self.sequence == 0 {
                 overwrite(&staged, &bytes)?;
                 fs::rename(&staged, &path)?;
             } else {
                 overwrite(&path, &bytes)?;
             }
-            File::open(&self.folder)?.sync_all()
+            File::open(&self.directory)?.sync_all()
         });
         if let Err(error) = written {
             // After a failed sync the page cache holds a complete record that a reader would take for a durable one.
@@ -114,7 +114,7 @@ impl Slots {
         for slot in [self.next, 1 - self.next] {
             remove_file(&self.path(slot))?;
         }
-        sync_folder(&self.folder)?;
+        sync_directory(&self.directory)?;
         self.sequence = 0;
         self.next = 0;
         Ok(())
@@ -140,8 +140,8 @@ pub(super) fn remove_file(path: &Path) -> Result<(), SlotsError> {
 }
 
 /// Syncs a directory, which makes its entries durable.
-pub(super) fn sync_folder(folder: &Path) -> Result<(), SlotsError> {
-    File::open(folder).and_then(|file| file.sync_all()).map_err(io_error(folder))
+pub(super) fn sync_directory(directory: &Path) -> Result<(), SlotsError> {
+    File::open(directory).and_then(|file| file.sync_all()).map_err(io_error(directory))
 }
 
 fn checksum(sequence: u64, payload: &[u8]) -> String {
@@ -188,8 +188,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn latest(folder: &Path) -> Option<Vec<u8>> {
-        Slots::open(folder, "r").1
+    fn latest(directory: &Path) -> Option<Vec<u8>> {
+        Slots::open(directory, "r").1
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_cut_or_spoilt_at_any_byte_leaves_the_record_before() {
+    fn torn_or_corrupted_write_leaves_the_previous_record() {
         let dir = tempfile::tempdir().unwrap();
         let (mut slots, _) = Slots::open(dir.path(), "r");
         slots.write(b"before").unwrap();
@@ -218,9 +218,9 @@ mod tests {
         }
         for at in 0..whole.len() {
             for flip in [0x01, 0x80, 0xff] {
-                let mut spoilt = whole.clone();
-                spoilt[at] ^= flip;
-                fs::write(&path, &spoilt).unwrap();
+                let mut invalid = whole.clone();
+                invalid[at] ^= flip;
+                fs::write(&path, &invalid).unwrap();
                 assert_eq!(latest(dir.path()), Some(b"before".to_vec()), "byte {at} ^ {flip:#x}");
             }
         }

@@ -18,7 +18,7 @@ const FILE: &str = "image";
 
 /// Image selection state. An empty image name means the installed binary.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Choice {
+pub(super) struct ImageChoice {
     wanted: String,
     proven: String,
     error: String,
@@ -29,16 +29,16 @@ pub(super) struct Choice {
     pub(super) is_stock: bool,
 }
 
-impl Choice {
+impl ImageChoice {
     /// Reads the persisted state from a directory. If it is unreadable, the requested image goes on trial.
-    pub(super) fn read(folder: &Path) -> Self {
-        let kept = || serde_json::from_slice(&Slots::open(folder, FILE).1?).ok();
+    pub(super) fn read(directory: &Path) -> Self {
+        let kept = || serde_json::from_slice(&Slots::open(directory, FILE).1?).ok();
         kept().unwrap_or_default()
     }
 
-    pub(super) async fn keep(&self, folder: &Path) {
-        let (folder, bytes) = (folder.to_owned(), serde_json::to_vec(self).unwrap_or_default());
-        let kept = tokio::task::spawn_blocking(move || Slots::open(&folder, FILE).0.write(&bytes)).await;
+    pub(super) async fn keep(&self, directory: &Path) {
+        let (directory, bytes) = (directory.to_owned(), serde_json::to_vec(self).unwrap_or_default());
+        let kept = tokio::task::spawn_blocking(move || Slots::open(&directory, FILE).0.write(&bytes)).await;
         if !matches!(kept, Ok(Ok(()))) {
             tracing::warn!(?kept, "cannot persist the outcome of an image's trial; the next agent repeats the trial");
         }
@@ -72,7 +72,7 @@ impl Choice {
         gives_up
     }
 
-    pub(super) fn told(&self) -> Option<pb::ImageState> {
+    pub(super) fn to_message(&self) -> Option<pb::ImageState> {
         let Self { wanted, proven, error, running, is_stock, .. } = self.clone();
         (!is_stock).then_some(pb::ImageState { desired: wanted, running, error, last_known_good: proven })
     }
@@ -83,16 +83,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_an_image_on_trial_is_given_up_and_stays_so_for_the_next_agent() {
-        let (folder, mut choice) = (tempfile::tempdir().unwrap(), Choice::default());
+    async fn only_an_image_on_trial_is_rolled_back_and_the_rollback_persists() {
+        let (directory, mut choice) = (tempfile::tempdir().unwrap(), ImageChoice::default());
         choice.want("good");
         choice.prove();
         assert!((0..5).all(|_| !choice.ended("crash")));
         choice.want("bad");
         assert_eq!((choice.ended("crash"), choice.ended("crash"), choice.next()), (false, true, "good"));
-        choice.keep(folder.path()).await;
+        choice.keep(directory.path()).await;
 
-        let mut choice = Choice::read(folder.path());
+        let mut choice = ImageChoice::read(directory.path());
         choice.want("bad");
         assert_eq!((choice.next(), choice.is_on_trial()), ("good", false));
     }

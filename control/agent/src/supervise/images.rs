@@ -33,7 +33,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(10);
 /// The images of this node; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Images {
-    folder: PathBuf,
+    directory: PathBuf,
     /// The images that are present.
     pub present: watch::Sender<Vec<pb::Image>>,
     /// The image selected for the node's process.
@@ -42,15 +42,15 @@ pub struct Images {
 }
 
 /// Returns the path of an image's binary.
-pub(super) fn program(folder: &Path, image: &str) -> PathBuf {
-    folder.join(image).join(PROGRAM)
+pub(super) fn program(directory: &Path, image: &str) -> PathBuf {
+    directory.join(image).join(PROGRAM)
 }
 
 /// Returns the image that a process runs, or an empty string for any other binary.
-pub(super) fn image_of(folder: &Path, process: &ProcessId) -> String {
+pub(super) fn image_of(directory: &Path, process: &ProcessId) -> String {
     let named = || {
         let line = fs::read_to_string(format!("/proc/{}/cmdline", process.pid)).ok()?;
-        let inside = Path::new(line.split('\0').next()?).strip_prefix(folder).ok()?;
+        let inside = Path::new(line.split('\0').next()?).strip_prefix(directory).ok()?;
         Some(inside.parent()?.to_str()?.to_owned())
     };
     named().unwrap_or_default()
@@ -58,16 +58,16 @@ pub(super) fn image_of(folder: &Path, process: &ProcessId) -> String {
 
 impl Images {
     /// Scans the image directory. An unreadable image counts as absent, and is deployed again.
-    pub fn open(folder: PathBuf) -> Self {
+    pub fn open(directory: PathBuf) -> Self {
         let read = |entry: fs::DirEntry| {
             let (sha256, version) = serde_json::from_slice(&fs::read(entry.path().join(ABOUT)).ok()?).ok()?;
             let name = entry.file_name().into_string().ok().filter(|name| !name.starts_with('.'))?;
             Some(pb::Image { name, sha256, version })
         };
         let present =
-            watch::Sender::new(fs::read_dir(&folder).into_iter().flatten().flatten().filter_map(read).collect());
-        let wanted = watch::Sender::new(fs::read_to_string(folder.join(WANTED)).unwrap_or_default());
-        Self { folder, present, wanted, turn: Arc::new(Semaphore::new(1)) }
+            watch::Sender::new(fs::read_dir(&directory).into_iter().flatten().flatten().filter_map(read).collect());
+        let wanted = watch::Sender::new(fs::read_to_string(directory.join(WANTED)).unwrap_or_default());
+        Self { directory, present, wanted, turn: Arc::new(Semaphore::new(1)) }
     }
 
     fn find(&self, name: &str) -> Option<pb::Image> {
@@ -100,7 +100,7 @@ impl Images {
         self.remove(&name, is_used).await?;
         let _turn = self.turn()?;
         let refuse = |error: io::Error| AgentError::Forbidden(format!("{program}: {error}"));
-        let (new, place) = (self.folder.join(".new"), self.folder.join(&name));
+        let (new, place) = (self.directory.join(".new"), self.directory.join(&name));
         let (from, to, digest) = (PathBuf::from(&program), new.clone(), sha256.clone());
         blocking(move || copy(&from, &to, &digest)).await?.map_err(refuse)?;
         let version = probe(&new.join(PROGRAM)).await.map_err(refuse)?;
@@ -108,7 +108,7 @@ impl Images {
         let finish = move || {
             write(&new.join(ABOUT), about.as_bytes())?;
             File::open(&new)?.sync_all()?;
-            remove_folder(&place)?;
+            remove_directory(&place)?;
             rename(&new, &place)
         };
         blocking(finish).await?.map_err(refuse)?;
@@ -125,9 +125,9 @@ impl Images {
         if is_used || *self.wanted.borrow() == name {
             return Err(AgentError::Forbidden(format!("engine image '{name}' is in use on this node")));
         }
-        let (place, old) = (self.folder.join(name), self.folder.join(".old"));
+        let (place, old) = (self.directory.join(name), self.directory.join(".old"));
         let removed = blocking(move || {
-            remove_folder(&old).and_then(|()| rename(&place, &old)).and_then(|()| remove_folder(&old))
+            remove_directory(&old).and_then(|()| rename(&place, &old)).and_then(|()| remove_directory(&old))
         });
         removed
             .await?
@@ -140,12 +140,12 @@ impl Images {
     pub(crate) async fn want(&self, name: String) -> Result<(), AgentError> {
         let _turn = self.turn()?;
         self.require(&name)?;
-        let (folder, text) = (self.folder.clone(), name.clone());
+        let (directory, text) = (self.directory.clone(), name.clone());
         let keep = move || {
-            fs::create_dir_all(&folder)?;
-            let new = folder.join(".wanted.new");
+            fs::create_dir_all(&directory)?;
+            let new = directory.join(".wanted.new");
             write(&new, text.as_bytes())?;
-            rename(&new, &folder.join(WANTED))
+            rename(&new, &directory.join(WANTED))
         };
         blocking(keep)
             .await?
@@ -155,7 +155,7 @@ impl Images {
     }
 }
 
-fn copy(from: &Path, folder: &Path, wanted: &str) -> io::Result<()> {
+fn copy(from: &Path, directory: &Path, wanted: &str) -> io::Result<()> {
     let found = fs::metadata(from)?;
     if !found.is_file() || found.len() > BYTES_MAX {
         return Err(io::Error::other("must be a regular file of at most 1 GiB"));
@@ -164,9 +164,9 @@ fn copy(from: &Path, folder: &Path, wanted: &str) -> io::Result<()> {
     if digest(&bytes) != wanted {
         return Err(io::Error::other(format!("its SHA-256 is not {wanted}")));
     }
-    remove_folder(folder)?;
-    fs::create_dir_all(folder)?;
-    write(&folder.join(PROGRAM), &bytes)
+    remove_directory(directory)?;
+    fs::create_dir_all(directory)?;
+    write(&directory.join(PROGRAM), &bytes)
 }
 
 /// Returns the SHA-256 digest in lower-case hexadecimal, the format that images use.
@@ -179,7 +179,9 @@ async fn probe(program: &Path) -> io::Result<String> {
     let run = tokio::process::Command::new(program).arg("--version").kill_on_drop(true).output();
     let said = String::from_utf8(tokio::time::timeout(PROBE_DEADLINE, run).await??.stdout).unwrap_or_default();
     let version = said.trim().strip_prefix("addax-engine ").filter(|version| version.len() <= 64);
-    version.map(str::to_owned).ok_or_else(|| io::Error::other("the output of --version does not identify it as addax-engine"))
+    version
+        .map(str::to_owned)
+        .ok_or_else(|| io::Error::other("the output of --version does not identify it as addax-engine"))
 }
 
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -193,6 +195,6 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
     File::open(to.parent().unwrap_or(to))?.sync_all()
 }
 
-fn remove_folder(path: &Path) -> io::Result<()> {
+fn remove_directory(path: &Path) -> io::Result<()> {
     fs::remove_dir_all(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

@@ -20,13 +20,13 @@ use crate::state::reserve::with_space;
 
 /// Maximum number of dedicated processes per node.
 pub const PORTS: u16 = 1000;
-const FOLDER: &str = "isolated";
+const DIRECTORY: &str = "isolated";
 /// Grace period for a process to exit after its volume is closed.
 const END_GRACE: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Returns the reserved ports, with their directories.
-pub fn folders(runtime_dir: &Path) -> Vec<(u16, PathBuf)> {
-    let entries = fs::read_dir(runtime_dir.join(FOLDER)).into_iter().flatten().flatten();
+pub fn directories(runtime_dir: &Path) -> Vec<(u16, PathBuf)> {
+    let entries = fs::read_dir(runtime_dir.join(DIRECTORY)).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect()
 }
 
@@ -49,8 +49,8 @@ pub struct Isolator {
 }
 
 impl Isolator {
-    fn folder(&self, port: u16) -> PathBuf {
-        self.runtime_dir.join(FOLDER).join(port.to_string())
+    fn directory(&self, port: u16) -> PathBuf {
+        self.runtime_dir.join(DIRECTORY).join(port.to_string())
     }
 
     /// Reserves a free port.
@@ -62,11 +62,11 @@ impl Isolator {
             self.runtime_dir.display()
         );
         let take = move || {
-            with_space(&this.runtime_dir, || fs::create_dir_all(this.runtime_dir.join(FOLDER))).ok()?;
+            with_space(&this.runtime_dir, || fs::create_dir_all(this.runtime_dir.join(DIRECTORY))).ok()?;
             // Do not test-bind a reserved port, because its process may be about to listen on it.
             let is_free =
-                |port| !this.folder(port).exists() && TcpListener::bind(SocketAddr::new(address.ip(), port)).is_ok();
-            let create = |port| with_space(&this.runtime_dir, || fs::create_dir(this.folder(port)));
+                |port| !this.directory(port).exists() && TcpListener::bind(SocketAddr::new(address.ip(), port)).is_ok();
+            let create = |port| with_space(&this.runtime_dir, || fs::create_dir(this.directory(port)));
             ports.into_iter().find(|port| is_free(*port) && create(*port).is_ok())
         };
         blocking(take).await?.ok_or(AgentError::Unavailable(none))
@@ -81,19 +81,20 @@ impl Isolator {
     ) -> watch::Receiver<PlaneStatus> {
         // The directory may have been lost in a power failure. If it cannot be created, the supervisor reports the
         // error.
-        let _ = fs::create_dir_all(self.folder(port));
+        let _ = fs::create_dir_all(self.directory(port));
         let config = DataPlaneConfig { rpc_socket: socket(&self.config.rpc_socket, port), ..self.config.clone() };
         let of_node =
             Supervision::new(config.program.clone(), config.args(), config.rpc_socket, self.runtime_dir.clone());
-        let plane = super::start(Supervision { runtime_dir: self.folder(port), image, ..of_node }, stop.clone());
+        let plane = super::start(Supervision { runtime_dir: self.directory(port), image, ..of_node }, stop.clone());
         tokio::spawn(limit_rebuilds(plane.clone(), self.rebuild_limit.clone()));
         plane
     }
 
     /// Stops the process at a port, which must no longer be supervised, and frees the port.
     pub(crate) async fn release(self, port: u16) {
-        let folder = self.folder(port);
-        if !super::stop_data_plane(&folder, END_GRACE).await || tokio::fs::remove_dir_all(&folder).await.is_err() {
+        let directory = self.directory(port);
+        if !super::stop_data_plane(&directory, END_GRACE).await || tokio::fs::remove_dir_all(&directory).await.is_err()
+        {
             tracing::warn!(
                 port,
                 "cannot remove the process or directory of a closed volume; the agent retries at its next start"
@@ -103,7 +104,7 @@ impl Isolator {
 
     /// Stops processes left by an agent that crashed while opening or closing a volume.
     pub(crate) fn sweep(&self, wanted: &BTreeSet<u16>) {
-        for (port, _) in folders(&self.runtime_dir).into_iter().filter(|(port, _)| !wanted.contains(port)) {
+        for (port, _) in directories(&self.runtime_dir).into_iter().filter(|(port, _)| !wanted.contains(port)) {
             tokio::spawn(self.clone().release(port));
         }
     }

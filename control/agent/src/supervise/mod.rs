@@ -18,7 +18,7 @@
 //!   time of upstream `spdk_tgt`.
 //! - An externally managed data plane is never started or signaled. If it hangs, it only counts as down.
 //! - A data plane that waits for initialization (`--wait-for-rpc`, which the agent always passes) is initialized.
-//!   Upstream SPDK first gets the options of [`Client::set_stock_options`].
+//!   Upstream SPDK first gets the options of [`Client::set_upstream_options`].
 //!
 //! *Failures.* A process that misses [`Supervision::ping_misses`] pings, each with a timeout of
 //! [`Supervision::ping_deadline`], is killed with SIGKILL and restarted. A binary that cannot start is retried
@@ -45,9 +45,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::keys::Lent;
+use crate::keys::KeysInUse;
 use crate::rpc::{Client, RpcError};
-use choice::Choice;
+use choice::ImageChoice;
 use process::ProcessId;
 
 const POLL: Duration = Duration::from_millis(20);
@@ -122,7 +122,7 @@ pub struct Plane {
     /// The directory of its pid file, in or below the agent's state directory.
     pub(crate) runtime_dir: PathBuf,
     methods: BTreeSet<String>,
-    pub(crate) lent: Lent,
+    pub(crate) lent: KeysInUse,
 }
 
 impl Plane {
@@ -159,7 +159,7 @@ impl Plane {
 
     /// Returns whether a write that finds no free cluster is reported as out of space. SPDK reports a device error
     /// instead.
-    pub fn tells_full(&self) -> bool {
+    pub fn reports_out_of_space(&self) -> bool {
         self.is_own()
     }
 }
@@ -216,7 +216,7 @@ pub enum SuperviseError {
     },
     /// A killed process has not exited.
     #[error("the data plane (pid {pid}) was killed but has not exited, so no new one can start; check for a hung disk")]
-    Undead {
+    StillAlive {
         /// Its pid.
         pid: i32,
     },
@@ -228,7 +228,7 @@ pub enum SuperviseError {
 /// Starts the supervisor. It runs until `shutdown`, and then leaves the process running.
 pub fn start(config: Supervision, shutdown: CancellationToken) -> watch::Receiver<PlaneStatus> {
     let (status, receiver) = watch::channel(PlaneStatus { reason: "starting".to_owned(), ..PlaneStatus::default() });
-    let choice = Choice::read(&config.runtime_dir);
+    let choice = ImageChoice::read(&config.runtime_dir);
     let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice };
     tokio::spawn(supervisor.run(shutdown));
     receiver
@@ -237,8 +237,10 @@ pub fn start(config: Supervision, shutdown: CancellationToken) -> watch::Receive
 /// Stops the data planes of a runtime directory, gracefully if they exit within `grace`. Returns true if none is left.
 pub async fn stop_data_plane(runtime_dir: &std::path::Path, grace: Duration) -> bool {
     let mut ended = true;
-    for folder in isolated::folders(runtime_dir).into_iter().map(|(_, folder)| folder).chain([runtime_dir.to_owned()]) {
-        if let Some(found) = process::read_pid_file(&folder) {
+    for directory in
+        isolated::directories(runtime_dir).into_iter().map(|(_, directory)| directory).chain([runtime_dir.to_owned()])
+    {
+        if let Some(found) = process::read_pid_file(&directory) {
             ended &= process::end(&found, grace).await;
         }
     }
@@ -253,7 +255,7 @@ struct Supervisor {
     /// The process that was used last.
     last: Option<ProcessId>,
     starts: u32,
-    choice: Choice,
+    choice: ImageChoice,
 }
 
 impl Supervisor {
@@ -263,7 +265,7 @@ impl Supervisor {
             let began = Instant::now();
             let reason = tokio::select! {
                 () = shutdown.cancelled() => return,
-                reason = self.one_life() => reason,
+                reason = self.run_process() => reason,
             };
             tracing::warn!(%reason, "the data plane is down");
             self.publish(None, reason);
@@ -281,7 +283,7 @@ impl Supervisor {
     fn publish(&self, plane: Option<Arc<Plane>>, reason: String) {
         let restarts = self.starts.saturating_sub(1);
         let ended = plane.is_none() && self.has_ended();
-        let program = self.choice.told().filter(|_| self.config.program.is_some());
+        let program = self.choice.to_message().filter(|_| self.config.program.is_some());
         self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program });
     }
 
@@ -296,12 +298,12 @@ impl Supervisor {
     }
 
     /// Runs one process from start to exit, and returns the reason for the exit.
-    async fn one_life(&mut self) -> String {
+    async fn run_process(&mut self) -> String {
         self.choice.want(&self.config.image.borrow_and_update());
         let plane = match self.bring_up().await {
             Ok(plane) => Arc::new(plane),
             Err(error) => {
-                let reason = self.judge(error.to_string()).await;
+                let reason = self.count_exit(error.to_string()).await;
                 // Kill a process of the wrong image, or one that responds with errors would be adopted forever.
                 if let Some(process) =
                     self.last.filter(|last| images::image_of(&self.config.images, last) != self.choice.next())
@@ -319,7 +321,7 @@ impl Supervisor {
             self.publish(Some(plane.clone()), String::new());
             let is_on_trial = self.choice.is_on_trial();
             tokio::select! {
-                reason = self.watch(&plane) => return self.judge(reason).await,
+                reason = self.watch(&plane) => return self.count_exit(reason).await,
                 Ok(_) = async { sleep(TRIAL).await; plane.client.spdk_get_version(6 * TRIAL).await }, if is_on_trial => {
                     self.choice.prove();
                     self.choice.keep(&self.config.runtime_dir).await;
@@ -334,7 +336,7 @@ impl Supervisor {
     }
 
     /// Counts the exit of a process against its image.
-    async fn judge(&mut self, reason: String) -> String {
+    async fn count_exit(&mut self, reason: String) -> String {
         if self.choice.ended(&reason) {
             self.choice.keep(&self.config.runtime_dir).await;
         }
@@ -345,14 +347,14 @@ impl Supervisor {
         let (client, process) = match self.find().await {
             Some(found) => found,
             None => {
-                self.check_none_lives()?;
+                self.check_previous_exited()?;
                 self.start_process().await?
             }
         };
         self.last = Some(process);
         // Counts as the first start when the process was adopted, so that later ones are restarts.
         self.starts = self.starts.max(1);
-        self.greet(client, process).await
+        self.initialize(client, process).await
     }
 
     /// Finds a running data plane. One that runs but does not respond is killed.
@@ -376,10 +378,10 @@ impl Supervisor {
 
     /// Fails if a previous process is still alive. One that is stuck in disk I/O does not exit immediately, and its
     /// writes may still land.
-    fn check_none_lives(&self) -> Result<(), SuperviseError> {
+    fn check_previous_exited(&self) -> Result<(), SuperviseError> {
         let known = self.last.into_iter().chain(process::read_pid_file(&self.config.runtime_dir));
         match known.into_iter().find(ProcessId::is_alive) {
-            Some(process) if self.config.program.is_some() => Err(SuperviseError::Undead { pid: process.pid }),
+            Some(process) if self.config.program.is_some() => Err(SuperviseError::StillAlive { pid: process.pid }),
             _ => Ok(()),
         }
     }
@@ -424,13 +426,13 @@ impl Supervisor {
     }
 
     /// Initializes the data plane, queries its capabilities, and creates its transport.
-    async fn greet(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
+    async fn initialize(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
         let greeting = async {
             let methods = client.rpc_get_methods().await?;
             let is_stock = !methods.contains("addax_get_info");
             if client.rpc_get_current_methods().await?.contains("framework_start_init") {
                 if is_stock {
-                    client.set_stock_options().await?;
+                    client.set_upstream_options().await?;
                 } else {
                     client.set_own_options().await?;
                 }
@@ -449,7 +451,7 @@ impl Supervisor {
             } else {
                 tracing::warn!(%version, "this data plane has no mirror: its engines use raid1, as best effort");
                 // The options are missing if the process predates this agent or was started externally.
-                if !client.has_stock_options().await.unwrap_or(false) {
+                if !client.has_upstream_options().await.unwrap_or(false) {
                     tracing::warn!(
                         "this data plane was started without one of bdev_auto_examine=false, \
                          bdev_retry_count=0 and enable_flush=true: guest data may be mistaken for an \
@@ -460,7 +462,7 @@ impl Supervisor {
             let socket = self.config.socket.clone();
             let runtime_dir = self.config.runtime_dir.clone();
             let plane =
-                Plane { client, socket, instance, version, process, runtime_dir, methods, lent: Lent::default() };
+                Plane { client, socket, instance, version, process, runtime_dir, methods, lent: KeysInUse::default() };
             plane.sweep_keys().await;
             Ok(plane)
         };

@@ -8,29 +8,29 @@ use tokio::time::timeout;
 const LONG: Duration = Duration::from_secs(30);
 
 /// Connects to a fake data plane as the supervisor does.
-pub(crate) async fn greet(socket: &Path) -> Plane {
+pub(crate) async fn initialize(socket: &Path) -> Plane {
     let config = Supervision::new(None, Vec::new(), socket.to_owned(), PathBuf::new());
     let (status, _) = watch::channel(PlaneStatus::default());
-    let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice: Choice::default() };
+    let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice: ImageChoice::default() };
     let (client, process) = connect(socket).await.unwrap();
-    supervisor.greet(client, process).await.unwrap()
+    supervisor.initialize(client, process).await.unwrap()
 }
 
 /// Guest data must never be mistaken for an lvstore, and no write may be sent twice.
 #[tokio::test]
-async fn a_stock_data_plane_is_told_its_options_before_it_starts() {
-    for stock in [true, false] {
+async fn a_upstream_data_plane_is_told_its_options_before_it_starts() {
+    for upstream in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let plane = FakePlane::serve(dir.path(), stock, Fabric::default());
+        let plane = FakePlane::serve(dir.path(), upstream, Fabric::default());
         plane.state.lock().unwrap().starting = true;
-        greet(&plane.socket).await;
+        initialize(&plane.socket).await;
         let state = plane.state.lock().unwrap();
         assert!(!state.starting);
-        let told = ["_options", "set_max", "start_init"].map(|part| state.called(part)).concat();
-        let calls = state.calls.iter().filter(|(method, _)| told.contains(method));
+        let to_message = ["_options", "set_max", "start_init"].map(|part| state.called(part)).concat();
+        let calls = state.calls.iter().filter(|(method, _)| to_message.contains(method));
         let calls: Vec<String> = calls.map(|(method, params)| format!("{method} {params}")).collect();
         let start = "framework_start_init null";
-        match stock {
+        match upstream {
             true => assert_eq!(
                 calls,
                 [
@@ -47,7 +47,7 @@ async fn a_stock_data_plane_is_told_its_options_before_it_starts() {
 }
 
 #[tokio::test]
-async fn whether_an_old_process_has_ended_is_told() {
+async fn status_reports_whether_the_old_process_exited() {
     let dir = tempfile::tempdir().unwrap();
     let (own, foreign) = (supervision(dir.path()), Supervision { program: None, ..supervision(dir.path()) });
     let (status, _) = watch::channel(PlaneStatus::default());
@@ -58,7 +58,7 @@ async fn whether_an_old_process_has_ended_is_told() {
         child: None,
         last,
         starts: 0,
-        choice: Choice::default(),
+        choice: ImageChoice::default(),
     };
     assert!(!of(&own, None).has_ended(), "the pid file names one that lives");
     assert!(!of(&own, Some(process)).has_ended() && !of(&foreign, Some(process)).has_ended());
@@ -137,7 +137,7 @@ async fn a_killed_or_hung_data_plane_is_restarted_and_a_living_one_adopted() {
 }
 
 #[tokio::test]
-async fn a_program_that_cannot_start_is_tried_for_ever_and_the_reason_is_told() {
+async fn failing_binary_is_retried_and_the_reason_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let missing = Supervision { program: Some("/no/such/engine".into()), ..supervision(dir.path()) };
     let shutdown = CancellationToken::new();
@@ -151,13 +151,13 @@ async fn a_program_that_cannot_start_is_tried_for_ever_and_the_reason_is_told() 
         Supervision { args: vec!["-c".into(), "echo wrong option; exit 1".into()], ..supervision(dir.path()) };
     let shutdown = CancellationToken::new();
     let mut status = start(failing, shutdown.clone());
-    let told = status.wait_for(|s| s.reason.contains("wrong option"));
-    timeout(LONG, told).await.unwrap().unwrap();
+    let to_message = status.wait_for(|s| s.reason.contains("wrong option"));
+    timeout(LONG, to_message).await.unwrap().unwrap();
     shutdown.cancel();
 }
 
 #[tokio::test]
-async fn one_that_somebody_else_runs_is_used_and_never_started_or_ended() {
+async fn external_data_plane_is_used_but_never_started_or_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let config = Supervision { program: None, ..supervision(dir.path()) };
     let shutdown = CancellationToken::new();
@@ -176,7 +176,7 @@ async fn one_that_somebody_else_runs_is_used_and_never_started_or_ended() {
 
 /// Writes of a process that is stuck in disk I/O may still land.
 #[tokio::test]
-async fn none_is_started_beside_one_that_does_not_die() {
+async fn no_process_is_started_while_a_killed_one_is_alive() {
     let dir = tempfile::tempdir().unwrap();
     let mut stuck = std::process::Command::new("sleep").arg("600").spawn().unwrap();
     let process = ProcessId::of(i32::try_from(stuck.id()).unwrap()).unwrap();
@@ -187,10 +187,12 @@ async fn none_is_started_beside_one_that_does_not_die() {
         child: None,
         last: Some(process),
         starts: 1,
-        choice: Choice::default(),
+        choice: ImageChoice::default(),
     };
-    assert!(matches!(supervisor.check_none_lives(), Err(SuperviseError::Undead { pid }) if pid == process.pid));
+    assert!(
+        matches!(supervisor.check_previous_exited(), Err(SuperviseError::StillAlive { pid }) if pid == process.pid)
+    );
     stuck.kill().unwrap();
     stuck.wait().unwrap();
-    supervisor.check_none_lives().unwrap();
+    supervisor.check_previous_exited().unwrap();
 }

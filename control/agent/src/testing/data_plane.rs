@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 
 use mirror_core::format::{META_BLOCK_BYTES, ReplicaState, Superblock};
 
-use crate::arbiter::mirror_to_config;
 use crate::disk::{DiskState, Disks};
+use crate::membership_store::mirror_to_config;
 use crate::rpc::{Framer, MirrorConfig};
 use crate::state::meta_lvol_name;
 
@@ -153,7 +153,7 @@ pub(crate) struct FakeState {
     /// Whether the data plane is waiting for `framework_start_init`.
     pub(crate) starting: bool,
     /// Whether it lacks the `addax_*` methods.
-    pub(crate) stock: bool,
+    pub(crate) upstream: bool,
     /// Contents of the reachable metadata areas, by replica name or lvol UUID. All others read as zeroes.
     pub(crate) metas: BTreeMap<String, Vec<u8>>,
 }
@@ -185,12 +185,12 @@ pub(crate) struct FakePlane {
 
 impl FakePlane {
     /// Serves on a socket in `dir`.
-    pub(crate) fn serve(dir: &Path, stock: bool, fabric: Fabric) -> Self {
+    pub(crate) fn serve(dir: &Path, upstream: bool, fabric: Fabric) -> Self {
         let socket = dir.join("rpc.sock");
         let _ = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
         let instance = uuid::Uuid::new_v4().to_string();
-        let state = FakeState { instance, stock, disks: fabric.disks.clone(), ..FakeState::default() };
+        let state = FakeState { instance, upstream, disks: fabric.disks.clone(), ..FakeState::default() };
         let plane = Self {
             state: Arc::new(Mutex::new(state)),
             changed: Arc::default(),
@@ -264,7 +264,7 @@ impl FakePlane {
             if state.failing_once.remove(&method) {
                 return Err((-5, "Input/output error".to_owned()));
             }
-            if state.stock && method.starts_with("addax_") {
+            if state.upstream && method.starts_with("addax_") {
                 return Err((-32601, "Method not found".to_owned()));
             }
         }
@@ -396,7 +396,7 @@ impl FakePlane {
     }
 
     /// Makes the mirror request a membership update.
-    pub(crate) fn ask_swap(&self, name: &str, change: impl FnOnce(&mut Value)) {
+    pub(crate) fn request_membership_update(&self, name: &str, change: impl FnOnce(&mut Value)) {
         {
             let mut state = self.state.lock().unwrap();
             let mut next = state.mirrors[name].config.clone();
@@ -429,7 +429,7 @@ impl FakePlane {
         if !self.state.lock().unwrap().mirrors.contains_key(name) {
             return Err((-19, "No such device".to_owned()));
         }
-        self.ask_swap(name, |next| next["clean"] = json!(true));
+        self.request_membership_update(name, |next| next["clean"] = json!(true));
         self.swapped(name, |mirror| mirror.state = "closed".to_owned()).await;
         Ok(json!(true))
     }
@@ -444,7 +444,7 @@ impl FakePlane {
         if missing || !config["rebuilding"].as_array().unwrap().is_empty() {
             return Err((-16, "a member has no room, or a replica is being rebuilt".to_owned()));
         }
-        self.ask_swap(name, |next| {
+        self.request_membership_update(name, |next| {
             next["size"] = params["size_bytes"].clone();
             next["config_number"] = json!(next["config_number"].as_u64().unwrap() + 1);
         });
@@ -559,7 +559,7 @@ impl FakeState {
     /// Counts references to a key. Upstream SPDK keeps a reference to the keys of its hosts.
     fn uses_of(&self, key: &str) -> usize {
         let all = self.subsystems.values().flat_map(|subsystem| subsystem.keys.values()).flat_map(FakeKeys::values);
-        all.filter(|(name, _)| self.stock && name == key).count()
+        all.filter(|(name, _)| self.upstream && name == key).count()
     }
 
     fn subsystem(&mut self, nqn: &Value) -> Result<&mut FakeSubsystem, (i64, String)> {
@@ -574,7 +574,7 @@ impl FakeState {
         match method {
             "rpc_get_methods" if params["current"] == json!(true) && self.starting => Ok(json!(STARTUP_METHODS)),
             "rpc_get_methods" => {
-                let own: &[&str] = if self.stock { &[] } else { OWN_METHODS };
+                let own: &[&str] = if self.upstream { &[] } else { OWN_METHODS };
                 Ok(json!([METHODS, own].concat()))
             }
             "bdev_set_options" | "bdev_nvme_set_options" | "nvmf_set_max_subsystems" if self.starting => yes,

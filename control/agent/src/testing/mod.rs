@@ -1,5 +1,5 @@
 //! Test doubles.
 
-pub mod arbiter;
 #[cfg(test)]
 pub(crate) mod data_plane;
+pub mod membership_store;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_agent::testing::arbiter::MemoryArbiter;
+use addax_agent::testing::membership_store::MemoryStore;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig};
 use addax_credentials::Identity;
 use addax_credentials::tls::TlsFiles;
@@ -66,7 +66,7 @@ async fn run() -> Running {
         tls: Some(tls.clone()),
     };
     let shutdown = CancellationToken::new();
-    let agent = Agent::start(config, Arc::new(MemoryArbiter::default()), &shutdown).await.unwrap();
+    let agent = Agent::start(config, Arc::new(MemoryStore::default()), &shutdown).await.unwrap();
     let address = agent.address().unwrap().to_string();
     let served = tokio::spawn(agent.serve(shutdown.clone()));
     Running { _dir: dir, address, tls, shutdown, served }
@@ -113,7 +113,7 @@ async fn is_refused(channel: Result<Channel, tonic::transport::Error>) -> bool {
 }
 
 #[tokio::test]
-async fn only_holders_of_a_certificate_of_the_authority_get_in() {
+async fn only_clients_with_a_certificate_from_the_ca_are_admitted() {
     let running = run().await;
     let mut disks = pb::disks_client::DisksClient::new(running.channel().await);
     disks.put_disk(disk()).await.unwrap();
@@ -125,10 +125,10 @@ async fn only_holders_of_a_certificate_of_the_authority_get_in() {
     assert!(is_refused(running.connect(anonymous).await).await, "let in without a certificate");
 
     let dir = tempfile::tempdir().unwrap();
-    let stranger = certificates(dir.path());
-    let mixed = TlsFiles { ca: running.tls.ca.clone(), ..stranger.clone() };
+    let unauthenticated = certificates(dir.path());
+    let mixed = TlsFiles { ca: running.tls.ca.clone(), ..unauthenticated.clone() };
     assert!(is_refused(running.connect(mixed.client().unwrap()).await).await, "let in by another authority");
-    assert!(is_refused(running.connect(stranger.client().unwrap()).await).await, "trusted a strange server");
+    assert!(is_refused(running.connect(unauthenticated.client().unwrap()).await).await, "trusted a strange server");
     let plain = Endpoint::from_shared(format!("http://{}", running.address)).unwrap().connect().await;
     assert!(is_refused(plain).await, "let in without TLS");
     let named = TlsFiles { server_name: Some("somebody".to_owned()), ..running.tls.clone() };

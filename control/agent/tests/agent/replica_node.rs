@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_agent::testing::arbiter::MemoryArbiter;
+use addax_agent::testing::membership_store::MemoryStore;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig, stop_data_plane};
 use addax_api::nqn::{engine_host_nqn, replica_nqn};
 use addax_proto::engine_v1 as pb;
@@ -117,7 +117,7 @@ impl Node {
     }
 
     /// Whether the replica accepts writes from the engine with this epoch and instance.
-    async fn is_let_in(&self, epoch: u64, instance: &str) -> bool {
+    async fn is_admitted(&self, epoch: u64, instance: &str) -> bool {
         can_write(self.address, &replica_nqn("v-r-1"), &engine_host_nqn("v", epoch, instance), "1").await
     }
 }
@@ -160,7 +160,7 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
         tls: None,
     };
     let shutdown = CancellationToken::new();
-    let agent = Agent::start(config, Arc::new(MemoryArbiter::default()), &shutdown).await.unwrap();
+    let agent = Agent::start(config, Arc::new(MemoryStore::default()), &shutdown).await.unwrap();
     let channel = Channel::from_shared(format!("http://{}", agent.address().unwrap())).unwrap().connect_lazy();
     tokio::spawn(agent.serve(shutdown.clone()));
     (shutdown, channel)
@@ -168,7 +168,7 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SPDK_DIR"]
-async fn a_stock_spdk_tgt_is_a_full_replica_node() {
+async fn a_upstream_spdk_tgt_is_a_full_replica_node() {
     let mut node = Node::start(spdk_tgt()).await;
     let info = node.info("up", |info| !info.data_plane_incarnation.is_empty()).await;
     assert!(info.data_plane.starts_with("SPDK") && !info.has_mirror, "{info:?}");
@@ -199,13 +199,13 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     };
     let replica = node.replicas.start_replica(request).await.unwrap().into_inner();
     assert!(replica.state() == pb::State::Running && replica.fresh, "{replica:?}");
-    assert!(!node.is_let_in(1, "e1").await, "let in without a promote");
+    assert!(!node.is_admitted(1, "e1").await, "let in without a promote");
 
     node.promote(1, "e1").await.unwrap();
-    assert!(node.is_let_in(1, "e1").await, "not let in after its promote");
+    assert!(node.is_admitted(1, "e1").await, "not let in after its promote");
     node.promote(2, "e2").await.unwrap();
-    assert!(!node.is_let_in(1, "e1").await, "an older engine is let in");
-    assert!(node.is_let_in(2, "e2").await);
+    assert!(!node.is_admitted(1, "e1").await, "an older engine is let in");
+    assert!(node.is_admitted(2, "e2").await);
     assert_eq!(node.promote(1, "e1").await.unwrap_err().code(), Code::Aborted);
     assert_eq!(node.promote(2, "other").await.unwrap_err().code(), Code::Aborted);
 
@@ -217,9 +217,9 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
         node.info("restarted", |i| !i.data_plane_incarnation.is_empty() && i.data_plane_incarnation != first).await;
     assert_eq!(second.data_plane_restarts, 1);
     node.running().await;
-    assert!(!node.is_let_in(2, "e2").await, "let in after a restart without a promote");
+    assert!(!node.is_admitted(2, "e2").await, "let in after a restart without a promote");
     node.promote(2, "e2").await.unwrap();
-    assert!(node.is_let_in(2, "e2").await);
+    assert!(node.is_admitted(2, "e2").await);
 
     // A new agent adopts the process and keeps the admitted engine.
     node.shutdown.cancel();
@@ -231,7 +231,7 @@ async fn check_replica_rules(node: &mut Node, info: &pb::Info) {
     let adopted = node.info("adopted", |info| !info.data_plane_incarnation.is_empty()).await;
     assert_eq!(adopted.data_plane_incarnation, second.data_plane_incarnation);
     assert_eq!(node.running().await.activated_epoch, 2);
-    assert!(node.is_let_in(2, "e2").await);
+    assert!(node.is_admitted(2, "e2").await);
 }
 
 async fn finish(mut node: Node) {

@@ -190,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_survives_the_way_through_its_tree(set in prop::collection::btree_set(prop::collection::vec("f:[ab.]", 1..4), 0..12)) {
+        fn a_set_round_trips_through_fields_v1(set in prop::collection::btree_set(prop::collection::vec("f:[ab.]", 1..4), 0..12)) {
             prop_assert_eq!(decode(&encode(&set)), set);
         }
     }

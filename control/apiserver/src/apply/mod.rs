@@ -178,8 +178,9 @@ impl Writer<'_> {
     /// submitted object.
     pub(crate) fn update(&self, old: &Value, new: &Value, told: Option<Owners>) -> Owners {
         let known = told.filter(|_| self.part == Subresource::Main).or_else(|| Owners::of(old));
-        let is_stranger = !self.manager.is_empty() && !self.manager.starts_with("addax");
-        let Some(mut owners) = known.or_else(|| (is_stranger && old != new).then(|| self.first_owners(old))) else {
+        let is_unauthenticated = !self.manager.is_empty() && !self.manager.starts_with("addax");
+        let Some(mut owners) = known.or_else(|| (is_unauthenticated && old != new).then(|| self.first_owners(old)))
+        else {
             return Owners::default();
         };
         let after = self.fields(new);

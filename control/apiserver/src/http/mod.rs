@@ -122,12 +122,12 @@ impl ApiService {
             (Route::OpenApi(group, version), _) => openapi::document(registry, &group, &version),
             (Route::Resource(_) | Route::Unknown, _) => None,
         };
-        found.map(|value| json_answer(StatusCode::OK, &value, &[])).ok_or_else(ApiError::no_such_path)
+        found.map(|value| json_response(StatusCode::OK, &value, &[])).ok_or_else(ApiError::no_such_path)
     }
 
     fn discovery(&self, is_core: bool, api_version: &str) -> Response<Body> {
         let list = discovery::aggregated(&self.inner.api.registry, is_core, api_version);
-        let mut answer = json_answer(StatusCode::OK, &list, &[]);
+        let mut answer = json_response(StatusCode::OK, &list, &[]);
         let version = api_version.rsplit('/').next().unwrap_or("v2");
         let media_type = format!("application/json;g=apidiscovery.k8s.io;v={version};as=APIGroupDiscoveryList");
         if let Ok(media_type) = HeaderValue::from_str(&media_type) {
@@ -192,7 +192,7 @@ fn plain(text: &'static str) -> Response<Body> {
     answer
 }
 
-fn json_answer(code: StatusCode, value: &Value, warnings: &[String]) -> Response<Body> {
+fn json_response(code: StatusCode, value: &Value, warnings: &[String]) -> Response<Body> {
     let mut answer = Response::new(Body::from(value.to_string()));
     *answer.status_mut() = code;
     let headers = answer.headers_mut();
@@ -208,7 +208,7 @@ fn json_answer(code: StatusCode, value: &Value, warnings: &[String]) -> Response
 
 fn refusal(error: &ApiError) -> Response<Body> {
     let code = StatusCode::from_u16(error.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let mut answer = json_answer(code, &error.to_status(), &[]);
+    let mut answer = json_response(code, &error.to_status(), &[]);
     if let Some(seconds) = error.retry_after_seconds() {
         answer.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
     }

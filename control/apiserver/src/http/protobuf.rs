@@ -255,7 +255,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn nothing_that_comes_in_is_more_than_refused(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_input_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let _ = decode(&[MAGIC, &bytes].concat());
             let _ = message(&bytes, SECRET, 0);
         }

@@ -12,7 +12,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    ApiService, Client, json_answer,
+    ApiService, Client, json_response,
     negotiate::Form,
     protobuf,
     route::{Query, ResourcePath},
@@ -165,7 +165,7 @@ impl ApiService {
             Form::Partial => partial(&object),
             _ => object.as_ref().clone(),
         };
-        Ok(json_answer(StatusCode::OK, &value, &[]))
+        Ok(json_response(StatusCode::OK, &value, &[]))
     }
 
     fn list(&self, call: &Call) -> Result<Response<Body>, ApiError> {
@@ -179,7 +179,7 @@ impl ApiService {
             }
             _ => list_object(&call.kind, metadata, &list.items),
         };
-        Ok(json_answer(StatusCode::OK, &value, &[]))
+        Ok(json_response(StatusCode::OK, &value, &[]))
     }
 
     fn table(&self, call: &Call, objects: &[Arc<Value>], metadata: Value) -> Value {
@@ -189,7 +189,7 @@ impl ApiService {
     async fn create(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
         let object = parse_object(&call.media_type, &body)?;
         let written = self.inner.api.create(&call.kind, call.namespace(), object, write_options(call)?).await?;
-        Ok(json_answer(StatusCode::CREATED, &written.object, &written.warnings))
+        Ok(json_response(StatusCode::CREATED, &written.object, &written.warnings))
     }
 
     async fn update(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
@@ -197,7 +197,7 @@ impl ApiService {
         let options = write_options(call)?;
         let written =
             self.inner.api.update(&call.kind, call.namespace(), call.name(), call.part, object, options).await?;
-        Ok(json_answer(StatusCode::OK, &written.object, &written.warnings))
+        Ok(json_response(StatusCode::OK, &written.object, &written.warnings))
     }
 
     async fn patch(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
@@ -206,7 +206,7 @@ impl ApiService {
         let options = write_options(call)?;
         let written =
             self.inner.api.patch(&call.kind, call.namespace(), call.name(), call.part, &patch, options).await?;
-        Ok(json_answer(StatusCode::OK, &written.object, &written.warnings))
+        Ok(json_response(StatusCode::OK, &written.object, &written.warnings))
     }
 
     async fn apply(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
@@ -221,14 +221,14 @@ impl ApiService {
         let applied = (manifest, call.query.flag("force"));
         let (written, is_new) =
             self.inner.api.apply(&call.kind, call.namespace(), call.name(), call.part, applied, options).await?;
-        Ok(json_answer(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &written.object, &written.warnings))
+        Ok(json_response(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &written.object, &written.warnings))
     }
 
     async fn delete(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
         let options = delete_options(call, &body)?;
         let deleted = self.inner.api.delete(&call.kind, call.namespace(), call.name(), &options).await?;
         if !deleted.gone {
-            return Ok(json_answer(StatusCode::OK, &deleted.object, &[]));
+            return Ok(json_response(StatusCode::OK, &deleted.object, &[]));
         }
         let status = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success",
@@ -237,7 +237,7 @@ impl ApiService {
                 "uid": deleted.object["metadata"]["uid"],
             },
         });
-        Ok(json_answer(StatusCode::OK, &status, &[]))
+        Ok(json_response(StatusCode::OK, &status, &[]))
     }
 
     async fn delete_collection(&self, call: &Call, body: Bytes) -> Result<Response<Body>, ApiError> {
@@ -245,7 +245,7 @@ impl ApiService {
         let namespace = call.path.namespace.as_deref();
         let deleted = self.inner.api.delete_collection(&call.kind, namespace, &list, &options).await?;
         let metadata = json!({"resourceVersion": self.inner.api.store.revision().to_string()});
-        Ok(json_answer(StatusCode::OK, &list_object(&call.kind, metadata, &deleted), &[]))
+        Ok(json_response(StatusCode::OK, &list_object(&call.kind, metadata, &deleted), &[]))
     }
 
     fn watch(&self, mut call: Call, client: Client, cut_after: Option<usize>) -> Result<Response<Body>, ApiError> {

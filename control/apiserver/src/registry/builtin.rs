@@ -17,7 +17,7 @@ pub const EVENTS: &str = "events";
 /// Where the CRDs are stored.
 pub const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 /// Namespaces that are created at startup and cannot be deleted.
-pub const LASTING_NAMESPACES: [&str; 3] = ["default", "kube-system", "addax-system"];
+pub const PROTECTED_NAMESPACES: [&str; 3] = ["default", "kube-system", "addax-system"];
 
 /// All built-in kinds.
 ///

@@ -63,7 +63,7 @@ impl Api {
         options: &DeleteOptions,
     ) -> Result<Deleted, ApiError> {
         let is_namespace = kind.group.is_empty() && kind.plural == builtin::NAMESPACES;
-        if is_namespace && builtin::LASTING_NAMESPACES.contains(&name) {
+        if is_namespace && builtin::PROTECTED_NAMESPACES.contains(&name) {
             return Err(ApiError::forbidden(kind.about(name), "this namespace may not be deleted"));
         }
         for _ in 0..ATTEMPTS_MAX {

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_brought_into_shape() {
+    fn metadata_is_normalized() {
         let mut object = json!({"metadata": {
             "name": "a", "labels": {}, "annotations": null, "managedFields": [{"x": 1}], "strange": 1,
         }});

@@ -51,11 +51,11 @@ impl Api {
     /// # Errors
     /// If the store cannot be written.
     pub async fn seed(&self) -> Result<(), StoreError> {
-        for name in builtin::LASTING_NAMESPACES {
+        for name in builtin::PROTECTED_NAMESPACES {
             let key = crate::store::Key::new(builtin::NAMESPACES, "", name);
             if self.store.get(&key).is_none() {
                 let mut namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-                self.give_identity(&mut namespace);
+                self.assign_identity(&mut namespace);
                 if let Some(kind) = self.registry.get("", "v1", builtin::NAMESPACES) {
                     builtin::admit(kind, &mut namespace, None);
                 }
@@ -86,7 +86,7 @@ impl Api {
                     Expect::Revision(entry.revision)
                 }
                 None => {
-                    self.give_identity(&mut crd);
+                    self.assign_identity(&mut crd);
                     crd["metadata"]["generation"] = json!(1);
                     Expect::Absent
                 }
@@ -97,7 +97,7 @@ impl Api {
     }
 
     /// Sets the UID and creation timestamp of a new object.
-    fn give_identity(&self, object: &mut Value) {
+    fn assign_identity(&self, object: &mut Value) {
         object["metadata"]["uid"] = json!(uuid::Uuid::new_v4().to_string());
         object["metadata"]["creationTimestamp"] = json!(self.clock.now_text());
     }

@@ -108,7 +108,7 @@ impl Api {
         }
         unknown.extend(prune(&kind.schema.root, &mut object));
         let warnings = field_warnings(kind, &unknown, options.field_validation)?;
-        self.give_identity(&mut object);
+        self.assign_identity(&mut object);
         if kind.has_generation {
             object["metadata"]["generation"] = json!(1);
         }

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_of_maps_are_told_by_their_key() {
+    fn map_entries_are_reported_by_key() {
         let entry = json!({"type": "object", "properties": {"a": {"type": "array", "items": {"type": "integer",
             "x-kubernetes-validations": [{"rule": "self > 0", "message": "too few"}]}}},
             "x-kubernetes-validations": [{"rule": "has(self.a)", "message": "a is needed"}]});

@@ -74,7 +74,7 @@ fn a_watcher_sees_each_change_once_and_in_order() {
 }
 
 #[test]
-fn a_watcher_left_behind_is_told_so() {
+fn a_watcher_that_falls_behind_expires() {
     run(async {
         let store = Store::in_memory(StoreOptions { history_events_max: 2, ..StoreOptions::default() });
         let mut watcher = store.watch(Scope::all(), 0).unwrap();
@@ -152,7 +152,7 @@ fn compaction_keeps_objects_and_counter_and_shrinks_the_file() {
 }
 
 #[test]
-fn a_failed_write_is_taken_back_as_if_never_made() {
+fn a_failed_write_is_rolled_back() {
     let mut state = state::State::new(StoreOptions::default(), true);
     let (staged, mut answer) = Staged::new(key("a"), Some(object(1)), None);
     state.stage(staged, Expect::Absent).unwrap();

@@ -229,7 +229,7 @@ fn owned_by(name: &str, owner: &DynamicObject) -> DynamicObject {
 }
 
 #[tokio::test]
-async fn dependents_go_with_their_owners() {
+async fn dependents_are_deleted_with_their_owners() {
     let (server, client) = server().await;
     let api = gadgets(&client);
     let create = |object: DynamicObject| {
@@ -358,7 +358,7 @@ async fn selected_watches_see_objects_come_and_go() {
 }
 
 #[tokio::test]
-async fn a_watch_that_lost_its_place_is_told_to_list_again() {
+async fn an_expired_watch_must_list_again() {
     let (server, client) = server().await;
     let api = gadgets(&client);
     api.create(&PostParams::default(), &gadget("a", json!({"size": 2}))).await.unwrap();

@@ -216,7 +216,7 @@ fn write_certificates(directory: &Path) -> TlsConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs kubectl"]
-async fn tls_lets_in_only_clients_with_a_certificate() {
+async fn tls_requires_a_client_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let tls = write_certificates(directory.path());
     let server = Server::start(ServerConfig { tls: Some(tls), ..config() }).await.unwrap();
@@ -226,7 +226,7 @@ async fn tls_lets_in_only_clients_with_a_certificate() {
     let known = [format!("--client-certificate={}", file("cert")), format!("--client-key={}", file("key"))];
     let kubectl = Kubectl::with_arguments([anonymous.clone(), known.to_vec()].concat());
     assert!(kubectl.run(&["get", "namespaces"], "").await.contains("addax-system"));
-    let stranger = Kubectl::with_arguments(anonymous);
-    stranger.refused(&["get", "namespaces"], "").await;
+    let unauthenticated = Kubectl::with_arguments(anonymous);
+    unauthenticated.refused(&["get", "namespaces"], "").await;
     server.shutdown().await;
 }

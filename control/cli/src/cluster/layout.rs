@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_survives_its_file() {
+    fn the_cluster_configuration_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(dir.path().to_owned())).unwrap();
         assert_eq!(layout.load().unwrap(), None);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_counts_and_damaged_files_are_refused_with_a_reason() {
+    fn invalid_node_counts_and_damaged_files_are_rejected() {
         for count in [0, 33] {
             assert!(Cluster::plan(count, 14420, 1 << 30).unwrap_err().to_string().contains("1 to 32"));
         }

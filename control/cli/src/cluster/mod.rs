@@ -38,7 +38,7 @@ use self::process::{Daemon, Role};
 /// How long the API server, and then all nodes, may take to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
 /// Grace period between SIGTERM and SIGKILL. A data plane closes its volumes during this time.
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Percentage of the disk that new replicas leave free in a local cluster.
 const MINIMAL_AVAILABLE_PERCENTAGE: &str = "1";
@@ -77,8 +77,10 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
         Some(cluster) => {
             let (dir, nodes) = (layout.dir().display(), cluster.nodes.len());
             if let Some(wanted) = options.nodes.filter(|wanted| *wanted as usize != nodes) {
-                bail!("the cluster in {dir} has {nodes} nodes: --nodes {wanted} is not allowed for an existing \
-                 cluster");
+                bail!(
+                    "the cluster in {dir} has {nodes} nodes: --nodes {wanted} is not allowed for an existing \
+                 cluster"
+                );
             }
             let size = cluster.disk_size;
             if let Some(wanted) = options.disk_size.filter(|wanted| *wanted != size) {
@@ -102,7 +104,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     if ensure_certificates(layout, &cluster)? {
         eprintln!("warning: invalid certificates in {} were replaced", layout.pki().display());
         // Data planes do not use the certificates, and keep serving volumes.
-        process::stop(layout, STOP_PATIENCE, |role| *role != Role::DataPlane).await?;
+        process::stop(layout, STOP_TIMEOUT, |role| *role != Role::DataPlane).await?;
     }
     let api = Daemon::api_server(layout);
     if api.find().is_none() {
@@ -112,8 +114,8 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> Result<Cluster> {
     progress.set_message("API server");
     api.start().await?;
     let client = client(layout).await?;
-    wait_for(&progress, &[api], "the API server", || api_answers(client.clone())).await?;
-    share_disk(&client).await?;
+    wait_for(&progress, &[api], "the API server", || api_responds(client.clone())).await?;
+    lower_free_space_threshold(&client).await?;
     let daemons = |node: &str| [Daemon::agent(layout, node), Daemon::manager(layout, node)];
     for node in &cluster.nodes {
         progress.set_message(format!("node {}", node.name));
@@ -200,7 +202,7 @@ async fn mark_not_ready(client: &Client, name: &str, reason: &str) -> Result<()>
 /// Lowers the percentage of disk space that must stay free. A local cluster shares a file system that is often nearly
 /// full, where the default would reject even the smallest volume. This must run before the managers create the default
 /// setting. An existing setting is left unchanged.
-async fn share_disk(client: &Client) -> Result<()> {
+async fn lower_free_space_threshold(client: &Client) -> Result<()> {
     let spec = SettingSpec { value: MINIMAL_AVAILABLE_PERCENTAGE.to_owned() };
     let setting = Setting::new(STORAGE_MINIMAL_AVAILABLE_PERCENTAGE, spec);
     let settings: Api<Setting> = Api::namespaced(client.clone(), addax_api::NAMESPACE);
@@ -217,9 +219,9 @@ pub async fn down(layout: &Layout, delete: bool, quiet: bool) -> Result<Vec<Path
     // Without either, the directory may belong to a node of another cluster, whose processes are not ours to stop.
     if cluster.is_some() || Daemon::api_server(layout).find().is_some() {
         // An agent would restart its data plane, and everything else uses the API server until it exits.
-        process::stop(layout, STOP_PATIENCE, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
-        process::stop(layout, STOP_PATIENCE, |role| *role == Role::DataPlane).await?;
-        process::stop(layout, STOP_PATIENCE, |_| true).await?;
+        process::stop(layout, STOP_TIMEOUT, |role| matches!(role, Role::Manager(_) | Role::Agent(_))).await?;
+        process::stop(layout, STOP_TIMEOUT, |role| *role == Role::DataPlane).await?;
+        process::stop(layout, STOP_TIMEOUT, |_| true).await?;
     }
     let nodes = cluster.iter().flat_map(|cluster| &cluster.nodes);
     let daemons = nodes.flat_map(|node| [Daemon::agent(layout, &node.name), Daemon::manager(layout, &node.name)]);
@@ -239,9 +241,9 @@ pub fn processes_with_argument(argument: &str) -> Vec<nix::unistd::Pid> {
     processes(|arg| arg == argument.as_bytes())
 }
 
-/// Returns the running processes that have an argument starting with the path `folder`.
-pub fn processes_of_folder(folder: &str) -> Vec<nix::unistd::Pid> {
-    processes(|arg| arg.starts_with(folder.as_bytes()))
+/// Returns the running processes that have an argument starting with the path `directory`.
+pub fn processes_using_directory(directory: &str) -> Vec<nix::unistd::Pid> {
+    processes(|arg| arg.starts_with(directory.as_bytes()))
 }
 
 fn processes(matches: impl Fn(&[u8]) -> bool) -> Vec<nix::unistd::Pid> {
@@ -274,7 +276,8 @@ pub fn require_running(layout: &Layout) -> Result<()> {
 /// Returns an API client with the administrator's credentials.
 pub async fn client(layout: &Layout) -> Result<Client> {
     let path = layout.kubeconfig();
-    let config = kube::config::Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let config =
+        kube::config::Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
     client_from(config).await
 }
 
@@ -316,7 +319,7 @@ where
     Ok(())
 }
 
-async fn api_answers(client: Client) -> bool {
+async fn api_responds(client: Client) -> bool {
     let answer = tokio::time::timeout(Duration::from_secs(2), client.apiserver_version()).await;
     matches!(answer, Ok(Ok(_)))
 }

@@ -43,7 +43,7 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
     let (ca_cert, ca_key) = (pki.join("ca.crt"), pki.join("ca.key"));
     let mut is_replaced = false;
     if !ca_key.exists() || !fs::read_to_string(&ca_cert).is_ok_and(|pem| is_valid_at(&pem, Timestamp::now())) {
-        make_ca(&ca_cert, &ca_key)?;
+        issue_ca(&ca_cert, &ca_key)?;
     }
     let ca_pem = fs::read_to_string(&ca_cert)?;
     let key = KeyPair::from_pem(&fs::read_to_string(&ca_key)?).context("cannot parse the CA key")?;
@@ -52,7 +52,7 @@ pub fn ensure(pki: &Path, parties: &[(String, Vec<IpAddr>)]) -> Result<bool> {
         let files = TlsFiles::named(pki, party);
         if verify(&files, party).is_err() {
             is_replaced |= files.cert.exists();
-            make_party(&files, party, addresses, &issuer)?;
+            issue_certificate(&files, party, addresses, &issuer)?;
         }
     }
     Ok(is_replaced)
@@ -84,7 +84,7 @@ fn always_valid(names: Vec<String>) -> Result<CertificateParams> {
     Ok(params)
 }
 
-fn make_ca(cert: &Path, key: &Path) -> Result<()> {
+fn issue_ca(cert: &Path, key: &Path) -> Result<()> {
     let mut params = always_valid(Vec::new())?;
     params.distinguished_name.push(DnType::CommonName, CA_NAME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -95,7 +95,7 @@ fn make_ca(cert: &Path, key: &Path) -> Result<()> {
     write_durable(cert, made.pem().as_bytes(), 0o600)
 }
 
-fn make_party(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
+fn issue_certificate(files: &TlsFiles, party: &str, addresses: &[IpAddr], issuer: &Issuer<'_, KeyPair>) -> Result<()> {
     let mut params = always_valid(vec![party.to_owned()])?;
     params
         .distinguished_name
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_made_once_and_keys_are_private() {
+    fn certificates_are_issued_once_and_keys_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let parties = [("admin".to_owned(), vec![]), ("node-1".to_owned(), vec!["127.0.0.1".parse().unwrap()])];
         ensure(dir.path(), &parties).unwrap();

@@ -87,7 +87,7 @@ pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> b
 /// Removes a node's data-plane PID files that name an unrelated process, which the agent would otherwise adopt or kill.
 pub fn forget_foreign_data_planes(layout: &Layout, node: &str) -> Result<()> {
     let agent = layout.node_dir(node).join("agent");
-    let isolated = addax_agent::supervise::isolated::folders(&agent).into_iter().map(|(_, dir)| dir);
+    let isolated = addax_agent::supervise::isolated::directories(&agent).into_iter().map(|(_, dir)| dir);
     for dir in isolated.chain([agent]) {
         if read_pid_file(&dir).is_some_and(|found| role_in(layout.dir(), found.pid).is_none() && !is_exiting(found)) {
             let file = dir.join(PID_FILE);

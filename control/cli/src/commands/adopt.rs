@@ -23,8 +23,8 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::recovery::{self, Ask};
-use super::{api, api_error, explained, progress};
+use super::recovery::{self, RecoveryParams};
+use super::{api, api_error, progress, reason_and_message};
 use crate::output::{self, Format};
 
 /// Number of volumes that are adopted concurrently.
@@ -205,7 +205,7 @@ fn check(found: &FoundVolume<'_>, all: &[FoundVolume<'_>], existing: Option<&Vol
 /// Creates the volume unless it `exists`, requests the recovery of its membership record, and waits for the outcome.
 async fn adopt(client: &Client, mut volume: Volume, exists: bool, lost: &[String], limit: Duration) -> Result<()> {
     let (volumes, name) = (api::<Volume>(client), volume.name_any());
-    let ask = Ask {
+    let ask = RecoveryParams {
         volume: name.clone(),
         action: RecoveryAction::Recover,
         replica: String::new(),
@@ -227,7 +227,7 @@ async fn adopt(client: &Client, mut volume: Volume, exists: bool, lost: &[String
         return super::wait_until(&volumes, &name, limit, "ready", is_settled).await;
     }
     let conditions = volume.status.map(|status| status.conditions).unwrap_or_default();
-    let account = outcome.with_context(|| explained(&conditions, CONDITION_RECOVERY_HOLD).1)?;
+    let account = outcome.with_context(|| reason_and_message(&conditions, CONDITION_RECOVERY_HOLD).1)?;
     ensure!(account.outcome == RecoveryOutcome::Done, "{}", account.message);
     Ok(())
 }

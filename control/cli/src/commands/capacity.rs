@@ -45,7 +45,7 @@ pub(super) async fn observe(client: &Client) -> Result<(Observed, Timestamp)> {
     let snapshots = api::<Snapshot>(client).list(&everything).await.map_err(api_error)?.items;
     let settings = api::<Setting>(client).list(&everything).await.map_err(api_error)?.items;
     let now = Timestamp::now();
-    Ok((Observed::in_advance(nodes, replicas, snapshots, settings, now), now))
+    Ok((Observed::for_estimate(nodes, replicas, snapshots, settings, now), now))
 }
 
 /// Simulates the placement of all replicas.
@@ -65,7 +65,9 @@ fn check(observed: &Observed, settings: &Settings, volume: &str, spec: &VolumeSp
     for copy in 1..=copies {
         match scheduler.place(&request) {
             Ok(place) => request.beside.push(place),
-            Err(why) => bail!("volume {volume} was not created because replica {copy} of {copies} cannot be scheduled: {why}"),
+            Err(why) => {
+                bail!("volume {volume} was not created because replica {copy} of {copies} cannot be scheduled: {why}")
+            }
         }
     }
     Ok(())

@@ -22,8 +22,10 @@ pub async fn size(client: &Client, snapshot: Option<&str>, given: Option<i64>) -
     let found = api::<Snapshot>(client).get_opt(snapshot).await.map_err(api_error)?;
     let found = found.with_context(|| format!("--from-snapshot {snapshot}: there is no such snapshot"))?;
     let Some(status) = found.status.filter(|status| status.is_taken()) else {
-        bail!("--from-snapshot {snapshot}: the snapshot has not been taken yet; see `addax snapshot list` for the \
-         reason");
+        bail!(
+            "--from-snapshot {snapshot}: the snapshot has not been taken yet; see `addax snapshot list` for the \
+         reason"
+        );
     };
     let (least, size) = (status.size, given.unwrap_or(status.size));
     if size < least {
@@ -49,7 +51,7 @@ pub async fn run(
     volume::require_absent(client, new).await?;
     let found = snapshot::require_volume(client, source).await?;
     let replicas = replicas.unwrap_or(found.spec.number_of_replicas);
-    let taken = snapshot::made_up(source);
+    let taken = snapshot::generate_name(source);
     snapshot::create(client, source, &taken, format!("for volume {new}")).await?;
     snapshot::wait_taken(client, &taken, limit).await?;
     let made = async {

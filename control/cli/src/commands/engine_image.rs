@@ -15,14 +15,14 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{api, api_error, explained, given, patch_spec, progress, wait_until};
+use super::{api, api_error, given, patch_spec, progress, reason_and_message, wait_until};
 use crate::output::{self, Format};
 
 /// Maximum time for the nodes to deploy or delete an image.
-const PATIENCE: Duration = Duration::from_secs(120);
+const DEPLOY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Subcommand)]
-pub enum EngineImageVerb {
+pub enum EngineImageCommand {
     /// List engine images and their users.
     #[command(after_help = "Example: addax engine-image ls")]
     Ls,
@@ -39,8 +39,10 @@ pub enum EngineImageVerb {
         sha256: Option<String>,
     },
     /// Roll out an engine image to all nodes, one at a time. Hosts see short I/O pauses, but no errors.
-    #[command(after_help = "Example: addax engine-image use v0.2\n\nExits with 0 when all running nodes use the image, and with 1 \
-     if a node rolled back or the timeout expired.")]
+    #[command(
+        after_help = "Example: addax engine-image use v0.2\n\nExits with 0 when all running nodes use the image, and with 1 \
+     if a node rolled back or the timeout expired."
+    )]
     Use {
         /// Name of the image. Pass '' for the executable that is installed with the agents.
         name: String,
@@ -56,13 +58,18 @@ pub enum EngineImageVerb {
     },
 }
 
-pub async fn run(client: &Client, verb: EngineImageVerb, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, verb: EngineImageCommand, format: Format, quiet: bool) -> Result<()> {
     let images = api::<EngineImage>(client);
     match verb {
-        EngineImageVerb::Ls => {}
-        EngineImageVerb::Add { name, binary, sha256 } => {
+        EngineImageCommand::Ls => {}
+        EngineImageCommand::Add { name, binary, sha256 } => {
             let read = || {
-                std::fs::read(&binary).with_context(|| format!("cannot read {} to compute its digest; pass --sha256 if the file exists only on the nodes", binary.display()))
+                std::fs::read(&binary).with_context(|| {
+                    format!(
+                        "cannot read {} to compute its digest; pass --sha256 if the file exists only on the nodes",
+                        binary.display()
+                    )
+                })
             };
             let sha256 =
                 sha256.map_or_else(|| read().map(|bytes| addax_agent::supervise::images::digest(&bytes)), Ok)?;
@@ -72,41 +79,50 @@ pub async fn run(client: &Client, verb: EngineImageVerb, format: Format, quiet: 
             );
             images.patch(&name, &PatchParams::apply("addax").force(), &Patch::Apply(image)).await.map_err(api_error)?;
             let _bar = progress(quiet, format!("{name}: deploying to the nodes"));
-            let (reason, message) = wait_until(&images, &name, PATIENCE, "deployed on all nodes", |image| {
-                let told = explained(&image?.status.as_ref()?.conditions, CONDITION_DEPLOYED);
+            let (reason, message) = wait_until(&images, &name, DEPLOY_TIMEOUT, "deployed on all nodes", |image| {
+                let told = reason_and_message(&image?.status.as_ref()?.conditions, CONDITION_DEPLOYED);
                 (told.0 == DeploymentReason::Deployed || told.0 == DeploymentReason::Rejected).then_some(told)
             })
             .await?;
-            ensure!(reason == DeploymentReason::Deployed, "{name}: {message}; the nodes keep retrying until the image is removed");
+            ensure!(
+                reason == DeploymentReason::Deployed,
+                "{name}: {message}; the nodes keep retrying until the image is removed"
+            );
         }
-        EngineImageVerb::Use { name, timeout } => {
+        EngineImageCommand::Use { name, timeout } => {
             if !name.is_empty() {
                 images.get(&name).await.map_err(api_error)?;
             }
             patch_spec::<Setting>(client, DEFAULT_ENGINE_IMAGE, given(&json!({ "value": name }))?).await?;
-            follow(client, &name, timeout, quiet).await?;
+            wait_for_rollout(client, &name, timeout, quiet).await?;
         }
-        EngineImageVerb::Remove { name } => {
+        EngineImageCommand::Remove { name } => {
             images.delete(&name, &DeleteParams::default()).await.map_err(api_error)?;
-            wait_until(&images, &name, PATIENCE, "unused", |image| image.is_none().then_some(())).await?;
+            wait_until(&images, &name, DEPLOY_TIMEOUT, "unused", |image| image.is_none().then_some(())).await?;
         }
     }
     let all = images.list(&ListParams::default()).await.map_err(api_error)?.items;
     output::print(format, &["name", "version", "state", "used by", "message"], &all, |image| {
         let status = image.status.clone().unwrap_or_default();
-        let (state, message) = explained(&status.conditions, CONDITION_DEPLOYED);
-        vec![image.name_any(), status.version, state, explained(&status.conditions, CONDITION_IN_USE).1, message]
+        let (state, message) = reason_and_message(&status.conditions, CONDITION_DEPLOYED);
+        vec![
+            image.name_any(),
+            status.version,
+            state,
+            reason_and_message(&status.conditions, CONDITION_IN_USE).1,
+            message,
+        ]
     })
 }
 
 /// Waits until all nodes run the image.
-async fn follow(client: &Client, image: &str, seconds: u32, quiet: bool) -> Result<()> {
+async fn wait_for_rollout(client: &Client, image: &str, seconds: u32, quiet: bool) -> Result<()> {
     let (bar, until) = (progress(quiet, String::new()), Instant::now() + Duration::from_secs(seconds.into()));
     loop {
         let agents = api::<InstanceManager>(client).list(&ListParams::default()).await.map_err(api_error)?;
         let next = agents.iter().find_map(|agent| {
             let status = agent.status.as_ref().filter(|status| status.current_state == InstanceState::Running)?;
-            let (reason, message) = explained(&status.conditions, CONDITION_CURRENT);
+            let (reason, message) = reason_and_message(&status.conditions, CONDITION_CURRENT);
             // The condition may still report a failure of the previous image.
             (!reason.is_empty() && (status.image != image || reason != RolloutReason::Current))
                 .then(|| (agent.name_any(), reason == RolloutReason::Failed && status.desired_image == image, message))

@@ -26,7 +26,7 @@ pub async fn run(client: &Client, volume: Option<&str>, args: &EventsArgs, forma
     let mut found = events.list(&ListParams::default()).await.map_err(api_error)?.items;
     found.retain(|event| !args.warnings || event.type_.as_deref() == Some("Warning"));
     if let Some(volume) = volume {
-        let about = About::new(client, volume).await?;
+        let about = VolumeEventFilter::new(client, volume).await?;
         found.retain(|event| about.is_about(event));
     }
     found.sort_by_key(last_seen);
@@ -34,12 +34,12 @@ pub async fn run(client: &Client, volume: Option<&str>, args: &EventsArgs, forma
 }
 
 /// Selects the events of the objects that belong to a volume.
-struct About {
+struct VolumeEventFilter {
     volume: String,
     snapshots: BTreeSet<String>,
 }
 
-impl About {
+impl VolumeEventFilter {
     async fn new(client: &Client, volume: &str) -> Result<Self> {
         snapshot::require_volume(client, volume).await?;
         let all = api::<Snapshot>(client).list(&ListParams::default()).await.map_err(api_error)?;
@@ -90,8 +90,8 @@ mod tests {
     use k8s_openapi::api::core::v1::ObjectReference;
 
     #[test]
-    fn events_of_a_volume_are_those_of_all_that_belongs_to_it() {
-        let about = About { volume: "data".to_owned(), snapshots: ["before".to_owned()].into() };
+    fn volume_events_include_those_of_its_engine_replicas_and_snapshots() {
+        let about = VolumeEventFilter { volume: "data".to_owned(), snapshots: ["before".to_owned()].into() };
         let is = |kind: &str, name: &str| {
             let regarding = ObjectReference {
                 kind: Some(kind.to_owned()),

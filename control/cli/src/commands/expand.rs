@@ -12,7 +12,7 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use super::{api, api_error, because, capacity, wait_until};
+use super::{api, api_error, capacity, wait_until, with_reason};
 use crate::output::bytes;
 
 /// Requests the size and waits until the volume has it.
@@ -41,7 +41,7 @@ pub async fn run(client: &Client, volume: &str, size: i64, limit: Duration, bar:
         None
     });
     let waited = waited.await;
-    waited.map_err(|error| because(error, Some(&last)).context("the expansion is still pending"))
+    waited.map_err(|error| with_reason(error, Some(&last)).context("the expansion is still pending"))
 }
 
 /// Rejects a size that would not expand the volume.
@@ -69,7 +69,7 @@ mod tests {
     use addax_api::{VolumeConfig, VolumeSpec, VolumeStatus};
 
     #[test]
-    fn only_what_is_larger_is_wanted_and_a_wish_can_be_taken_back() {
+    fn only_larger_sizes_are_accepted_and_a_pending_expansion_can_be_cancelled() {
         let volume = |spec: i64, has: i64| {
             let config = Some(VolumeConfig { size: has, ..VolumeConfig::default() });
             let mut volume = Volume::new("v", VolumeSpec::with_size(spec));

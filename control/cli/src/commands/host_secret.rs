@@ -28,7 +28,7 @@ use crate::output::{self, Format};
 pub(super) const ENTRIES: [&str; 3] = [ENTRY_DHCHAP, ENTRY_DHCHAP_CTRLR, ENTRY_PSK];
 
 #[derive(Debug, Subcommand)]
-pub enum HostSecretVerb {
+pub enum HostSecretCommand {
     /// Create a Secret with new keys for bidirectional DH-HMAC-CHAP authentication between a host and a volume.
     #[command(after_help = "Example: addax host-secret create db1 --tls\n         \
                             addax volume attach data --node node-1 --host-nqn NQN --host-secret db1")]
@@ -78,10 +78,10 @@ struct Summary {
     volumes: Vec<String>,
 }
 
-pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Result<()> {
+pub async fn run(client: &Client, verb: HostSecretCommand, format: Format) -> Result<()> {
     let secrets = api::<Secret>(client);
     let shown = match verb {
-        HostSecretVerb::Create { name, tls, one_way } => {
+        HostSecretCommand::Create { name, tls, one_way } => {
             let entries = [Some(ENTRY_DHCHAP), (!one_way).then_some(ENTRY_DHCHAP_CTRLR), tls.then_some(ENTRY_PSK)];
             let secret = Secret {
                 metadata: ObjectMeta { name: Some(name), ..ObjectMeta::default() },
@@ -90,7 +90,7 @@ pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Resul
             };
             vec![secrets.create(&PostParams::default(), &secret).await.map_err(api_error)?]
         }
-        HostSecretVerb::Rotate { name, keys: store } => {
+        HostSecretCommand::Rotate { name, keys: store } => {
             let mut secret = find(client, &name).await?;
             let keys = new_keys(entries(&secret))?;
             secret.data.get_or_insert_default().extend(keys);
@@ -102,12 +102,12 @@ pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Resul
             }
             vec![rotated]
         }
-        HostSecretVerb::Export { name, to } => {
+        HostSecretCommand::Export { name, to } => {
             let files: Vec<PathBuf> = export(&find(client, &name).await?, &to, &name)?.into_values().collect();
             return output::print(format, &["file"], &files, |file| vec![file.display().to_string()]);
         }
-        HostSecretVerb::Ls => secrets.list(&ListParams::default()).await.map_err(api_error)?.items,
-        HostSecretVerb::Rm { name } => {
+        HostSecretCommand::Ls => secrets.list(&ListParams::default()).await.map_err(api_error)?.items,
+        HostSecretCommand::Rm { name } => {
             find(client, &name).await?;
             let volumes = users(client).await?.remove(&name).unwrap_or_default();
             ensure!(volumes.is_empty(), "Secret {name} is used by the volumes {}", volumes.join(", "));
@@ -128,8 +128,8 @@ pub async fn run(client: &Client, verb: HostSecretVerb, format: Format) -> Resul
 /// Returns the named Secret, and fails if it holds no host keys.
 pub(super) async fn find(client: &Client, name: &str) -> Result<Secret> {
     let found = api::<Secret>(client).get_opt(name).await.map_err(api_error)?;
-    let found =
-        found.with_context(|| format!("Secret {name:?} does not exist; create it with `addax host-secret create {name}`"))?;
+    let found = found
+        .with_context(|| format!("Secret {name:?} does not exist; create it with `addax host-secret create {name}`"))?;
     ensure!(!entries(&found).is_empty(), "Secret {name} has none of the entries {}", ENTRIES.join(", "));
     Ok(found)
 }

@@ -13,7 +13,7 @@ use crate::output::{self, Format};
 const LEDGER: &str = "/run/addax/hugepages.json";
 
 #[derive(Debug, Subcommand)]
-pub enum HugepagesVerb {
+pub enum HugepagesCommand {
     /// Show hugepages by NUMA node and page size.
     #[command(after_help = "Example: addax hugepages status -o json")]
     Status,
@@ -40,26 +40,26 @@ fn parse_page_size(text: &str) -> Result<PageSize, String> {
     PageSize::from_bytes(u64::try_from(bytes).unwrap_or(0)).map_err(|e| e.to_string())
 }
 
-pub fn run(verb: HugepagesVerb, format: Format) -> Result<()> {
+pub fn run(verb: HugepagesCommand, format: Format) -> Result<()> {
     let ledger = PathBuf::from(LEDGER);
-    if let (Some(dir), false) = (ledger.parent(), matches!(verb, HugepagesVerb::Status)) {
+    if let (Some(dir), false) = (ledger.parent(), matches!(verb, HugepagesCommand::Status)) {
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
         created.with_context(|| format!("cannot create directory {}", dir.display()))?;
     }
     let reserver = Reserver::host(ledger)?;
     match verb {
-        HugepagesVerb::Status => {
+        HugepagesCommand::Status => {
             let status = Status::read(&reserver)?;
             match format {
                 Format::Table => println!("{status}"),
                 _ => output::print(format, &[], &status.pools, |_| Vec::new())?,
             }
         }
-        HugepagesVerb::Reserve { numa_node, page_size, count } => {
+        HugepagesCommand::Reserve { numa_node, page_size, count } => {
             let held = reserver.reserve(PoolId { node: numa_node, page_size }, count)?;
             println!("{held} pages of NUMA node {numa_node} are reserved for Addax");
         }
-        HugepagesVerb::Release => println!("released {} pages", reserver.release_all()?),
+        HugepagesCommand::Release => println!("released {} pages", reserver.release_all()?),
     }
     Ok(())
 }

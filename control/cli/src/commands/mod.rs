@@ -68,7 +68,7 @@ where
 }
 
 /// Adds the reason for a wait, if one is known, to the error of its timeout.
-fn because(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
+fn with_reason(error: anyhow::Error, why: Option<&str>) -> anyhow::Error {
     match why.filter(|why| !why.is_empty()) {
         Some(why) => anyhow::anyhow!("{error:#}: {why}"),
         None => error,
@@ -118,7 +118,7 @@ pub fn all_kinds(client: &Client) -> impl Iterator<Item = (&'static str, Api<Dyn
 }
 
 /// Maps a 404 response to `None`, whether the object or its kind is missing.
-pub fn if_there<T>(answer: kube::Result<T>) -> Result<Option<T>> {
+pub fn ignore_not_found<T>(answer: kube::Result<T>) -> Result<Option<T>> {
     match answer {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
         answer => answer.map(Some).map_err(api_error),
@@ -126,7 +126,7 @@ pub fn if_there<T>(answer: kube::Result<T>) -> Result<Option<T>> {
 }
 
 /// Returns the reason and message of a condition, or empty strings if it is absent.
-fn explained(conditions: &[addax_api::Condition], type_: &str) -> (String, String) {
+fn reason_and_message(conditions: &[addax_api::Condition], type_: &str) -> (String, String) {
     addax_api::condition::get(conditions, type_)
         .map(|found| (found.reason.clone(), found.message.clone()))
         .unwrap_or_default()

@@ -14,7 +14,7 @@ use crate::output::{self, Format};
 const HEADER: [&str; 8] = ["name", "ready", "schedulable", "agent", "storage", "free", "scheduled", "zone"];
 
 #[derive(Debug, Subcommand)]
-pub enum NodeVerb {
+pub enum NodeCommand {
     /// List nodes with their state and storage.
     #[command(after_help = "Example: addax node ls -o json")]
     Ls,
@@ -41,8 +41,10 @@ pub enum NodeVerb {
     },
     /// Move all replicas off a node without reducing redundancy. Volumes attached to the node stay attached until you
     /// move them.
-    #[command(after_help = "Example: addax node evict node-1\n\nExits with 0 when no replicas remain. Otherwise exits with 1 and \
-     prints the reason; the eviction continues.")]
+    #[command(
+        after_help = "Example: addax node evict node-1\n\nExits with 0 when no replicas remain. Otherwise exits with 1 and \
+     prints the reason; the eviction continues."
+    )]
     Evict {
         /// Name of the node.
         name: String,
@@ -73,33 +75,33 @@ pub enum NodeVerb {
     },
 }
 
-pub async fn run(client: &Client, verb: NodeVerb, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, verb: NodeCommand, format: Format, quiet: bool) -> Result<()> {
     let nodes = api::<Node>(client);
     match verb {
-        NodeVerb::Ls => {
+        NodeCommand::Ls => {
             let list = nodes.list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)
         }
-        NodeVerb::Show { name } => {
+        NodeCommand::Show { name } => {
             let node = nodes.get_opt(&name).await.map_err(api_error)?;
             let node = node.with_context(|| format!("node {name:?} does not exist"))?;
             show(&node, format)
         }
-        NodeVerb::Set { name, zone, tags, allow_scheduling } => {
+        NodeCommand::Set { name, zone, tags, allow_scheduling } => {
             let evicts = (allow_scheduling == Some(true)).then_some(false);
             let fields =
                 json!({ "zone": zone, "tags": tags, "allowScheduling": allow_scheduling, "evictionRequested": evicts });
             patch_spec::<Node>(client, &name, given(&fields)?).await?;
-            disk::wait_shown(client, &name, None).await;
+            disk::wait_status_updated(client, &name, None).await;
             output::print(format, &HEADER, &[nodes.get(&name).await.map_err(api_error)?], row)
         }
-        NodeVerb::Rm { name, confirmation, timeout } => {
+        NodeCommand::Rm { name, confirmation, timeout } => {
             removal::node(client, &name, confirmation, Duration::from_secs(timeout), format).await
         }
-        NodeVerb::Evict { name, no_wait, timeout } => {
+        NodeCommand::Evict { name, no_wait, timeout } => {
             let fields = json!({ "allowScheduling": false, "evictionRequested": true });
             patch_spec::<Node>(client, &name, given(&fields)?).await?;
-            disk::wait_shown(client, &name, None).await;
+            disk::wait_status_updated(client, &name, None).await;
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: its replicas are being moved"));
                 disk::wait_empty(client, &name, None, Duration::from_secs(timeout)).await?;

@@ -9,11 +9,11 @@ use clap::Subcommand;
 use kube::{Client, ResourceExt, api::ListParams};
 use serde_json::json;
 
-use super::{api, api_error, because, explained, given, patch_spec, wait_until};
+use super::{api, api_error, given, patch_spec, reason_and_message, wait_until, with_reason};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
-pub enum OrphanVerb {
+pub enum OrphanCommand {
     /// List orphans and the reason why each is kept.
     #[command(after_help = "Example: addax orphan ls")]
     Ls,
@@ -25,10 +25,11 @@ pub enum OrphanVerb {
     },
 }
 
-pub async fn run(client: &Client, verb: OrphanVerb, format: Format) -> Result<()> {
+pub async fn run(client: &Client, verb: OrphanCommand, format: Format) -> Result<()> {
     let orphans = api::<Orphan>(client);
-    let kept = |orphan: &Orphan| explained(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_RETAINED);
-    if let OrphanVerb::Delete { name } = verb {
+    let kept =
+        |orphan: &Orphan| reason_and_message(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_RETAINED);
+    if let OrphanCommand::Delete { name } = verb {
         patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
         let mut last = None;
         let answer = |orphan: Option<&Orphan>| {
@@ -36,7 +37,7 @@ pub async fn run(client: &Client, verb: OrphanVerb, format: Format) -> Result<()
             orphan.is_none_or(|orphan| !orphan.spec.delete_data).then_some(())
         };
         let waited = wait_until(&orphans, &name, Duration::from_secs(60), "removed", answer).await;
-        waited.map_err(|error| because(error, last.as_deref()))?;
+        waited.map_err(|error| with_reason(error, last.as_deref()))?;
         if let Some(why) = last {
             bail!("orphan {name} was not deleted: {why}");
         }

@@ -21,11 +21,11 @@ use super::{api, api_error, progress};
 use crate::output::{self, Format};
 
 /// Interval between polls of the volume.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Parameters of a recovery operation, without the confirmation.
 #[derive(Debug, Clone)]
-pub struct Ask {
+pub struct RecoveryParams {
     /// Name of the volume.
     pub volume: String,
     /// Operation to perform.
@@ -40,7 +40,13 @@ pub struct Ask {
 
 /// Submits the request, waits for the result and prints it. `given` is the confirmation that was passed as a flag, if
 /// any.
-pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(
+    client: &Client,
+    ask: RecoveryParams,
+    given: Option<String>,
+    format: Format,
+    quiet: bool,
+) -> Result<()> {
     name::validate_volume_name(&ask.volume)?;
     let volumes = api::<Volume>(client);
     let found = volumes.get_opt(&ask.volume).await.map_err(api_error)?;
@@ -66,7 +72,7 @@ pub async fn run(client: &Client, ask: Ask, given: Option<String>, format: Forma
 }
 
 /// Describes the data that the operation loses, if any.
-fn warning(ask: &Ask, volume: &Volume) -> Option<String> {
+fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
     let status = volume.status.clone().unwrap_or_default();
     let config = status.config.as_ref();
     match ask.action {
@@ -113,7 +119,7 @@ pub(super) fn confirm(volume: &str, warning: &str, given: Option<String>) -> Res
 }
 
 /// Returns `user@host`, which identifies the requester in the history entry.
-fn asker() -> String {
+fn requester() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
     let user = user.unwrap_or_else(|| format!("uid {}", nix::unistd::getuid()));
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -123,7 +129,7 @@ fn asker() -> String {
 }
 
 /// The request for `spec.recovery`, valid for as long as the command waits.
-pub(super) fn request(ask: &Ask) -> RecoveryRequest {
+pub(super) fn request(ask: &RecoveryParams) -> RecoveryRequest {
     let limit = SignedDuration::try_from(ask.limit).unwrap_or(SignedDuration::MAX);
     RecoveryRequest {
         id: format!("{}-{}", ask.action.as_str(), Timestamp::now().as_nanosecond()),
@@ -131,13 +137,13 @@ pub(super) fn request(ask: &Ask) -> RecoveryRequest {
         replica: ask.replica.clone(),
         lost: ask.lost.clone(),
         confirm: ask.volume.clone(),
-        requested_by: asker(),
+        requested_by: requester(),
         not_after: Time(Timestamp::now().checked_add(limit).unwrap_or(Timestamp::MAX)),
     }
 }
 
 /// Waits for the history entry of a request, and removes the request.
-pub(super) async fn outcome(volumes: &Api<Volume>, ask: &Ask, id: &str) -> Result<RecoveryHistoryEntry> {
+pub(super) async fn outcome(volumes: &Api<Volume>, ask: &RecoveryParams, id: &str) -> Result<RecoveryHistoryEntry> {
     let until = tokio::time::Instant::now() + ask.limit;
     let answer = loop {
         let found = volumes.get_opt(&ask.volume).await.map_err(api_error)?;
@@ -151,7 +157,7 @@ pub(super) async fn outcome(volumes: &Api<Volume>, ask: &Ask, id: &str) -> Resul
         if tokio::time::Instant::now() > until {
             break None;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     // Withdraw the request whether or not it completed.
     let taken_back = put(volumes, &ask.volume, &Value::Null).await;
@@ -173,8 +179,8 @@ mod tests {
     use super::*;
     use addax_api::{VolumeConfig, VolumeSpec};
 
-    fn ask(action: RecoveryAction, lost: &[&str]) -> Ask {
-        Ask {
+    fn ask(action: RecoveryAction, lost: &[&str]) -> RecoveryParams {
+        RecoveryParams {
             volume: "v".to_owned(),
             action,
             replica: "c".to_owned(),
@@ -184,13 +190,13 @@ mod tests {
     }
 
     #[test]
-    fn what_loses_data_says_what_and_the_rest_asks_nothing() {
+    fn only_operations_that_lose_data_warn_and_need_confirmation() {
         let mut volume = Volume::new("v", VolumeSpec::with_size(1 << 20));
         let config = VolumeConfig { in_sync: vec!["a".to_owned(), "b".to_owned()], ..VolumeConfig::default() };
         volume.status.get_or_insert_default().config = Some(config);
         let forced = warning(&ask(RecoveryAction::ForceOpen, &[]), &volume).unwrap();
         assert!(forced.contains("Replica c") && forced.contains("writes are on a, b"), "{forced}");
-        let member = Ask { replica: "a".to_owned(), ..ask(RecoveryAction::ForceOpen, &[]) };
+        let member = RecoveryParams { replica: "a".to_owned(), ..ask(RecoveryAction::ForceOpen, &[]) };
         assert!(warning(&member, &volume).unwrap().contains("every acknowledged write"));
         assert_eq!(warning(&ask(RecoveryAction::Recover, &[]), &volume), None);
         assert!(warning(&ask(RecoveryAction::Recover, &["a"]), &volume).unwrap().contains("rebuilt without a"));

@@ -20,7 +20,7 @@ use super::{api, api_error, progress, snapshot, wait_until};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
-pub enum RecurringJobVerb {
+pub enum RecurringJobCommand {
     /// Create a job that runs a task on volumes on a schedule.
     #[command(
         after_help = "Example: addax recurring-job create nightly --schedule '0 3 * * *' --time-zone Europe/Vienna \
@@ -38,8 +38,10 @@ pub enum RecurringJobVerb {
         name: String,
     },
     /// Run a job now, outside its schedule, and wait until it has finished on all volumes.
-    #[command(after_help = "Example: addax recurring-job run-now nightly\n\nExits with 1 if the job failed on a volume or the \
-     timeout expired.")]
+    #[command(
+        after_help = "Example: addax recurring-job run-now nightly\n\nExits with 1 if the job failed on a volume or the \
+     timeout expired."
+    )]
     RunNow {
         /// Name of the job.
         name: String,
@@ -144,22 +146,22 @@ impl From<TaskChoice> for Task {
     }
 }
 
-pub async fn run(client: &Client, verb: RecurringJobVerb, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, verb: RecurringJobCommand, format: Format, quiet: bool) -> Result<()> {
     let jobs = api::<RecurringJob>(client);
     match verb {
-        RecurringJobVerb::Create(args) => {
+        RecurringJobCommand::Create(args) => {
             let made = create(client, args).await?;
             output::print(format, &HEADER, &[made], row)
         }
-        RecurringJobVerb::List => {
+        RecurringJobCommand::List => {
             let list = jobs.list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)
         }
-        RecurringJobVerb::Show { name } => {
+        RecurringJobCommand::Show { name } => {
             let job = require(client, &name).await?;
             show(&job, &runs(client, &job).await?, format)
         }
-        RecurringJobVerb::RunNow { name, no_wait, timeout } => {
+        RecurringJobCommand::RunNow { name, no_wait, timeout } => {
             require(client, &name).await?;
             let bar = progress(quiet, format!("{name}: running"));
             let job = run_now(client, &name, (!no_wait).then(|| Duration::from_secs(timeout))).await?;
@@ -172,11 +174,11 @@ pub async fn run(client: &Client, verb: RecurringJobVerb, format: Format, quiet:
             }
             Ok(())
         }
-        RecurringJobVerb::Suspend { name } => change(client, &name, json!({ "suspend": true })).await,
-        RecurringJobVerb::Resume { name } => change(client, &name, json!({ "suspend": false })).await,
-        RecurringJobVerb::Assign(args) => label(client, args, Some(LABEL_ENABLED)).await,
-        RecurringJobVerb::Unassign(args) => label(client, args, None).await,
-        RecurringJobVerb::Delete { name } => {
+        RecurringJobCommand::Suspend { name } => change(client, &name, json!({ "suspend": true })).await,
+        RecurringJobCommand::Resume { name } => change(client, &name, json!({ "suspend": false })).await,
+        RecurringJobCommand::Assign(args) => label(client, args, Some(LABEL_ENABLED)).await,
+        RecurringJobCommand::Unassign(args) => label(client, args, None).await,
+        RecurringJobCommand::Delete { name } => {
             require(client, &name).await?;
             jobs.delete(&name, &DeleteParams::default()).await.map_err(api_error)?;
             Ok(())
@@ -227,7 +229,11 @@ async fn run_now(client: &Client, job: &str, limit: Option<Duration>) -> Result<
         let mut busy = volumes.items.iter().filter(|volume| is_busy(&begun, volume, Timestamp::now()));
         let Some(first) = busy.next() else { return Ok(begun) };
         if tokio::time::Instant::now() > until {
-            bail!("{job}: did not finish within {} s, and is still running on {} and possibly other volumes", limit.as_secs(), first.name_any());
+            bail!(
+                "{job}: did not finish within {} s, and is still running on {} and possibly other volumes",
+                limit.as_secs(),
+                first.name_any()
+            );
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

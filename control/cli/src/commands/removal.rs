@@ -22,7 +22,7 @@ use kube::Client;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::json;
 
-use super::{api, api_error, because, capacity, explained, if_there, wait_until};
+use super::{api, api_error, capacity, ignore_not_found, reason_and_message, wait_until, with_reason};
 use crate::output::{self, Format};
 
 #[derive(Debug, Args)]
@@ -113,8 +113,8 @@ impl Removal {
         for loss in &self.losses {
             for name in loss.replicas.iter().filter(|name| !self.is_last(loss, name)) {
                 // In this order an interrupted command leaves no confirmation on a replica that stays.
-                if_there(replicas.delete(name, &DeleteParams::default()).await)?;
-                if_there(replicas.patch(name, &PatchParams::default(), &confirmed).await)?;
+                ignore_not_found(replicas.delete(name, &DeleteParams::default()).await)?;
+                ignore_not_found(replicas.patch(name, &PatchParams::default(), &confirmed).await)?;
                 awaited.extend((loss.healthy > 0).then_some(name.as_str()));
             }
         }
@@ -145,8 +145,8 @@ pub(super) async fn node(
     removal.print(format)?;
     removal.confirm("node", name, given)?;
     let awaited = removal.delete_replicas(client).await?;
-    if_there(api::<Node>(client).delete(name, &DeleteParams::default()).await)?;
-    if_there(api::<Lease>(client).delete(name, &DeleteParams::default()).await)?;
+    ignore_not_found(api::<Node>(client).delete(name, &DeleteParams::default()).await)?;
+    ignore_not_found(api::<Lease>(client).delete(name, &DeleteParams::default()).await)?;
     removal.stranded().iter().for_each(|advice| eprintln!("{advice}"));
     for volume in
         removal.observed.volumes.on_node(name).filter(|volume| volume.status.as_ref().is_none_or(|s| !s.maintenance))
@@ -162,12 +162,12 @@ pub(super) async fn node(
         let left = until.saturating_duration_since(tokio::time::Instant::now());
         let waited = wait_until(&api::<Replica>(client), replica, left, "deleted", |found| {
             let Some(found) = found else { return Some(()) };
-            why = explained(&found.status.as_ref()?.conditions, CONDITION_DELETION_BLOCKED).1;
+            why = reason_and_message(&found.status.as_ref()?.conditions, CONDITION_DELETION_BLOCKED).1;
             None
         })
         .await;
         waited.map_err(|error| {
-            because(error, Some(&why)).context(format!("node {name} was removed, but not all its replicas"))
+            with_reason(error, Some(&why)).context(format!("node {name} was removed, but not all its replicas"))
         })?;
     }
     Ok(())

@@ -14,7 +14,7 @@ use super::{api, api_error, wait_until};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
-pub enum SettingVerb {
+pub enum SettingCommand {
     /// List all settings with their effective values.
     #[command(visible_alias = "ls", after_help = "Example: addax setting list")]
     List,
@@ -47,14 +47,14 @@ pub enum SettingVerb {
     },
 }
 
-pub async fn run(client: &Client, verb: SettingVerb, format: Format) -> Result<()> {
+pub async fn run(client: &Client, verb: SettingCommand, format: Format) -> Result<()> {
     let settings = api::<Setting>(client);
     match verb {
-        SettingVerb::List => {
+        SettingCommand::List => {
             let list = settings.list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)
         }
-        SettingVerb::Get { name } => {
+        SettingCommand::Get { name } => {
             setting::validate(&name, "")?;
             let found = settings.get(&name).await.map_err(api_error)?;
             output::print(format, &HEADER, std::slice::from_ref(&found), row)?;
@@ -63,23 +63,24 @@ pub async fn run(client: &Client, verb: SettingVerb, format: Format) -> Result<(
             }
             Ok(())
         }
-        SettingVerb::Set { name, value, no_wait, timeout } => {
+        SettingCommand::Set { name, value, no_wait, timeout } => {
             if value.is_empty() {
                 return Err(anyhow!(
                     "{name}: an empty value is not allowed; use `addax setting unset {name}` to restore the \
                      default"
                 ));
             }
-            let chosen = choose(client, &name, &value).await?;
-            let found = if no_wait { chosen } else { in_effect(client, chosen, Duration::from_secs(timeout)).await? };
+            let chosen = write_value(client, &name, &value).await?;
+            let found =
+                if no_wait { chosen } else { wait_applied(client, chosen, Duration::from_secs(timeout)).await? };
             output::print(format, &HEADER, &[found], row)
         }
-        SettingVerb::Unset { name } => choose(client, &name, "").await.map(drop),
+        SettingCommand::Unset { name } => write_value(client, &name, "").await.map(drop),
     }
 }
 
 /// Writes the value, and creates the Setting if the managers have not created it yet.
-async fn choose(client: &Client, name: &str, value: &str) -> Result<Setting> {
+async fn write_value(client: &Client, name: &str, value: &str) -> Result<Setting> {
     setting::validate(name, value)?;
     let settings = api::<Setting>(client);
     if settings.get_opt(name).await.map_err(api_error)?.is_none() {
@@ -90,7 +91,7 @@ async fn choose(client: &Client, name: &str, value: &str) -> Result<Setting> {
     settings.patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
 }
 
-async fn in_effect(client: &Client, chosen: Setting, limit: Duration) -> Result<Setting> {
+async fn wait_applied(client: &Client, chosen: Setting, limit: Duration) -> Result<Setting> {
     let mut last = String::new();
     let (settings, name) = (api::<Setting>(client), chosen.name_any());
     let waited = wait_until(&settings, &name, limit, "in effect", |found| {

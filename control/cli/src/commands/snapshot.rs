@@ -16,14 +16,14 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, because, explained, progress, wait_until};
+use super::{api, api_error, progress, reason_and_message, wait_until, with_reason};
 use crate::output::{self, Format};
 
 /// Maximum length of a description, in characters.
 const DESCRIPTION_MAX: usize = 256;
 
 #[derive(Debug, Subcommand)]
-pub enum SnapshotVerb {
+pub enum SnapshotCommand {
     /// Take a snapshot of an attached or detached volume, and wait until every in-sync replica has it.
     #[command(after_help = "Example: addax snapshot create data --name before-upgrade")]
     Create {
@@ -58,8 +58,10 @@ pub enum SnapshotVerb {
     ///
     /// The volume must be detached, or attached without any hosts. Its attachment state and its snapshots are
     /// preserved.
-    #[command(after_help = "Example: addax snapshot revert data before-upgrade --yes\n\nExits with 0 if the volume was reverted, \
-     and with 1 if the revert was rejected, failed or timed out.")]
+    #[command(
+        after_help = "Example: addax snapshot revert data before-upgrade --yes\n\nExits with 0 if the volume was reverted, \
+     and with 1 if the revert was rejected, failed or timed out."
+    )]
     Revert {
         /// Name of the volume.
         volume: String,
@@ -89,10 +91,10 @@ pub enum SnapshotVerb {
     },
 }
 
-pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, verb: SnapshotCommand, format: Format, quiet: bool) -> Result<()> {
     match verb {
-        SnapshotVerb::Create { volume, name, description, no_wait, timeout } => {
-            let name = name.unwrap_or_else(|| made_up(&volume));
+        SnapshotCommand::Create { volume, name, description, no_wait, timeout } => {
+            let name = name.unwrap_or_else(|| generate_name(&volume));
             create(client, &volume, &name, description).await?;
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: taking the snapshot"));
@@ -102,14 +104,14 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
             let found = api::<Snapshot>(client).get(&name).await.map_err(api_error)?;
             output::print(format, &HEADER, &[found], row)
         }
-        SnapshotVerb::List { volume } => {
+        SnapshotCommand::List { volume } => {
             if let Some(volume) = &volume {
                 require_volume(client, volume).await?;
             }
             let found = of(client, volume.as_deref()).await?;
             output::print(format, &HEADER, &found, row)
         }
-        SnapshotVerb::Tree { volume } => {
+        SnapshotCommand::Tree { volume } => {
             let found = require_volume(client, &volume).await?;
             let record = found.status.and_then(|status| status.config).unwrap_or_default().snapshots;
             let volumes = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?.items;
@@ -121,7 +123,7 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
             }
             Ok(())
         }
-        SnapshotVerb::Revert { volume, snapshot, yes, timeout } => {
+        SnapshotCommand::Revert { volume, snapshot, yes, timeout } => {
             require_volume(client, &volume).await?;
             let question = format!(
                 "Revert volume {volume} to snapshot {snapshot}? Writes made since the snapshot will be \
@@ -135,7 +137,7 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
             bar.finish_and_clear();
             output::print(format, &REVERT_HEADER, &[found], |revert| revert_row(&volume, revert))
         }
-        SnapshotVerb::Delete { name, yes, no_wait, timeout } => {
+        SnapshotCommand::Delete { name, yes, no_wait, timeout } => {
             if !yes && !confirm(&format!("Delete snapshot {name} from all replicas? Type its name: "), &name)? {
                 bail!("{name}: not deleted");
             }
@@ -149,7 +151,7 @@ pub async fn run(client: &Client, verb: SnapshotVerb, format: Format, quiet: boo
 }
 
 /// Generates a snapshot name that is a valid label even for the longest volume name.
-pub(super) fn made_up(volume: &str) -> String {
+pub(super) fn generate_name(volume: &str) -> String {
     let random = uuid::Uuid::new_v4().simple().to_string();
     format!("{volume}-s-{}", &random[..name::REPLICA_SUFFIX_LEN])
 }
@@ -182,7 +184,7 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
     let (mut reason, mut message) = (String::new(), String::new());
     let waited = wait_until(&api::<Snapshot>(client), snapshot, limit, "taken", |found| {
         let status = found?.status.as_ref()?;
-        (reason, message) = explained(&status.conditions, CONDITION_READY);
+        (reason, message) = reason_and_message(&status.conditions, CONDITION_READY);
         (status.ready || reason == SnapshotReason::NoSpace).then_some(())
     })
     .await;
@@ -191,7 +193,7 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
         bail!("snapshot {snapshot} was not taken: {message}");
     }
     let why = format!("{reason}: {message}; the request stays until `addax snapshot delete {snapshot}` withdraws it");
-    waited.map_err(|error| because(error, Some(&why).filter(|_| !reason.is_empty()).map(String::as_str)))
+    waited.map_err(|error| with_reason(error, Some(&why).filter(|_| !reason.is_empty()).map(String::as_str)))
 }
 
 pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Duration>) -> Result<()> {
@@ -208,7 +210,7 @@ pub(super) async fn delete(client: &Client, snapshot: &str, limit: Option<Durati
         found.is_none().then_some(())
     });
     let waited = waited.await;
-    waited.map_err(|error| because(error, Some(&reason)))
+    waited.map_err(|error| with_reason(error, Some(&reason)))
 }
 
 /// Requests a revert and waits for the status with the same ID.
@@ -436,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volume_as_it_is_now_follows_the_latest_snapshot() {
+    fn the_head_follows_the_latest_snapshot() {
         let never = SnapshotTree::default();
         assert_eq!(draw("v", &tree(&[], &never)), "v\n└─ (volume head)\n");
         let chain = [taken("a", 1, ""), taken("b", 2, "a")];
@@ -444,14 +446,11 @@ mod tests {
         assert_eq!(text, "v\n└─ a  Taken, 0 B\n└─ b  Taken, 0 B\n└─ (volume head)\n");
         let fork = [taken("a", 1, ""), taken("b", 2, "a"), taken("c", 3, "a")];
         let text = draw("v", &tree(&fork, &never));
-        assert_eq!(
-            text,
-            "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ c  Taken, 0 B\n   └─ (volume head)\n"
-        );
+        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ c  Taken, 0 B\n   └─ (volume head)\n");
     }
 
     #[test]
-    fn after_a_revert_it_follows_the_snapshot_that_it_was_reverted_to_until_another_one_is_taken() {
+    fn after_a_revert_the_head_follows_the_revert_target_until_the_next_snapshot() {
         let mut record = SnapshotTree { head: "h".to_owned(), head_parent: "a".to_owned(), ..SnapshotTree::default() };
         let mut all = vec![taken("a", 1, ""), taken("b", 2, "a")];
         let text = draw("v", &tree(&all, &record));
@@ -466,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_are_shown_under_the_snapshots_that_they_began_as() {
+    fn clones_are_shown_under_their_source_snapshots() {
         let mut tree = tree(&[taken("a", 1, ""), taken("b", 2, "a")], &SnapshotTree::default());
         let volume = |name: &str, snapshot: Option<&str>| {
             let source = snapshot.map(|snapshot| VolumeSource { snapshot: snapshot.to_owned(), full: false });
@@ -474,14 +473,11 @@ mod tests {
         };
         add_clones(&mut tree, &[volume("c", Some("a")), volume("v", None), volume("w", Some("other"))]);
         let text = draw("v", &tree);
-        assert_eq!(
-            text,
-            "v\n└─ a  Taken, 0 B\n   ├─ (volume c)\n   └─ b  Taken, 0 B\n   └─ (volume head)\n"
-        );
+        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ (volume c)\n   └─ b  Taken, 0 B\n   └─ (volume head)\n");
     }
 
     #[test]
-    fn parents_that_are_gone_or_make_a_ring_cost_nothing() {
+    fn missing_parents_and_cycles_are_tolerated() {
         let odd = [
             taken("a", 2, "gone"),
             taken("b", 1, "c"),
@@ -493,8 +489,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_made_up_is_a_label() {
-        let name = made_up(&"a".repeat(name::MAX_VOLUME_NAME));
+    fn a_generated_name_is_a_valid_label() {
+        let name = generate_name(&"a".repeat(name::MAX_VOLUME_NAME));
         name::validate_label("snapshot name", &name, name::MAX_LABEL).unwrap();
     }
 }

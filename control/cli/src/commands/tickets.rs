@@ -17,7 +17,7 @@ use kube::{Client, ResourceExt};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::{api, api_error, host_secret, if_there};
+use super::{api, api_error, host_secret, ignore_not_found};
 
 /// Maximum number of this command's tickets. A VolumeAttachment holds 64, and other requesters need some.
 const TICKETS_MAX: usize = 32;
@@ -197,7 +197,7 @@ pub async fn move_to(client: &Client, attachment: &VolumeAttachment, node: &str)
 pub async fn withdraw(client: &Client, volume: &str) -> Result<()> {
     let tickets: Map<_, _> = own_ids().map(|id| (id, Value::Null)).collect();
     let patch = Patch::Merge(json!({"spec": {"tickets": tickets}}));
-    if_there(api::<VolumeAttachment>(client).patch(volume, &PatchParams::default(), &patch).await).map(drop)
+    ignore_not_found(api::<VolumeAttachment>(client).patch(volume, &PatchParams::default(), &patch).await).map(drop)
 }
 
 #[cfg(test)]

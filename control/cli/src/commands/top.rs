@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_of_what_came_in_between_also_when_the_engine_is_another_one() {
+    fn rates_use_counter_deltas_and_survive_an_engine_restart() {
         let old = pb::OpStats { bytes: 100, latency_ns: 0, buckets: vec![0, 0, 50] };
         let new = pb::OpStats { bytes: 300, latency_ns: 4_000_000_000, buckets: vec![90, 9, 51] };
         let rate = |old, new| Rate::between(Some(old), Some(new), &[10, 20], 2.0);

@@ -17,11 +17,11 @@ use kube::{Api, Client, ResourceExt};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{all_kinds, if_there, progress, untyped};
+use super::{all_kinds, ignore_not_found, progress, untyped};
 use crate::output::{self, Format};
 
 /// Maximum time for the API server to delete the CRDs and their remaining objects.
-const PATIENCE: Duration = Duration::from_secs(120);
+const CRD_DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
@@ -42,7 +42,10 @@ async fn objects(client: &Client, plurals: &[&str]) -> Result<Vec<(Api<DynamicOb
     let mut all = Vec::new();
     for (_, api) in all_kinds(client).filter(|(plural, _)| plurals.contains(plural)) {
         all.extend(
-            if_there(api.list(&ListParams::default()).await)?.into_iter().flatten().map(|object| (api.clone(), object)),
+            ignore_not_found(api.list(&ListParams::default()).await)?
+                .into_iter()
+                .flatten()
+                .map(|object| (api.clone(), object)),
         );
     }
     Ok(all)
@@ -53,7 +56,7 @@ async fn objects(client: &Client, plurals: &[&str]) -> Result<Vec<(Api<DynamicOb
 async fn delete(client: &Client, path: String) -> Result<bool> {
     match client.request::<Value>(http::Request::delete(path).body(Vec::new())?).await {
         Err(kube::Error::Api(status)) if status.code == 405 => Ok(false),
-        answer => Ok(if_there(answer)?.is_some()),
+        answer => Ok(ignore_not_found(answer)?.is_some()),
     }
 }
 
@@ -79,10 +82,10 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
     }
     let bar = progress(quiet, "deleting volumes".to_owned());
     for (api, object) in objects(client, &["recurringjobs", "supportbundles", "volumes"]).await? {
-        if_there(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
+        ignore_not_found(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
     }
     for (api, object) in objects(client, &["volumeattachments"]).await? {
-        if_there(
+        ignore_not_found(
             api.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(json!({"spec": {"tickets": null}})))
                 .await,
         )?;
@@ -98,14 +101,19 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
         objects(client, &["replicas", "orphans"]).await?.into_iter().map(|(_, object)| object).collect();
 
     bar.set_message("deleting custom resource definitions");
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + CRD_DELETION_TIMEOUT;
     while let Some(what) = sweep(client).await? {
-        ensure!(Instant::now() < until, "timed out waiting for the deletion of {what}; check whether another controller has added a \
-         finalizer to it");
+        ensure!(
+            Instant::now() < until,
+            "timed out waiting for the deletion of {what}; check whether another controller has added a \
+         finalizer to it"
+        );
         tokio::time::sleep(PAUSE).await;
     }
     let budgets = untyped(client, ("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets");
-    if_there(budgets.delete_collection(&DeleteParams::default(), &ListParams::default().labels(LABEL_NODE)).await)?;
+    ignore_not_found(
+        budgets.delete_collection(&DeleteParams::default(), &ListParams::default().labels(LABEL_NODE)).await,
+    )?;
     bar.finish_and_clear();
     if !quiet {
         eprintln!("to finish uninstalling, remove the managers, the agents and the namespace {NAMESPACE}");
@@ -133,9 +141,9 @@ async fn sweep(client: &Client) -> Result<Option<String>> {
                 // The embedded API server's admission checks cannot be removed, and they protect an image in use. An
                 // image holds no volume data.
                 Err(kube::Error::Api(status)) if status.code == 400 => continue,
-                answer => if_there(answer)?,
+                answer => ignore_not_found(answer)?,
             };
-            if_there(api.patch(&name, &PatchParams::default(), &patch).await)?;
+            ignore_not_found(api.patch(&name, &PatchParams::default(), &patch).await)?;
             found = Some(format!("{plural}/{name}"));
         }
     }

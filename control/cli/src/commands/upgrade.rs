@@ -13,7 +13,7 @@ use kube::{Client, ResourceExt};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{all_kinds, api_error, if_there, progress};
+use super::{all_kinds, api_error, ignore_not_found, progress};
 use crate::output::{self, Format};
 
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -24,7 +24,7 @@ async fn observe(client: &Client, kinds: &[Kind]) -> Result<Observed> {
     let mut observed = Observed::default();
     for (info, (_, objects)) in addax_api::KINDS.iter().zip(all_kinds(client)) {
         let Some(kind) = kinds.iter().find(|kind| kind.as_str() == info.kind) else { continue };
-        for object in if_there(objects.list(&ListParams::default()).await)?.into_iter().flatten() {
+        for object in ignore_not_found(objects.list(&ListParams::default()).await)?.into_iter().flatten() {
             let unreadable = format!("this release cannot read {} {}", info.kind, object.name_any());
             addax_plan::with_kind!(kind, K => {
                 K::table_mut(&mut observed).put(Arc::new(object.try_parse().context(unreadable)?));
@@ -66,8 +66,12 @@ pub async fn after(client: &Client, seconds: u32, format: Format, quiet: bool) -
     for (plural, objects) in all_kinds(client) {
         bar.set_message(format!("migrating {plural}"));
         let all = objects.list_metadata(&ListParams::default()).await.map_err(api_error);
-        for object in all.with_context(|| format!("cannot list {plural}; check that the CRDs of this release are installed"))? {
-            if_there(objects.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(json!({}))).await)?;
+        for object in
+            all.with_context(|| format!("cannot list {plural}; check that the CRDs of this release are installed"))?
+        {
+            ignore_not_found(
+                objects.patch(&object.name_any(), &PatchParams::default(), &Patch::Merge(json!({}))).await,
+            )?;
         }
     }
     bar.finish_and_clear();

@@ -45,7 +45,10 @@ pub async fn run(
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     let state = found.status.as_ref().map(|status| status.state).unwrap_or_default();
     if state != VolumeState::Attached {
-        bail!("volume {volume} is {}: it must be attached, because its engine performs the verification", state.as_str());
+        bail!(
+            "volume {volume} is {}: it must be attached, because its engine performs the verification",
+            state.as_str()
+        );
     }
     let id = format!("cli-{}", uuid::Uuid::new_v4().simple());
     let request = VerifyRequest { id: id.clone(), bytes_per_second: i64::from(mib_per_second) << 20 };
@@ -60,21 +63,22 @@ pub async fn run(
             return None;
         };
         let size = status.config.as_ref().map_or(0, |config| config.size);
-        last = told(&verify, size);
+        last = progress_text(&verify, size);
         bar.set_message(format!("{volume}: {last}"));
         let (volume, damage) = (volume.to_owned(), integrity.corruptions.clone());
         let without_checksums = integrity.without_checksums.clone();
         (!verify.is_under_way()).then_some(Outcome { volume, verify, corruptions: damage, without_checksums })
     });
     let waited = waited.await;
-    let outcome = waited.map_err(|error| error.context(format!("{volume}: {last}; the verification continues in the background")))?;
+    let outcome = waited
+        .map_err(|error| error.context(format!("{volume}: {last}; the verification continues in the background")))?;
     bar.finish_and_clear();
     let verify = outcome.verify.clone();
     if verify.phase == VerifyPhase::Rejected {
         bail!("{volume}: request rejected: {}", verify.message);
     }
     if format == Format::Table && !outcome.corruptions.is_empty() {
-        output::print(format, &PLACES, &outcome.corruptions, place)?;
+        output::print(format, &DAMAGE_HEADER, &outcome.corruptions, place)?;
         println!();
     }
     output::print(format, &HEADER, &[outcome], row)?;
@@ -82,12 +86,14 @@ pub async fn run(
         return Ok(());
     }
     let (lost, undecided) = (bytes(verify.lost), bytes(verify.undecided));
-    bail!("{volume}: {lost} of data is corrupted on all replicas, and {undecided} differs between replicas with \
-     no way to determine which is correct")
+    bail!(
+        "{volume}: {lost} of data is corrupted on all replicas, and {undecided} differs between replicas with \
+     no way to determine which is correct"
+    )
 }
 
 /// Formats the progress of a verification.
-fn told(verify: &VerifyStatus, size: i64) -> String {
+fn progress_text(verify: &VerifyStatus, size: i64) -> String {
     match verify.message.as_str() {
         "" => format!("{} of {} compared", bytes(verify.position), bytes(size)),
         message => message.to_owned(),
@@ -95,7 +101,7 @@ fn told(verify: &VerifyStatus, size: i64) -> String {
 }
 
 const HEADER: [&str; 6] = ["volume", "state", "compared", "repaired", "lost", "undecided"];
-const PLACES: [&str; 4] = ["copy", "offset", "length", "outcome"];
+const DAMAGE_HEADER: [&str; 4] = ["copy", "offset", "length", "outcome"];
 
 fn row(outcome: &Outcome) -> Vec<String> {
     let verify = &outcome.verify;
@@ -117,10 +123,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_see_how_far_it_is_or_what_it_waits_for() {
+    fn progress_shows_the_position_or_the_reason_for_waiting() {
         let mut verify = VerifyStatus { position: 1 << 20, ..VerifyStatus::default() };
-        assert_eq!(told(&verify, 4 << 20), "1 MiB of 4 MiB compared");
+        assert_eq!(progress_text(&verify, 4 << 20), "1 MiB of 4 MiB compared");
         "waits for the volume to be attached".clone_into(&mut verify.message);
-        assert_eq!(told(&verify, 4 << 20), verify.message);
+        assert_eq!(progress_text(&verify, 4 << 20), verify.message);
     }
 }

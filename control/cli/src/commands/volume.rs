@@ -14,17 +14,19 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Client, ResourceExt};
 
 use super::connect::{self, Host, KeyStore};
-use super::recovery::{self, Ask};
+use super::recovery::{self, RecoveryParams};
 use super::tickets::{self, HostArgs};
-use super::volume_options::Choices;
-use super::{adopt, api, api_error, because, capacity, clone, events, expand, progress, setting, verify, wait_until};
+use super::volume_options::VolumeOptions;
+use super::{
+    adopt, api, api_error, capacity, clone, events, expand, progress, setting, verify, wait_until, with_reason,
+};
 use crate::output::{self, Format};
 
 /// Maximum volume size, in bytes.
 const SIZE_MAX: i64 = 64 << 40;
 
 #[derive(Debug, Subcommand)]
-pub enum VolumeVerb {
+pub enum VolumeCommand {
     /// Create a volume and wait until its replicas are ready.
     ///
     /// A volume created from a snapshot is available immediately and shares unchanged data with the snapshot. Replicas
@@ -52,13 +54,13 @@ pub enum VolumeVerb {
         #[arg(long, requires = "from_snapshot")]
         full: bool,
         /// Number of replicas, 1 to 20. Defaults to the setting default-replica-count.
-        #[arg(long, allow_hyphen_values = true, value_parser = copies())]
+        #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
         /// Minimum number of replicas that must have a write before it is acknowledged.
-        #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = copies())]
+        #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = replica_count_parser())]
         min_in_sync: u32,
         #[command(flatten)]
-        choices: Choices,
+        choices: VolumeOptions,
         /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
         #[arg(long)]
         write_through: bool,
@@ -73,15 +75,17 @@ pub enum VolumeVerb {
     ///
     /// The source volume can be detached or in use. The snapshot is kept as long as it backs the new volume. With
     /// --full, it is deleted once all data is copied.
-    #[command(after_help = "Example: addax volume clone data copy\n\nExits with 0 when the new volume can be attached. Otherwise \
-     exits with 1 and reports what was left behind.")]
+    #[command(
+        after_help = "Example: addax volume clone data copy\n\nExits with 0 when the new volume can be attached. Otherwise \
+     exits with 1 and reports what was left behind."
+    )]
     Clone {
         /// Name of the source volume.
         source: String,
         /// Name of the new volume: up to 52 lower-case letters, digits and '-'.
         name: String,
         /// Number of replicas, 1 to 20. Defaults to that of the source volume.
-        #[arg(long, allow_hyphen_values = true, value_parser = copies())]
+        #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
         /// Create a full clone, which can be placed on any disks and does not depend on the source volume.
         #[arg(long)]
@@ -97,10 +101,10 @@ pub enum VolumeVerb {
         /// Name of the volume.
         name: String,
         /// Number of replicas, 1 to 20.
-        #[arg(long, allow_hyphen_values = true, value_parser = copies())]
+        #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
         #[command(flatten)]
-        choices: Choices,
+        choices: VolumeOptions,
     },
     /// List volumes.
     #[command(after_help = "Example: addax volume ls -o yaml")]
@@ -166,8 +170,10 @@ pub enum VolumeVerb {
     ///
     /// In-sync replicas are expanded immediately, and other replicas before they are rebuilt. Afterwards, expand the
     /// file system on the volume with its own tools.
-    #[command(after_help = "Example: addax volume expand data 20GiB\n\nExits with 0 when the volume has the new size, and with 1 \
-     if the request timed out or was rejected without any change.")]
+    #[command(
+        after_help = "Example: addax volume expand data 20GiB\n\nExits with 0 when the volume has the new size, and with 1 \
+     if the request timed out or was rejected without any change."
+    )]
     Expand {
         /// Name of the volume.
         name: String,
@@ -182,9 +188,11 @@ pub enum VolumeVerb {
     ///
     /// Corrupted blocks are rewritten from an intact replica. The volume can stay in use. The output also lists
     /// corruption that earlier reads detected.
-    #[command(after_help = "Example: addax volume verify data -o json\n\nExits with 0 if all replicas are intact or were repaired, \
+    #[command(
+        after_help = "Example: addax volume verify data -o json\n\nExits with 0 if all replicas are intact or were repaired, \
      and with 1 if data could not be repaired or the timeout expired. After a timeout, the verification \
-     continues.")]
+     continues."
+    )]
     Verify {
         /// Name of the volume.
         name: String,
@@ -209,9 +217,11 @@ pub enum VolumeVerb {
     ///
     /// The command lists the volumes that it finds among the orphans, and then recreates their Volume, Replica and Snapshot
     /// objects. It never deletes data. Without a name and without --all, it only lists them. Import the disks first.
-    #[command(after_help = "Example: addax volume adopt\n         addax volume adopt --all\n         addax volume adopt data \
+    #[command(
+        after_help = "Example: addax volume adopt\n         addax volume adopt --all\n         addax volume adopt data \
      --lost data-r-1a2b3c4d\n         addax volume adopt legacy --lvol node-1/old/pvc-1234-r-5678\n\nExits \
-     with 0 when all requested volumes can be attached. Otherwise exits with 1 and prints the reason.")]
+     with 0 when all requested volumes can be attached. Otherwise exits with 1 and prints the reason."
+    )]
     Adopt(adopt::AdoptArgs),
     /// Recover a volume from an out-of-sync replica when no in-sync replica is reachable. Writes that this replica
     /// missed are lost.
@@ -292,13 +302,13 @@ fn parse_volume_size(text: &str) -> Result<i64, String> {
 }
 
 /// Parser for a replica count.
-fn copies() -> clap::builder::RangedI64ValueParser<u32> {
+fn replica_count_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
 }
 
-pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, verb: VolumeCommand, format: Format, quiet: bool) -> Result<()> {
     match verb {
-        VolumeVerb::Create {
+        VolumeCommand::Create {
             name,
             size,
             from_snapshot,
@@ -341,71 +351,71 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
             }
             print_one(client, &name, format).await
         }
-        VolumeVerb::Clone { source, name, replicas, full, timeout } => {
+        VolumeCommand::Clone { source, name, replicas, full, timeout } => {
             let limit = Duration::from_secs(timeout);
             let bar = progress(quiet, format!("{name}: cloning from {source}"));
             clone::run(client, &source, &name, (replicas, full), limit).await?;
             bar.finish_and_clear();
             print_one(client, &name, format).await
         }
-        VolumeVerb::Set { name, replicas, choices } => {
+        VolumeCommand::Set { name, replicas, choices } => {
             choices.set(client, &name, replicas).await?;
             print_one(client, &name, format).await
         }
-        VolumeVerb::Ls => {
+        VolumeCommand::Ls => {
             let list = api::<Volume>(client).list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)
         }
-        VolumeVerb::Events { name, args } => events::run(client, Some(&name), &args, format).await,
-        VolumeVerb::Show { name } => show(client, &name, format).await,
-        VolumeVerb::Attach { name, node, hosts, keys, timeout } => {
+        VolumeCommand::Events { name, args } => events::run(client, Some(&name), &args, format).await,
+        VolumeCommand::Show { name } => show(client, &name, format).await,
+        VolumeCommand::Attach { name, node, hosts, keys, timeout } => {
             request_attachment(client, &name, &node, &hosts).await?;
             let bar = progress(quiet, format!("{name}: attaching to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             connect::print(client, &name, endpoint, hosts, format).await
         }
-        VolumeVerb::Move { name, node, keys, timeout } => {
+        VolumeCommand::Move { name, node, keys, timeout } => {
             request_move(client, &name, &node).await?;
             let bar = progress(quiet, format!("{name}: moving to {node}"));
             let (endpoint, hosts) = wait_attached(client, &name, &node, &keys, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             connect::print(client, &name, endpoint, hosts, format).await
         }
-        VolumeVerb::Detach { name, timeout } => {
+        VolumeCommand::Detach { name, timeout } => {
             let bar = progress(quiet, format!("{name}: detaching"));
             detach(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             Ok(())
         }
-        VolumeVerb::Expand { name, size, timeout } => {
+        VolumeCommand::Expand { name, size, timeout } => {
             let bar = progress(quiet, format!("{name}: expanding to {}", output::bytes(size)));
             expand::run(client, &name, size, Duration::from_secs(timeout), &bar).await?;
             bar.finish_and_clear();
             print_one(client, &name, format).await
         }
-        VolumeVerb::Trim { name, timeout } => {
+        VolumeCommand::Trim { name, timeout } => {
             let _bar = progress(quiet, format!("{name}: trimming"));
             super::trim::run(client, &name, Duration::from_secs(timeout.into()), format).await
         }
-        VolumeVerb::Verify { name, mib_per_second, timeout } => {
+        VolumeCommand::Verify { name, mib_per_second, timeout } => {
             let bar = progress(quiet, format!("{name}: verifying replicas"));
             verify::run(client, &name, mib_per_second, Duration::from_secs(timeout), format, &bar).await
         }
-        VolumeVerb::Adopt(args) => adopt::run(client, args, format, quiet).await,
-        VolumeVerb::ForceOpen { name, replica, yes_i_lose_writes, timeout } => {
-            let ask = Ask { replica, ..ask(name, RecoveryAction::ForceOpen, timeout) };
+        VolumeCommand::Adopt(args) => adopt::run(client, args, format, quiet).await,
+        VolumeCommand::ForceOpen { name, replica, yes_i_lose_writes, timeout } => {
+            let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::ForceOpen, timeout) };
             recovery::run(client, ask, yes_i_lose_writes, format, quiet).await
         }
-        VolumeVerb::Recover { name, lost, yes_i_lose_writes, timeout } => {
-            let ask = Ask { lost, ..ask(name, RecoveryAction::Recover, timeout) };
+        VolumeCommand::Recover { name, lost, yes_i_lose_writes, timeout } => {
+            let ask = RecoveryParams { lost, ..ask(name, RecoveryAction::Recover, timeout) };
             recovery::run(client, ask, yes_i_lose_writes, format, quiet).await
         }
-        VolumeVerb::PurgeQuarantined { name, replica, yes_i_lose_data, timeout } => {
-            let ask = Ask { replica, ..ask(name, RecoveryAction::Purge, timeout) };
+        VolumeCommand::PurgeQuarantined { name, replica, yes_i_lose_data, timeout } => {
+            let ask = RecoveryParams { replica, ..ask(name, RecoveryAction::Purge, timeout) };
             recovery::run(client, ask, yes_i_lose_data, format, quiet).await
         }
-        VolumeVerb::Rm { name, yes, keys, timeout } => {
+        VolumeCommand::Rm { name, yes, keys, timeout } => {
             if !yes && !confirm(&name)? {
                 bail!("{name}: not removed");
             }
@@ -417,8 +427,8 @@ pub async fn run(client: &Client, verb: VolumeVerb, format: Format, quiet: bool)
     }
 }
 
-fn ask(volume: String, action: RecoveryAction, timeout: u64) -> Ask {
-    Ask { volume, action, replica: String::new(), lost: Vec::new(), limit: Duration::from_secs(timeout) }
+fn ask(volume: String, action: RecoveryAction, timeout: u64) -> RecoveryParams {
+    RecoveryParams { volume, action, replica: String::new(), lost: Vec::new(), limit: Duration::from_secs(timeout) }
 }
 
 /// Fails if a volume with this name exists.
@@ -469,8 +479,10 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
     }
     let at = found.spec.node_id.as_str();
     if !at.is_empty() && at != node && is_held(client, volume, TicketType::is_for_hosts).await? {
-        bail!("volume {volume} is attached to {at}: use `addax volume move`, detach it first, or attach it to \
-         that node");
+        bail!(
+            "volume {volume} is attached to {at}: use `addax volume move`, detach it first, or attach it to \
+         that node"
+        );
     }
     tickets::put(client, &found, node, hosts).await
 }
@@ -512,7 +524,7 @@ async fn wait_served(client: &Client, volume: &str, node: &str, limit: Duration)
     let Err(error) = waited else { return waited };
     let attachment = api::<VolumeAttachment>(client).get_opt(volume).await.ok().flatten();
     let ticket = attachment.and_then(|found| found.status?.tickets.remove(TICKET_CLI));
-    Err(because(error, ticket.as_ref().map(|ticket| ticket.message.as_str())))
+    Err(with_reason(error, ticket.as_ref().map(|ticket| ticket.message.as_str())))
 }
 
 /// Requests that another node serve the volume: the engine closes cleanly, and a new one opens the volume there.
@@ -557,7 +569,7 @@ pub async fn detach(client: &Client, volume: &str, limit: Duration) -> Result<()
             addax_plan::attachment::release(volume, id, ticket)
         )
     });
-    Err(because(error, holder.or(why).as_deref()))
+    Err(with_reason(error, holder.or(why).as_deref()))
 }
 
 /// Deletes a detached volume and waits until it is gone.
@@ -581,7 +593,7 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
         found.is_none().then_some(())
     });
     let waited = waited.await;
-    waited.map_err(|error| because(error, reason.as_deref()))
+    waited.map_err(|error| with_reason(error, reason.as_deref()))
 }
 
 fn confirm(volume: &str) -> Result<bool> {

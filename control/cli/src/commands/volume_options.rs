@@ -18,7 +18,7 @@ use super::{given, patch_spec, tags};
 /// Volume options that can be set at creation and changed later.
 #[derive(Debug, Args, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Choices {
+pub struct VolumeOptions {
     /// Store a checksum for each block, so that corrupted data is detected and repaired instead of being returned.
     /// Takes effect at the next attachment.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
@@ -100,7 +100,7 @@ fn given_limits<S: Serializer>(limits: &Limits, to: S) -> Result<S::Ok, S::Error
     Some(given(limits).map_err(serde::ser::Error::custom)?).filter(|given| !given.is_empty()).serialize(to)
 }
 
-impl Choices {
+impl VolumeOptions {
     /// Returns `spec` with these options applied.
     pub fn on(&self, spec: &VolumeSpec) -> Result<VolumeSpec> {
         let all: Map<String, Value> = given(spec)?.into_iter().chain(given(self)?).collect();

@@ -6,7 +6,7 @@
 use std::sync::PoisonError;
 
 use addax_api::{GROUP, VERSION};
-use addax_plan::event_recorder::{Telling, Words};
+use addax_plan::event_recorder::{EventDecision, EventKey};
 use addax_plan::model::action::{ObjectRef, Severity};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -24,38 +24,38 @@ pub(super) const NOTE_MAX: usize = 1024;
 const CONTROLLER: &str = "addax.io/manager";
 
 /// Emits an event, or increments the count of an identical one.
-pub(super) async fn tell(actor: &Actor, object: &ObjectRef, severity: Severity, reason: &str, mut message: String) {
+pub(super) async fn record(actor: &Actor, object: &ObjectRef, severity: Severity, reason: &str, mut message: String) {
     message.truncate(message.floor_char_boundary(NOTE_MAX));
-    let words = Words::new(&object.uid, severity, reason, &message);
+    let words = EventKey::new(&object.uid, severity, reason, &message);
     let name = format!("{}.{}", object.name, uuid::Uuid::new_v4().simple());
-    let teller = || actor.teller.lock().unwrap_or_else(PoisonError::into_inner);
-    let telling = teller().tell(&words, &name, Timestamp::now());
+    let recorder = || actor.recorder.lock().unwrap_or_else(PoisonError::into_inner);
+    let telling = recorder().record(&words, &name, Timestamp::now());
     let api: Api<Event> = Api::namespaced(actor.client.clone(), &actor.namespace);
     let call = Call { doing: "emit an event for", kind: object.kind, name: &object.name };
     let written = match telling {
-        Telling::Silent => return,
-        Telling::New { dropped } => {
+        EventDecision::Silent => return,
+        EventDecision::New { dropped } => {
             if dropped > 0 {
                 tracing::warn!(object = ?call, dropped, "events were dropped by the rate limit");
             }
             let event = event(actor, object, &words, name);
             actor.ask(call, api.create(&PostParams::default(), &event)).await
         }
-        Telling::Again { name, count } => {
+        EventDecision::Again { name, count } => {
             let series = json!({"series": {"count": count, "lastObservedTime": MicroTime(Timestamp::now())}});
             actor.ask(call, api.patch(&name, &PatchParams::default(), &Patch::Merge(&series))).await
         }
     };
     if let Err(error) = written {
         // The API server deletes old Events, so the next occurrence must create a new one.
-        teller().lost(&words);
+        recorder().lost(&words);
         if code(&error) != Some(404) {
             tracing::warn!(%error, reason, "cannot write an event");
         }
     }
 }
 
-fn event(actor: &Actor, object: &ObjectRef, words: &Words, name: String) -> Event {
+fn event(actor: &Actor, object: &ObjectRef, words: &EventKey, name: String) -> Event {
     let me = actor.store.read(|observed| observed.this_node.name.clone());
     let severity = if words.warning { "Warning" } else { "Normal" };
     Event {

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::kubernetes::FIELD_MANAGER;
-use addax_plan::event_recorder::Teller;
+use addax_plan::event_recorder::EventRecorder;
 use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use jiff::Timestamp;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -81,7 +81,7 @@ pub(crate) struct Actor {
     /// Objects whose writes have an unknown outcome, by the key whose reconcile wrote them.
     unsure: Mutex<HashMap<Key, BTreeSet<Key>>>,
     /// Deduplicates and rate-limits events.
-    teller: Mutex<Teller>,
+    recorder: Mutex<EventRecorder>,
 }
 
 impl std::fmt::Debug for Actor {
@@ -121,7 +121,7 @@ struct Call<'a> {
 
 impl Actor {
     pub(crate) fn new(store: Arc<Datastore>, agents: Arc<Agents>, client: Client, namespace: String) -> Self {
-        Self { store, agents, client, namespace, unsure: Mutex::default(), teller: Mutex::default() }
+        Self { store, agents, client, namespace, unsure: Mutex::default(), recorder: Mutex::default() }
     }
 
     /// Re-reads the objects that earlier reconciles of this key wrote with an unknown outcome. Call it before planning.
@@ -141,11 +141,11 @@ impl Actor {
     }
 
     /// Executes the actions of one plan. Returns the requested requeue time, if any.
-    pub(crate) async fn carry_out(&self, key: &Key, actions: Vec<Action>) -> Result<Option<Timestamp>, ActError> {
+    pub(crate) async fn execute(&self, key: &Key, actions: Vec<Action>) -> Result<Option<Timestamp>, ActError> {
         let mut pass = Pass::default();
         for action in actions {
             let written = written_key(&action);
-            let result = self.carry_out_one(&mut pass, action).await;
+            let result = self.execute_one(&mut pass, action).await;
             if let (Err(error), Some(written)) = (&result, written)
                 && is_unsure(error)
             {
@@ -159,7 +159,7 @@ impl Actor {
         Ok(pass.requeue_at)
     }
 
-    async fn carry_out_one(&self, pass: &mut Pass, action: Action) -> Result<(), ActError> {
+    async fn execute_one(&self, pass: &mut Pass, action: Action) -> Result<(), ActError> {
         match action {
             Action::Create(object) => self.create_any(pass, *object).await,
             Action::PatchSpec { object, patch } => {
@@ -174,7 +174,7 @@ impl Actor {
             Action::Kubernetes(write) => self.write_kubernetes(&write).await,
             Action::Collect { bundle, node } => self.collect(&bundle, &node).await,
             Action::Event { object, severity, reason, message } => {
-                events::tell(self, &object, severity, &reason, message).await;
+                events::record(self, &object, severity, &reason, message).await;
                 Ok(())
             }
             Action::RequeueAt(at) => {
@@ -209,7 +209,7 @@ impl Actor {
                 self.take(pass, new);
                 Ok(())
             }
-            Err(error) => self.old_snapshot::<K>(call, error).await,
+            Err(error) => self.handle_write_error::<K>(call, error).await,
         }
     }
 
@@ -235,7 +235,7 @@ impl Actor {
                 self.take(pass, new);
                 Ok(())
             }
-            Err(error) => self.old_snapshot::<K>(call, error).await,
+            Err(error) => self.handle_write_error::<K>(call, error).await,
         }
     }
 
@@ -250,15 +250,15 @@ impl Actor {
                 match answer.left() {
                     // The object remains until its finalizers are removed.
                     Some(waiting) => self.take(pass, waiting),
-                    None => self.store.answered_end::<K>(&object.name, &object.uid),
+                    None => self.store.apply_deleted_response::<K>(&object.name, &object.uid),
                 }
                 Ok(())
             }
             Err(error) if code(&error) == Some(404) => {
-                self.store.answered_end::<K>(&object.name, &object.uid);
+                self.store.apply_deleted_response::<K>(&object.name, &object.uid);
                 Ok(())
             }
-            Err(error) => self.old_snapshot::<K>(call, error).await,
+            Err(error) => self.handle_write_error::<K>(call, error).await,
         }
     }
 
@@ -273,8 +273,8 @@ impl Actor {
             return Ok(());
         }
         match now {
-            Some(now) => self.store.answered(now),
-            None => self.store.answered_end::<K>(&object.name, &object.uid),
+            Some(now) => self.store.apply_response(now),
+            None => self.store.apply_deleted_response::<K>(&object.name, &object.uid),
         }
         Err(conflict(call))
     }
@@ -297,14 +297,14 @@ impl Actor {
         let call = Call { doing: "read", kind: K::KIND, name };
         let uid = self.store.uid::<K>(name).unwrap_or_default();
         match self.ask(call, self.api::<K>().get_opt(name)).await? {
-            Some(object) => self.store.answered(object),
-            None => self.store.answered_end::<K>(name, &uid),
+            Some(object) => self.store.apply_response(object),
+            None => self.store.apply_deleted_response::<K>(name, &uid),
         }
         Ok(())
     }
 
     /// Handles a rejected write. After a conflict, refreshes the object in the cache.
-    async fn old_snapshot<K: Stored>(&self, call: Call<'_>, error: ActError) -> Result<(), ActError> {
+    async fn handle_write_error<K: Stored>(&self, call: Call<'_>, error: ActError) -> Result<(), ActError> {
         if !matches!(code(&error), Some(404 | 409)) {
             return Err(error);
         }
@@ -319,7 +319,7 @@ impl Actor {
     fn take<K: Stored>(&self, pass: &mut Pass, object: K) {
         let key = Key::new(K::KIND, &object.name_any());
         pass.versions.insert(key, object.resource_version().unwrap_or_default());
-        self.store.answered(object);
+        self.store.apply_response(object);
     }
 
     async fn ask<T>(

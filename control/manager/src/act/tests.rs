@@ -56,7 +56,7 @@ impl World {
     }
 
     async fn act(&self, actions: Vec<Action>) -> Result<Option<Timestamp>, ActError> {
-        self.actor.carry_out(&key(), actions).await
+        self.actor.execute(&key(), actions).await
     }
 }
 
@@ -86,7 +86,7 @@ async fn later_writes_of_a_pass_go_by_the_version_of_the_earlier_ones() {
 }
 
 #[tokio::test]
-async fn what_is_answered_is_in_the_snapshot() {
+async fn responses_are_stored_in_the_cache() {
     let world = world().await;
     let object = world.volume("v").await;
     world.act(vec![own(&object, "n1")]).await.unwrap();
@@ -95,12 +95,12 @@ async fn what_is_answered_is_in_the_snapshot() {
 }
 
 #[tokio::test]
-async fn a_write_by_an_old_version_is_a_conflict_and_makes_the_snapshot_new() {
+async fn a_stale_write_is_a_conflict_and_refreshes_the_cache() {
     let world = world().await;
     let old = world.volume("v").await;
     let new = world.touch("v").await;
     for action in [own(&old, "n1"), grow(&old), Action::Delete { object: old.clone() }] {
-        world.store.answered_end::<Volume>("v", "nobody");
+        world.store.apply_deleted_response::<Volume>("v", "nobody");
         assert!(is_conflict(&world.act(vec![action]).await));
         assert_eq!(world.here("v").as_ref(), Some(&new));
     }
@@ -134,7 +134,7 @@ async fn only_a_pass_that_changes_something_forgets_the_failures_before_it() {
 }
 
 #[tokio::test]
-async fn what_is_not_confirmed_ends_the_pass() {
+async fn a_failed_confirmation_ends_the_reconcile() {
     let world = world().await;
     let old = world.volume("v").await;
     world.act(vec![Action::Confirm { object: old.clone() }]).await.unwrap();
@@ -158,7 +158,7 @@ async fn an_object_that_is_gone_is_a_conflict_for_patches_and_no_error_for_delet
 }
 
 #[tokio::test]
-async fn what_exists_already_is_taken_into_the_snapshot() {
+async fn creating_an_existing_object_refreshes_the_cache() {
     let world = world().await;
     let setting = || {
         let mut setting = Setting::new("default-replica-count", SettingSpec { value: "2".to_owned() });
@@ -167,7 +167,7 @@ async fn what_exists_already_is_taken_into_the_snapshot() {
     };
     world.act(setting()).await.unwrap();
     let uid = world.store.uid::<Setting>("default-replica-count").unwrap();
-    world.store.watched_end(
+    world.store.watched_deletion(
         Kind::Setting,
         &ObjectMeta { name: Some("default-replica-count".to_owned()), uid: Some(uid), ..ObjectMeta::default() },
     );
@@ -191,7 +191,7 @@ async fn a_write_whose_answer_is_lost_is_read_before_the_next_plan() {
 }
 
 #[tokio::test]
-async fn events_are_told_and_their_failure_is_none() {
+async fn events_are_emitted_and_their_failures_are_ignored() {
     let event = |object: &ObjectRef| Action::Event {
         object: object.clone(),
         severity: Severity::Warning,

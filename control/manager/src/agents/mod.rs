@@ -87,16 +87,16 @@ impl Agents {
     pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
             let wanted = self.store.read(|observed| wanted(observed, Timestamp::now()));
-            self.make_so(&wanted).await;
+            self.sync_streams(&wanted).await;
             tokio::select! {
                 () = shutdown.cancelled() => break,
                 () = self.store.agents_changed.notified() => {}
             }
         }
-        self.make_so(&BTreeMap::new()).await;
+        self.sync_streams(&BTreeMap::new()).await;
     }
 
-    async fn make_so(&self, wanted: &BTreeMap<String, String>) {
+    async fn sync_streams(&self, wanted: &BTreeMap<String, String>) {
         let gone: Vec<(String, Open)> =
             self.lock().extract_if(|node, open| wanted.get(node) != Some(&open.address)).collect();
         for (node, mut open) in gone {
@@ -132,7 +132,7 @@ impl Agents {
         let mark = self.store.agent_mark(node, &AgentInstance::of(&target));
         match call::call(&self.store, node, channel, call).await {
             Ok(change) => {
-                self.store.agent_answered(node, &target, mark, change);
+                self.store.agent_call_succeeded(node, &target, mark, change);
                 Ok(())
             }
             Err(status) => {
@@ -141,7 +141,7 @@ impl Agents {
                     over: status.code() == Code::FailedPrecondition,
                     no_space: status.code() == Code::ResourceExhausted,
                 };
-                self.store.agent_refused(node, &target, refusal, Timestamp::now());
+                self.store.agent_call_failed(node, &target, refusal, Timestamp::now());
                 Err(CallError::Refused { node: node.to_owned(), status: Box::new(status) })
             }
         }

@@ -30,12 +30,14 @@ pub(super) async fn follow(store: Arc<Datastore>, node: String, address: String,
     let mut failures: u32 = 0;
     loop {
         let opened = tokio::time::timeout(SYNC_DEADLINE, open(&address, channel.clone())).await;
-        let end = match opened.unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not send its initial state in time"))) {
+        let end = match opened
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("the agent did not send its initial state in time")))
+        {
             Ok((view, stream)) => {
                 failures = 0;
                 tracing::info!(node, address, "opened the agent's event stream");
                 store.agent_synced(&node, view);
-                let end = pass_on(&store, &node, stream).await;
+                let end = forward_events(&store, &node, stream).await;
                 store.agent_lost(&node);
                 end
             }
@@ -66,13 +68,13 @@ async fn open(address: &str, channel: Channel) -> Result<(AgentView, Streaming<p
     }
 }
 
-async fn pass_on(store: &Datastore, node: &str, mut stream: Streaming<pb::Event>) -> Status {
+async fn forward_events(store: &Datastore, node: &str, mut stream: Streaming<pb::Event>) -> Status {
     loop {
         match stream.message().await {
             Ok(Some(event)) => {
                 let change = event.object.and_then(|object| view::change(object, Timestamp::now()));
                 if let Some(change) = change {
-                    store.agent_told(node, change);
+                    store.apply_agent_event(node, change);
                 }
             }
             Ok(None) => return ended(),

@@ -11,7 +11,7 @@ use addax_api::replica::SnapshotProgress;
 use addax_api::volume::{Checkpoint, ConsistencyReason, Rollback};
 use addax_api::{Address, InstanceState};
 use addax_plan::model::observed::{
-    AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DiskWish, MemberMode,
+    AgentAccess, AgentDisk, AgentEngine, AgentIntegrity, AgentMember, AgentReplica, AgentTrim, DesiredDisk, MemberMode,
     Program, Software,
 };
 use addax_proto::engine_v1 as pb;
@@ -215,7 +215,7 @@ fn bytes(bytes: u64) -> i64 {
 }
 
 /// The inverse of [`put_disk`], so that the reported configuration can be compared with the desired one.
-fn wish(request: pb::PutDiskRequest) -> DiskWish {
+fn wish(request: pb::PutDiskRequest) -> DesiredDisk {
     let type_ = match request.kind() {
         pb::DiskKind::Block => DiskType::Block,
         pb::DiskKind::Nvme => DiskType::Nvme,
@@ -227,7 +227,7 @@ fn wish(request: pb::PutDiskRequest) -> DiskWish {
         nqn: at.nqn,
         nsid: request.nsid,
     });
-    DiskWish {
+    DesiredDisk {
         type_,
         path: request.path,
         nvme,
@@ -242,7 +242,7 @@ fn wish(request: pb::PutDiskRequest) -> DiskWish {
 }
 
 /// Builds the request that registers a disk.
-pub(super) fn put_disk(name: String, wish: DiskWish) -> pb::PutDiskRequest {
+pub(super) fn put_disk(name: String, wish: DesiredDisk) -> pb::PutDiskRequest {
     let kind = match wish.type_ {
         DiskType::File => pb::DiskKind::File,
         DiskType::Block => pb::DiskKind::Block,
@@ -318,11 +318,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_about_a_disk_compares_with_what_the_agent_tells() {
-        let file = DiskWish { path: "/d".to_owned(), size: 1 << 30, create: true, ..DiskWish::default() };
-        let block = DiskWish { type_: DiskType::Block, erase: "abc".to_owned(), size: 0, ..file.clone() };
+    fn a_disk_request_round_trips_through_the_agent() {
+        let file = DesiredDisk { path: "/d".to_owned(), size: 1 << 30, create: true, ..DesiredDisk::default() };
+        let block = DesiredDisk { type_: DiskType::Block, erase: "abc".to_owned(), size: 0, ..file.clone() };
         let at = RemoteNamespace { traddr: "::1".to_owned(), trsvcid: 4420, nqn: "nqn.x".to_owned(), nsid: 3 };
-        let remote = DiskWish { type_: DiskType::Nvme, nvme: Some(at), uuid: "u".to_owned(), ..DiskWish::default() };
+        let remote =
+            DesiredDisk { type_: DiskType::Nvme, nvme: Some(at), uuid: "u".to_owned(), ..DesiredDisk::default() };
         for asked in [file, block, remote] {
             assert_eq!(wish(put_disk("d".to_owned(), asked.clone())), asked);
         }

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shown_before_and_after_a_rotation_is_trusted_before_and_after() {
+    fn both_certificates_are_trusted_before_and_after_a_rotation() {
         let (names, now) = (["a".to_owned()], Timestamp::now());
         let first = Entries::default().renewed(&names, now).unwrap().unwrap();
         assert!(first.renewed(&names, now + PERIOD / 2).unwrap().is_none());

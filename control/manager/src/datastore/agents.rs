@@ -212,7 +212,7 @@ impl Datastore {
     }
 
     /// Applies a change from a stream.
-    pub(crate) fn agent_told(&self, node: &str, change: AgentChange) {
+    pub(crate) fn apply_agent_event(&self, node: &str, change: AgentChange) {
         let instance = change.instance();
         let mut state = self.lock();
         if let Some(instance) = &instance {
@@ -268,7 +268,13 @@ impl Datastore {
     }
 
     /// Records a successful call. `change` is the state in its response.
-    pub(crate) fn agent_answered(&self, node: &str, target: &CallTarget, mark: AgentMark, change: Option<AgentChange>) {
+    pub(crate) fn agent_call_succeeded(
+        &self,
+        node: &str,
+        target: &CallTarget,
+        mark: AgentMark,
+        change: Option<AgentChange>,
+    ) {
         let instance = AgentInstance::of(target);
         let mut state = self.lock();
         let current = state.marks.get(node).map(|marks| marks.mark(&instance)) == Some(mark);
@@ -285,7 +291,7 @@ impl Datastore {
     }
 
     /// Records a failed call for the plan: the error, the retry time, and whether the failure is permanent.
-    pub(crate) fn agent_refused(&self, node: &str, target: &CallTarget, refusal: Refusal<'_>, now: Timestamp) {
+    pub(crate) fn agent_call_failed(&self, node: &str, target: &CallTarget, refusal: Refusal<'_>, now: Timestamp) {
         let mut state = self.lock();
         let State { observed, failures, .. } = &mut *state;
         let Some(view) = observed.agents.get_mut(node) else {
@@ -409,14 +415,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_counts_only_if_the_stream_has_told_nothing_since_the_call() {
+    fn a_response_counts_only_if_the_stream_has_not_superseded_it() {
         let store = store();
         let mark = store.agent_mark("n1", &AgentInstance::of(&target()));
-        store.agent_answered("n1", &target(), mark, Some(change(InstanceState::Starting, 0)));
+        store.agent_call_succeeded("n1", &target(), mark, Some(change(InstanceState::Starting, 0)));
         assert_eq!(seen(&store).unwrap().state, InstanceState::Starting);
         let mark = store.agent_mark("n1", &AgentInstance::of(&target()));
-        store.agent_told("n1", change(InstanceState::Running, 1));
-        store.agent_answered("n1", &target(), mark, Some(change(InstanceState::Starting, 2)));
+        store.apply_agent_event("n1", change(InstanceState::Running, 1));
+        store.agent_call_succeeded("n1", &target(), mark, Some(change(InstanceState::Starting, 2)));
         assert_eq!(seen(&store).unwrap().state, InstanceState::Running);
     }
 
@@ -426,22 +432,22 @@ mod tests {
         let mark = store.agent_mark("n1", &AgentInstance::of(&target()));
         store.agent_lost("n1");
         store.agent_synced("n1", AgentView::default());
-        store.agent_answered("n1", &target(), mark, Some(change(InstanceState::Running, 0)));
+        store.agent_call_succeeded("n1", &target(), mark, Some(change(InstanceState::Running, 0)));
         assert_eq!(seen(&store), None);
     }
 
     #[test]
     fn the_time_of_a_change_stays_while_nothing_changes() {
         let store = store();
-        store.agent_told("n1", change(InstanceState::Running, 1));
-        store.agent_told("n1", change(InstanceState::Running, 5));
+        store.apply_agent_event("n1", change(InstanceState::Running, 1));
+        store.apply_agent_event("n1", change(InstanceState::Running, 5));
         assert_eq!(seen(&store).unwrap().changed_at, at(1));
         store.agent_lost("n1");
         let mut view = AgentView::default();
         change(InstanceState::Running, 9).apply(&mut view);
         store.agent_synced("n1", view);
         assert_eq!(seen(&store).unwrap().changed_at, at(1));
-        store.agent_told("n1", change(InstanceState::Error, 12));
+        store.apply_agent_event("n1", change(InstanceState::Error, 12));
         assert_eq!(seen(&store).unwrap().changed_at, at(12));
     }
 
@@ -451,15 +457,15 @@ mod tests {
         let retry_at = |store: &Datastore| store.read(|observed| observed.agents["n1"].failures[&target()].retry_at);
         let mut delays = Vec::new();
         for _ in 0..10 {
-            store.agent_refused("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
+            store.agent_call_failed("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
             delays.push(retry_at(&store).duration_since(at(0)).as_millis());
         }
         assert_eq!(delays[..3], [500, 1000, 2000]);
         assert_eq!(delays[9], 60_000);
         let mark = store.agent_mark("n1", &AgentInstance::of(&target()));
-        store.agent_answered("n1", &target(), mark, None);
+        store.agent_call_succeeded("n1", &target(), mark, None);
         assert!(store.read(|observed| observed.agents["n1"].failures.is_empty()));
-        store.agent_refused("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
+        store.agent_call_failed("n1", &target(), Refusal { message: "no", over: false, no_space: false }, at(0));
         assert_eq!(retry_at(&store).duration_since(at(0)).as_millis(), 500);
     }
 

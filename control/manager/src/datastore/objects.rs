@@ -70,11 +70,11 @@ impl Datastore {
     }
 
     /// Applies a deletion from the watch.
-    pub fn watched_end(&self, kind: Kind, meta: &ObjectMeta) {
-        super::with_kind!(kind, K => self.watched_end_of::<K>(meta));
+    pub fn watched_deletion(&self, kind: Kind, meta: &ObjectMeta) {
+        super::with_kind!(kind, K => self.watched_deletion_of::<K>(meta));
     }
 
-    fn watched_end_of<K: Stored>(&self, meta: &ObjectMeta) {
+    fn watched_deletion_of<K: Stored>(&self, meta: &ObjectMeta) {
         let name = meta.name.clone().unwrap_or_default();
         self.change::<K>(&name, |state| {
             state.advance::<K>(version(meta));
@@ -129,17 +129,17 @@ impl Datastore {
     }
 
     /// Applies an object that the API server returned in a response.
-    pub fn answered<K: Stored>(&self, object: K) {
+    pub fn apply_response<K: Stored>(&self, object: K) {
         let over = object.is_deleting() && object.finalizers().is_empty();
         let name = object.name_any();
         if over {
-            return self.answered_end::<K>(&name, &object.uid().unwrap_or_default());
+            return self.apply_deleted_response::<K>(&name, &object.uid().unwrap_or_default());
         }
         self.change::<K>(&name, |state| state.put(slim(object), Source::Answer));
     }
 
     /// Applies a response that shows that the object with this uid was deleted.
-    pub fn answered_end<K: Stored>(&self, name: &str, uid: &str) {
+    pub fn apply_deleted_response<K: Stored>(&self, name: &str, uid: &str) {
         self.change::<K>(name, |state| {
             let removed = state.remove::<K>(name, Some(uid));
             if removed {
@@ -272,33 +272,33 @@ mod tests {
     fn nothing_older_replaces_an_answer() {
         let store = store();
         store.watched(volume("v", 1));
-        store.answered(volume("v", 5));
+        store.apply_response(volume("v", 5));
         store.watched(volume("v", 3));
         assert_eq!(version_here(&store, "v"), Some(5));
         store.watched(volume("v", 6));
-        store.answered(volume("v", 4));
+        store.apply_response(volume("v", 4));
         assert_eq!(version_here(&store, "v"), Some(6));
     }
 
     #[test]
-    fn a_late_answer_does_not_bring_back_what_the_watch_has_seen_end() {
+    fn a_late_response_does_not_restore_a_deleted_object() {
         let store = store();
         store.watched(volume("v", 1));
-        store.watched_end(Kind::Volume, &volume("v", 3).metadata);
-        store.answered(volume("v", 2));
+        store.watched_deletion(Kind::Volume, &volume("v", 3).metadata);
+        store.apply_response(volume("v", 2));
         assert_eq!(version_here(&store, "v"), None);
-        store.answered(volume("w", 4));
+        store.apply_response(volume("w", 4));
         assert_eq!(version_here(&store, "w"), Some(4));
     }
 
     #[test]
-    fn what_an_answer_has_ended_is_not_brought_back_by_the_watch() {
+    fn the_watch_does_not_restore_an_object_that_a_response_deleted() {
         let store = store();
         store.watched(volume("v", 1));
-        store.answered_end::<Volume>("v", "uid-v");
+        store.apply_deleted_response::<Volume>("v", "uid-v");
         store.watched(volume("v", 2));
         assert_eq!(version_here(&store, "v"), None);
-        store.watched_end(Kind::Volume, &volume("v", 3).metadata);
+        store.watched_deletion(Kind::Volume, &volume("v", 3).metadata);
         let mut again = volume("v", 4);
         again.metadata.uid = Some("other".to_owned());
         store.watched(again);
@@ -306,10 +306,10 @@ mod tests {
     }
 
     #[test]
-    fn an_end_of_another_uid_ends_nothing() {
+    fn a_deletion_with_another_uid_is_ignored() {
         let store = store();
         store.watched(volume("v", 4));
-        store.answered_end::<Volume>("v", "other");
+        store.apply_deleted_response::<Volume>("v", "other");
         assert_eq!(version_here(&store, "v"), Some(4));
     }
 
@@ -318,7 +318,7 @@ mod tests {
         let store = store();
         store.watched(volume("old", 3));
         store.watched(volume("kept", 2));
-        store.answered(volume("own", 9));
+        store.apply_response(volume("own", 9));
         let unreadable = BTreeSet::from(["kept".to_owned()]);
         let doubtful = store.listed(vec![store.for_list(volume("v", 5))], &unreadable);
         assert_eq!(doubtful, ["own"]);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_wakes_the_object_and_those_it_concerns_and_an_echo_wakes_nobody() {
+    fn a_change_queues_the_affected_objects_and_a_duplicate_queues_none() {
         let store = store();
         let drain = |store: &Datastore| {
             use futures::FutureExt;
@@ -340,7 +340,7 @@ mod tests {
             }
             woken
         };
-        store.answered(volume("v", 2));
+        store.apply_response(volume("v", 2));
         let woken = drain(&store);
         assert!(woken.contains(&Key::new(Kind::Volume, "v")) && woken.contains(&Key::new(Kind::Engine, "v-e")));
         store.watched(volume("v", 2));

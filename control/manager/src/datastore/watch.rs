@@ -108,7 +108,7 @@ impl<K: Stored> Watch<K> {
             }
             Event::Apply(DeserializeGuard(Ok(object))) => self.store.watched(object),
             Event::Apply(DeserializeGuard(Err(invalid))) => self.unreadable(&invalid),
-            Event::Delete(guard) => self.store.watched_end(K::KIND, guard.meta()),
+            Event::Delete(guard) => self.store.watched_deletion(K::KIND, guard.meta()),
         }
     }
 
@@ -122,8 +122,8 @@ impl<K: Stored> Watch<K> {
         for failures in 0.. {
             let uid = self.store.uid::<K>(name).unwrap_or_default();
             match self.api.get_opt(name).await {
-                Ok(Some(object)) => return self.store.answered(object),
-                Ok(None) => return self.store.answered_end::<K>(name, &uid),
+                Ok(Some(object)) => return self.store.apply_response(object),
+                Ok(None) => return self.store.apply_deleted_response::<K>(name, &uid),
                 Err(error) => tracing::warn!(kind = K::KIND.as_str(), name, %error, "cannot get the object; retrying"),
             }
             tokio::time::sleep(delay(failures)).await;

@@ -93,10 +93,10 @@ fn the_page_about_metrics_is_up_to_date() {
 }
 
 #[test]
-fn alerts_and_dashboard_rest_on_metrics_that_exist() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/monitoring");
+fn alerts_and_dashboard_use_only_existing_metrics() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/monitoring");
     let text =
-        ["alerts.yaml", "dashboard.json"].map(|file| std::fs::read_to_string(folder.join(file)).unwrap()).concat();
+        ["alerts.yaml", "dashboard.json"].map(|file| std::fs::read_to_string(directory.join(file)).unwrap()).concat();
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| word.starts_with("addax_"));
     let exists = |word: &str| {
         METRICS.iter().any(|info| {

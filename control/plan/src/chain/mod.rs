@@ -23,7 +23,8 @@ use crate::{health, source};
 pub(crate) fn next(observed: &Observed, replica: &Replica, agent: &AgentView, now: Timestamp) -> Vec<Action> {
     let name = replica.name_any();
     let Some(seen) = agent.replicas.get(&name).filter(|seen| seen.copying.is_none()) else { return Vec::new() };
-    let Some((snapshot, status)) = begins_as(observed, replica).or_else(|| missed(observed, replica, seen)) else {
+    let Some((snapshot, status)) = pending_clone_source(observed, replica).or_else(|| missed(observed, replica, seen))
+    else {
         return Vec::new();
     };
     let target = CallTarget::SnapshotCopy(name.clone(), status.uuid.clone());
@@ -51,9 +52,9 @@ fn usable(snapshot: &Snapshot) -> Option<(&Snapshot, &SnapshotStatus)> {
 }
 
 /// Returns the source snapshot of a full clone until the replica has been initialized from it.
-fn begins_as<'a>(observed: &'a Observed, replica: &Replica) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
-    let wanted =
-        Some(replica.spec.full_clone_of.as_str()).filter(|uuid| !uuid.is_empty() && !source::is_made(replica))?;
+fn pending_clone_source<'a>(observed: &'a Observed, replica: &Replica) -> Option<(&'a Snapshot, &'a SnapshotStatus)> {
+    let wanted = Some(replica.spec.full_clone_of.as_str())
+        .filter(|uuid| !uuid.is_empty() && !source::is_initialized(replica))?;
     observed.snapshots.iter().filter_map(usable).find(|(_, status)| status.uuid == wanted)
 }
 

@@ -50,7 +50,7 @@ fn copy(snapshot: &str, base: &str, holders: &[&str]) -> Option<(String, String,
 }
 
 #[test]
-fn a_replica_gets_what_it_missed_from_the_oldest_on_and_on_top_of_what_all_have() {
+fn missed_snapshots_are_copied_oldest_first_from_a_common_base() {
     let mut seen = seen();
     assert_eq!(asked(&seen, "a"), None, "it has all");
     assert_eq!(asked(&seen, "b"), copy("uuid-3", "uuid-2", &["a"]));
@@ -64,7 +64,7 @@ fn a_replica_gets_what_it_missed_from_the_oldest_on_and_on_top_of_what_all_have(
 }
 
 #[test]
-fn redundancy_comes_first_and_only_those_who_have_a_snapshot_give_it() {
+fn redundancy_comes_first_and_only_confirmed_holders_are_sources() {
     let with = |change: &dyn Fn(&mut addax_api::VolumeConfig)| {
         let mut seen = seen();
         let mut object = seen.volumes.get("v").unwrap().clone();

@@ -24,7 +24,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::model::kubernetes::Write;
-use crate::model::observed::DiskWish;
+use crate::model::observed::DesiredDisk;
 
 /// The kinds of objects that are reconciled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -260,7 +260,7 @@ pub enum AgentCall {
         /// The disk's name on the node.
         disk: String,
         /// Desired configuration of the disk.
-        wish: DiskWish,
+        wish: DesiredDisk,
     },
     /// Unregister a disk and keep its contents. The agent rejects the call while the disk has replicas.
     RemoveDisk {

@@ -190,7 +190,7 @@ pub struct CallFailure {
 
 /// The desired configuration of a disk, as sent to an agent. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DiskWish {
+pub struct DesiredDisk {
     /// Type of the backing device.
     pub type_: DiskType,
     /// Path of the file or the block device.
@@ -217,7 +217,7 @@ pub struct DiskWish {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentDisk {
     /// The configuration that was last requested.
-    pub wish: DiskWish,
+    pub wish: DesiredDisk,
     /// UUID of its lvstore; empty when none was ever seen.
     pub uuid: String,
     /// UUID of the lvstore that is on the device while the disk is not used; empty if there is none.
@@ -402,7 +402,7 @@ pub enum MemberMode {
 
 impl Observed {
     /// Builds enough observed state for a client other than a manager to query the scheduler about capacity.
-    pub fn in_advance(
+    pub fn for_estimate(
         nodes: Vec<Node>,
         replicas: Vec<Replica>,
         snapshots: Vec<Snapshot>,
@@ -556,7 +556,7 @@ macro_rules! tabled {
 tabled!(Volume in volumes, node = |o| &o.spec.node_id);
 tabled!(VolumeAttachment in attachments, volume = |o| &o.spec.volume);
 tabled!(Engine in engines, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_unsettled);
-tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = begins_as_snapshot,
+tabled!(Replica in replicas, volume = |o| &o.spec.volume_name, node = |o| &o.spec.node_id, notable = is_clone_replica,
     promised = |o| (&o.spec.disk_id, o.spec.size));
 tabled!(Node in nodes);
 tabled!(InstanceManager in instance_managers, node = |o| &o.spec.node_id);
@@ -572,7 +572,7 @@ fn is_unsettled(engine: &Engine) -> bool {
     engine.spec.replica_addresses.keys().any(|name| mode(name) != Some(Mode::RW))
 }
 
-fn begins_as_snapshot(replica: &Replica) -> bool {
+fn is_clone_replica(replica: &Replica) -> bool {
     !replica.spec.sources.is_empty() || !replica.spec.full_clone_of.is_empty()
 }
 

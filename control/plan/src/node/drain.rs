@@ -18,7 +18,7 @@ use crate::model::patch::{self, some};
 use crate::model::predicates::removal_obstacle;
 
 /// Interval in seconds at which the volumes of a cordoned node are checked.
-const LOOK_SECONDS: i64 = 1;
+const POLL_SECONDS: i64 = 1;
 const TIMED_OUT: &str = "TimedOut";
 const PODS_RUNNING: &str = "PodsRunning";
 
@@ -51,7 +51,8 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
             Some((_, message)) if is_late => (TIMED_OUT, message),
             Some(obstacle) => obstacle,
         };
-        warning = (reason == TIMED_OUT && !was_late).then(|| format!("the drain timed out and continues although {message}"));
+        warning =
+            (reason == TIMED_OUT && !was_late).then(|| format!("the drain timed out and continues although {message}"));
         condition::set(conditions, CONDITION_DRAINABLE, !holds, reason, &message, now);
     } else {
         condition::remove(conditions, CONDITION_DRAINABLE);
@@ -60,7 +61,7 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &mut Node, now: T
     let actions = [
         warning.map(|message| patch::event(node, Severity::Warning, "DrainTimedOut", message)),
         (view.has_budget == Some(!holds)).then_some(Action::Kubernetes(budget)),
-        (is_cordoned && protects).then(|| Action::RequeueAt(patch::after(now, LOOK_SECONDS))),
+        (is_cordoned && protects).then(|| Action::RequeueAt(patch::after(now, POLL_SECONDS))),
     ];
     actions.into_iter().flatten().collect()
 }

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_of_a_disk_is_told_once_and_a_lost_node_is_no_news_of_its_disks() {
+    fn a_disk_problem_is_reported_once_and_a_lost_node_causes_no_disk_events() {
         let reasons = |actions: &[Action]| -> Vec<String> {
             let reason = |action: &Action| match action {
                 Action::Event { reason, .. } => Some(reason.clone()),

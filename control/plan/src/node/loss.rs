@@ -39,7 +39,12 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     {
         actions.extend([
             taint(true),
-            patch::event(node, Severity::Warning, "OutOfService", "the out-of-service taint was added to the node".to_owned()),
+            patch::event(
+                node,
+                Severity::Warning,
+                "OutOfService",
+                "the out-of-service taint was added to the node".to_owned(),
+            ),
         ]);
     }
     let controllers: &[&str] = match settings.node_down_pod_deletion_policy {
@@ -51,7 +56,8 @@ pub(super) fn step(observed: &Observed, view: &NodeView, node: &Node, now: Times
     for (uid, pod) in view.pods.iter().flatten().filter(|(_, pod)| controllers.contains(&pod.controller.as_str())) {
         let volumes: Vec<String> = observed.kubernetes.volumes_of(pod).cloned().collect();
         if !volumes.is_empty() {
-            let message = format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
+            let message =
+                format!("pod {}/{} was deleted so that it can start on another node", pod.namespace, pod.name);
             actions.push(Action::Kubernetes(Write::DeletePod {
                 node: name.clone(),
                 uid: uid.clone(),

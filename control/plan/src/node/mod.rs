@@ -34,7 +34,7 @@ use jiff::Timestamp;
 
 use crate::injected::Bug;
 use crate::model::action::{Action, AgentCall, CallTarget, Object};
-use crate::model::observed::{AgentDisk, AgentView, DiskWish, Observed};
+use crate::model::observed::{AgentDisk, AgentView, DesiredDisk, Observed};
 use crate::model::patch;
 use crate::scheduler::scheduled_replicas;
 
@@ -123,7 +123,7 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         // Pass only a UUID that is already stored in the status. Another node may still claim one that is about to be
         // written.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
-        let wish = DiskWish { over_provisioning, ..wish(spec, uuid) };
+        let wish = DesiredDisk { over_provisioning, ..wish(spec, uuid) };
         seen.is_none_or(|seen| seen.wish != wish).then(|| AgentCall::PutDisk { disk: disk.clone(), wish })
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
@@ -167,9 +167,9 @@ fn was_leaving(status: &DiskStatus) -> bool {
     condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DiskReason::Removing)
 }
 
-fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
+fn wish(spec: &DiskSpec, uuid: String) -> DesiredDisk {
     let is_far = spec.type_ == DiskType::Nvme;
-    DiskWish {
+    DesiredDisk {
         type_: spec.type_,
         // Set only the fields that apply to the type, because the agent does not store the others.
         path: if is_far { String::new() } else { spec.path.clone() },
@@ -184,7 +184,7 @@ fn wish(spec: &DiskSpec, uuid: String) -> DiskWish {
     }
 }
 
-fn is_same_place(spec: &DiskSpec, seen: &DiskWish) -> bool {
+fn is_same_place(spec: &DiskSpec, seen: &DesiredDisk) -> bool {
     let wanted = wish(spec, String::new());
     (wanted.type_, &wanted.path, &wanted.nvme) == (seen.type_, &seen.path, &seen.nvme)
 }
@@ -243,8 +243,8 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
     let refused = match (seen, failure) {
         _ if is_releasing => Some(moves::release(observed, (node, disk), observed.is_alive(node, now), status)),
         _ if is_replaced => {
-            let why =
-                failure.map_or("another device with this disk name is being removed from the agent", |f| f.message.as_str());
+            let why = failure
+                .map_or("another device with this disk name is being removed from the agent", |f| f.message.as_str());
             Some((DiskReason::Removing.as_str(), why.to_owned()))
         }
         _ if let Some(other) = twin(observed, node, disk, spec, &uuid) => {
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_at_rest_is_left_alone() {
+    fn an_idle_node_needs_no_actions() {
         let observed = observed().with(node("n1").disk("d", 100 * GIB)).with(agent("n1").known_disk("d", 100 * GIB));
         let first = plan(&observed, "n1", at(0));
         let observed = observed.apply(&first);
@@ -417,17 +417,21 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_is_told_of_disks_and_of_those_that_went() {
+    fn added_and_removed_disks_are_sent_to_the_agent() {
         let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
         let asked = calls(&plan(&observed, "n1", at(0)));
-        let wish =
-            DiskWish { path: "/disks/d".to_owned(), create: true, over_provisioning: Some(100), ..DiskWish::default() };
+        let wish = DesiredDisk {
+            path: "/disks/d".to_owned(),
+            create: true,
+            over_provisioning: Some(100),
+            ..DesiredDisk::default()
+        };
         let put = AgentCall::PutDisk { disk: "d".to_owned(), wish: wish.clone() };
         assert_eq!(asked, [put, AgentCall::RemoveDisk { disk: "old".to_owned() }]);
         // The lvstore that was seen first is requested from then on.
         let observed = observed.with(agent("n1").disk("d", GIB));
         let after = observed.apply(&plan(&observed, "n1", at(0)));
-        let wish = DiskWish { uuid: "disk-d".to_owned(), ..wish };
+        let wish = DesiredDisk { uuid: "disk-d".to_owned(), ..wish };
         assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk { disk: "d".to_owned(), wish }]);
         // A rejected call is reported, and retried after its backoff.
         let target = CallTarget::Disk("d".to_owned());
@@ -439,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_disk_is_refused_for_stands_in_its_conditions() {
+    fn conditions_report_why_a_disk_was_rejected() {
         let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("d", GIB));
         let mut observed = observed.apply(&plan(&observed, "n1", at(0)));
         let seen = observed.agents.get_mut("n1").unwrap().disks.get_mut("d").unwrap();
@@ -497,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_that_claimed_an_lvstore_at_once_one_lets_go() {
+    fn one_of_two_concurrent_lvstore_claims_is_withdrawn() {
         let with = |node: NodeBuilder| node.disk("d", GIB).disk_status("d", |d| d.disk_uuid = "u".to_owned());
         let both = observed().with(with(node("n1"))).with(with(node("n2")));
         let both = both.with(agent("n1").known_disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
@@ -576,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_change_of_a_disk_that_is_ready_is_told() {
+    fn a_rejected_change_of_a_ready_disk_is_reported() {
         let seen = observed().with(node("n1").disk("d", GIB)).with(agent("n1").known_disk("d", GIB));
         let seen = seen.with(failure("n1", CallTarget::Disk("d".to_owned()), "no such fingerprint", 10));
         let (reason, message, _) = ready(&seen.apply(&plan(&seen, "n1", at(0))), "n1", "d");
@@ -584,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_belongs_to_its_type_is_asked_of_a_disk() {
+    fn only_the_fields_of_the_disk_type_are_sent() {
         let mut spec = far("nqn.a");
         (spec.path, spec.size) = ("/x".to_owned(), 5);
         let asked = wish(&spec, String::new());

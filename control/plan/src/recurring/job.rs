@@ -4,8 +4,8 @@ use addax_api::recurring_job::{CONDITION_SCHEDULED, RecurringJob, RecurringJobSt
 use addax_api::{Time, condition};
 use jiff::{SignedDuration, Timestamp};
 
-use super::schedule::{Due, Schedule, believed, due};
-use super::{begins_until, is_busy, is_open, run_of};
+use super::schedule::{Due, Schedule, clamp_to_clock, due};
+use super::{is_busy, is_open, run_of, start_deadline};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
@@ -70,7 +70,7 @@ impl Pass<'_> {
         let following = format!("{} {}", spec.schedule, spec.time_zone);
         // A new schedule applies from now on, not retroactively.
         let handled = status.processed_until.clone().filter(|_| status.active_schedule == following);
-        let handled = handled.map_or(self.now, |time| believed(time.0, self.now));
+        let handled = handled.map_or(self.now, |time| clamp_to_clock(time.0, self.now));
         if status.active_schedule != following || status.processed_until.as_ref().is_none_or(|time| time.0 != handled) {
             status.active_schedule = following;
             status.processed_until = Some(Time(handled));
@@ -90,7 +90,10 @@ impl Pass<'_> {
             }
             Due::Missed(at) => {
                 status.processed_until = Some(Time(at));
-                let message = format!("the run scheduled for {at:.0} could not start within {} s", spec.starting_deadline_seconds);
+                let message = format!(
+                    "the run scheduled for {at:.0} could not start within {} s",
+                    spec.starting_deadline_seconds
+                );
                 self.more.push(patch::event(self.job, Severity::Warning, "RunMissed", message));
             }
         }
@@ -107,7 +110,7 @@ impl Pass<'_> {
         // A volume that has not started is skipped at the deadline. No watch event signals that, so set a timer.
         if run_of(self.job, volume).is_none_or(|run| Some(run.run) != self.job.status.as_ref().map(|status| status.run))
         {
-            self.more.extend(begins_until(self.job).map(|until| Action::RequeueAt(patch::after(until, 1))));
+            self.more.extend(start_deadline(self.job).map(|until| Action::RequeueAt(patch::after(until, 1))));
         }
         true
     }

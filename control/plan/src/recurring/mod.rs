@@ -73,7 +73,7 @@ pub(crate) fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
 }
 
 /// The deadline for starting the latest run on a volume.
-pub(crate) fn begins_until(job: &RecurringJob) -> Option<Timestamp> {
+pub(crate) fn start_deadline(job: &RecurringJob) -> Option<Timestamp> {
     let begun = job.status.as_ref()?.last_start_time.as_ref()?.0;
     Some(patch::after(begun, job.spec.starting_deadline_seconds))
 }
@@ -81,7 +81,7 @@ pub(crate) fn begins_until(job: &RecurringJob) -> Option<Timestamp> {
 /// Whether the volume has not finished the latest run.
 pub fn is_busy(job: &RecurringJob, volume: &Volume, now: Timestamp) -> bool {
     let running = run_of(job, volume).is_some_and(|run| run.phase == JobPhase::Running);
-    running || (is_open(job, volume) && begins_until(job).is_some_and(|until| now <= until))
+    running || (is_open(job, volume) && start_deadline(job).is_some_and(|until| now <= until))
 }
 
 /// Whether it is the volume's turn.

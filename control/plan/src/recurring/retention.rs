@@ -14,7 +14,7 @@ use crate::source;
 
 /// Returns the volume's snapshots to delete now, oldest first. `own` is the snapshot of the current run, and `room_for`
 /// is the number of additional slots to free.
-pub(crate) fn doomed<'a>(
+pub(crate) fn expired<'a>(
     observed: &'a Observed,
     volume: &str,
     job: &RecurringJob,

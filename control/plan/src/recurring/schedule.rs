@@ -13,7 +13,7 @@ use jiff::{SignedDuration, Timestamp, Zoned};
 
 /// Maximum tolerated clock skew between managers. A timestamp further in the future came from a wrong clock and is
 /// ignored.
-const CLOCKS_APART: SignedDuration = SignedDuration::from_mins(10);
+const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(10);
 
 /// A valid schedule.
 #[derive(Clone, Debug)]
@@ -84,15 +84,15 @@ pub enum Due {
 
 /// Returns `processed_until`, or `now` if it is implausibly far in the future, so that a clock that was far ahead cannot
 /// stall a job.
-pub fn believed(processed_until: Timestamp, now: Timestamp) -> Timestamp {
-    let latest = now.checked_add(CLOCKS_APART).unwrap_or(Timestamp::MAX);
+pub fn clamp_to_clock(processed_until: Timestamp, now: Timestamp) -> Timestamp {
+    let latest = now.checked_add(CLOCK_SKEW_MAX).unwrap_or(Timestamp::MAX);
     if processed_until > latest { now } else { processed_until }
 }
 
 /// Returns what is due now, given that all occurrences up to `processed_until` were handled. The caller advances
 /// `processed_until` to the returned time.
 pub fn due(schedule: &Schedule, processed_until: Timestamp, deadline: SignedDuration, now: Timestamp) -> Due {
-    match schedule.last_until(now).filter(|last| *last > believed(processed_until, now)) {
+    match schedule.last_until(now).filter(|last| *last > clamp_to_clock(processed_until, now)) {
         None => Due::Nothing,
         Some(last) if now.duration_since(last) <= deadline => Due::Run(last),
         Some(last) => Due::Missed(last),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_followed_is_refused_by_field_value_and_rule() {
+    fn an_invalid_schedule_is_rejected_with_field_value_and_rule() {
         for (schedule, zone, said) in [
             ("60 * * * *", "UTC", "schedule: \"60 * * * *\""),
             ("0 0 30 2 *", "UTC", "is invalid"),
@@ -236,7 +236,7 @@ mod tests {
 
         /// Forward and backward searches find the same occurrences across daylight saving transitions.
         #[test]
-        fn forth_and_back_agree(
+        fn forward_and_backward_searches_agree(
             schedule in prop::sample::select(SCHEDULES.to_vec()),
             zone in prop::sample::select(vec!["UTC", "Europe/Vienna", "Australia/Lord_Howe", "America/New_York"]),
             second in 1_735_700_000..1_800_000_000_i64,
@@ -255,12 +255,12 @@ mod tests {
             let every_minute: Schedule = "* * * * *".parse().unwrap();
             let now = time("2026-01-01T00:00:30Z");
             let handled = now + SignedDuration::from_secs(ahead);
-            let later = now + CLOCKS_APART + SignedDuration::from_mins(1);
+            let later = now + CLOCK_SKEW_MAX + SignedDuration::from_mins(1);
             let mut at = now;
             let mut mark = handled;
             let mut runs = 0;
             while at <= later {
-                mark = believed(mark, at);
+                mark = clamp_to_clock(mark, at);
                 if let Due::Run(run) = due(&every_minute, mark, SignedDuration::from_mins(5), at) {
                     (mark, runs) = (run, runs + 1);
                 }

@@ -160,7 +160,7 @@ fn cluster(volumes: usize) -> Observed {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Happening {
+enum Operation {
     Tell(usize, u8),
     Pass(usize, usize),
     Take(usize),
@@ -170,29 +170,29 @@ enum Happening {
     RunNow,
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn happening() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        8 => (0..3_usize, 0..3_u8).prop_map(|(node, kind)| Happening::Tell(node, kind)),
-        12 => (0..3_usize, prop_oneof![1 => 0..4_usize, 3 => Just(usize::MAX)]).prop_map(|(n, w)| Happening::Pass(n, w)),
-        8 => (0..8_usize).prop_map(Happening::Take),
-        5 => prop_oneof![(1..15_i64), (50..700_i64)].prop_map(Happening::Time),
-        1 => (0..3_usize).prop_map(Happening::Kill),
-        2 => (0..3_usize).prop_map(Happening::Revive),
-        1 => Just(Happening::RunNow),
+        8 => (0..3_usize, 0..3_u8).prop_map(|(node, kind)| Operation::Tell(node, kind)),
+        12 => (0..3_usize, prop_oneof![1 => 0..4_usize, 3 => Just(usize::MAX)]).prop_map(|(n, w)| Operation::Pass(n, w)),
+        8 => (0..8_usize).prop_map(Operation::Take),
+        5 => prop_oneof![(1..15_i64), (50..700_i64)].prop_map(Operation::Time),
+        1 => (0..3_usize).prop_map(Operation::Kill),
+        2 => (0..3_usize).prop_map(Operation::Revive),
+        1 => Just(Operation::RunNow),
     ]
 }
 
 impl Managers {
-    fn happen(&mut self, happening: Happening) {
+    fn happen(&mut self, happening: Operation) {
         match happening {
-            Happening::Tell(node, kind) => self.tell(NODES[node], kind),
-            Happening::Pass(node, writes) if self.up.contains(NODES[node]) => self.pass(NODES[node], writes),
-            Happening::Pass(..) => {}
-            Happening::Take(index) => self.take(index),
-            Happening::Time(seconds) => self.second += seconds,
-            Happening::Kill(node) => self.alive(NODES[node], false),
-            Happening::Revive(node) => self.alive(NODES[node], true),
-            Happening::RunNow => {
+            Operation::Tell(node, kind) => self.tell(NODES[node], kind),
+            Operation::Pass(node, writes) if self.up.contains(NODES[node]) => self.pass(NODES[node], writes),
+            Operation::Pass(..) => {}
+            Operation::Take(index) => self.take(index),
+            Operation::Time(seconds) => self.second += seconds,
+            Operation::Kill(node) => self.alive(NODES[node], false),
+            Operation::Revive(node) => self.alive(NODES[node], true),
+            Operation::RunNow => {
                 let mut job = self.truth.recurring_jobs.get("job").unwrap().clone();
                 job.spec.run_now = format!("at-{}", self.second);
                 let version: u64 = job.metadata.resource_version.as_ref().unwrap().parse().unwrap();
@@ -255,9 +255,9 @@ proptest! {
 }
 
 /// The snapshots that a job deletes on volume v.
-fn doomed(seen: &Observed, job: &str, room_for: usize, second: i64) -> Vec<String> {
+fn expired(seen: &Observed, job: &str, room_for: usize, second: i64) -> Vec<String> {
     let job = seen.recurring_jobs.get(job).unwrap();
-    retention::doomed(seen, "v", job, "", room_for, at(second)).iter().map(|snapshot| snapshot.name_any()).collect()
+    retention::expired(seen, "v", job, "", room_for, at(second)).iter().map(|snapshot| snapshot.name_any()).collect()
 }
 
 fn by(name: &str, version: u64, job: Option<&str>) -> impl crate::testing::builders::Part {
@@ -284,13 +284,13 @@ fn each_task_deletes_its_own_snapshots_and_never_the_newest() {
         .with(by("mine", 6, None))
         .with(by("gone7", 7, Some("gone")))
         .with(by("gone8", 8, Some("gone")));
-    assert_eq!(doomed(&seen, "count", 0, 9), ["c1"]);
-    assert_eq!(doomed(&seen, "count", 1, 9), ["c1", "c2"]);
-    assert_eq!(doomed(&seen, "age", 0, 9), [""; 0]);
-    assert_eq!(doomed(&seen, "age", 0, 15), ["a4"]);
-    assert_eq!(doomed(&seen, "age", 0, 1_000_000), ["a4"], "the newest one stays");
-    assert_eq!(doomed(&seen, "all", 0, 9), ["c1", "c2"]);
-    assert_eq!(doomed(&seen, "clean", 0, 9), ["gone7", "gone8"]);
+    assert_eq!(expired(&seen, "count", 0, 9), ["c1"]);
+    assert_eq!(expired(&seen, "count", 1, 9), ["c1", "c2"]);
+    assert_eq!(expired(&seen, "age", 0, 9), [""; 0]);
+    assert_eq!(expired(&seen, "age", 0, 15), ["a4"]);
+    assert_eq!(expired(&seen, "age", 0, 1_000_000), ["a4"], "the newest one stays");
+    assert_eq!(expired(&seen, "all", 0, 9), ["c1", "c2"]);
+    assert_eq!(expired(&seen, "clean", 0, 9), ["gone7", "gone8"]);
     // A snapshot that no replica holds is unusable, and does not displace a usable one.
     let lost = seen.with(
         snapshot("c3", "v")
@@ -298,8 +298,8 @@ fn each_task_deletes_its_own_snapshots_and_never_the_newest() {
             .taken(3, &[])
             .status(|status| status.ready = false),
     );
-    assert_eq!(doomed(&lost, "count", 0, 9), ["c3"]);
-    assert_eq!(doomed(&lost, "clean", 0, 9), ["c3", "gone7", "gone8"]);
+    assert_eq!(expired(&lost, "count", 0, 9), ["c3"]);
+    assert_eq!(expired(&lost, "clean", 0, 9), ["c3", "gone7", "gone8"]);
 }
 
 fn labelled(labels: &[(&str, &str)]) -> Volume {

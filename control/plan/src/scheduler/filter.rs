@@ -30,12 +30,12 @@ pub(super) fn node(scheduler: &Scheduler<'_>, request: &Request<'_>, name: &str,
         return Err(Refusal::NodeNotLocal);
     }
     if !request.may_share.node && request.beside.iter().any(|place| place.node == name) {
-        return Err(Refusal::NodeHoldsCopy);
+        return Err(Refusal::NodeHoldsReplica);
     }
     if !request.may_share.zone
         && request.beside.iter().any(|place| zone(scheduler.observed, &place.node) == node.zone())
     {
-        return Err(Refusal::ZoneHoldsCopy(node.zone().to_owned()));
+        return Err(Refusal::ZoneHoldsReplica(node.zone().to_owned()));
     }
     if node.spec.disks.is_empty() {
         return Err(Refusal::NoDisk);
@@ -68,7 +68,7 @@ pub(super) fn disk<'a>(
         return Err(Refusal::DiskTagsMissing(missing));
     }
     if !request.may_share.disk && request.beside.iter().any(|place| place.node == node && place.disk == name) {
-        return Err(Refusal::DiskHoldsCopy);
+        return Err(Refusal::DiskHoldsReplica);
     }
     let candidate = candidate(scheduler, node, name, spec, status);
     let need = reserved_bytes(request.size, status.cluster_size).saturating_add(request.snapshot_bytes);

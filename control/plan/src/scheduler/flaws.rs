@@ -11,7 +11,7 @@ use crate::model::observed::Observed;
 
 /// The violations of a set of placements, most severe first. Lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Flaws {
+pub struct Violations {
     /// Pairs of replicas on the same node.
     pub shared_nodes: usize,
     /// Pairs of replicas in the same zone.
@@ -24,30 +24,30 @@ pub struct Flaws {
     pub pressed: usize,
 }
 
-impl Flaws {
+impl Violations {
     /// The violations of the existing replicas in the request.
     pub fn of(observed: &Observed, request: &Request<'_>) -> Self {
-        Beside::new(observed, request).flaws
+        ExistingReplicas::new(observed, request).flaws
     }
 
     /// The violations with an additional replica, whose disk has yet to receive the volume and its snapshots.
     pub fn with(observed: &Observed, request: &Request<'_>, new: &Place) -> Self {
-        Beside::new(observed, request).with(observed.nodes.get(&new.node), &new.node, &new.disk)
+        ExistingReplicas::new(observed, request).with(observed.nodes.get(&new.node), &new.node, &new.disk)
     }
 }
 
 /// The existing replicas of a request, looked up once for all candidates.
-pub(super) struct Beside<'a> {
+pub(super) struct ExistingReplicas<'a> {
     request: &'a Request<'a>,
     zones: Vec<&'a str>,
-    flaws: Flaws,
+    flaws: Violations,
     /// Bytes that a new replica adds to its disk.
     coming: i64,
 }
 
-impl<'a> Beside<'a> {
+impl<'a> ExistingReplicas<'a> {
     pub(super) fn new(observed: &'a Observed, request: &'a Request<'a>) -> Self {
-        let flaws = Flaws { remote: request.local.is_some(), ..Flaws::default() };
+        let flaws = Violations { remote: request.local.is_some(), ..Violations::default() };
         let mut beside = Self { request, zones: Vec::new(), flaws, coming: 0 };
         for place in &request.beside {
             beside.flaws = beside.with(observed.nodes.get(&place.node), &place.node, &place.disk);
@@ -58,7 +58,7 @@ impl<'a> Beside<'a> {
     }
 
     /// The violations with one more replica.
-    pub(super) fn with(&self, object: Option<&Node>, node: &str, disk: &str) -> Flaws {
+    pub(super) fn with(&self, object: Option<&Node>, node: &str, disk: &str) -> Violations {
         let mut flaws = self.flaws;
         for (other, zone) in self.request.beside.iter().zip(&self.zones) {
             flaws.shared_nodes += usize::from(other.node == node);

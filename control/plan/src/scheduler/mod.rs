@@ -1,7 +1,7 @@
 //! The replica scheduler: chooses a node and a disk for a replica, and explains why the others are ineligible.
 //!
 //! *Flow.* Every disk of every node is a candidate. `filter` rejects candidates, each with a reason. `rank` chooses
-//! among the rest: the fewest [`Flaws`] together with the volume's other replicas, then the emptier node, then the
+//! among the rest: the fewest [`Violations`] together with the volume's other replicas, then the emptier node, then the
 //! emptier disk. A hash of the volume's name breaks ties, which spreads volumes.
 //!
 //! *Invariants.* A replica is placed or expanded only where the disk then keeps its share of free space, and where the
@@ -27,7 +27,7 @@ use jiff::Timestamp;
 use crate::health;
 use crate::model::observed::{Observed, Tabled};
 
-pub use flaws::Flaws;
+pub use flaws::Violations;
 pub(crate) use refusal::bytes;
 pub use refusal::{InsufficientSpace, Refusal, Refused, Unschedulable};
 

@@ -2,13 +2,13 @@
 
 use addax_api::Node;
 
-use super::flaws::Beside;
+use super::flaws::ExistingReplicas;
 use super::{Candidate, Place, Request, Scheduler};
 use crate::model::hash::hash;
 
 /// The best placement, or `None` if there is no candidate.
 pub(super) fn best(scheduler: &Scheduler<'_>, request: &Request<'_>, fit: &[(&Node, Candidate<'_>)]) -> Option<Place> {
-    let beside = Beside::new(scheduler.observed, request);
+    let beside = ExistingReplicas::new(scheduler.observed, request);
     let (_, best) = fit.iter().min_by_key(|(node, disk)| {
         let flaws = beside.with(Some(node), disk.node, disk.disk);
         let own = [(disk.scheduled, disk.maximum)];

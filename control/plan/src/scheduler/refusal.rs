@@ -17,11 +17,11 @@ pub enum Refusal {
     /// The node lacks tags.
     NodeTagsMissing(Vec<String>),
     /// The node already holds a replica of the volume.
-    NodeHoldsCopy,
+    NodeHoldsReplica,
     /// Another node in the same zone holds a replica of the volume.
-    ZoneHoldsCopy(String),
+    ZoneHoldsReplica(String),
     /// The disk already holds a replica of the volume.
-    DiskHoldsCopy,
+    DiskHoldsReplica,
     /// The replica must be on the node that serves the volume.
     NodeNotLocal,
     /// The node has no disk.
@@ -57,11 +57,11 @@ impl fmt::Display for Refusal {
             Refusal::NodeNotReady => write!(f, "not ready"),
             Refusal::NodeSchedulingDisabled => write!(f, "scheduling is disabled"),
             Refusal::NodeTagsMissing(tags) => write!(f, "lacking the tags {}", tags.join(", ")),
-            Refusal::NodeHoldsCopy | Refusal::DiskHoldsCopy => write!(f, "already holding a replica"),
-            Refusal::ZoneHoldsCopy(zone) if zone.is_empty() => {
+            Refusal::NodeHoldsReplica | Refusal::DiskHoldsReplica => write!(f, "already holding a replica"),
+            Refusal::ZoneHoldsReplica(zone) if zone.is_empty() => {
                 write!(f, "without a zone, like a node that holds a replica")
             }
-            Refusal::ZoneHoldsCopy(zone) => write!(f, "in zone {zone}, which holds a replica"),
+            Refusal::ZoneHoldsReplica(zone) => write!(f, "in zone {zone}, which holds a replica"),
             Refusal::NodeNotLocal => write!(f, "not serving the volume"),
             Refusal::NoDisk => write!(f, "without a disk"),
             Refusal::DiskSchedulingDisabled => write!(f, "scheduling is disabled"),
@@ -129,7 +129,13 @@ impl InsufficientSpace {
 impl fmt::Display for InsufficientSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let more = bytes(self.size.saturating_sub(self.from));
-        write!(f, "replica {} has no space for {more} more on {}: {}", self.copy, self.refused.place(), self.refused.reason)
+        write!(
+            f,
+            "replica {} has no space for {more} more on {}: {}",
+            self.copy,
+            self.refused.place(),
+            self.refused.reason
+        )
     }
 }
 

@@ -66,7 +66,7 @@ fn hard_anti_affinity_refuses_and_soft_prefers_other_nodes() {
     let one = observed().with(node("n1").disk("d", 100 * GIB));
     let mut request = request(GIB);
     request.beside.push(on("n1"));
-    assert_eq!(reasons(place(&one, &request)), [Refusal::NodeHoldsCopy]);
+    assert_eq!(reasons(place(&one, &request)), [Refusal::NodeHoldsReplica]);
     request.may_share.node = true;
     assert_eq!(place(&one, &request).unwrap().node, "n1");
     let two = one.with(node("n2").disk("d", 10 * GIB));
@@ -128,7 +128,7 @@ fn capacity_is_exact_at_its_edges() {
 }
 
 #[test]
-fn what_others_have_on_a_disk_is_not_promised_and_copies_take_whole_clusters() {
+fn unmanaged_space_is_not_schedulable_and_replicas_take_whole_clusters() {
     let disk = |change: fn(&mut DiskStatus)| observed().with(node("n1").disk("d", 100 * GIB).disk_status("d", change));
     let foreign = disk(|status| status.storage_unmanaged = 60 * GIB);
     assert!(place(&foreign, &request(40 * GIB)).is_ok());
@@ -149,12 +149,12 @@ fn rule_27_snapshots_and_orphans_count_against_the_limit() {
 }
 
 #[test]
-fn a_disk_that_cannot_tell_that_it_is_full_is_never_promised_twice() {
+fn a_disk_that_cannot_report_being_full_is_never_over_provisioned() {
     let over = || observed().with(setting("storage-over-provisioning-percentage", "200"));
     let thin = over().with(node("n1").disk("d", 100 * GIB)).with(replica("a", "w").on("n1", "d").size(99 * GIB));
     assert!(place(&thin, &request(2 * GIB)).is_ok());
-    let stock = thin.with(node("n1").disk("d", 100 * GIB).disk_status("d", |status| status.no_overcommit = true));
-    assert!(matches!(&reasons(place(&stock, &request(2 * GIB)))[..], [Refusal::DiskOverCommitted { .. }]));
+    let upstream = thin.with(node("n1").disk("d", 100 * GIB).disk_status("d", |status| status.no_overcommit = true));
+    assert!(matches!(&reasons(place(&upstream, &request(2 * GIB)))[..], [Refusal::DiskOverCommitted { .. }]));
 }
 
 #[test]
@@ -182,11 +182,14 @@ fn sizes_read_well() {
 }
 
 #[test]
-fn copies_that_share_a_node_take_disks_of_their_own_and_share_one_only_when_they_may() {
+fn replicas_on_one_node_use_separate_disks_unless_sharing_is_allowed() {
     let mut request = Request { beside: vec![on("n1")], ..request(GIB) };
     request.may_share.node = true;
     let two = observed().with(node("n1").disk("d", 100 * GIB).disk("small", 10 * GIB));
     assert_eq!(place(&two, &request).unwrap().disk, "small");
     request.may_share.disk = false;
-    assert_eq!(reasons(place(&observed().with(node("n1").disk("d", 100 * GIB)), &request)), [Refusal::DiskHoldsCopy]);
+    assert_eq!(
+        reasons(place(&observed().with(node("n1").disk("d", 100 * GIB)), &request)),
+        [Refusal::DiskHoldsReplica]
+    );
 }

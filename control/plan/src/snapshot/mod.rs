@@ -44,7 +44,7 @@ use crate::{chain, health, source};
 pub(crate) use take::needs_engine;
 
 /// Time in seconds within which the agent of a running replica is expected to report a snapshot.
-const TOLD_WITHIN_SECONDS: i64 = 15;
+const REPORT_TIMEOUT_SECONDS: i64 = 15;
 
 /// Plans the actions for a Snapshot.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -132,7 +132,7 @@ impl<'a> Pass<'a> {
         let parent = self.parent(status);
         status.parent = parent;
         let taken_at = status.created_at.clone().map_or(self.now, |time| time.0);
-        let due = patch::after(taken_at, TOLD_WITHIN_SECONDS);
+        let due = patch::after(taken_at, REPORT_TIMEOUT_SECONDS);
         let (uuid, now) = (status.uuid.clone(), self.now);
         status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
             Some(replica) => !is_missing(replica, &uuid, holder.reported, due <= now),
@@ -226,11 +226,18 @@ impl<'a> Pass<'a> {
             return Vec::new();
         };
         let asked_at = self.snapshot.metadata.deletion_timestamp.clone().map_or(self.now, |time| time.0);
-        let due = patch::after(asked_at, TOLD_WITHIN_SECONDS);
+        let due = patch::after(asked_at, REPORT_TIMEOUT_SECONDS);
         let left = self.left(due <= self.now);
         let status = new.status.get_or_insert_default();
         status.ready = false;
-        condition::set(&mut status.conditions, CONDITION_READY, false, "Deleting", "the snapshot is being deleted", self.now);
+        condition::set(
+            &mut status.conditions,
+            CONDITION_READY,
+            false,
+            "Deleting",
+            "the snapshot is being deleted",
+            self.now,
+        );
         // The agent may not have reported the result of a recent attempt or copy yet.
         let config = volume.status.as_ref().and_then(|status| status.config.as_ref());
         let members = config.map(|config| config.in_sync.as_slice()).unwrap_or_default();

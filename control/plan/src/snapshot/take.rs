@@ -18,7 +18,7 @@ use crate::{attachment, health};
 /// Maximum number of abandoned attempts that are tracked.
 const ABANDONED_MAX: usize = 16;
 /// Maximum backoff between attempts, in seconds.
-const LONGEST_PAUSE_SECONDS: i64 = 60;
+const BACKOFF_MAX_SECONDS: i64 = 60;
 /// How often a snapshot that a disk rejected checks whether there is space now, in seconds.
 const SPACE_CHECK_SECONDS: i64 = 10;
 
@@ -59,7 +59,7 @@ impl<'a> Pass<'a> {
         };
         patch::hold(&mut new.metadata);
         match new.status.get_or_insert_default().attempt.clone() {
-            Some(attempt) => self.go_on(new, volume, &attempt),
+            Some(attempt) => self.resume(new, volume, &attempt),
             None => self.begin(new, volume),
         }
     }
@@ -83,8 +83,7 @@ impl<'a> Pass<'a> {
             return vec![Action::RequeueAt(retry_at.0)];
         }
         if let Some(replicas) = self.forget_abandoned(status) {
-            let message =
-                format!("waiting for the replicas {replicas} to delete the data of earlier attempts");
+            let message = format!("waiting for the replicas {replicas} to delete the data of earlier attempts");
             self.not_ready(new, &wait(SnapshotReason::Waiting, message));
             return Vec::new();
         }
@@ -135,7 +134,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Checks the outcome of an attempt, and repeats the call while the outcome is unknown.
-    fn go_on(&self, new: &mut Snapshot, volume: &Volume, attempt: &Attempt) -> Vec<Action> {
+    fn resume(&self, new: &mut Snapshot, volume: &Volume, attempt: &Attempt) -> Vec<Action> {
         let tree = tree(volume);
         if tree.last == attempt.uuid {
             self.taken(new, volume, &tree);
@@ -199,7 +198,7 @@ impl<'a> Pass<'a> {
         status.attempt = None;
         status.abandoned.push(attempt.uuid.clone());
         status.error = why.to_owned();
-        let due = patch::after(self.now, pause_seconds(status.attempts));
+        let due = patch::after(self.now, backoff_seconds(status.attempts));
         status.retry_at = Some(Time(due));
         self.not_ready(new, &wait(SnapshotReason::Failed, format!("{why}; retrying")));
         vec![Action::RequeueAt(due)]
@@ -298,7 +297,7 @@ fn tree(volume: &Volume) -> SnapshotTree {
 }
 
 /// The backoff after the given number of attempts.
-fn pause_seconds(attempts: u32) -> i64 {
-    let doubled = 1_i64.checked_shl(attempts.saturating_sub(1).min(16)).unwrap_or(LONGEST_PAUSE_SECONDS);
-    doubled.min(LONGEST_PAUSE_SECONDS)
+fn backoff_seconds(attempts: u32) -> i64 {
+    let doubled = 1_i64.checked_shl(attempts.saturating_sub(1).min(16)).unwrap_or(BACKOFF_MAX_SECONDS);
+    doubled.min(BACKOFF_MAX_SECONDS)
 }

@@ -73,7 +73,7 @@ fn over(mut observed: Observed, uuid: &str) -> Observed {
 }
 
 #[test]
-fn an_attempt_is_written_down_before_it_is_asked_for_and_the_record_says_that_it_counts() {
+fn an_attempt_is_persisted_before_the_call_and_the_record_decides_its_outcome() {
     let seen = seen().with(snapshot("s", "v"));
     let actions = plan(&seen, "s", at(0));
     let order: Vec<&str> = actions
@@ -126,7 +126,7 @@ fn an_attempt_that_is_over_is_abandoned_and_another_one_has_another_name() {
 }
 
 #[test]
-fn what_keeps_a_snapshot_from_being_taken_is_said() {
+fn a_pending_snapshot_reports_why_it_waits() {
     let waits = |seen: &Observed| {
         let (seen, calls) = step(seen, "s", 0);
         assert_eq!(calls, []);
@@ -140,11 +140,11 @@ fn what_keeps_a_snapshot_from_being_taken_is_said() {
     assert_eq!(waits(&silent).0, SnapshotReason::NotAttached.as_str());
     let orphan = observed().with(wish());
     assert_eq!(waits(&orphan).0, "NoVolume");
-    let mut stock = seen().with(wish());
-    let mut object = stock.volumes.get("v").unwrap().clone();
+    let mut upstream = seen().with(wish());
+    let mut object = upstream.volumes.get("v").unwrap().clone();
     object.status.as_mut().unwrap().consistency_reason = Some(ConsistencyReason::Raid1Engine);
-    stock.volumes.put(std::sync::Arc::new(object));
-    assert_eq!(waits(&stock).0, "NotSupported");
+    upstream.volumes.put(std::sync::Arc::new(object));
+    assert_eq!(waits(&upstream).0, "NotSupported");
     let second = seen().with(wish()).with(snapshot("older", "v").made(4));
     assert_eq!(
         waits(&second),
@@ -185,7 +185,7 @@ fn there_are_limits_by_count_and_by_size() {
 }
 
 #[test]
-fn an_object_goes_after_what_replicas_have_of_it() {
+fn the_object_is_deleted_after_its_data_on_replicas() {
     let deleting = || snapshot("s", "v").taken(1, &["a", "b"]).deleting();
     let seen = told(told(seen().with(deleting()), "a", &[("uuid-1", 1)]), "b", &[("uuid-1", 1)]);
     assert_eq!(unwanted(&seen, "v"), ["uuid-1".to_owned()].into());
@@ -200,7 +200,7 @@ fn an_object_goes_after_what_replicas_have_of_it() {
 }
 
 #[test]
-fn a_replica_that_has_not_told_yet_is_waited_for_and_one_that_is_gone_is_not() {
+fn an_unreported_replica_is_awaited_and_a_deleted_one_is_not() {
     let unseen = snapshot("s", "v").taken(1, &["a", "gone"]).status(|status| {
         status.replicas.values_mut().for_each(|holder| holder.reported = false);
     });

@@ -46,7 +46,7 @@ fn unready<T>(reason: &'static str, message: String) -> Result<T, Unready> {
 
 /// The placement and initial contents of a new replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Begin {
+pub struct InitialReplica {
     /// The placement.
     pub place: Place,
     /// `spec.sources` of the replica.
@@ -55,7 +55,7 @@ pub struct Begin {
     pub full_clone_of: String,
 }
 
-impl Begin {
+impl InitialReplica {
     /// An empty replica, to be rebuilt or written.
     pub(crate) fn empty(place: Place) -> Self {
         Self { place, sources: Vec::new(), full_clone_of: String::new() }
@@ -107,21 +107,23 @@ pub fn places(
     spec: &VolumeSpec,
     present: &[&Replica],
     now: Timestamp,
-) -> Result<Vec<Begin>, Unready> {
+) -> Result<Vec<InitialReplica>, Unready> {
     let wanted = (spec.number_of_replicas as usize).saturating_sub(present.len());
     let least = (spec.min_in_sync.max(1) as usize).saturating_sub(present.len());
     let status = match snapshot(observed, spec) {
         Ok(status) if present.iter().all(|copy| first(copy) == Some(status.uuid.as_str())) => status,
         // The volume has enough replicas, so it does not matter that the snapshot was deleted or replaced.
         Ok(_) | Err(_) if least == 0 => return Ok(Vec::new()),
-        Ok(_) => return unready("SourceMismatch", "the existing replicas were cloned from another snapshot".to_owned()),
+        Ok(_) => {
+            return unready("SourceMismatch", "the existing replicas were cloned from another snapshot".to_owned());
+        }
         Err(why) => return Err(why),
     };
     let beside = observed.replicas.of_volume(volume).map(Place::of).collect();
     let mut request = Request { beside, ..Request::new(volume, spec, settings) };
     let mut scheduler = Scheduler::new(observed, settings, now);
     if spec.source.as_ref().is_some_and(|source| source.full) {
-        let whole = |place| Begin { full_clone_of: status.uuid.clone(), ..Begin::empty(place) };
+        let whole = |place| InitialReplica { full_clone_of: status.uuid.clone(), ..InitialReplica::empty(place) };
         return match scheduler.place_all(request, wanted) {
             Ok(places) => Ok(places.into_iter().map(whole).collect()),
             Err(no_place) => unready("Unschedulable", format!("{no_place}; {MAKE_SPACE}")),
@@ -147,7 +149,7 @@ pub fn places(
         let holder = holders.swap_remove(index);
         request.beside.push(place.clone());
         let sources = sources(observed, holder, &status.uuid);
-        begin.push(Begin { place, sources, full_clone_of: String::new() });
+        begin.push(InitialReplica { place, sources, full_clone_of: String::new() });
     }
     if begin.len() < least {
         let least = spec.min_in_sync.max(1);
@@ -172,7 +174,7 @@ pub(crate) fn first(copy: &Replica) -> Option<&str> {
 }
 
 /// Whether the agent has reported that the replica was initialized from the expected snapshot.
-pub(crate) fn is_made(copy: &Replica) -> bool {
+pub(crate) fn is_initialized(copy: &Replica) -> bool {
     let told = copy.status.as_ref().map(|status| status.source.as_str());
     told.is_some_and(|told| !told.is_empty()) && told == first(copy)
 }
@@ -194,7 +196,7 @@ pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
     // A snapshot that was never taken has an empty UUID, which must not match the empty `copy_of` of an ordinary
     // replica.
     let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.full_clone_of == snapshot;
-    let gets = |copy: &Replica| is_of(copy) && !is_made(copy) && !copy.is_deleting();
+    let gets = |copy: &Replica| is_of(copy) && !is_initialized(copy) && !copy.is_deleting();
     let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
     observed.replicas.notable().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
 }
@@ -214,7 +216,7 @@ pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
         copies.iter().map(|copy| format!("{} of volume {}", copy.name_any(), copy.spec.volume_name)).collect();
     match &copies[..] {
         [] => None,
-        [one] if is_made(one) => None,
+        [one] if is_initialized(one) => None,
         [one] => Some(format!(
             "replica {} is being created from one of its snapshots; `addax volume show {}` shows the progress",
             names.join(""),

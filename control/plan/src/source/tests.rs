@@ -58,7 +58,7 @@ fn waits(seen: &Observed) -> (String, String) {
 }
 
 #[test]
-fn the_first_copies_are_on_the_disks_that_have_the_snapshot_and_the_record_names_those_that_were_made_of_it() {
+fn initial_replicas_use_the_disks_of_the_snapshot_and_the_record_names_the_initialized_ones() {
     let (actions, after) = step(&seen());
     let copies = created(&actions);
     let begun: Vec<(&str, &str, &str)> = copies
@@ -90,7 +90,7 @@ fn the_first_copies_are_on_the_disks_that_have_the_snapshot_and_the_record_names
 }
 
 #[test]
-fn a_volume_that_cannot_begin_says_why() {
+fn a_clone_that_cannot_be_created_reports_why() {
     let missing = seen().with(volume("c").source("other"));
     assert_eq!(waits(&missing).0, "NoSnapshot");
     let deleting = seen().with(snapshot("s", "v").taken(1, &["a", "b"]).deleting());
@@ -112,7 +112,7 @@ fn a_volume_that_cannot_begin_says_why() {
 }
 
 #[test]
-fn copies_of_two_snapshots_are_never_one_volume() {
+fn clones_of_two_snapshots_never_form_one_volume() {
     let old = replica("c-1", "c").on("n1", "d").sources(&[("a", "uuid-0")]).running().fresh(true).made_as("uuid-0");
     let (actions, after) = step(&seen().with(old));
     assert_eq!(created(&actions), []);
@@ -124,7 +124,7 @@ fn copies_of_two_snapshots_are_never_one_volume() {
 }
 
 #[test]
-fn of_copies_that_were_made_twice_one_of_each_node_is_kept() {
+fn one_of_the_duplicate_replicas_on_each_node_is_kept() {
     let copy = |name: &str, node: &str, holder: &str| {
         replica(name, "c").on(node, "d").sources(&[(holder, UUID)]).running().fresh(true).made_as(UUID)
     };
@@ -141,7 +141,7 @@ fn grown(name: &str, volume: &str) -> crate::testing::builders::ReplicaBuilder {
 }
 
 #[test]
-fn a_snapshot_stays_while_volumes_that_began_as_it_rest_on_it() {
+fn a_snapshot_is_kept_while_it_backs_clones() {
     let told = |seen: &Observed| {
         let after = seen.apply(&crate::snapshot::plan(seen, "s", at(1)));
         let conditions = after.snapshots.get("s").unwrap().status.clone().unwrap().conditions;
@@ -158,7 +158,7 @@ fn a_snapshot_stays_while_volumes_that_began_as_it_rest_on_it() {
 }
 
 #[test]
-fn a_replica_goes_when_one_copy_at_most_needs_its_snapshots_and_that_is_made() {
+fn a_replica_is_deleted_when_it_backs_at_most_one_initialized_clone() {
     let leaving = seen().with(volume("v").in_sync(&["b"])).with(replica("a", "v").on("n1", "d").running().deleting());
     let outcome = |seen: &Observed| {
         let actions = crate::replica::plan(seen, "a", at(0));

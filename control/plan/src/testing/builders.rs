@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use crate::model::action::{Action, AgentCall, CallTarget, Key, Object};
 use crate::model::observed::{
-    AgentDisk, AgentEngine, AgentMember, AgentReplica, AgentView, CallFailure, DiskWish, MemberMode, NodeLease,
+    AgentDisk, AgentEngine, AgentMember, AgentReplica, AgentView, CallFailure, DesiredDisk, MemberMode, NodeLease,
     Observed, Table, Tabled,
 };
 use crate::model::patch;
@@ -237,7 +237,11 @@ impl AgentBuilder {
             size_bytes: size,
             available_bytes: size,
             block_bytes: 4096,
-            wish: DiskWish { path: format!("/disks/{name}"), over_provisioning: Some(100), ..DiskWish::default() },
+            wish: DesiredDisk {
+                path: format!("/disks/{name}"),
+                over_provisioning: Some(100),
+                ..DesiredDisk::default()
+            },
             ..AgentDisk::default()
         };
         self.view.disks.insert(name.to_owned(), disk);

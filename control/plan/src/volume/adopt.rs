@@ -70,7 +70,7 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
 
 /// One step of the adoption of a volume that has no membership record yet.
 pub(super) fn step(pass: &mut Pass<'_>) {
-    recovery::tell(pass);
+    recovery::emit_events(pass);
     let request = recovery::unanswered(pass);
     let outcome = match request.as_ref().map(|request| check(pass, request)) {
         Some(Err(why)) => Err(Stop::Rejected(why)),
@@ -298,7 +298,7 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
         .extend(call.lost.iter().filter(|name| !pass.replicas.contains_key(*name)).map(|name| (name.clone(), None)));
     match pass.observed.agent(&pass.observed.this_node.name) {
         Some(_) => recovery::ask(pass, call),
-        None => recovery::look_again(pass),
+        None => recovery::poll_agent_later(pass),
     }
     Stop::Waiting("recovering the membership record from the replicas".to_owned())
 }

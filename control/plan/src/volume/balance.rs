@@ -6,7 +6,7 @@
 //! `replenish` then removes the surplus replica whose removal leaves the best placement. A move has no stored state: it
 //! is derived from the objects.
 //!
-//! *Invariants.* A move never reduces redundancy. A volume has one move at a time, and each move lowers its [`Flaws`],
+//! *Invariants.* A move never reduces redundancy. A volume has one move at a time, and each move lowers its [`Violations`],
 //! so replicas do not oscillate. Replicas that share data with clones are not moved, unless hosts are waiting for a
 //! local replica.
 //!
@@ -23,12 +23,12 @@ use super::{evict, replenish};
 use crate::model::action::{Action, Severity};
 use crate::model::observed::Tabled;
 use crate::model::patch;
-use crate::scheduler::{Flaws, Place, Request, Scheduler, Unschedulable};
-use crate::source::{self, Begin};
-use crate::volume::{Pass, give_up_at};
+use crate::scheduler::{Place, Request, Scheduler, Unschedulable, Violations};
+use crate::source::{self, InitialReplica};
+use crate::volume::{Pass, abandon_at};
 
 /// Delay in seconds before another move may start after all rebuild attempts of a move have failed.
-const AGAIN_AFTER_SECONDS: i64 = 3600;
+const MOVE_RETRY_SECONDS: i64 = 3600;
 
 /// Returns the node that should have a local replica: the node where the volume is attached for hosts, if data locality
 /// is enabled.
@@ -38,8 +38,8 @@ pub(crate) fn local_node<'a>(pass: &Pass<'a>) -> Option<&'a str> {
     tickets.any(|ticket| ticket.node_id == spec.node_id && ticket.type_.is_for_hosts()).then_some(&spec.node_id)
 }
 
-fn flaws(pass: &Pass<'_>, copies: &[&Replica]) -> Flaws {
-    Flaws::of(pass.observed, &replenish::request(pass, copies.iter().copied().map(Place::of).collect()))
+fn flaws(pass: &Pass<'_>, copies: &[&Replica]) -> Violations {
+    Violations::of(pass.observed, &replenish::request(pass, copies.iter().copied().map(Place::of).collect()))
 }
 
 /// Builds the scheduling request for a replica that replaces `one` among `copies`.
@@ -56,13 +56,13 @@ pub(crate) fn hosts_wait(pass: &Pass<'_>) -> bool {
 }
 
 /// The replicas of a volume that has exactly the requested count but whose placement could be improved.
-struct Restless<'p> {
+struct Misplaced<'p> {
     copies: Vec<&'p Replica>,
-    flaws: Flaws,
+    flaws: Violations,
     balances: bool,
 }
 
-impl<'p> Restless<'p> {
+impl<'p> Misplaced<'p> {
     fn of(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<Self> {
         let spec = &pass.old.spec;
         let balances = spec.replica_auto_balance.unwrap_or(pass.settings.replica_auto_balance) != AutoBalance::Disabled;
@@ -72,7 +72,7 @@ impl<'p> Restless<'p> {
         let (copies, wanted) = (pass.in_sync(config).collect::<Vec<_>>(), spec.number_of_replicas as usize);
         let is_complete = copies.len() == wanted && evict::staying(pass, config).len() == wanted;
         let flaws = flaws(pass, &copies);
-        (is_complete && (flaws.remote || (balances && flaws != Flaws::default()))).then_some(Self {
+        (is_complete && (flaws.remote || (balances && flaws != Violations::default()))).then_some(Self {
             copies,
             flaws,
             balances,
@@ -83,38 +83,43 @@ impl<'p> Restless<'p> {
         self.copies.iter().copied().filter(|copy| hosts_wait(pass) || !source::is_linked(pass.observed, copy))
     }
 
-    fn gains(&self, after: Flaws) -> bool {
+    fn gains(&self, after: Violations) -> bool {
         after < self.flaws && (self.balances || !after.remote)
     }
 
     /// Returns the best placement for a replacement of this replica, and the resulting violations.
-    fn instead_of(&self, pass: &Pass<'_>, copy: &Replica, only_local: bool) -> Result<(Flaws, Place), Unschedulable> {
+    fn instead_of(
+        &self,
+        pass: &Pass<'_>,
+        copy: &Replica,
+        only_local: bool,
+    ) -> Result<(Violations, Place), Unschedulable> {
         let mut request = without(pass, &self.copies, copy);
         request.only_local |= only_local;
         let place = Scheduler::new(pass.observed, &pass.settings, pass.now).place(&request)?;
-        Ok((Flaws::with(pass.observed, &request, &place), place))
+        Ok((Violations::with(pass.observed, &request, &place), place))
     }
 }
 
 /// Returns the new replica that is about to replace a replica with a worse placement.
 pub(crate) fn incoming(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
-    let now = Restless::of(pass, config)?;
+    let now = Misplaced::of(pass, config)?;
     let is_better = |new: &Replica| {
         now.movable(pass).any(|old| {
             let mut request = without(pass, &now.copies, old);
             request.beside.push(Place::of(new));
-            now.gains(Flaws::of(pass.observed, &request))
+            now.gains(Violations::of(pass.observed, &request))
         })
     };
     let mut outside = pass.replicas.iter().filter(|(name, _)| !config.is_in_sync(name));
-    let goes_on = |new| replenish::is_at_hand(pass, new) && abandoned_at(new).is_none_or(|due| due > pass.now);
+    let goes_on = |new| replenish::is_available(pass, new) && abandoned_at(new).is_none_or(|due| due > pass.now);
     outside.find(|(_, new)| goes_on(new) && is_better(new)).map(|(name, _)| name.clone())
 }
 
 /// Returns the time at which a move to a failed or unrebuildable replica is abandoned.
 fn abandoned_at(new: &Replica) -> Option<Timestamp> {
     let failed = new.spec.last_failed_at.as_ref().filter(|_| replenish::is_exhausted(new));
-    give_up_at(new).or(failed.map(|at| patch::after(at.0, AGAIN_AFTER_SECONDS)))
+    abandon_at(new).or(failed.map(|at| patch::after(at.0, MOVE_RETRY_SECONDS)))
 }
 
 /// Whether an unwanted replica may remain indefinitely, because its node is down or it backs clones.
@@ -130,15 +135,15 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let is_extra = |(name, copy): (&String, &Replica)| {
         !config.is_in_sync(name) && !pass.is_discarded(name) && !lingers(pass, copy)
     };
-    let Some(now) = Restless::of(pass, config).filter(|_| !pass.replicas.iter().any(is_extra)) else { return };
+    let Some(now) = Misplaced::of(pass, config).filter(|_| !pass.replicas.iter().any(is_extra)) else { return };
     let moves = now.movable(pass).filter_map(|old| {
         let (after, place) = now.instead_of(pass, old, !now.balances).ok()?;
-        let only_relieves = Flaws { pressed: now.flaws.pressed, ..after } == now.flaws;
+        let only_relieves = Violations { pressed: now.flaws.pressed, ..after } == now.flaws;
         (now.gains(after) && !(only_relieves && is_being_relieved(pass, old))).then_some((after, place))
     });
     if let Some((_, place)) = moves.min_by_key(|(after, _)| *after) {
         let message = format!("moving a replica to {}/{} to improve placement", place.node, place.disk);
-        replenish::make(pass, vec![Begin::empty(place)]);
+        replenish::make(pass, vec![InitialReplica::empty(place)]);
         pass.actions.push(patch::event(pass.old, Severity::Normal, "MovingReplica", message));
     }
 }
@@ -163,7 +168,7 @@ pub(crate) fn judge(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if !flaws(pass, &pass.in_sync(config).collect::<Vec<_>>()).remote {
         return pass.set_condition(CONDITION_LOCAL, true, "Local", "");
     }
-    let (reason, message) = match Restless::of(pass, config).filter(|_| incoming(pass, config).is_none()) {
+    let (reason, message) = match Misplaced::of(pass, config).filter(|_| incoming(pass, config).is_none()) {
         None => ("MovingReplica", format!("no replica on node {node} is in sync yet")),
         Some(now) => match now.movable(pass).map(|old| now.instead_of(pass, old, true)).min_by_key(Result::is_err) {
             None => ("Linked", "the replicas cannot be moved because they share data with other volumes".to_owned()),

@@ -51,7 +51,12 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
         }
         Err(why) => {
             pass.set_condition(CONDITION_SCHEDULED, false, why.reason, &why.message);
-            pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", "the volume cannot be created from its source snapshot yet");
+            pass.set_condition(
+                CONDITION_INITIALIZED,
+                false,
+                "Waiting",
+                "the volume cannot be created from its source snapshot yet",
+            );
         }
     }
 }

@@ -23,13 +23,13 @@ use crate::scheduler::Place;
 use crate::{health, source};
 
 /// Time in seconds after which a failed new replica is rescheduled.
-const GIVE_UP_AFTER_SECONDS: i64 = 60;
+const ABANDON_AFTER_SECONDS: i64 = 60;
 
 pub(super) fn step(pass: &mut Pass<'_>) {
     let status = pass.status();
     status.state = VolumeState::Creating;
     status.robustness = Robustness::Unknown;
-    let due = pass.replicas.values().filter_map(give_up_at).filter(|due| *due > pass.now).min();
+    let due = pass.replicas.values().filter_map(abandon_at).filter(|due| *due > pass.now).min();
     pass.actions.extend(due.map(Action::RequeueAt));
     let wanted = pass.new.spec.number_of_replicas as usize;
     let present: Vec<&Replica> = pass.replicas.values().filter(|replica| !replica.is_deleting()).collect();
@@ -73,8 +73,8 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
         .iter()
         .filter(|name| {
             let replica = &pass.replicas[*name];
-            let is_made = source::first(replica).is_none() || source::is_made(replica);
-            state_of(replica) != InstanceState::Running || is_fresh(replica) != Some(true) || !is_made
+            let is_initialized = source::first(replica).is_none() || source::is_initialized(replica);
+            state_of(replica) != InstanceState::Running || is_fresh(replica) != Some(true) || !is_initialized
         })
         .map(String::as_str)
         .collect();
@@ -123,22 +123,22 @@ fn is_doomed(pass: &Pass<'_>, replica: &Replica) -> bool {
     if !pass.is_node_up(&replica.spec.node_id) {
         // A replica that this volume did not create (the objects were recreated) may hold data, so wait for its node to
         // return and report (missing record, rule 21).
-        return is_fresh(replica) == Some(true) || is_made_by(pass, replica);
+        return is_fresh(replica) == Some(true) || is_created_by(pass, replica);
     }
-    give_up_at(replica).is_some_and(|due| due <= pass.now)
+    abandon_at(replica).is_some_and(|due| due <= pass.now)
 }
 
 /// Whether the replica was created for this Volume object rather than for an earlier one of the same name.
-fn is_made_by(pass: &Pass<'_>, replica: &Replica) -> bool {
+fn is_created_by(pass: &Pass<'_>, replica: &Replica) -> bool {
     let uid = pass.old.uid().unwrap_or_default();
     replica.owner_references().iter().any(|owner| !uid.is_empty() && owner.uid == uid)
 }
 
 /// The time at which a failed replica is abandoned.
-pub(crate) fn give_up_at(replica: &Replica) -> Option<Timestamp> {
+pub(crate) fn abandon_at(replica: &Replica) -> Option<Timestamp> {
     let status = replica.status.as_ref().filter(|status| status.current_state == InstanceState::Error)?;
     let ready = condition::get(&status.conditions, CONDITION_INSTANCE_READY)?;
-    Some(patch::after(ready.last_transition_time.0, if has_no_space(replica) { 0 } else { GIVE_UP_AFTER_SECONDS }))
+    Some(patch::after(ready.last_transition_time.0, if has_no_space(replica) { 0 } else { ABANDON_AFTER_SECONDS }))
 }
 
 /// Whether the agent rejected the replica because its disk has too little unreserved space.

@@ -26,7 +26,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         let Some(seen) = pass.replicas.get(&name) else { continue };
         let is_outside = serving && !config.names(&name) && seen.spec.failed_at.is_none();
         let failure = (is_outside && has_failed(pass, &name)).then(|| cause(pass, seen));
-        let abandoned_at = create::give_up_at(seen).filter(|_| is_outside && replenish::is_new(seen));
+        let abandoned_at = create::abandon_at(seen).filter(|_| is_outside && replenish::is_new(seen));
         let Some(replica) = pass.replicas.get_mut(&name) else { continue };
         match (failure, abandoned_at) {
             _ if config.is_in_sync(&name) => mark_healthy(replica, Time(now)),

@@ -73,7 +73,7 @@ use crate::model::patch;
 use crate::scheduler::MAKE_SPACE;
 
 pub(crate) use attach::{address_of, can_leave};
-pub(crate) use create::give_up_at;
+pub(crate) use create::abandon_at;
 pub(crate) use expand::needs_engine as expansion_needs_engine;
 pub(crate) use members::serving;
 
@@ -140,7 +140,7 @@ impl<'a> Pass<'a> {
             return adopt::step(self);
         }
         adopt::reclaim(self);
-        if recovery::step(self) == recovery::Course::Held {
+        if recovery::step(self) == recovery::Flow::Held {
             return;
         }
         match self.config().cloned() {
@@ -159,7 +159,7 @@ impl<'a> Pass<'a> {
                 hosts::judge(self);
                 process::step(self);
                 trim::step(self);
-                revert::go_on(self, &config);
+                revert::resume(self, &config);
                 expand::step(self, &config);
                 integrity::step(self, &config);
                 // `replenish` measures its wait from the `Redundant` condition that this step sets.

@@ -43,6 +43,7 @@ fn change(pass: &mut Pass<'_>) -> Option<(&'static str, String)> {
     } else if !status.image_error.is_empty() {
         Some(("Failed", status.image_error.clone()))
     } else {
-        (!image.is_empty() && status.image != *image).then(|| ("Replacing", format!("engine image {image} is not running yet")))
+        (!image.is_empty() && status.image != *image)
+            .then(|| ("Replacing", format!("engine image {image} is not running yet")))
     }
 }

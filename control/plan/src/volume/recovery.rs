@@ -33,11 +33,11 @@ use crate::model::observed::{CallFailure, Tabled};
 use crate::model::patch;
 
 /// Interval in seconds at which to check again for this node's agent.
-const LOOK_AGAIN_SECONDS: i64 = 1;
+const AGENT_POLL_SECONDS: i64 = 1;
 
 /// Whether the reconcile continues after the recovery step.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Course {
+pub(super) enum Flow {
     /// Continue normally.
     Go,
     /// Stop, because the membership record is in doubt or being replaced.
@@ -61,30 +61,30 @@ enum Verdict {
 }
 
 /// Runs the recovery step that the module documentation describes.
-pub(super) fn step(pass: &mut Pass<'_>) -> Course {
-    tell(pass);
+pub(super) fn step(pass: &mut Pass<'_>) -> Flow {
+    emit_events(pass);
     purge(pass);
     let hold = hold(pass);
     show(pass, hold.as_ref());
-    let mut course = if hold.is_some() { Course::Held } else { Course::Go };
+    let mut course = if hold.is_some() { Flow::Held } else { Flow::Go };
     match unanswered(pass) {
         Some(request) if request.action == RecoveryAction::Purge => begin_purge(pass, &request),
         Some(request) => match judge(pass, &request) {
             Verdict::Refuse(why) => refuse(pass, &request, why),
             Verdict::Wait => {
-                look_again(pass);
-                course = Course::Held;
+                poll_agent_later(pass);
+                course = Flow::Held;
             }
             Verdict::Ask(recovery) => {
                 ask(pass, recovery);
-                course = Course::Held;
+                course = Flow::Held;
             }
         },
         None if matches!(hold, Some(Hold::Restored | Hold::Old)) => compare(pass),
         None => {}
     }
-    if course == Course::Held {
-        hold_still(pass);
+    if course == Flow::Held {
+        keep_closed(pass);
     }
     course
 }
@@ -190,8 +190,8 @@ pub(super) fn ask(pass: &mut Pass<'_>, recovery: Recovery) {
     pass.actions.push(Action::Agent { node, call: AgentCall::RecoverVolume(recovery) });
 }
 
-pub(super) fn look_again(pass: &mut Pass<'_>) {
-    let due = patch::after(pass.now, LOOK_AGAIN_SECONDS);
+pub(super) fn poll_agent_later(pass: &mut Pass<'_>) {
+    let due = patch::after(pass.now, AGENT_POLL_SECONDS);
     pass.actions.push(Action::RequeueAt(due));
 }
 
@@ -225,11 +225,11 @@ pub(super) fn answer(
         event_emitted: false,
     };
     api::append(&mut pass.status().recoveries, account);
-    tell(pass);
+    emit_events(pass);
 }
 
 /// Emits events for the history entries that have not been reported yet.
-pub(super) fn tell(pass: &mut Pass<'_>) {
+pub(super) fn emit_events(pass: &mut Pass<'_>) {
     let (volume, mut events) = (pass.old, Vec::new());
     for account in pass.status().recoveries.iter_mut().filter(|account| !account.event_emitted) {
         account.event_emitted = true;
@@ -256,12 +256,14 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
     let name = request.replica.clone();
     let aside: Vec<String> = pass.status().quarantined.iter().map(|quarantined| quarantined.replica.clone()).collect();
     let Some(quarantined) = pass.status().quarantined.iter_mut().find(|quarantined| quarantined.replica == name) else {
-        let allowed = if aside.is_empty() { "there is none".to_owned() } else { format!("one of {}", aside.join(", ")) };
+        let allowed =
+            if aside.is_empty() { "there is none".to_owned() } else { format!("one of {}", aside.join(", ")) };
         let why = format!("replica is {name:?}: a quarantined replica is required, {allowed}");
         return refuse(pass, request, why);
     };
     quarantined.purging = true;
-    let message = format!("replica {name}, which request {} quarantined, is being deleted with its data", quarantined.by);
+    let message =
+        format!("replica {name}, which request {} quarantined, is being deleted with its data", quarantined.by);
     answer(pass, request, RecoveryOutcome::Done, message, vec![name]);
 }
 
@@ -317,7 +319,7 @@ fn compare(pass: &mut Pass<'_>) {
         return;
     }
     if pass.observed.agent(&pass.observed.this_node.name).is_none() {
-        return look_again(pass);
+        return poll_agent_later(pass);
     }
     ask(pass, unrequested(pass, id, "the recovery hold"));
 }
@@ -379,7 +381,7 @@ fn were(used: &[String]) -> String {
 }
 
 /// Keeps the volume closed during a hold: an existing engine is stopped, and none is created.
-fn hold_still(pass: &mut Pass<'_>) {
+fn keep_closed(pass: &mut Pass<'_>) {
     if let Some(engine) = pass.engine {
         return attach::detach(pass, engine);
     }

@@ -11,13 +11,13 @@ use crate::model::action::{Action, Object, Severity};
 use crate::model::hash::suffix;
 use crate::model::observed::Tabled;
 use crate::model::patch;
-use crate::recurring::{RUN_SECONDS, begins_until, is_open, may_begin, retention, run_of};
+use crate::recurring::{RUN_SECONDS, is_open, may_begin, retention, run_of, start_deadline};
 use crate::volume::Pass;
 
 /// Maximum number of jobs tracked in a volume's status.
 const JOBS_MAX: usize = 64;
 /// Maximum number of snapshots deleted in one reconcile.
-const DELETED_AT_ONCE: usize = 16;
+const DELETIONS_PER_RECONCILE: usize = 16;
 
 /// One step of every recurring job on the volume.
 pub(crate) fn step(pass: &mut Pass<'_>) {
@@ -39,7 +39,7 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
             _ => continue,
         };
         if run.phase == JobPhase::Running {
-            go_on(pass, job, &mut run);
+            resume(pass, job, &mut run);
         }
         let runs = &mut pass.status().recurring_jobs;
         if runs.contains_key(&name) || runs.len() < JOBS_MAX {
@@ -50,7 +50,7 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
 
 /// Starts the job's latest run on the volume, if it may start now.
 fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Option<JobRun> {
-    let until = begins_until(job)?;
+    let until = start_deadline(job)?;
     let number = job.status.as_ref().map_or(0, |status| status.run);
     let mut run = JobRun {
         job: job.uid().unwrap_or_default(),
@@ -109,7 +109,7 @@ fn nothing_to_take(pass: &Pass<'_>, job: &RecurringJob) -> Option<String> {
 }
 
 /// Continues a run in progress.
-fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
+fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
     let until = patch::after(run.since.as_ref().map_or(pass.now, |since| since.0), RUN_SECONDS);
     if job.spec.task == Task::FilesystemTrim {
         return follow_trim(pass, job, run, until);
@@ -145,10 +145,10 @@ fn go_on(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         // The volume is at its limit, so delete the oldest snapshot first, unless it is the only one.
         room_for = 1;
     }
-    let doomed = retention::doomed(observed, pass.name, job, &run.snapshot, room_for, pass.now);
-    if !doomed.is_empty() {
+    let expired = retention::expired(observed, pass.name, job, &run.snapshot, room_for, pass.now);
+    if !expired.is_empty() {
         let delete = |snapshot: &&Snapshot| Action::Delete { object: snapshot.reference() };
-        pass.actions.extend(doomed.iter().take(DELETED_AT_ONCE).map(delete));
+        pass.actions.extend(expired.iter().take(DELETIONS_PER_RECONCILE).map(delete));
     } else if run.snapshot.is_empty() && !run.message.is_empty() {
         let message = std::mem::take(&mut run.message);
         end(pass, job, run, JobPhase::Skipped, message);

@@ -33,8 +33,8 @@ use crate::model::action::{Action, CallTarget, Object};
 use crate::model::observed::Tabled;
 use crate::model::predicates::state_of;
 use crate::model::{hash, patch};
-use crate::scheduler::{Flaws, Place, Request, Scheduler};
-use crate::source::Begin;
+use crate::scheduler::{Place, Request, Scheduler, Violations};
+use crate::source::InitialReplica;
 use crate::volume::evict::{self, is_evicting};
 use crate::{loss, rebuilds, source};
 
@@ -45,7 +45,7 @@ const BACKOFF_FIRST_SECONDS: i64 = 10;
 /// Maximum backoff after a failed rebuild, in seconds.
 const BACKOFF_MAX_SECONDS: i64 = 180;
 /// Interval in seconds at which a replica that waits for a rebuild slot on its node is checked again.
-const TURN_SECONDS: i64 = 5;
+const SLOT_POLL_SECONDS: i64 = 5;
 
 /// Creates missing replicas and removes surplus ones.
 pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
@@ -67,7 +67,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if let Some((_, due)) = awaited(pass, config) {
         pass.actions.push(Action::RequeueAt(due));
     } else if let Some(place) = find_place(pass, config, used) {
-        make(pass, vec![Begin::empty(place)]);
+        make(pass, vec![InitialReplica::empty(place)]);
     }
 }
 
@@ -181,16 +181,16 @@ pub(crate) fn request<'a>(pass: &Pass<'a>, beside: Vec<Place>) -> Request<'a> {
 pub(crate) fn create(pass: &mut Pass<'_>, count: usize, beside: Vec<Place>) -> Result<(), String> {
     let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
     let places = scheduler.place_all(request(pass, beside), count).map_err(|no_place| no_place.to_string())?;
-    make(pass, places.into_iter().map(Begin::empty).collect());
+    make(pass, places.into_iter().map(InitialReplica::empty).collect());
     Ok(())
 }
 
 /// Creates replicas at the given placements.
-pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<Begin>) {
+pub(crate) fn make(pass: &mut Pass<'_>, places: Vec<InitialReplica>) {
     let size = pass.config().map_or(pass.new.spec.size, |config| config.size);
     let object = pass.old.reference();
     let mut index = 0u32;
-    for Begin { place, sources, full_clone_of } in places {
+    for InitialReplica { place, sources, full_clone_of } in places {
         // Names derive from the Volume's version, so repeating a reconcile on the same cached state creates no
         // duplicates, and a later version never reuses a name. If an interrupted reconcile already created some
         // replicas, their names are skipped.
@@ -255,7 +255,7 @@ pub(crate) fn choose_rebuild(
         let node = &replica.spec.node_id;
         let count = receiving.entry(node.clone()).or_insert_with(|| rebuilds::received_by(pass.observed, node));
         if *count >= limit {
-            due.extend((limit > 0).then(|| patch::after(pass.now, TURN_SECONDS)));
+            due.extend((limit > 0).then(|| patch::after(pass.now, SLOT_POLL_SECONDS)));
             continue;
         }
         *count += 1;
@@ -272,7 +272,7 @@ pub(crate) fn choose_rebuild(
 /// Whether a replica that is not in sync is worth a rebuild, now or after a backoff.
 pub(crate) fn may_join(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let is_starting = is_new(replica) && replica.spec.failed_at.is_none();
-    is_at_hand(pass, replica)
+    is_available(pass, replica)
         && !is_exhausted(replica)
         && !is_useless(pass, config, replica)
         && missing_space(pass, config, replica) == 0
@@ -280,7 +280,7 @@ pub(crate) fn may_join(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica
 }
 
 /// Whether a replica is on a live node and is neither leaving nor quarantined.
-pub(crate) fn is_at_hand(pass: &Pass<'_>, replica: &Replica) -> bool {
+pub(crate) fn is_available(pass: &Pass<'_>, replica: &Replica) -> bool {
     !evict::is_leaving(pass.observed, replica)
         && !pass.is_discarded(&replica.name_any())
         && pass.is_node_up(&replica.spec.node_id)
@@ -294,7 +294,7 @@ pub(crate) fn is_exhausted(replica: &Replica) -> bool {
 
 /// Whether the replica was never in sync and will not be: it only occupies space.
 fn is_useless(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
-    let is_stuck = is_out_of_space(replica) || is_exhausted(replica) || !is_at_hand(pass, replica);
+    let is_stuck = is_out_of_space(replica) || is_exhausted(replica) || !is_available(pass, replica);
     let is_partial = is_new(replica) || (Bug::DeleteFullReplica.is_enabled() && is_out_of_space(replica));
     is_partial && is_stuck && !config.names(&replica.name_any())
 }
@@ -381,7 +381,7 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
         // engine's node stays longest.
         let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
         found.extend(members.iter().copied().min_by_key(|replica| {
-            let rest = Flaws::of(pass.observed, &balance::without(pass, &members, replica));
+            let rest = Violations::of(pass.observed, &balance::without(pass, &members, replica));
             let (is_linked, is_local) =
                 (source::is_linked(pass.observed, replica), replica.spec.node_id == engine_node);
             (pass.fault(replica).is_none(), is_sound(replica), rest, is_linked, is_local, Reverse(replica.name_any()))

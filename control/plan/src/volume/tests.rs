@@ -91,7 +91,7 @@ fn a_new_volume_gets_its_attachment_and_all_its_replicas_at_once() {
 }
 
 #[test]
-fn a_pass_made_twice_on_one_snapshot_makes_nothing_twice() {
+fn repeating_a_reconcile_on_the_same_cache_creates_no_duplicates() {
     let seen = nodes().with(volume("v"));
     let names = |seen: &Observed| -> Vec<String> {
         created(&plan(seen, "v", at(0))).iter().map(ResourceExt::name_any).collect()
@@ -106,7 +106,7 @@ fn a_pass_made_twice_on_one_snapshot_makes_nothing_twice() {
 }
 
 #[test]
-fn a_pass_that_ended_half_way_makes_only_what_is_missing_under_other_names() {
+fn after_an_interrupted_reconcile_only_missing_replicas_are_created() {
     let seen = nodes().with(volume("v"));
     let actions = plan(&seen, "v", at(0));
     let first_create = actions.iter().position(|a| matches!(a, Action::Create(o) if matches!(**o, Object::Replica(_))));
@@ -127,7 +127,7 @@ impl crate::testing::builders::Part for Raw {
 }
 
 #[test]
-fn without_room_for_all_replicas_none_is_made_and_the_reason_is_told() {
+fn without_space_for_all_replicas_none_is_created_and_the_reason_is_reported() {
     let (actions, after) = step(nodes().with(volume("v").replicas(4)), 0);
     assert_eq!(created(&actions), []);
     assert!(
@@ -156,7 +156,7 @@ fn the_record_is_made_when_every_replica_runs_and_is_fresh() {
 }
 
 #[test]
-fn a_lost_record_is_never_made_anew_while_a_replica_holds_data() {
+fn a_lost_record_is_never_reinitialized_while_a_replica_holds_data() {
     let seen = nodes()
         .with(volume("v"))
         .with(attachment("v"))
@@ -260,7 +260,7 @@ fn an_engine_waits_for_a_replica_that_may_still_come_but_not_for_a_dead_one() {
 }
 
 #[test]
-fn without_any_good_copy_the_volume_is_faulted_and_no_engine_is_made() {
+fn without_a_healthy_replica_the_volume_is_faulted_and_gets_no_engine() {
     let dead = ["n2", "n3"].iter().fold(detached(), |seen, name| seen.with(node(name).disk("d", GIB).dead()));
     let seen = dead
         .with(volume("v").in_sync(&["b", "c"]).wanted_on("n1"))
@@ -378,7 +378,7 @@ fn a_complete_volume_removes_what_it_does_not_need() {
 }
 
 #[test]
-fn of_surplus_copies_one_goes_at_a_time_and_not_the_engines_own() {
+fn surplus_replicas_are_removed_one_at_a_time_and_the_local_one_is_kept() {
     let seen = attached().with(volume("v").replicas(1).in_sync(&["a", "b", "c"]).attached_to("n1"));
     let (actions, after) = step(seen, 0);
     assert_eq!(deleted(&actions), ["c"]);
@@ -388,7 +388,7 @@ fn of_surplus_copies_one_goes_at_a_time_and_not_the_engines_own() {
 }
 
 #[test]
-fn the_last_copies_in_sync_never_leave_the_engine() {
+fn the_last_in_sync_replicas_never_leave_the_engine() {
     let leaving = |name: &str, node: &str| replica(name, "v").on(node, "d").running().was_healthy(0).deleting();
     let all = attached().with(leaving("a", "n1")).with(leaving("b", "n2")).with(leaving("c", "n3"));
     let (_, after) = step(all.clone(), 0);
@@ -421,7 +421,7 @@ fn a_rebuild_that_fails_counts_and_waits_longer_each_time() {
 }
 
 #[test]
-fn all_that_are_lacking_are_rebuilt_at_once_but_no_more_than_a_node_takes() {
+fn missing_replicas_are_rebuilt_concurrently_within_the_node_limit() {
     let two_lost = || {
         without_c()
             .with(volume("v").in_sync(&["a"]).attached_to("n1"))

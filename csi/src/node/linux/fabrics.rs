@@ -21,7 +21,7 @@ const CONTROLLERS: &str = "/sys/class/nvme";
 /// Connection options. The kernel reconnects and blocks I/O indefinitely, and the plugin deletes connections that are
 /// obsolete. Each queue runs its own authentication before keep-alives start, so the queue count is low and the
 /// keep-alive timeout is one minute.
-const TERMS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
+const CONNECT_OPTIONS: &str = "ctrl_loss_tmo=-1,reconnect_delay=1,keep_alive_tmo=60,nr_io_queues=8";
 const OWN_KEY: &str = "dhchap_secret";
 const CONTROLLER_KEY: &str = "dhchap_ctrl_secret";
 
@@ -39,8 +39,11 @@ pub fn check(keys: bool) -> Result<(), String> {
     let length = File::open(DEVICE).and_then(|mut file| file.read(&mut known)).unwrap_or(0);
     match String::from_utf8_lossy(&known[..length]).contains(OWN_KEY) {
         _ if !Path::new(DEVICE).exists() => Err(format!("{DEVICE} does not exist")),
-        false if keys => Err("the kernel does not support DH-HMAC-CHAP (added in Linux 6.0); pass --no-host-keys to connect \
-         without authentication".to_owned()),
+        false if keys => {
+            Err("the kernel does not support DH-HMAC-CHAP (added in Linux 6.0); pass --no-host-keys to connect \
+         without authentication"
+                .to_owned())
+        }
         _ => Ok(()),
     }
 }
@@ -52,7 +55,7 @@ fn named(keys: &HostKeys) -> impl Iterator<Item = (&'static str, &Key)> {
 }
 
 /// Writes a sysfs attribute of a controller. Succeeds if the controller no longer exists.
-pub fn tell(controller: &str, file: &str, text: &str) -> io::Result<()> {
+pub fn write_attribute(controller: &str, file: &str, text: &str) -> io::Result<()> {
     let path = Path::new(CONTROLLERS).join(controller).join(file);
     match fs::write(&path, text) {
         Err(error) if path.exists() => Err(super::about(&path)(error)),
@@ -61,7 +64,7 @@ pub fn tell(controller: &str, file: &str, text: &str) -> io::Result<()> {
 }
 
 pub fn rekey(controller: &str, keys: &HostKeys) -> io::Result<()> {
-    named(keys).try_for_each(|(name, key)| tell(controller, name, key.text()))
+    named(keys).try_for_each(|(name, key)| write_attribute(controller, name, key.text()))
 }
 
 impl Fabrics {
@@ -88,7 +91,7 @@ impl Fabrics {
         let (host, id) = (&self.host, self.host_id()?);
         let mut options = Zeroizing::new(String::with_capacity(4096));
         options.push_str(&format!(
-            "transport=tcp,traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{TERMS}"
+            "transport=tcp,traddr={traddr},trsvcid={trsvcid},nqn={nqn},hostnqn={host},hostid={id},{CONNECT_OPTIONS}"
         ));
         named(keys).for_each(|(name, key)| options.extend([",", name, "=", key.text()]));
         match File::options().write(true).open(DEVICE).and_then(|mut file| file.write_all(options.as_bytes())) {
@@ -102,8 +105,8 @@ impl Fabrics {
 
     pub fn connections(&self) -> io::Result<Vec<Connection>> {
         let of = |name: String| {
-            let folder = Path::new(CONTROLLERS).join(&name);
-            let read = |file: &str| attribute(folder.join(file));
+            let directory = Path::new(CONTROLLERS).join(&name);
+            let read = |file: &str| attribute(directory.join(file));
             read("hostnqn").filter(|host| *host == self.host)?;
             let (address, state) = (read("address")?, read("state").filter(|state| !state.starts_with("delet"))?);
             let part = |key: &str| address.split(',').find_map(|part| part.strip_prefix(key));
@@ -116,7 +119,7 @@ impl Fabrics {
                     trsvcid: part("trsvcid=")?.parse().ok()?,
                     nqn: read("subsysnqn")?,
                 },
-                serves: state == "live" && !entries(&folder, "nvme").ok()?.is_empty(),
+                serves: state == "live" && !entries(&directory, "nvme").ok()?.is_empty(),
                 keys: HostKeys { own: key(OWN_KEY), controller: key(CONTROLLER_KEY) },
                 name,
             })

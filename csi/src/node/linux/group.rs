@@ -14,7 +14,7 @@ use nix::libc::{O_NOFOLLOW, O_PATH};
 
 const FILE_BITS: u32 = 0o660;
 /// Includes the setgid bit, so that new files inherit the directory's group.
-const FOLDER_BITS: u32 = 0o2770;
+const DIRECTORY_BITS: u32 = 0o2770;
 
 fn open(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(O_PATH | O_NOFOLLOW).open(path)
@@ -40,14 +40,14 @@ fn set(file: &File, group: u32, bits: u32) -> io::Result<()> {
 
 pub fn give(path: &Path, group: u32) -> io::Result<()> {
     let top = open(path)?;
-    if has(&top, group, FOLDER_BITS)? {
+    if has(&top, group, DIRECTORY_BITS)? {
         return Ok(());
     }
     // Stack of open directories. Its depth is bounded by the process's file descriptor limit.
     let mut way: Vec<(ReadDir, File)> = vec![(fs::read_dir(name(&top))?, top)];
-    while let Some((entries, folder)) = way.last_mut() {
+    while let Some((entries, directory)) = way.last_mut() {
         let Some(entry) = entries.next() else {
-            set(folder, group, FOLDER_BITS)?;
+            set(directory, group, DIRECTORY_BITS)?;
             way.pop();
             continue;
         };
@@ -70,16 +70,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_changed_once_and_nothing_behind_a_link() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+    fn ownership_is_changed_once_and_symlinks_are_not_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
         fs::create_dir_all(at("volume/deep")).unwrap();
         let private =
             |name: &str| drop(File::options().write(true).create_new(true).mode(0o600).open(at(name)).unwrap());
         private("outside");
         private("volume/deep/file");
         std::os::unix::fs::symlink(at("outside"), at("volume/link")).unwrap();
-        std::os::unix::fs::symlink(folder.path(), at("volume/up")).unwrap();
+        std::os::unix::fs::symlink(directory.path(), at("volume/up")).unwrap();
         let give_it = || give(&at("volume"), nix::unistd::getegid().as_raw()).unwrap();
         give_it();
         private("volume/later");

@@ -55,8 +55,8 @@ fn attribute(path: impl AsRef<Path>) -> Option<String> {
 }
 
 /// Lists the directory entries that start with `prefix`. A missing directory has no entries.
-fn entries(folder: impl AsRef<Path>, prefix: &str) -> io::Result<Vec<String>> {
-    let all = match fs::read_dir(folder) {
+fn entries(directory: impl AsRef<Path>, prefix: &str) -> io::Result<Vec<String>> {
+    let all = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         all => all?,
     };
@@ -137,7 +137,7 @@ impl Linux {
         let free = entries("/sys/block", "nbd")?.into_iter().find(|name| !is_connected(name));
         let free =
             free.ok_or_else(|| io::Error::other("all NBD devices are in use: load nbd with a larger nbds_max"))?;
-        FileChange::Folder(&claims).apply()?;
+        FileChange::Directory(&claims).apply()?;
         FileChange::Write(&claims.join(&free), &claim(volume)).apply()?;
         self.program("nbd-client").args(["-unix", socket, &format!("/dev/{free}"), "-block-size", "4096"]).run()
     }
@@ -154,14 +154,14 @@ impl Linux {
         let mkfs = match file_system {
             FileSystem::Ext4 => mkfs.args(["-q", "-F", "-m0", "-E", "nodiscard", "-U", uuid]),
             FileSystem::Xfs => mkfs.args(["-q", "-f", "-K", "-m", &format!("uuid={uuid}")]),
-            FileSystem::Btrfs => self.wiped(device).map(|()| mkfs.args(["-q", "-f", "-K", "-U", uuid]))?,
+            FileSystem::Btrfs => self.wipe_signatures(device).map(|()| mkfs.args(["-q", "-f", "-K", "-U", uuid]))?,
         };
         mkfs.args(options).arg(device).run()
     }
 
     /// Erases the signatures, because `mkfs.btrfs` rejects a UUID that exists on any device, including the one being
     /// formatted.
-    fn wiped(&self, device: &Path) -> io::Result<()> {
+    fn wipe_signatures(&self, device: &Path) -> io::Result<()> {
         let file = File::options().write(true).custom_flags(O_EXCL).open(device).map_err(about(device))?;
         file.write_all_at(&vec![0; super::content::SIGNATURES], 0).and_then(|()| file.sync_all()).map_err(about(device))
     }
@@ -173,8 +173,8 @@ impl Host for Linux {
             Change::File(change) => change.apply(),
             Change::Connect { to, keys } => self.fabrics.connect(to, keys),
             Change::Rekey { connection, keys } => fabrics::rekey(connection, keys),
-            Change::Rescan { connection } => fabrics::tell(connection, "rescan_controller", "1"),
-            Change::Disconnect { connection } => fabrics::tell(connection, "delete_controller", "1"),
+            Change::Rescan { connection } => fabrics::write_attribute(connection, "rescan_controller", "1"),
+            Change::Disconnect { connection } => fabrics::write_attribute(connection, "delete_controller", "1"),
             Change::AttachNbd { volume, socket } => self.attach_nbd(volume, socket),
             Change::DetachNbd { device } => self.detach_nbd(device),
             Change::Protect { device, read_only } => {
@@ -243,9 +243,9 @@ impl Host for Linux {
     fn namespace(&self, nqn: &str) -> io::Result<Option<(Device, String)>> {
         // With multipath, the individual paths are also listed here, but have no device files.
         let of = |name: &String| {
-            let folder = Path::new("/sys/block").join(name);
-            attribute(folder.join("device/subsysnqn")).filter(|found| found == nqn)?;
-            named(name).zip(attribute(folder.join("uuid")))
+            let directory = Path::new("/sys/block").join(name);
+            attribute(directory.join("device/subsysnqn")).filter(|found| found == nqn)?;
+            named(name).zip(attribute(directory.join("uuid")))
         };
         Ok(entries("/sys/block", "nvme")?.iter().find_map(of))
     }

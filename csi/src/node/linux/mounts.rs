@@ -18,8 +18,8 @@ pub struct Mount {
 
 /// Returns the topmost mount at a path.
 pub fn top(path: &Path) -> io::Result<Option<Mount>> {
-    let real = path.parent().and_then(|folder| folder.canonicalize().ok()).zip(path.file_name());
-    let real = real.map_or_else(|| path.to_owned(), |(folder, name)| folder.join(name));
+    let real = path.parent().and_then(|directory| directory.canonicalize().ok()).zip(path.file_name());
+    let real = real.map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name));
     Ok(find(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?), &real))
 }
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_mount_of_a_path_counts_however_that_is_written() {
+    fn the_topmost_mount_is_found_with_escaped_paths() {
         let table = "30 1 8:1 / /a\\040b rw,nosuid shared:1 - xfs /dev/sda1 rw\n\
                      31 30 259:1 / /a\\040b rw,nodev shared:2 master:3 - ext4 /dev/nvme0n1 ro,errors=remount-ro\n\
                      32 1 8:1 / /a rw - xfs /dev/sda1 rw,errors=remount-ro\n";

@@ -109,7 +109,11 @@ impl Checker {
         }
         if !sb.masks_are_valid() {
             let why = if sb.clean == 0 { "it was not unloaded cleanly" } else { "it has no used-blobid mask" };
-            add(Severity::Note, Kind::NotClean, format!("{why}: the masks are not checked, and loading recovers the store"));
+            add(
+                Severity::Note,
+                Kind::NotClean,
+                format!("{why}: the masks are not checked, and loading recovers the store"),
+            );
         }
         if scan.geometry.size < device_size {
             let message = format!("the store uses {} of the device's {device_size} bytes", scan.geometry.size);

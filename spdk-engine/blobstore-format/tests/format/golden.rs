@@ -12,15 +12,15 @@ use uuid::Uuid;
 
 const CHUNK: u64 = 1 << 20;
 
-struct Beside(Option<(Uuid, Sparse)>);
+struct ExternalDevice(Option<(Uuid, Sparse)>);
 
-impl Beside {
+impl ExternalDevice {
     fn of(case: &Case) -> Self {
         Self(case.external.as_ref().map(|e| (e.uuid.parse().unwrap(), e.image())))
     }
 }
 
-impl Externals for Beside {
+impl Externals for ExternalDevice {
     fn find(&self, id: &[u8]) -> Option<&dyn ReadAt> {
         let (uuid, image) = self.0.as_ref()?;
         (lvs::parse_uuid(id) == Some(*uuid)).then_some(image as &dyn ReadAt)
@@ -32,7 +32,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// The chunks that are not all zero; unreadable ones are listed apart.
-fn chunks(image: &Image<&Sparse>, lvol: &Lvol, externals: &Beside) -> (BTreeMap<u64, String>, Vec<u64>) {
+fn chunks(image: &Image<&Sparse>, lvol: &Lvol, externals: &ExternalDevice) -> (BTreeMap<u64, String>, Vec<u64>) {
     let (size, cluster) = (image.size(lvol), u64::from(image.geometry.cluster_size));
     let zeroes = vec![0; CHUNK as usize];
     let (mut found, mut unreadable) = (BTreeMap::new(), Vec::new());
@@ -72,7 +72,7 @@ fn check_store(image: &Image<&Sparse>, store: &Store) {
     assert_eq!(image.geometry.max_growable_size(), store.max_growable_size);
 }
 
-fn check_lvol(image: &Image<&Sparse>, lvol: &blobstore_golden::Lvol, externals: &Beside) {
+fn check_lvol(image: &Image<&Sparse>, lvol: &blobstore_golden::Lvol, externals: &ExternalDevice) {
     let name = &lvol.name;
     let found = image.find(name).unwrap_or_else(|| panic!("{name} is not found"));
     assert_eq!(found.names.uuid.to_string(), lvol.uuid, "{name}");
@@ -106,7 +106,7 @@ fn check_lvol(image: &Image<&Sparse>, lvol: &blobstore_golden::Lvol, externals: 
 fn whole_images_show_what_spdk_finds() {
     for case in cases().iter().filter(|case| !case.is_damaged()) {
         println!("{}: {}", case.name, case.about);
-        let (sparse, externals) = (case.image(), Beside::of(case));
+        let (sparse, externals) = (case.image(), ExternalDevice::of(case));
         let image = Image::open(&sparse, Mode::AsMarked).unwrap();
         let (store, lvols) = case.expected().unwrap();
         assert_eq!(image.lost.iter().map(|lost| lost.problem.to_string()).collect::<Vec<_>>(), [""; 0]);
@@ -160,7 +160,7 @@ fn damaged_images_are_refused_or_lose_the_damaged_lvols() {
         };
         assert!(!matches!(case.spdk_load, SpdkLoad::Refuses | SpdkLoad::Hangs | SpdkLoad::Crashes), "{}", case.name);
         // Whatever is served, SPDK serves it too, with the same contents.
-        let externals = Beside::of(case);
+        let externals = ExternalDevice::of(case);
         let (_, lvols) = case.expected().unwrap();
         for lost in &image.lost {
             println!("    {:?} is lost: {}", lost.name, lost.problem);

@@ -54,7 +54,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn metadata_comes_back(blob in metadata()) {
+    fn metadata_round_trips(blob in metadata()) {
         let mut pages = blob.emit().unwrap();
         let places: Vec<u32> = (0..pages.len() as u32).map(|i| i * 3 + 7).collect();
         chain(&mut pages, &places).unwrap();
@@ -67,14 +67,14 @@ proptest! {
     }
 
     #[test]
-    fn extent_pages_come_back(start: u32, clusters in prop::collection::vec(any::<u32>(), 1..=512), id: u64) {
+    fn extent_pages_round_trip(start: u32, clusters in prop::collection::vec(any::<u32>(), 1..=512), id: u64) {
         let extents = ExtentPage { start_cluster: start, clusters };
         let page = MdPage::parse(&extents.emit(BlobId(id)).emit()).unwrap();
         prop_assert_eq!(ExtentPage::parse(&page).unwrap(), extents);
     }
 
     #[test]
-    fn super_blocks_come_back(fields in any::<[u32; 12]>(), size: u64, blob: u64, kind: [u8; 16], junk: u8) {
+    fn super_blocks_round_trip(fields in any::<[u32; 12]>(), size: u64, blob: u64, kind: [u8; 16], junk: u8) {
         let mut sb = SuperBlock::new(BsType(kind));
         sb.super_blob = BlobId(blob);
         sb.size = size;
@@ -95,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn masks_come_back(len in 0u32..70000, set in prop::collection::vec(any::<u32>(), 0..40)) {
+    fn masks_round_trip(len in 0u32..70000, set in prop::collection::vec(any::<u32>(), 0..40)) {
         let mut bits = Bits::new(len);
         set.into_iter().for_each(|n| { bits.set(n % len.max(1)); });
         let room = mask::bytes_for(len).next_multiple_of(4096) as usize;
@@ -106,7 +106,7 @@ proptest! {
     }
 
     #[test]
-    fn raid_superblocks_come_back(
+    fn raid_superblocks_round_trip(
         name in "[a-zA-Z0-9_é]{1,31}", seq: u64, members in prop::collection::vec(any::<(u128, u64, u64, u8)>(), 1..255),
     ) {
         let places = members.len() as u8;

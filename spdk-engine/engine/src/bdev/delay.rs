@@ -114,7 +114,7 @@ impl Channel for DelayChannel {
         };
         let delay_ns = us.load(Ordering::Relaxed) * 1000;
         let (op, lba, blocks, bufs) = (io.op, io.lba, io.blocks, io.bufs.clone());
-        let sink = Rc::new(Late { io: RefCell::new(Some(io)), delay_ns, delayed: Rc::clone(&self.delayed) });
+        let sink = Rc::new(DelayedIo { io: RefCell::new(Some(io)), delay_ns, delayed: Rc::clone(&self.delayed) });
         self.base.submit(core, Io::new(op, lba, blocks, bufs, sink, 0));
     }
 
@@ -136,15 +136,15 @@ impl Channel for DelayChannel {
 }
 
 /// I/Os that the base bdev has completed and whose completion is being delayed.
-type Delayed = RefCell<slab::Slab<Weak<Late>>>;
+type Delayed = RefCell<slab::Slab<Weak<DelayedIo>>>;
 
-struct Late {
+struct DelayedIo {
     io: RefCell<Option<Io>>,
     delay_ns: u64,
     delayed: Rc<Delayed>,
 }
 
-impl IoSink for Late {
+impl IoSink for DelayedIo {
     fn io_done(self: Rc<Self>, core: &Core, _tag: u64, status: IoStatus) {
         let delay_ns = self.delay_ns;
         let key = self.delayed.borrow_mut().insert(Rc::downgrade(&self));

@@ -63,13 +63,13 @@ pub fn start(app: &App, examiners: Vec<(&'static str, Examiner)>) {
     *state.examiners.borrow_mut() = examiners;
     let app_in_watch = app.clone();
     app.registry().watch(move |entry| {
-        if is_wanted(&state, entry) {
+        if should_examine(&state, entry) {
             examine(&app_in_watch, &state, entry);
         }
     });
 }
 
-fn is_wanted(state: &Examination, entry: &Entry) -> bool {
+fn should_examine(state: &Examination, entry: &Entry) -> bool {
     if state.automatic.get() && !entry.bdev.holds_guest_data() {
         return true;
     }

@@ -75,7 +75,7 @@ struct Runs {
     /// Requests whose current chunk has been read.
     read: RefCell<VecDeque<Rc<Run>>>,
     /// Whether a hashing step is scheduled for the next poll iteration.
-    turning: Cell<bool>,
+    step_scheduled: Cell<bool>,
 }
 
 /// A hash request in progress.
@@ -124,19 +124,19 @@ pub(super) fn start(core: &Core, channel: Rc<dyn Channel>, block_size: u32, io: 
 
 impl Runs {
     /// Schedules a hashing step. One chunk is hashed per poll iteration, across all requests.
-    fn turn_later(self: &Rc<Self>, core: &Core) {
-        if !self.turning.replace(true) {
+    fn schedule_step(self: &Rc<Self>, core: &Core) {
+        if !self.step_scheduled.replace(true) {
             let runs = Rc::clone(self);
             core.defer(move |core| runs.turn(core));
         }
     }
 
     fn turn(self: Rc<Self>, core: &Core) {
-        self.turning.set(false);
+        self.step_scheduled.set(false);
         let next = self.read.borrow_mut().pop_front();
         let Some(run) = next else { return };
         if !self.read.borrow().is_empty() {
-            self.turn_later(core);
+            self.schedule_step(core);
         }
         run.hash(core);
     }
@@ -199,7 +199,7 @@ impl IoSink for Run {
         }
         let runs = core.local(Runs::default);
         runs.read.borrow_mut().push_back(self);
-        runs.turn_later(core);
+        runs.schedule_step(core);
     }
 
     fn lend(&self, _tag: u64, data: &BufSlice) -> bool {

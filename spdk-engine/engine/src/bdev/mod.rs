@@ -130,7 +130,7 @@ pub struct Io {
     pub bufs: Bufs,
     sink: Rc<dyn IoSink>,
     tag: u64,
-    account: Option<Account>,
+    accounting: Option<IoAccounting>,
 }
 
 /// A channel's counters, wrapped in an `Rc` so that cloning them per I/O does not touch a reference count shared with
@@ -138,7 +138,7 @@ pub struct Io {
 struct Counters(Arc<CoreIoStats>);
 
 /// Counters and start time for the statistics of one I/O.
-struct Account {
+struct IoAccounting {
     stats: Rc<Counters>,
     start: Nanos,
     block_size: u32,
@@ -154,7 +154,7 @@ impl Io {
     /// Creates an I/O.
     #[must_use]
     pub fn new(op: IoOp, lba: u64, blocks: u64, bufs: Bufs, sink: Rc<dyn IoSink>, tag: u64) -> Self {
-        Self { op, lba, blocks, bufs, sink, tag, account: None }
+        Self { op, lba, blocks, bufs, sink, tag, accounting: None }
     }
 
     /// Total length of the buffers in bytes.
@@ -173,7 +173,7 @@ impl Io {
     /// another device and still observe its completion.
     pub(crate) fn divert(&mut self, sink: Rc<dyn IoSink>, tag: u64) -> Origin {
         let (sink, tag) = (std::mem::replace(&mut self.sink, sink), std::mem::replace(&mut self.tag, tag));
-        Origin { sink, tag, op: self.op, blocks: self.blocks, account: self.account.take() }
+        Origin { sink, tag, op: self.op, blocks: self.blocks, accounting: self.accounting.take() }
     }
 
     /// Returns zeroes for a read, by lending a zero buffer if the sink accepts one, or else by filling the read's
@@ -188,8 +188,8 @@ impl Io {
 
     /// Records the I/O's statistics and returns the sink and tag to notify. Called by the core's loop.
     pub(crate) fn finish(self, now: Nanos, status: IoStatus) -> (Rc<dyn IoSink>, u64) {
-        if let Some(Account { stats, start, block_size }) = &self.account {
-            stats.0.book(self.op, self.blocks * u64::from(*block_size), now.saturating_sub(*start), status);
+        if let Some(IoAccounting { stats, start, block_size }) = &self.accounting {
+            stats.0.record_io(self.op, self.blocks * u64::from(*block_size), now.saturating_sub(*start), status);
         }
         (self.sink, self.tag)
     }
@@ -201,16 +201,16 @@ pub(crate) struct Origin {
     tag: u64,
     op: IoOp,
     blocks: u64,
-    account: Option<Account>,
+    accounting: Option<IoAccounting>,
 }
 
 impl Origin {
     /// Records the I/O's statistics and notifies its submitter. Like [`IoSink::io_done`], it must be called from the
     /// core's loop.
     pub(crate) fn finish(self, core: &Core, status: IoStatus) {
-        if let Some(Account { stats, start, block_size }) = &self.account {
+        if let Some(IoAccounting { stats, start, block_size }) = &self.accounting {
             let bytes = self.blocks * u64::from(*block_size);
-            stats.0.book(self.op, bytes, core.now().saturating_sub(*start), status);
+            stats.0.record_io(self.op, bytes, core.now().saturating_sub(*start), status);
         }
         self.sink.io_done(core, self.tag, status);
     }
@@ -481,7 +481,7 @@ impl Chan {
     /// Submits an I/O. Its sink is notified on completion.
     pub fn submit(&self, core: &Core, mut io: Io) {
         let stats = Rc::clone(&self.stats);
-        io.account = Some(Account { stats, start: core.now(), block_size: self.block_size });
+        io.accounting = Some(IoAccounting { stats, start: core.now(), block_size: self.block_size });
         match io.op {
             IoOp::Flush if !self.io_types.flush => core.complete(io, Status::SUCCESS),
             IoOp::Flush => self.channel.submit(core, io),

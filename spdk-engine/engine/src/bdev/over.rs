@@ -19,23 +19,23 @@ use crate::app::App;
 use crate::rpc::RpcError;
 
 /// Creates the virtual bdev on its base.
-pub type Make = Rc<dyn Fn(&Arc<Entry>) -> Result<Arc<dyn Bdev>, BdevError>>;
+pub type BdevFactory = Rc<dyn Fn(&Arc<Entry>) -> Result<Arc<dyn Bdev>, BdevError>>;
 
 /// Configuration of a requested virtual bdev.
-pub struct Over {
+pub struct VirtualBdevSpec {
     pub name: String,
     /// Name, alias or UUID of the base.
     pub base: String,
     pub module: &'static str,
-    pub make: Make,
+    pub make: BdevFactory,
     /// The call's method and parameters, for saved configuration.
     pub config: (&'static str, Value),
 }
 
 #[derive(Default)]
-struct Overs {
+struct VirtualBdevs {
     /// Requested bdevs, in order of creation.
-    list: RefCell<Vec<Rc<Over>>>,
+    list: RefCell<Vec<Rc<VirtualBdevSpec>>>,
     /// Claims on the base bdevs, by the name of the virtual bdev.
     claims: RefCell<HashMap<String, Desc>>,
     watching: Cell<bool>,
@@ -45,8 +45,8 @@ struct Overs {
 ///
 /// # Errors
 /// Returns EEXIST if the name is in use, EPERM if the base is claimed, or the error from creating the bdev.
-pub fn create(app: &App, over: Over) -> Result<(), RpcError> {
-    let overs = app.module(Overs::default);
+pub fn create(app: &App, over: VirtualBdevSpec) -> Result<(), RpcError> {
+    let overs = app.module(VirtualBdevs::default);
     let taken = overs.list.borrow().iter().any(|o| o.name == over.name) || app.registry().find(&over.name).is_some();
     if taken {
         return Err(RpcError::errno(libc::EEXIST));
@@ -54,8 +54,10 @@ pub fn create(app: &App, over: Over) -> Result<(), RpcError> {
     watch(app, &overs);
     let over = Rc::new(over);
     match app.registry().find(&over.base) {
-        Some(base) => raise(app, &overs, &over, &base)?,
-        None => tracing::info!(bdev = over.name, base = over.base, "bdev creation deferred until its base bdev appears"),
+        Some(base) => instantiate(app, &overs, &over, &base)?,
+        None => {
+            tracing::info!(bdev = over.name, base = over.base, "bdev creation deferred until its base bdev appears")
+        }
     }
     overs.list.borrow_mut().push(over);
     Ok(())
@@ -66,7 +68,7 @@ pub fn create(app: &App, over: Over) -> Result<(), RpcError> {
 /// # Errors
 /// Returns ENODEV if the module has no bdev with that name.
 pub async fn delete(app: &App, module: &'static str, name: &str) -> Result<(), RpcError> {
-    let overs = app.module(Overs::default);
+    let overs = app.module(VirtualBdevs::default);
     let at = overs.list.borrow().iter().position(|o| o.module == module && o.name == name);
     let Some(at) = at else { return Err(RpcError::errno(libc::ENODEV)) };
     let over = overs.list.borrow_mut().remove(at);
@@ -81,15 +83,20 @@ pub async fn delete(app: &App, module: &'static str, name: &str) -> Result<(), R
 /// Returns the RPC calls that recreate a module's bdevs.
 #[must_use]
 pub fn saved(app: &App, module: &'static str) -> Vec<(String, Value)> {
-    let overs = app.module(Overs::default);
+    let overs = app.module(VirtualBdevs::default);
     let list = overs.list.borrow();
     list.iter().filter(|o| o.module == module).map(|o| (o.config.0.to_owned(), o.config.1.clone())).collect()
 }
 
-fn raise(app: &App, overs: &Rc<Overs>, over: &Rc<Over>, base: &Arc<Entry>) -> Result<(), BdevError> {
+fn instantiate(
+    app: &App,
+    overs: &Rc<VirtualBdevs>,
+    over: &Rc<VirtualBdevSpec>,
+    base: &Arc<Entry>,
+) -> Result<(), BdevError> {
     let (on_app, name) = (app.clone(), over.name.clone());
     let listener = move |event| match event {
-        BdevEvent::Removing => on_app.core().spawn(base_goes(on_app.clone(), name.clone())),
+        BdevEvent::Removing => on_app.core().spawn(on_base_removed(on_app.clone(), name.clone())),
         BdevEvent::Resized => on_app.registry().resized(&name),
     };
     let claim = app.registry().open(&base.bdev.info().name, Access::Exclusive(over.module), listener)?;
@@ -104,24 +111,24 @@ fn raise(app: &App, overs: &Rc<Overs>, over: &Rc<Over>, base: &Arc<Entry>) -> Re
     Ok(())
 }
 
-async fn base_goes(app: App, name: String) {
+async fn on_base_removed(app: App, name: String) {
     if let Err(error) = app.registry().unregister(app.core(), &name).await {
         tracing::warn!(bdev = name, %error, "cannot remove the bdev after its base bdev was removed");
     }
-    let claim = app.module(Overs::default).claims.borrow_mut().remove(&name);
+    let claim = app.module(VirtualBdevs::default).claims.borrow_mut().remove(&name);
     drop(claim);
 }
 
-fn watch(app: &App, overs: &Rc<Overs>) {
+fn watch(app: &App, overs: &Rc<VirtualBdevs>) {
     if overs.watching.replace(true) {
         return;
     }
     let (on_app, overs) = (app.clone(), Rc::clone(overs));
     app.registry().watch(move |entry| {
-        let waits = |o: &&Rc<Over>| entry.is_called(&o.base) && !overs.claims.borrow().contains_key(&o.name);
+        let waits = |o: &&Rc<VirtualBdevSpec>| entry.is_called(&o.base) && !overs.claims.borrow().contains_key(&o.name);
         let found = overs.list.borrow().iter().find(waits).cloned();
         let Some(over) = found else { return };
-        if let Err(error) = raise(&on_app, &overs, &over, entry) {
+        if let Err(error) = instantiate(&on_app, &overs, &over, entry) {
             tracing::error!(bdev = over.name, %error, "cannot create the bdev on its base bdev");
         }
     });

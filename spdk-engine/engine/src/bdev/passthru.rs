@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::over::{self, Over};
+use super::over::{self, VirtualBdevSpec};
 use super::registry::Entry;
 use super::{Bdev, BdevError, BdevInfo, Chan, Channel, CommandId, Io, IoSink, IoStatus, Withdrawal};
 use crate::app::App;
@@ -61,7 +61,7 @@ fn create(app: &App, params: Option<Value>) -> RpcResult {
     }
     over::create(
         app,
-        Over {
+        VirtualBdevSpec {
             name: request.name.clone(),
             base: request.base_bdev_name,
             module: MODULE,

@@ -58,7 +58,7 @@ impl Access {
     }
 
     /// Whether this mode can be granted while `other` is held.
-    fn agrees_with(self, other: Self) -> bool {
+    fn is_compatible_with(self, other: Self) -> bool {
         match (self, other) {
             (Self::ReadOnly, _) | (_, Self::ReadOnly) | (Self::Shared, Self::Shared) => true,
             (Self::WriteNone(_), Self::WriteNone(_)) => true,
@@ -278,7 +278,7 @@ impl Registry {
         let key = entry.bdev.info().name;
         let mut slots = self.slots.borrow_mut();
         let slot = slots.get_mut(&key).filter(|s| !s.removing).ok_or_else(|| BdevError::NotFound(name.to_owned()))?;
-        if let Some((_, held, _)) = slot.openers.iter().find(|(_, held, _)| !access.agrees_with(*held)) {
+        if let Some((_, held, _)) = slot.openers.iter().find(|(_, held, _)| !access.is_compatible_with(*held)) {
             let by = held.claim().map_or("a writer", |(module, _)| module);
             return Err(BdevError::Claimed { name: key, by });
         }
@@ -295,10 +295,10 @@ impl Registry {
 
     /// Notifies the openers that the bdev was resized.
     pub fn resized(&self, name: &str) {
-        self.tell(name, BdevEvent::Resized);
+        self.notify_openers(name, BdevEvent::Resized);
     }
 
-    fn tell(&self, name: &str, event: BdevEvent) {
+    fn notify_openers(&self, name: &str, event: BdevEvent) {
         let listeners: Vec<Listener> = {
             let slots = self.slots.borrow();
             slots.get(name).map(|s| s.openers.iter().map(|(_, _, l)| Rc::clone(l)).collect()).unwrap_or_default()
@@ -323,7 +323,7 @@ impl Registry {
             })
         };
         if let Some(wait) = wait {
-            self.tell(&key, BdevEvent::Removing);
+            self.notify_openers(&key, BdevEvent::Removing);
             if core.timeout(UNREGISTER_DEADLINE_NS, wait).await.is_none() {
                 tracing::error!(bdev = key, "timed out waiting for descriptors to be closed; removing the bdev anyway");
             }
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_go_together_as_their_kinds_say() {
+    fn claims_are_compatible_according_to_their_types() {
         let kinds =
             [Access::Shared, Access::ReadOnly, Access::Exclusive("a"), Access::WriteOne("a"), Access::WriteNone("a")];
         // Rows are the access mode held, and columns are the mode requested.

@@ -51,7 +51,7 @@ struct RemoteChannel {
 
 impl RemoteChannel {
     /// Removes the channel from the table once it is closed and has no I/O in flight.
-    fn forget_if_over(&self, core: &Core) {
+    fn remove_if_drained(&self, core: &Core) {
         if self.closed.get() && self.pending.borrow().is_empty() {
             core.local(Table::default).local.borrow_mut().remove(&self.id);
         }
@@ -75,7 +75,7 @@ impl Channel for RemoteChannel {
 
     fn close(&self, core: &Core) {
         self.closed.set(true);
-        self.forget_if_over(core);
+        self.remove_if_drained(core);
         let id = self.id;
         core.post(self.home, move |core| {
             if let Some(channel) = core.local(Table::default).remote.borrow_mut().remove(&id) {
@@ -101,7 +101,7 @@ impl IoSink for Reply {
             if let Some(io) = io {
                 core.complete(io, status);
             }
-            channel.forget_if_over(core);
+            channel.remove_if_drained(core);
         });
     }
 }

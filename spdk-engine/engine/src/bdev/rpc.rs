@@ -175,13 +175,13 @@ fn malloc_create(app: &App, params: Option<Value>) -> RpcResult {
     if request.physical_block_size != 0 {
         info.physical_block_size = request.physical_block_size;
     }
-    refuse_taken(app, &name)?;
+    check_name_unused(app, &name)?;
     app.registry().register(Arc::new(Malloc::new(info)?), Vec::new(), "malloc")?;
     Ok(json!(name))
 }
 
 /// Fails if the name is in use. Called before allocating a large backing store, so that a failed call is cheap.
-fn refuse_taken(app: &App, name: &str) -> Result<(), RpcError> {
+fn check_name_unused(app: &App, name: &str) -> Result<(), RpcError> {
     if app.registry().find(name).is_some() { Err(RpcError::errno(libc::EEXIST)) } else { Ok(()) }
 }
 
@@ -342,7 +342,7 @@ fn error_create(app: &App, params: Option<Value>) -> RpcResult {
 
 fn register_over(app: &App, base: &str, bdev: Arc<dyn Bdev>, module: &'static str) -> Result<(), RpcError> {
     let name = bdev.info().name;
-    refuse_taken(app, &name)?;
+    check_name_unused(app, &name)?;
     claim_base(app, base, &name, module)?;
     if let Err(error) = app.registry().register(bdev, Vec::new(), module) {
         app.module(Bases::default).0.borrow_mut().remove(&name);
@@ -442,7 +442,7 @@ impl DelayCreate {
 fn delay_create(app: &App, params: Option<Value>) -> RpcResult {
     let request: DelayCreate = decode(params, decode_failed)?;
     let delays = app.module(Delays::default);
-    refuse_taken(app, &request.name)?;
+    check_name_unused(app, &request.name)?;
     if delays.waiting.borrow().contains_key(&request.name) {
         return Err(RpcError::errno(libc::EEXIST));
     }

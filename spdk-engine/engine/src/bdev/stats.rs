@@ -39,7 +39,7 @@ struct OpStats {
     max_ns: AtomicU64,
     min_ns: AtomicU64,
     /// Set when the owning core must reset the minimum and maximum.
-    renew: AtomicBool,
+    reset_min_max: AtomicBool,
 }
 
 impl Default for OpStats {
@@ -50,7 +50,7 @@ impl Default for OpStats {
             latency_ns: AtomicU64::new(0),
             max_ns: AtomicU64::new(0),
             min_ns: AtomicU64::new(u64::MAX),
-            renew: AtomicBool::new(false),
+            reset_min_max: AtomicBool::new(false),
         }
     }
 }
@@ -60,11 +60,11 @@ fn add(counter: &AtomicU64, value: u64) {
 }
 
 impl OpStats {
-    fn book(&self, bytes: u64, ns: Nanos) {
-        if self.renew.load(Ordering::Relaxed) {
+    fn record_io(&self, bytes: u64, ns: Nanos) {
+        if self.reset_min_max.load(Ordering::Relaxed) {
             self.max_ns.store(0, Ordering::Relaxed);
             self.min_ns.store(u64::MAX, Ordering::Relaxed);
-            self.renew.store(false, Ordering::Release);
+            self.reset_min_max.store(false, Ordering::Release);
         }
         add(&self.bytes, bytes);
         add(&self.buckets[((ns >> (FIRST_BUCKET_BITS - 1) | 1).ilog2() as usize).min(BUCKETS - 1)], 1);
@@ -79,27 +79,27 @@ impl OpStats {
 
     fn counts(&self) -> OpCounts {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        let renew = self.renew.load(Ordering::Acquire);
+        let reset_min_max = self.reset_min_max.load(Ordering::Acquire);
         OpCounts {
             bytes: get(&self.bytes),
             ops: self.buckets.iter().map(get).sum(),
             latency_ns: get(&self.latency_ns),
-            max_ns: if renew { 0 } else { get(&self.max_ns) },
-            min_ns: if renew { u64::MAX } else { get(&self.min_ns) },
+            max_ns: if reset_min_max { 0 } else { get(&self.max_ns) },
+            min_ns: if reset_min_max { u64::MAX } else { get(&self.min_ns) },
         }
     }
 }
 
 impl CoreIoStats {
     /// Records an I/O that took `ns`. Must be called on the owning core's thread.
-    pub fn book(&self, op: IoOp, bytes: u64, ns: Nanos, status: IoStatus) {
+    pub fn record_io(&self, op: IoOp, bytes: u64, ns: Nanos, status: IoStatus) {
         if !status.is_success() {
             return add(&self.errors, 1);
         }
         match op {
-            IoOp::Read => self.read.book(bytes, ns),
-            IoOp::Write { .. } => self.write.book(bytes, ns),
-            IoOp::Unmap | IoOp::WriteZeroes => self.unmap.book(bytes, ns),
+            IoOp::Read => self.read.record_io(bytes, ns),
+            IoOp::Write { .. } => self.write.record_io(bytes, ns),
+            IoOp::Unmap | IoOp::WriteZeroes => self.unmap.record_io(bytes, ns),
             IoOp::Flush | IoOp::Compare | IoOp::Hash | IoOp::Reset => {}
         }
     }
@@ -260,7 +260,7 @@ impl IoStats {
             if what != Reset::Errors {
                 let counters = &shard.counters;
                 for op in [&counters.read, &counters.write, &counters.unmap] {
-                    op.renew.store(true, Ordering::Release);
+                    op.reset_min_max.store(true, Ordering::Release);
                 }
             }
         }
@@ -274,21 +274,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_latency_falls_into_the_first_bucket_that_ends_behind_it() {
+    fn latency_is_counted_in_the_first_bucket_with_a_higher_bound() {
         let stats = IoStats::default();
         for ns in bucket_bounds().flat_map(|bound| [bound - 1, bound]).chain([0, 1 << 50]) {
-            stats.of_core(CoreId(0)).book(IoOp::Read, 512, ns, IoStatus::SUCCESS);
+            stats.of_core(CoreId(0)).record_io(IoOp::Read, 512, ns, IoStatus::SUCCESS);
         }
         assert_eq!(stats.latencies().map(|(_, buckets)| buckets), [[2; BUCKETS], [0; BUCKETS]]);
     }
 
     #[test]
-    fn cores_add_up_and_a_reset_starts_anew() {
+    fn counters_are_summed_over_cores_and_can_be_reset() {
         let stats = IoStats::default();
         let (one, two) = (stats.of_core(CoreId(1)), stats.of_core(CoreId(2)));
-        one.book(IoOp::Read, 4096, 10, Status::SUCCESS);
-        two.book(IoOp::Read, 512, 30, Status::SUCCESS);
-        two.book(IoOp::Write { fua: false }, 512, 5, Status::WRITE_FAULT);
+        one.record_io(IoOp::Read, 4096, 10, Status::SUCCESS);
+        two.record_io(IoOp::Read, 512, 30, Status::SUCCESS);
+        two.record_io(IoOp::Write { fua: false }, 512, 5, Status::WRITE_FAULT);
         let read = OpCounts { bytes: 4608, ops: 2, latency_ns: 40, max_ns: 30, min_ns: 10 };
         assert_eq!(stats.total(), Counts { read, errors: 1, ..Counts::default() });
         assert_eq!(stats.by_core().len(), 2);
@@ -296,7 +296,7 @@ mod tests {
         assert_eq!(stats.total().read, OpCounts { max_ns: 0, min_ns: u64::MAX, ..read });
         stats.reset(Reset::All);
         assert_eq!(stats.total(), Counts::default());
-        one.book(IoOp::Read, 1, 7, Status::SUCCESS);
+        one.record_io(IoOp::Read, 1, 7, Status::SUCCESS);
         assert_eq!(stats.total().read, OpCounts { bytes: 1, ops: 1, latency_ns: 7, max_ns: 7, min_ns: 7 });
         assert!(Arc::ptr_eq(&one, &stats.of_core(CoreId(1))));
     }

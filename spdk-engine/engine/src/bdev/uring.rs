@@ -22,7 +22,7 @@ use slab::Slab;
 use uuid::Uuid;
 
 use super::{Bdev, BdevError, BdevInfo, Bufs, Channel, Io, IoOp, IoTypes};
-use crate::reactor::disk::{DiskFile, DiskOp, DiskVerb};
+use crate::reactor::disk::{DiskFile, DiskOp, DiskOpKind};
 use crate::reactor::{Core, OnDisk};
 
 /// The SPDK module that the bdev was created as.
@@ -197,13 +197,15 @@ impl Channel for FileChannel {
         let (offset, len) = (io.lba * self.0.block_size, io.blocks * self.0.block_size);
         let file = || Arc::clone(&self.0.file);
         let op = match io.op {
-            IoOp::Read => DiskOp::transfer(file(), DiskVerb::Read, offset, io.bufs.clone()),
-            IoOp::Write { .. } => DiskOp::transfer(file(), DiskVerb::Write, offset, self.0.aligned(core, &io.bufs)),
-            IoOp::Flush => DiskOp::plain(file(), DiskVerb::Flush, 0, 0),
-            IoOp::Unmap => DiskOp::plain(file(), DiskVerb::PunchHole, offset, len),
+            IoOp::Read => DiskOp::transfer(file(), DiskOpKind::Read, offset, io.bufs.clone()),
+            IoOp::Write { .. } => DiskOp::transfer(file(), DiskOpKind::Write, offset, self.0.aligned(core, &io.bufs)),
+            IoOp::Flush => DiskOp::plain(file(), DiskOpKind::Flush, 0, 0),
+            IoOp::Unmap => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
             // Deallocated ranges of a file read as zeroes, but a block device may return stale data for them.
-            IoOp::WriteZeroes if self.0.file.is_block_device => DiskOp::plain(file(), DiskVerb::ZeroRange, offset, len),
-            IoOp::WriteZeroes => DiskOp::plain(file(), DiskVerb::PunchHole, offset, len),
+            IoOp::WriteZeroes if self.0.file.is_block_device => {
+                DiskOp::plain(file(), DiskOpKind::ZeroRange, offset, len)
+            }
+            IoOp::WriteZeroes => DiskOp::plain(file(), DiskOpKind::PunchHole, offset, len),
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
             IoOp::Compare | IoOp::Hash => return core.complete(io, Status::INVALID_OPCODE.with_dnr()),
         };
@@ -237,7 +239,7 @@ impl OnDisk for Inner {
         let mut running = self.running.borrow_mut();
         let Some((_, then_flush)) = running.get_mut(tag as usize) else { return };
         if result == 0 && std::mem::take(then_flush) {
-            let flush = DiskOp::plain(Arc::clone(&self.file), DiskVerb::Flush, 0, 0);
+            let flush = DiskOp::plain(Arc::clone(&self.file), DiskOpKind::Flush, 0, 0);
             drop(running);
             return core.submit_disk(flush, self, tag);
         }

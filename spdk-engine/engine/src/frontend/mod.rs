@@ -1,10 +1,10 @@
 //! Code shared by the ublk and vhost-user frontends: a disk that outlives its bdev.
 //!
 //! The hosts of these frontends have no other path to fail over to, so this module provides what an NVMe host gets by
-//! reconnecting. A [`Tether`] on the control core claims the bdev. Its [`Port`] on one data core executes requests, and
+//! reconnecting. A [`DeviceHandle`] on the control core claims the bdev. Its [`Port`] on one data core executes requests, and
 //! queues them while there is no bdev.
 //!
-//! *States.* serving → (bdev removed) → paused → ([`Tether::resume`]) → serving, until [`Tether::close`]. A bdev that
+//! *States.* serving → (bdev removed) → paused → ([`DeviceHandle::resume`]) → serving, until [`DeviceHandle::close`]. A bdev that
 //! reappears is not resumed automatically, because only its opener knows whether it still has all acknowledged writes
 //! (rule 1).
 //!
@@ -62,7 +62,7 @@ impl Shape {
 }
 
 /// A frontend's handle to its bdev. See the module documentation.
-pub struct Tether {
+pub struct DeviceHandle {
     pub shape: Shape,
     /// The core that its port runs on.
     pub core: CoreId,
@@ -75,12 +75,12 @@ pub struct Tether {
 }
 
 #[derive(Default)]
-struct Tethers {
+struct DeviceHandles {
     made: Cell<u64>,
-    all: RefCell<Vec<Weak<Tether>>>,
+    all: RefCell<Vec<Weak<DeviceHandle>>>,
 }
 
-impl Tether {
+impl DeviceHandle {
     /// Claims a bdev for `module`. I/O runs on the bdev's home core if that is in `cores`, and otherwise on one of
     /// `cores`, chosen round-robin.
     pub async fn new(
@@ -91,11 +91,11 @@ impl Tether {
         cores: &[CoreId],
     ) -> Result<Rc<Self>, RpcError> {
         let bdev = Arc::clone(&app.registry().find(bdev_name).ok_or_else(|| missing(bdev_name))?.bdev);
-        let tethers = app.module(Tethers::default);
+        let tethers = app.module(DeviceHandles::default);
         let number = tethers.made.replace(tethers.made.get() + 1);
         let core = bdev.home().filter(|home| cores.contains(home)).unwrap_or(cores[number as usize % cores.len()]);
         let (shape, port) = (Shape::of(&bdev.info(), read_only), PortId(number));
-        let tether = Rc::new(Self {
+        let device_handle = Rc::new(Self {
             shape,
             core,
             port,
@@ -106,10 +106,10 @@ impl Tether {
             on_resize: RefCell::default(),
         });
         app.core().post(core, move |core| port.create(core, shape));
-        tether.resume(bdev_name).await?;
+        device_handle.resume(bdev_name).await?;
         tethers.all.borrow_mut().retain(|other| other.strong_count() > 0);
-        tethers.all.borrow_mut().push(Rc::downgrade(&tether));
-        Ok(tether)
+        tethers.all.borrow_mut().push(Rc::downgrade(&device_handle));
+        Ok(device_handle)
     }
 
     /// Returns the name of the bdev, or `None` while paused.
@@ -148,21 +148,22 @@ impl Tether {
         let this = Rc::downgrade(self);
         let listener = move |event| match (this.upgrade(), event) {
             (Some(this), BdevEvent::Removing) => this.app.core().spawn(this.pause()),
-            (Some(this), BdevEvent::Resized) => this.measure(),
+            (Some(this), BdevEvent::Resized) => this.refresh_size(),
             (None, _) => {}
         };
-        *self.desc.borrow_mut() = Some(self.app.registry().open(bdev_name, self.access, listener).map_err(told)?);
+        *self.desc.borrow_mut() =
+            Some(self.app.registry().open(bdev_name, self.access, listener).map_err(to_rpc_error)?);
         let port = self.port;
         let open = move |core: &Core| entry.open(core).map(|chan| port.on(core).resume(core, chan));
         if let Some(Err(error)) = self.app.core().call(self.core, open).await {
             self.desc.take();
-            return Err(told(error));
+            return Err(to_rpc_error(error));
         }
-        self.measure();
+        self.refresh_size();
         Ok(())
     }
 
-    fn measure(&self) {
+    fn refresh_size(&self) {
         let Some(blocks) = self.desc.borrow().as_ref().map(|desc| desc.entry().bdev.num_blocks()) else { return };
         let sectors = blocks * u64::from(self.shape.block_size) / SECTOR_BYTES;
         if self.sectors.replace(sectors) != sectors
@@ -195,7 +196,7 @@ impl Tether {
     }
 }
 
-impl Drop for Tether {
+impl Drop for DeviceHandle {
     fn drop(&mut self) {
         let port = self.port;
         self.app.core().post(self.core, move |core| port.remove(core));
@@ -205,8 +206,8 @@ impl Drop for Tether {
 /// Pauses all frontends for a graceful shutdown, so that hosts wait for the next process instead of seeing their disks
 /// being unloaded.
 pub async fn pause_all(app: &App) {
-    let all = app.module(Tethers::default).all.take();
-    let paused = all.iter().filter_map(Weak::upgrade).map(|tether| tether.pause());
+    let all = app.module(DeviceHandles::default).all.take();
+    let paused = all.iter().filter_map(Weak::upgrade).map(|device_handle| device_handle.pause());
     app.core().timeout(UNREGISTER_DEADLINE_NS, join_all(paused)).await;
 }
 
@@ -236,9 +237,9 @@ pub fn refusal(errno: i32, text: impl Into<String>) -> RpcError {
 
 /// Returns the RPC error for an unknown bdev name.
 pub fn missing(bdev_name: &str) -> RpcError {
-    told(BdevError::NotFound(bdev_name.to_owned()))
+    to_rpc_error(BdevError::NotFound(bdev_name.to_owned()))
 }
 
-fn told(error: BdevError) -> RpcError {
+fn to_rpc_error(error: BdevError) -> RpcError {
     refusal(error.errno(), error.to_string())
 }

@@ -103,7 +103,7 @@ impl Job {
     }
 }
 
-struct Piece {
+struct ChildIo {
     job: usize,
     lba: u64,
     blocks: u64,
@@ -111,7 +111,7 @@ struct Piece {
 }
 
 #[derive(Default)]
-struct Line {
+struct JobQueue {
     /// Queued requests. Only the first may have child I/Os.
     jobs: VecDeque<usize>,
     pieces: usize,
@@ -120,8 +120,8 @@ struct Line {
 #[derive(Default)]
 struct State {
     jobs: Slab<Job>,
-    pieces: Slab<Piece>,
-    lines: [Line; 2],
+    pieces: Slab<ChildIo>,
+    lines: [JobQueue; 2],
     /// Child I/Os to retry: `held` after a delay, and `due` immediately.
     held: Vec<usize>,
     due: VecDeque<usize>,
@@ -148,7 +148,7 @@ impl State {
         }
         job.pieces += 1;
         line.pieces += 1;
-        Some(self.pieces.insert(Piece { job: key, lba, blocks, data: None }))
+        Some(self.pieces.insert(ChildIo { job: key, lba, blocks, data: None }))
     }
 
     fn add(&mut self, job: Job) {
@@ -319,7 +319,7 @@ impl Port {
     }
 
     /// Returns the final status of a child I/O that the bdev has completed, or `None` if it will be retried.
-    fn judge(&self, key: usize, status: IoStatus) -> Option<IoStatus> {
+    fn final_status(&self, key: usize, status: IoStatus) -> Option<IoStatus> {
         let state = &mut *self.state.borrow_mut();
         state.issued -= 1;
         let piece = &state.pieces[key];
@@ -341,7 +341,7 @@ impl Port {
 
 impl IoSink for Port {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
-        match self.judge(tag as usize, status) {
+        match self.final_status(tag as usize, status) {
             Some(status) => self.end(core, tag as usize, status),
             None if self.retry_is_due.replace(true) => {}
             None => {

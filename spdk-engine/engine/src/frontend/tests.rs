@@ -39,7 +39,7 @@ impl Client for Host {
 struct Rig {
     world: World,
     medium: Arc<Medium>,
-    tether: Rc<Tether>,
+    device_handle: Rc<DeviceHandle>,
     host: Rc<Host>,
 }
 
@@ -48,12 +48,13 @@ impl Rig {
         let (mut world, medium) = (World::new(1, crate::bdev::qos::register), Medium::new(uuid(1), 4096, 8192));
         world.add_disk("D", &medium);
         let app = world.app.clone();
-        let tether = world.run(async move { Tether::new(&app, "test", "D", read_only, &[CoreId(1)]).await }).unwrap();
-        Self { world, medium, tether, host: Rc::default() }
+        let device_handle =
+            world.run(async move { DeviceHandle::new(&app, "test", "D", read_only, &[CoreId(1)]).await }).unwrap();
+        Self { world, medium, device_handle, host: Rc::default() }
     }
 
     fn port(&self) -> Rc<Port> {
-        self.tether.port.on(&self.world.core(1))
+        self.device_handle.port.on(&self.world.core(1))
     }
 
     fn begin(&self, tag: u32, op: IoOp, lba: u64, blocks: u64) {
@@ -71,8 +72,8 @@ impl Rig {
     }
 
     fn resume(&mut self, name: &'static str) -> Result<(), RpcError> {
-        let tether = Rc::clone(&self.tether);
-        self.world.run(async move { tether.resume(name).await })
+        let device_handle = Rc::clone(&self.device_handle);
+        self.world.run(async move { device_handle.resume(name).await })
     }
 }
 
@@ -125,7 +126,7 @@ fn durable_zeroes_are_followed_by_a_flush() {
 }
 
 #[test]
-fn a_device_that_goes_and_comes_is_a_pause_and_a_write_keeps_its_first_bytes() {
+fn bdev_removal_pauses_io_and_a_retried_write_keeps_its_data() {
     let mut rig = Rig::new(false);
     // Like a mirror, the bdev is closed first and removed later.
     rig.medium.dead.store(true, Relaxed);
@@ -141,15 +142,15 @@ fn a_device_that_goes_and_comes_is_a_pause_and_a_write_keeps_its_first_bytes() {
     let again = Medium::new(uuid(1), 4096, 9000);
     rig.world.add_disk("E", &again);
     rig.world.rounds(2000);
-    assert!(rig.host.ended.borrow().is_empty() && rig.tether.bdev_name().is_none());
+    assert!(rig.host.ended.borrow().is_empty() && rig.device_handle.bdev_name().is_none());
     rig.resume("E").unwrap();
     assert_eq!([rig.end(), rig.end()], [(1, Status::SUCCESS), (2, Status::SUCCESS)]);
     assert!(again.blocks(0..2) == [[7; 4096], [8; 4096]].concat());
-    assert_eq!(rig.tether.sectors(), 9000 * 8);
+    assert_eq!(rig.device_handle.sectors(), 9000 * 8);
 }
 
 #[test]
-fn what_fails_during_a_removal_is_held() {
+fn io_that_fails_during_removal_is_retried() {
     let mut rig = Rig::new(false);
     rig.medium.late_ns.store(NANOS_PER_S, Relaxed);
     rig.medium.fail_writes();
@@ -180,7 +181,7 @@ fn writes_of_a_client_that_has_withdrawn_do_not_land_on_those_of_the_next() {
 }
 
 #[test]
-fn a_limit_of_writes_holds_and_keeps_no_read_back() {
+fn write_limit_is_enforced_and_does_not_delay_reads() {
     let mut rig = Rig::new(false);
     rig.world.ok("addax_set_qos", json!({ "name": "D", "limits": { "w_ios_per_sec": 100 } }));
     rig.fill(1, 1);

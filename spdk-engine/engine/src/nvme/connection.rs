@@ -73,7 +73,7 @@ impl std::fmt::Debug for Conn {
 enum Step {
     Ended(Completion),
     /// Nothing is left to parse.
-    Dry,
+    Drained,
     Lost(Loss),
 }
 
@@ -294,8 +294,8 @@ impl Conn {
                     completions += 1;
                     self.ended(core, &completion);
                 }
-                Step::Dry if received || completions > 0 => break,
-                Step::Dry => match self.receive() {
+                Step::Drained if received || completions > 0 => break,
+                Step::Drained => match self.receive() {
                     Ok(true) => received = true,
                     Ok(false) => return Polled::Nothing,
                     Err(loss) => return self.broken(core, loss),
@@ -345,7 +345,7 @@ impl Conn {
         let mut qpair = self.qpair.borrow_mut();
         match qpair.next() {
             Some(completion) => Step::Ended(completion),
-            None => qpair.fault().map_or(Step::Dry, |fault| Step::Lost(Loss::Protocol(fault))),
+            None => qpair.fault().map_or(Step::Drained, |fault| Step::Lost(Loss::Protocol(fault))),
         }
     }
 
@@ -409,14 +409,14 @@ impl OnReady for Conn {
                 core.poll_again(watch);
             }
         }
-        self.turn_ends(core);
+        self.end_of_iteration(core);
     }
 
     fn poll(self: Rc<Self>, core: &Core) -> Polled {
         if self.connected.get() { self.pump(core) } else { Polled::Paused }
     }
 
-    fn turn_ends(self: Rc<Self>, core: &Core) {
+    fn end_of_iteration(self: Rc<Self>, core: &Core) {
         self.flush_queued.set(false);
         if self.writing.get() {
             return;

@@ -115,7 +115,7 @@ pub struct Controller {
     /// Negotiated keep-alive timeout in milliseconds.
     keep_alive_ms: u32,
     /// Whether a liveness probe is outstanding.
-    asked: Cell<bool>,
+    probe_pending: Cell<bool>,
     aborts: Cell<u8>,
     abort_ended: Waiters,
     authenticating: Cell<bool>,
@@ -148,7 +148,7 @@ impl Controller {
     /// # Errors
     /// The first step that failed; see [`HostError`].
     pub async fn connect(core: &Core, net: &dyn Net, mut params: ControllerParams) -> Result<Rc<Self>, HostError> {
-        if params.keys.is_to_generate() {
+        if params.keys.needs_generated_psk() {
             let (plain, Connected { generated, .. }) = open_admin_queue(core, net, &params).await?;
             plain.close(core);
             let refused = HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 };
@@ -175,7 +175,7 @@ impl Controller {
             nvm,
             io_queues,
             keep_alive_ms,
-            asked: Cell::new(false),
+            probe_pending: Cell::new(false),
             aborts: Cell::new(0),
             abort_ended: Waiters::default(),
             authenticating: Cell::new(false),
@@ -324,8 +324,8 @@ impl Controller {
 
     /// Sends a Keep Alive as a liveness probe, unless one is outstanding. The admin queue is lost if the probe times
     /// out.
-    pub fn ask(self: &Rc<Self>, core: &Core, limit_ns: Nanos) {
-        if self.asked.replace(true) {
+    pub fn probe_liveness(self: &Rc<Self>, core: &Core, limit_ns: Nanos) {
+        if self.probe_pending.replace(true) {
             return;
         }
         let (controller, core) = (Rc::clone(self), core.clone());
@@ -334,7 +334,7 @@ impl Controller {
             if let Err(error) = controller.conn.call(&core, "liveness probe", command, Some(limit_ns)).await {
                 tracing::warn!(%error, subnqn = controller.params.subnqn, "I/O makes no progress");
             }
-            controller.asked.set(false);
+            controller.probe_pending.set(false);
         });
     }
 
@@ -506,7 +506,7 @@ async fn fabrics_connect(
         return Err(HostError::Refused { status: cqe.status(), dw0: cqe.dw0.get() });
     }
     let response = ConnectResponse::from_dw0(cqe.dw0.get());
-    let (dhchap, generates) = (params.keys.terms(), params.keys.is_to_generate());
+    let (dhchap, generates) = (params.keys.terms(), params.keys.needs_generated_psk());
     if (response.auth_required && dhchap.is_none()) || (response.secure_channel_required && !generates) {
         return Err(HostError::Refused { status: Status::AUTHENTICATION_REQUIRED, dw0: 0 });
     }

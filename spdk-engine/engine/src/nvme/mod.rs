@@ -86,7 +86,7 @@ fn refused_field(status: Status, dw0: u32) -> String {
 impl HostError {
     /// Whether the target rejects this host, because it was fenced or was never allowed.
     #[must_use]
-    pub fn is_refused_host(&self) -> bool {
+    pub fn is_host_rejected(&self) -> bool {
         matches!(self, Self::Handshake { is_denied: true, .. })
             || matches!(self, Self::Refused { status, .. } if status.is(Status::CONNECT_INVALID_HOST))
     }

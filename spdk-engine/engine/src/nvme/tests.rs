@@ -425,7 +425,7 @@ fn success_without_all_of_the_data_is_no_success() {
 }
 
 #[test]
-fn a_message_may_be_shorter_than_its_room() {
+fn message_may_be_shorter_than_its_buffer() {
     let (mut qpair, link) = opened(false);
     let sqe = IoCommand::Read(range(0, 1024)).to_sqe(0, 1, Sgl::NONE);
     qpair.submit(Command { sqe, data: Data::ReceiveUpTo(bufs(&[0; 1024])) }, 1, Nanos::MAX).unwrap();
@@ -456,7 +456,7 @@ fn the_controllers_termination_is_reported() {
 }
 
 #[test]
-fn digests_that_are_not_done_are_refused() {
+fn unsupported_digests_are_rejected() {
     let mut qpair = Qpair::new(params(true));
     take_all(&mut qpair);
     let mut link = Link::new(Role::Controller);

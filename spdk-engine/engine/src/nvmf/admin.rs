@@ -43,7 +43,7 @@ pub fn execute(controller: &Rc<Controller>, core: &Core, slot: u16) {
         return controller.gate.answer(core, slot);
     }
     if controller.is_discovery() && !controller.is_authenticated() {
-        controller.target.pace_discovery(controller.conn());
+        controller.target.throttle_discovery(controller.conn());
     }
     let to_host = sqe.direction() == Direction::ControllerToHost;
     if to_host && let Some(data) = &data {

@@ -26,7 +26,7 @@ use crate::reactor::net::Source;
 use crate::reactor::{Core, worker};
 
 /// Time limit for a queue to authenticate after its Connect.
-pub const PROOF_NS: Nanos = 60 * NANOS_PER_S;
+pub const AUTH_TIMEOUT_NS: Nanos = 60 * NANOS_PER_S;
 /// Delay between a failed authentication and closing the connection.
 const FAILED_NS: Nanos = 100 * NANOS_PER_MS;
 
@@ -43,7 +43,7 @@ enum State {
 
 /// How a connection's transport security affects its authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Passage {
+pub enum ChannelMode {
     /// A host that has a key must authenticate, and no TLS key is generated.
     Usual,
     /// An unencrypted admin queue whose authentication can generate a TLS pre-shared key.
@@ -52,9 +52,9 @@ pub enum Passage {
     Generated { is_admin: bool },
 }
 
-impl Passage {
+impl ChannelMode {
     /// Whether this queue must authenticate before it executes any command.
-    pub fn needs_proof(self, keys: &HostKeys) -> bool {
+    pub fn needs_auth(self, keys: &HostKeys) -> bool {
         !matches!(self, Self::Generated { .. }) && keys.terms().is_some()
     }
 
@@ -76,7 +76,7 @@ impl Passage {
 pub struct Gate {
     conn: Rc<Conn>,
     keys: HostKeys,
-    passage: Passage,
+    channel_mode: ChannelMode,
     state: Cell<State>,
     transaction: RefCell<Option<Box<Transaction>>>,
     /// An authentication message is being processed.
@@ -87,14 +87,28 @@ pub struct Gate {
 
 impl Gate {
     /// The gate of an established queue.
-    pub fn open(conn: &Rc<Conn>, keys: HostKeys, passage: Passage) -> Rc<Self> {
+    pub fn open(conn: &Rc<Conn>, keys: HostKeys, channel_mode: ChannelMode) -> Rc<Self> {
         let (transaction, busy, class) = Default::default();
-        Rc::new(Self { conn: Rc::clone(conn), keys, passage, state: Cell::new(State::Open), transaction, busy, class })
+        Rc::new(Self {
+            conn: Rc::clone(conn),
+            keys,
+            channel_mode,
+            state: Cell::new(State::Open),
+            transaction,
+            busy,
+            class,
+        })
     }
 
     /// The gate of a connection that has yet to authenticate. It never opens: the queue that is established afterwards has its own.
-    pub fn shut(conn: &Rc<Conn>, keys: HostKeys, passage: Passage, source: Source, is_known: bool) -> Rc<Self> {
-        let gate = Self::open(conn, keys, passage);
+    pub fn shut(
+        conn: &Rc<Conn>,
+        keys: HostKeys,
+        channel_mode: ChannelMode,
+        source: Source,
+        is_known: bool,
+    ) -> Rc<Self> {
+        let gate = Self::open(conn, keys, channel_mode);
         gate.state.set(State::Shut { source, is_known });
         gate
     }
@@ -141,12 +155,12 @@ impl Gate {
             let status = stepped.as_ref().err().copied().unwrap_or(Status::SUCCESS);
             match stepped.map(|transaction| (transaction.verdict(), transaction)) {
                 Ok((None, transaction)) => *gate.transaction.borrow_mut() = Some(transaction),
-                Ok((Some(Ok(())), proof)) if gate.passage.must_generate() && proof.generated().is_none() => {
+                Ok((Some(Ok(())), proof)) if gate.channel_mode.must_generate() && proof.generated().is_none() => {
                     gate.fail(&core, &"the listener demands a secure channel, and the host has not asked for one")
                 }
                 Ok((Some(Ok(())), proof)) => {
                     if let Some(psk) = proof.generated() {
-                        gate.keys.keep_generated(psk, &proof.terms().host_secret);
+                        gate.keys.store_generated_psk(psk, &proof.terms().host_secret);
                     }
                     if let Some(class) = gate.class.get() {
                         fair::succeeded(&core, class);
@@ -178,7 +192,7 @@ impl Gate {
         }
         // The job is skipped if the connection ends before the job starts.
         let mut result = std::pin::pin!(worker::KEYS.run(job));
-        for _ in (0..PROOF_NS / NANOS_PER_S).take_while(|_| self.conn.is_open()) {
+        for _ in (0..AUTH_TIMEOUT_NS / NANOS_PER_S).take_while(|_| self.conn.is_open()) {
             if let Some(result) = core.timeout(NANOS_PER_S, &mut result).await {
                 return result;
             }
@@ -195,7 +209,7 @@ impl Gate {
             _ => return Err(Status::AUTHENTICATION_REQUIRED),
         };
         let terms = self.keys.terms().ok_or(Status::INVALID_OPCODE)?;
-        let terms = Terms { concatenation: self.passage.concatenation(), ..terms };
+        let terms = Terms { concatenation: self.channel_mode.concatenation(), ..terms };
         let fits =
             |data: &&BufSlice| data.len() <= MESSAGE_BYTES_MAX && transfer == AuthTransfer::nvme(data.len() as u32);
         let data = session.data(slot).filter(fits).ok_or(Status::INVALID_FIELD)?;

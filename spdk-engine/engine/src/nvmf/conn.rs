@@ -11,7 +11,7 @@
 //!
 //! *Failures.* Any socket error ends the connection. A terminated session (see [`Fault`]) waits [`TERMINATED_NS`] for
 //! the peer to close. A host that does not send requested data, or does not read its responses, is disconnected after
-//! [`STALL_S`], or after [`STALL_PRESSED_S`] if other connections may need its buffers.
+//! [`STALL_S`], or after [`STALL_UNDER_PRESSURE_S`] if other connections may need its buffers.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::io::ErrorKind;
@@ -33,7 +33,7 @@ const PUMP_BYTES: u32 = 1 << 20;
 pub const TERMINATED_NS: Nanos = 30_000 * NANOS_PER_MS;
 /// Seconds for which a stalled host may hold buffers.
 pub const STALL_S: u8 = 60;
-pub const STALL_PRESSED_S: u8 = 5;
+pub const STALL_UNDER_PRESSURE_S: u8 = 5;
 /// Delay before commands retry a failed buffer allocation.
 const BUFFER_RETRY_NS: Nanos = NANOS_PER_MS / 10;
 
@@ -246,7 +246,7 @@ impl Conn {
                 },
                 Step::Lost(reason) => {
                     if reason != Reason::Stopped {
-                        self.complain(core, &reason, "connection closed");
+                        self.log_warning(core, &reason, "connection closed");
                     }
                     self.lost(core);
                     return Polled::Worked;
@@ -260,18 +260,18 @@ impl Conn {
     fn after_pump(self: &Rc<Self>, core: &Core) {
         let (fault, starved, owed, output) = {
             let mut session = self.session.borrow_mut();
-            (session.fault(), session.is_starved(), session.is_owed(), !session.output().is_empty())
+            (session.fault(), session.is_starved(), session.is_waiting_for_host(), !session.output().is_empty())
         };
         if output {
             self.queue_flush(core);
         }
         if owed {
-            self.look_for_stall(core);
+            self.arm_stall_check(core);
         }
         if let Some(Fault::Terminated(error)) = fault
             && !self.terminating.replace(true)
         {
-            self.complain(core, &error, "connection terminated");
+            self.log_warning(core, &error, "connection terminated");
             let conn = Rc::downgrade(self);
             core.after(
                 TERMINATED_NS,
@@ -292,7 +292,7 @@ impl Conn {
     }
 
     #[cold]
-    fn complain(&self, core: &Core, why: &dyn std::fmt::Display, what: &str) {
+    fn log_warning(&self, core: &Core, why: &dyn std::fmt::Display, what: &str) {
         if let Some(left_out) = core.local(LogLimit::default).allow(core.now()) {
             tracing::warn!(peer = ?self.peer, %why, left_out, "{what}");
         }
@@ -300,25 +300,25 @@ impl Conn {
 
     /// Arms a timer that checks for a stall once per second while the connection waits for the host.
     #[inline(never)]
-    fn look_for_stall(self: &Rc<Self>, core: &Core) {
+    fn arm_stall_check(self: &Rc<Self>, core: &Core) {
         if !self.stall_armed.replace(true) {
             let conn = Rc::downgrade(self);
-            core.after(NANOS_PER_S, Rc::new(move |core| conn.upgrade().into_iter().for_each(|c| c.looked(core))));
+            core.after(NANOS_PER_S, Rc::new(move |core| conn.upgrade().into_iter().for_each(|c| c.check_stall(core))));
         }
     }
 
-    fn looked(self: &Rc<Self>, core: &Core) {
+    fn check_stall(self: &Rc<Self>, core: &Core) {
         self.stall_armed.set(false);
         self.full_s.set(self.full_s.get().saturating_add(self.writing.get().into()));
         let waited_s = self.session().age().max(self.full_s.get());
-        let most = if self.session().is_pressed() { STALL_PRESSED_S } else { STALL_S };
+        let most = if self.session().is_under_buffer_pressure() { STALL_UNDER_PRESSURE_S } else { STALL_S };
         if waited_s == 0 || self.owner().is_none() {
             return;
         }
         if waited_s <= most {
-            return self.look_for_stall(core);
+            return self.arm_stall_check(core);
         }
-        self.complain(core, &"the host keeps buffers waiting", "connection closed");
+        self.log_warning(core, &"the host keeps buffers waiting", "connection closed");
         self.lost(core);
     }
 
@@ -395,14 +395,14 @@ impl OnReady for Conn {
     fn writable(self: Rc<Self>, core: &Core) {
         self.writing.set(false);
         self.full_s.set(0);
-        self.turn_ends(core);
+        self.end_of_iteration(core);
     }
 
     fn poll(self: Rc<Self>, core: &Core) -> Polled {
         self.pump(core)
     }
 
-    fn turn_ends(self: Rc<Self>, core: &Core) {
+    fn end_of_iteration(self: Rc<Self>, core: &Core) {
         self.flush_queued.set(false);
         if self.writing.get() {
             return;
@@ -414,7 +414,7 @@ impl OnReady for Conn {
         let Some(watch) = self.watch.get() else { return };
         if self.writing.get() {
             core.want_write(watch);
-            self.look_for_stall(core);
+            self.arm_stall_check(core);
         }
         if was_clogged && !self.session.borrow().is_clogged() {
             core.poll_again(watch);

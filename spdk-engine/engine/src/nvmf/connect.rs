@@ -22,7 +22,7 @@ use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectError, Con
 use nvme_wire::{Nqn, Sqe, Status};
 
 use super::address::Address;
-use super::auth::{Gate, PROOF_NS, Passage};
+use super::auth::{AUTH_TIMEOUT_NS, ChannelMode, Gate};
 use super::conn::{Conn, Owner};
 use super::controller::{Association, Controller};
 use super::options::TransportOptions;
@@ -49,7 +49,7 @@ const VOLUME_PREFIX: &str = "nqn.2026-11.io.addax:volume:";
 const DUPLICATE_RETRY_NS: Nanos = NANOS_PER_MS;
 
 /// Owner of a connection that does not belong to a controller yet.
-pub struct Greeter {
+pub struct PendingConn {
     target: Weak<Target>,
     listen: Address,
     source: Source,
@@ -90,7 +90,7 @@ impl Trigger<'_> {
     fn complete(self, response: ConnectResponse) {
         let (mut session, command) = (self.conn.session(), &self.request.command);
         if self.authentication.is_some() {
-            session.set_stranger(false);
+            session.set_unauthenticated(false);
             return session.complete(self.slot, Status::SUCCESS.into());
         }
         let flow_control = !command.disables_flow_control();
@@ -98,7 +98,7 @@ impl Trigger<'_> {
     }
 }
 
-impl Greeter {
+impl PendingConn {
     /// Takes an accepted connection.
     pub fn start(core: &Core, target: &Rc<Target>, listen: Address, stream: Box<dyn Stream>) {
         let Some(options) = target.transport() else { return };
@@ -142,7 +142,7 @@ impl Greeter {
         match secure::open(Socket::new(&core, stream), &self.target).await {
             Ok(Some(Opened { stream, channel, first_byte })) => {
                 let conn = Conn::new(stream, Session::new(options.limits(), core.pool().clone()));
-                conn.session().set_stranger(true);
+                conn.session().set_unauthenticated(true);
                 first_byte.into_iter().for_each(|byte| conn.put_first_byte(byte));
                 self.channel.replace(channel);
                 self.conn.replace(Rc::downgrade(&conn));
@@ -175,7 +175,7 @@ impl Greeter {
     async fn decide(self: &Rc<Self>, core: &Core, trigger: Trigger<'_>) -> Result<(), Completion> {
         let (target, request) = (self.target.upgrade().ok_or(Status::INTERNAL_ERROR)?, trigger.request);
         let admitted = self.admit(&target, request)?;
-        if !admitted.needs_proof {
+        if !admitted.needs_auth {
             return self.establish(core, trigger, &admitted).await;
         }
         // A name alone must not end or delay the sessions of a host that has a key, so an admin queue waits for nothing here.
@@ -189,14 +189,14 @@ impl Greeter {
         let cntlid = controller.as_ref().map(|controller| controller.cntlid());
         let cntlid = cntlid.or_else(|| admitted.subsystem.next_cntlid()).ok_or(Status::INTERNAL_ERROR)?;
         let is_known = controller.is_some() || admitted.keys.host_id() == Some(request.data.hostid);
-        let gate = Gate::shut(trigger.conn, admitted.keys.clone(), admitted.passage, self.source, is_known);
-        let secure_channel_required = admitted.passage.must_generate();
+        let gate = Gate::shut(trigger.conn, admitted.keys.clone(), admitted.channel_mode, self.source, is_known);
+        let secure_channel_required = admitted.channel_mode.must_generate();
         trigger.complete(ConnectResponse { cntlid, auth_required: true, secure_channel_required });
         trigger.conn.queue_flush(core);
         let controller = controller.as_ref().map(Rc::downgrade).unwrap_or_default();
         let authentication = Authentication { gate, request: request.clone(), admitted, cntlid, controller };
         self.authentication.replace(Some(Rc::new(authentication)));
-        self.enter(core, if is_known { &target.pools.known } else { &target.pools.authenticating }, PROOF_NS);
+        self.enter(core, if is_known { &target.pools.known } else { &target.pools.authenticating }, AUTH_TIMEOUT_NS);
         Ok(())
     }
 
@@ -227,8 +227,8 @@ impl Greeter {
         let admitted = || {
             let now = self.admit(&target, request)?;
             let is_authorized = match trigger.authentication {
-                Some(_) => now.keys.is_same_entry(&before.keys) && now.passage == before.passage,
-                None => !now.needs_proof,
+                Some(_) => now.keys.is_same_entry(&before.keys) && now.channel_mode == before.channel_mode,
+                None => !now.needs_auth,
             };
             if is_authorized { Ok(now) } else { Err(Completion::from(Status::CONNECT_CONTROLLER_BUSY)) }
         };
@@ -247,13 +247,13 @@ impl Greeter {
         &self,
         core: &Core,
         target: &Rc<Target>,
-        Admitted { subsystem, keys, passage, .. }: &Admitted,
+        Admitted { subsystem, keys, channel_mode, .. }: &Admitted,
         trigger: Trigger<'_>,
     ) -> Result<(), Completion> {
         let Trigger { conn, request, authentication, .. } = trigger;
         let options = target.transport().ok_or(Status::INTERNAL_ERROR)?;
         let is_twin = |c: &Rc<Controller>| {
-            c.seat.borrow().is_some() && (c.hostid(), c.listen()) == (request.data.hostid, self.listen)
+            c.permit.borrow().is_some() && (c.hostid(), c.listen()) == (request.data.hostid, self.listen)
         };
         if target.restricts_hosts.get() && subsystem.controllers().iter().any(is_twin) {
             return Err(Status::INTERNAL_ERROR.into());
@@ -264,8 +264,8 @@ impl Greeter {
             return Err(Status::CONNECT_CONTROLLER_BUSY.into());
         }
         let is_anonymous = subsystem.is_discovery() && !keys.has_any();
-        let seat = || target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY);
-        let seat = (!is_anonymous).then(seat).transpose()?;
+        let permit = || target.permit(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY);
+        let permit = (!is_anonymous).then(permit).transpose()?;
         let listener = subsystem.listener(self.listen);
         let ana =
             listener.map(|l| l.ana).unwrap_or_else(|| Arc::new(super::ana::AnaStates::new(0, Default::default())));
@@ -276,12 +276,12 @@ impl Greeter {
             listen: self.listen,
             ana,
             kato_ms: request.command.kato_ms,
-            passage: *passage,
+            channel_mode: *channel_mode,
             is_authenticated: keys.has_any(),
         };
         let (of, with) = (Rc::clone(target), Rc::clone(subsystem));
         let controller = Controller::new(core, of, with, options, association, Rc::clone(conn));
-        controller.seat.replace(seat);
+        controller.permit.replace(permit);
         subsystem.insert_controller(Rc::clone(&controller));
         self.ticket.take();
         if is_anonymous {
@@ -305,7 +305,7 @@ impl Greeter {
         &self,
         core: &Core,
         target: &Rc<Target>,
-        admitted @ Admitted { subsystem, keys, passage, .. }: &Admitted,
+        admitted @ Admitted { subsystem, keys, channel_mode, .. }: &Admitted,
         trigger: Trigger<'_>,
     ) -> Result<(), Completion> {
         let Trigger { conn, request, authentication, .. } = trigger;
@@ -313,11 +313,11 @@ impl Greeter {
         if authentication.is_some_and(|earlier| !earlier.controller.ptr_eq(&Rc::downgrade(&controller))) {
             return Err(invalid(ConnectError::CNTLID));
         }
-        let seat = target.seat(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY)?;
+        let permit = target.permit(subsystem, &request.host, self.listen).ok_or(Status::CONNECT_CONTROLLER_BUSY)?;
         trigger.complete(ConnectResponse { cntlid: controller.cntlid(), ..Default::default() });
         let peer = conn.peer;
         let Some((stream, mut session)) = conn.detach(core) else { return Ok(()) };
-        session.set_account(controller.account.clone());
+        session.set_quota(controller.quota.clone());
         self.ticket.take();
         let queue =
             QueueRef { key: target.next_queue_key(), core: target.place_queue(subsystem), listen: self.listen.0, peer };
@@ -326,7 +326,7 @@ impl Greeter {
             subsystem: subsystem.id,
             host: uuid::Uuid::from_bytes(controller.hostid()),
             keys: keys.clone(),
-            passage: *passage,
+            channel_mode: *channel_mode,
             namespaces: subsystem.namespace_uses(),
             ana: subsystem.config.ana_reporting.then(|| Arc::clone(controller.ana())),
             stream,
@@ -335,7 +335,7 @@ impl Greeter {
             errors: controller.errors.clone(),
         };
         controller.queue_sent(qid, queue);
-        queues::sent(core, queue.key, &controller, qid, seat);
+        queues::sent(core, queue.key, &controller, qid, permit);
         core.post(queue.core, move |core| poll_group::adopt(core, adoption));
         Ok(())
     }
@@ -348,9 +348,9 @@ impl Greeter {
         let subsystem = target.subsystem(subnqn).filter(|s| !s.is_deleting()).ok_or(missing)?;
         // The discovery subsystem is reachable on every listener of the target.
         let listens = subsystem.is_discovery() || subsystem.listener(self.listen).is_some();
-        let passage = self.channel.borrow().passage(&request.host, &subsystem, self.listen, is_admin);
-        let passage =
-            passage.filter(|_| subsystem.allows(&request.host) && listens).ok_or(Status::CONNECT_INVALID_HOST)?;
+        let channel_mode = self.channel.borrow().channel_mode(&request.host, &subsystem, self.listen, is_admin);
+        let channel_mode =
+            channel_mode.filter(|_| subsystem.allows(&request.host) && listens).ok_or(Status::CONNECT_INVALID_HOST)?;
         if subsystem.has_moved_away() {
             return Err(Status::CONNECT_CONTROLLER_BUSY.into());
         }
@@ -361,11 +361,11 @@ impl Greeter {
             }
         }
         let keys = subsystem.keys_of(&request.host).unwrap_or_default();
-        Ok(Admitted { needs_proof: passage.needs_proof(&keys), subsystem, keys, passage })
+        Ok(Admitted { needs_auth: channel_mode.needs_auth(&keys), subsystem, keys, channel_mode })
     }
 }
 
-impl Owner for Greeter {
+impl Owner for PendingConn {
     fn execute(self: Rc<Self>, core: &Core, conn: &Rc<Conn>, slot: u16) {
         if self.busy.get() {
             return conn.complete(core, slot, Status::COMMAND_SEQUENCE_ERROR);
@@ -447,8 +447,8 @@ pub(super) fn hides_existence(subnqn: &str) -> bool {
 struct Admitted {
     subsystem: Rc<Subsystem>,
     keys: HostKeys,
-    passage: Passage,
-    needs_proof: bool,
+    channel_mode: ChannelMode,
+    needs_auth: bool,
 }
 
 impl Admitted {
@@ -457,7 +457,7 @@ impl Admitted {
         let controller = self.subsystem.controller(request.data.cntlid).ok_or(invalid(ConnectError::CNTLID))?;
         let is_same_host = controller.host() == &*request.host;
         // One error for all cases: a peer that lacks the key and the host ID does not learn which controllers exist.
-        if self.needs_proof && !(is_same_host && controller.hostid() == request.data.hostid) {
+        if self.needs_auth && !(is_same_host && controller.hostid() == request.data.hostid) {
             return Err(invalid(ConnectError::CNTLID));
         }
         if is_same_host { Ok(controller) } else { Err(invalid(ConnectError::HOSTNQN)) }
@@ -475,7 +475,7 @@ impl Admitted {
         let (qid, controller) = (request.command.qid, self.own_controller(request)?);
         check_sqsize(request, controller.options.max_queue_depth)?;
         let other_listener = self.subsystem.config.ana_reporting && controller.listen() != listen;
-        if !controller.takes_queues() || other_listener {
+        if !controller.accepts_queues() || other_listener {
             return Err(invalid(ConnectError::QID));
         }
         if qid > controller.options.io_queues() || controller.has_qid(qid) {

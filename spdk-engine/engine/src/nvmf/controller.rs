@@ -21,16 +21,16 @@ use nvme_wire::property::{Capabilities, Configuration, ControllerStatus, Shutdow
 use super::address::Address;
 use super::admin;
 use super::ana::AnaStates;
-use super::auth::{Gate, Passage};
+use super::auth::{ChannelMode, Gate};
 use super::conn::{Conn, Owner};
 use super::errors::ErrorLog;
 use super::events::Events;
 use super::features::Features;
-use super::limits::Seat;
+use super::limits::Permit;
 use super::options::TransportOptions;
 use super::poll_group;
 use super::queues::{QueueKey, QueueRef};
-use super::session::Account;
+use super::session::BufferQuota;
 use super::subsystem::Subsystem;
 use super::target::Target;
 use crate::listener::Ticket;
@@ -54,7 +54,7 @@ pub struct Association {
     pub listen: Address,
     pub ana: Arc<AnaStates>,
     pub kato_ms: u32,
-    pub passage: Passage,
+    pub channel_mode: ChannelMode,
     /// The host has authenticated with DH-HMAC-CHAP or TLS, rather than only named itself.
     pub is_authenticated: bool,
 }
@@ -71,9 +71,9 @@ pub struct Controller {
     pub events: Events,
     pub errors: ErrorLog,
     /// Shared by the controllers of its host.
-    pub account: Account,
+    pub quota: BufferQuota,
     /// The connection permit of its admin queue, unless it is an unauthenticated discovery controller.
-    pub seat: RefCell<Option<Seat>>,
+    pub permit: RefCell<Option<Permit>>,
     /// The entry of an unauthenticated discovery controller in its pool.
     pub ticket: RefCell<Option<Ticket>>,
     pub inbox: RefCell<super::reservation::Inbox>,
@@ -118,11 +118,11 @@ impl Controller {
         };
         let sibling = subsystem.controllers().into_iter().find(|other| other.host() == &*association.host);
         let controller = Rc::new(Self {
-            account: sibling.map(|sibling| sibling.account.clone()).unwrap_or_default(),
+            quota: sibling.map(|sibling| sibling.quota.clone()).unwrap_or_default(),
             errors: ErrorLog::default(),
-            seat: RefCell::default(),
+            permit: RefCell::default(),
             ticket: RefCell::default(),
-            gate: Gate::open(&conn, subsystem.keys_of(&association.host).unwrap_or_default(), association.passage),
+            gate: Gate::open(&conn, subsystem.keys_of(&association.host).unwrap_or_default(), association.channel_mode),
             features: Features::new(association.hostid),
             events,
             target,
@@ -201,14 +201,14 @@ impl Controller {
     }
 
     /// Number of the controller's connections that count against the connection limits.
-    pub fn seats(&self) -> usize {
-        usize::from(self.seat.borrow().is_some()) + self.queues.borrow().len()
+    pub fn permits(&self) -> usize {
+        usize::from(self.permit.borrow().is_some()) + self.queues.borrow().len()
     }
 
     // I/O queues.
 
     /// Whether an I/O queue may be connected now.
-    pub fn takes_queues(&self) -> bool {
+    pub fn accepts_queues(&self) -> bool {
         let cc = self.cc.get();
         !self.is_ending() && !self.is_discovery() && cc.enable && cc.shutdown == 0 && cc.iosqes == 6 && cc.iocqes == 4
     }
@@ -266,7 +266,7 @@ impl Controller {
         }
         self.ticket.take();
         // Any peer can create a controller without a permit, so those are not logged.
-        if self.seat.take().is_some() {
+        if self.permit.take().is_some() {
             tracing::info!(nqn = %self.subsystem.nqn(), cntlid = self.cntlid(), host = self.host(), why, "controller ends");
         }
         for timer in [self.keep_alive_timer.take(), self.association_timer.take()].into_iter().flatten() {
@@ -293,8 +293,8 @@ impl Controller {
     }
 
     /// Sets the keep alive timeout, which restarts the timer.
-    pub fn set_keep_alive(self: &Rc<Self>, core: &Core, wish_ms: u32) {
-        self.keep_alive_ms.set(self.options.keep_alive_ms(wish_ms));
+    pub fn set_keep_alive(self: &Rc<Self>, core: &Core, desired_ms: u32) {
+        self.keep_alive_ms.set(self.options.keep_alive_ms(desired_ms));
         self.kept_alive(core);
         self.arm_keep_alive(core);
     }

@@ -74,7 +74,7 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
     if controller.is_discovery() && !matches!(get.fid, fid::ASYNC_EVENT_CONFIG | fid::KEEP_ALIVE_TIMER) {
         return Err(Status::INVALID_FIELD);
     }
-    let keeper = || controller.subsystem.keeper(nsid).ok_or(Status::INVALID_FIELD);
+    let reservation_manager = || controller.subsystem.reservation_manager(nsid).ok_or(Status::INVALID_FIELD);
     let dw0 = match get.fid {
         fid::ARBITRATION => features.arbitration.get(),
         fid::POWER_MANAGEMENT => features.power.get(),
@@ -86,8 +86,10 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
         fid::WRITE_ATOMICITY => features.write_atomicity.get(),
         fid::ASYNC_EVENT_CONFIG => controller.events.config().0,
         fid::KEEP_ALIVE_TIMER => controller.keep_alive_ms(),
-        fid::RESERVATION_MASK => keeper().map(|_| controller.inbox.borrow().masks.get(&nsid).copied().unwrap_or(0))?,
-        fid::RESERVATION_PERSISTENCE => keeper()?.state().persists.into(),
+        fid::RESERVATION_MASK => {
+            reservation_manager().map(|_| controller.inbox.borrow().masks.get(&nsid).copied().unwrap_or(0))?
+        }
+        fid::RESERVATION_PERSISTENCE => reservation_manager()?.state().persists.into(),
         fid::HOST_BEHAVIOR => {
             let (acre, lbafee) = (controller.errors.delays_retries.load(Relaxed).into(), features.lbafee.get().into());
             let behavior = HostBehavior { acre, lbafee, ..HostBehavior::default() };
@@ -151,7 +153,7 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
 }
 
 fn set_mask(controller: &Controller, nsid: u32, mask: u32) -> Result<Answer, Status> {
-    if nsid != NSID_ALL && controller.subsystem.keeper(nsid).is_none() {
+    if nsid != NSID_ALL && controller.subsystem.reservation_manager(nsid).is_none() {
         return Err(Status::INVALID_FIELD);
     }
     controller.subsystem.with_namespaces(|all| {

@@ -22,7 +22,7 @@ use crate::reactor::Core;
 pub const HASH_BYTES_MAX: u32 = 1 << 20;
 
 /// Whether a namespace backed by this device supports the command.
-pub fn takes_hashes(bdev: &dyn Bdev) -> bool {
+pub fn supports_hash_blocks(bdev: &dyn Bdev) -> bool {
     !bdev.has_other_paths()
 }
 
@@ -35,7 +35,7 @@ pub fn execute(
     namespace: &Rc<OpenNamespace>,
 ) -> Result<(), Status> {
     let bdev = namespace.chan.bdev();
-    if !takes_hashes(bdev.as_ref()) {
+    if !supports_hash_blocks(bdev.as_ref()) {
         return Err(Status::INVALID_OPCODE.with_dnr());
     }
     let command = HashBlocks::parse(sqe).map_err(Status::with_dnr)?;

@@ -12,7 +12,7 @@ use nvme_wire::namespace::{
 
 use super::admin::Answer;
 use super::controller::Controller;
-use super::hash::{HASH_BYTES_MAX, takes_hashes};
+use super::hash::{HASH_BYTES_MAX, supports_hash_blocks};
 use super::sequences::{COPY_BLOCKS_MAX, COPY_RANGES_MAX};
 use super::subsystem::Namespace;
 use crate::bdev::IoTypes;
@@ -67,7 +67,7 @@ pub fn optional_commands(controller: &Controller) -> u16 {
         .subsystem
         .with_namespaces(|all| all.values().map(|n| n.info().io_types).fold(everything, IoTypes::and));
     let bit = |has: bool, bit: u16| if has { bit } else { 0 };
-    let reserves = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.keeper.is_some()));
+    let reserves = controller.subsystem.with_namespaces(|all| all.values().any(|n| n.reservation_manager.is_some()));
     // Write zeroes is emulated for every device that can be written.
     oncs::COMPARE
         | oncs::VERIFY
@@ -113,7 +113,7 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
 }
 
 fn rescap(namespace: &Namespace) -> u8 {
-    namespace.keeper.as_ref().map_or(0, |keeper| keeper.capabilities())
+    namespace.reservation_manager.as_ref().map_or(0, |reservation_manager| reservation_manager.capabilities())
 }
 
 fn ana_group(controller: &Controller, namespace: &Namespace) -> u32 {
@@ -138,7 +138,7 @@ fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
             ..NamespaceBuilder::default()
         }
         .build();
-        if takes_hashes(namespace.bdev().as_ref()) {
+        if supports_hash_blocks(namespace.bdev().as_ref()) {
             (data.vendor_hash, data.vendor_hash_bytes) = (hash::ANNOUNCED, HASH_BYTES_MAX);
         }
         data.rescap = rescap(namespace);

@@ -30,7 +30,7 @@ pub fn execute(queue: &Rc<IoQueue>, core: &Core, slot: u16) {
         Ok(namespace) => namespace,
         Err(status) => return queue.refuse(core, slot, status),
     };
-    if namespace.is_held.get() && range_lock::parks(core, queue, slot) {
+    if namespace.has_range_lock.get() && range_lock::parks(core, queue, slot) {
         return;
     }
     let planned = match sqe.opcode {

@@ -68,31 +68,31 @@ impl Default for Pools {
 
 /// Counts the connection permits of a listener.
 #[derive(Debug, Default)]
-pub struct Seats(Rc<()>);
+pub struct Permits(Rc<()>);
 
 /// A connection permit, released on drop.
 #[derive(Debug)]
-pub struct Seat {
+pub struct Permit {
     _of: Rc<()>,
 }
 
-impl Seats {
+impl Permits {
     /// Issues a permit, unless `most` are already in use.
-    pub fn take(&self, most: u32) -> Option<Seat> {
-        has_room(Rc::strong_count(&self.0) - 1, most).then(|| Seat { _of: Rc::clone(&self.0) })
+    pub fn take(&self, most: u32) -> Option<Permit> {
+        is_below_limit(Rc::strong_count(&self.0) - 1, most).then(|| Permit { _of: Rc::clone(&self.0) })
     }
 }
 
 /// Whether `count` is below the limit. A limit of 0 means unlimited.
-pub fn has_room(count: usize, most: u32) -> bool {
+pub fn is_below_limit(count: usize, most: u32) -> bool {
     most == 0 || count < most as usize
 }
 
 /// A rate limit for each source address: the time until which its allowance is spent. That time may run [`BURST_S`] ahead.
 #[derive(Debug, Default)]
-pub struct Pace(RefCell<HashMap<Option<IpAddr>, Nanos>>);
+pub struct SourceRateLimiter(RefCell<HashMap<Option<IpAddr>, Nanos>>);
 
-impl Pace {
+impl SourceRateLimiter {
     /// Counts a command, and returns how long the source has to wait before the next.
     pub fn spend(&self, source: Option<IpAddr>, now: Nanos, per_second: u32) -> Nanos {
         let mut sources = self.0.borrow_mut();
@@ -147,15 +147,15 @@ mod tests {
     }
 
     #[test]
-    fn each_source_is_paced_separately() {
-        let (pace, mut now, mut count) = (Pace::default(), 0, 0);
+    fn each_source_is_rate_limited_separately() {
+        let (pace, mut now, mut count) = (SourceRateLimiter::default(), 0, 0);
         while now < 10 * NANOS_PER_S {
             now += pace.spend(Some([127, 0, 0, 2].into()), now, 100).max(1_000_000);
             count += 1;
         }
         assert_eq!(count, 1200);
         assert_eq!(pace.spend(Some([127, 0, 0, 1].into()), now, 100), 0);
-        assert_eq!(Pace::default().spend(None, 0, 0), 0);
+        assert_eq!(SourceRateLimiter::default().spend(None, 0, 0), 0);
         assert_eq!((0..100_000).map(|_| pace.spend(None, now, 100)).max(), Some(PAUSE_NS_MAX));
     }
 }

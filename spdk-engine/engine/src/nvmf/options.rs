@@ -101,12 +101,12 @@ impl TransportOptions {
 
     /// The effective keep alive timeout for the value that a host requests, in ms. 0 stays 0.
     #[must_use]
-    pub fn keep_alive_ms(&self, wish_ms: u32) -> u32 {
-        if wish_ms == 0 {
+    pub fn keep_alive_ms(&self, desired_ms: u32) -> u32 {
+        if desired_ms == 0 {
             return 0;
         }
         let granularity = u32::from(self.kas) * 100;
-        nvme_wire::features::round_keep_alive(wish_ms.max(self.min_kato), granularity)
+        nvme_wire::features::round_keep_alive(desired_ms.max(self.min_kato), granularity)
     }
 
     /// The association timeout after a reset or shutdown.

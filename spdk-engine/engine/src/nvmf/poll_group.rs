@@ -21,12 +21,12 @@ use nvme_wire::{Sqe, Status};
 use uuid::Uuid;
 
 use super::ana::AnaStates;
-use super::auth::{Gate, Passage};
+use super::auth::{ChannelMode, Gate};
 use super::conn::{Conn, Owner};
 use super::errors::ErrorLog;
 use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
-use super::sequences::Turns;
+use super::sequences::SequenceLimiter;
 use super::session::{Abort, Completion, Session};
 use super::{io, range_lock};
 use crate::bdev::registry::Entry;
@@ -58,7 +58,7 @@ pub struct Adoption {
     pub key: QueueKey,
     pub subsystem: u64,
     pub keys: HostKeys,
-    pub passage: Passage,
+    pub channel_mode: ChannelMode,
     pub host: Uuid,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
@@ -96,10 +96,10 @@ pub struct OpenNamespace {
     pub chan: Chan,
     pub block_shift: u32,
     pub ana_group: Cell<u32>,
-    pub(super) sequences: Turns,
+    pub(super) sequences: SequenceLimiter,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
     /// Whether any range of the namespace is locked ([`holds`]).
-    pub is_held: Cell<bool>,
+    pub has_range_lock: Cell<bool>,
     running: Cell<u32>,
     idle: Waiters,
 }
@@ -119,9 +119,9 @@ impl OpenNamespace {
             chan,
             block_shift,
             ana_group,
-            sequences: Turns::default(),
+            sequences: SequenceLimiter::default(),
             reservations: namespace.reservations.clone().into(),
-            is_held: Cell::new(false),
+            has_range_lock: Cell::new(false),
             running: Cell::new(0),
             idle: Waiters::default(),
         }))
@@ -136,7 +136,7 @@ impl NamespaceTable {
 
     fn add(&self, core: &Core, namespace: &NamespaceUse) {
         if let Some(open) = OpenNamespace::open(core, namespace) {
-            open.is_held.set(range_lock::has_any(core, self.subsystem, namespace.nsid));
+            open.has_range_lock.set(range_lock::has_any(core, self.subsystem, namespace.nsid));
             self.namespaces.borrow_mut().insert(namespace.nsid, open);
         }
     }
@@ -157,7 +157,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         qid: adoption.qid,
         errors: adoption.errors,
         host: adoption.host,
-        gate: Gate::open(&conn, adoption.keys, adoption.passage),
+        gate: Gate::open(&conn, adoption.keys, adoption.channel_mode),
         conn: Rc::clone(&conn),
         table,
         ana: adoption.ana,
@@ -207,9 +207,9 @@ pub fn set_reservations(core: &Core, subsystem: u64, nsid: u32, state: Option<Ar
 }
 
 /// Sets whether writes to a namespace must check for range locks.
-pub fn set_held(core: &Core, subsystem: u64, nsid: u32, is_held: bool) {
+pub fn set_range_locked(core: &Core, subsystem: u64, nsid: u32, has_range_lock: bool) {
     if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
-        namespace.is_held.set(is_held);
+        namespace.has_range_lock.set(has_range_lock);
     }
 }
 
@@ -239,7 +239,7 @@ pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
     let found = queue.conn.session().abort(cid);
     let stopped = match found {
         Abort::Unknown => false,
-        Abort::Condemned => true,
+        Abort::Cancelled => true,
         Abort::Executing(slot) => queue.withdraw(&core, Some(slot), Status::ABORTED_BY_REQUEST),
     };
     queue.conn.queue_flush(&core);
@@ -247,7 +247,7 @@ pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
         if let Some(ended) = queue.when_ended(|sqe| sqe.cid.get() == cid) {
             let _ = ended.await;
         }
-        while queue.conn.session().is_condemned(cid) {
+        while queue.conn.session().is_abort_pending(cid) {
             core.sleep(ABORT_POLL_NS).await;
         }
         // Yield, so that the command's response is sent at the end of this poll iteration, before the Abort's response.
@@ -379,7 +379,7 @@ impl IoQueue {
             // connection makes the host keep the command and reconnect to the volume.
             self.closing.set(true);
             self.conn.close(core);
-            self.hurry(core);
+            self.withdraw_delayed(core);
         }
         self.errors.note(self.qid, self.conn.session().sqe(slot), status)
     }
@@ -414,7 +414,7 @@ impl IoQueue {
 
     fn settle(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
         self.conn.pump_all(core);
-        self.hurry(core);
+        self.withdraw_delayed(core);
         self.when_ended(|_| true)
     }
 
@@ -436,7 +436,7 @@ impl IoQueue {
 
     /// Fails the commands that a rate limit or a range lock is delaying, because the caller's timeout does not allow
     /// for such delays. They fail with a path error, so the host resends them and they queue up again.
-    fn hurry(&self, core: &Core) {
+    fn withdraw_delayed(&self, core: &Core) {
         self.withdraw(core, None, Status::CONTROLLER_PATHING_ERROR);
     }
 
@@ -466,7 +466,7 @@ impl IoQueue {
     /// Gives in-flight commands a short grace period to complete, then closes the socket. Otherwise every disconnect
     /// could cut a PDU in the middle, which hosts handle worse than a clean close.
     fn drain(self: &Rc<Self>, core: &Core) {
-        self.hurry(core);
+        self.withdraw_delayed(core);
         if self.closing.replace(true) {
             return;
         }
@@ -484,7 +484,7 @@ impl IoQueue {
             return;
         }
         self.conn.close(core);
-        self.hurry(core);
+        self.withdraw_delayed(core);
         if self.running.get() == 0 {
             self.gone(core);
         }

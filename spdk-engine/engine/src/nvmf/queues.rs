@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 
 use super::controller::Controller;
-use super::limits::Seat;
+use super::limits::Permit;
 use crate::reactor::{CONTROL, Core, CoreId};
 
 /// Identifies an I/O queue. Keys are never reused.
@@ -23,11 +23,11 @@ pub struct QueueRef {
 
 /// On the control core: which controller a queue belongs to.
 #[derive(Default)]
-struct Owners(RefCell<HashMap<QueueKey, (Weak<Controller>, u16, Seat)>>);
+struct Owners(RefCell<HashMap<QueueKey, (Weak<Controller>, u16, Permit)>>);
 
 /// Control core: records that a queue of `controller` was sent to a data core.
-pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16, seat: Seat) {
-    core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid, seat));
+pub fn sent(core: &Core, key: QueueKey, controller: &Rc<Controller>, qid: u16, permit: Permit) {
+    core.local(Owners::default).0.borrow_mut().insert(key, (Rc::downgrade(controller), qid, permit));
 }
 
 /// Control core: returns the controller that owns a queue.

@@ -62,13 +62,13 @@ struct Parked {
 }
 
 #[derive(Default)]
-struct Holds {
+struct RangeLocks {
     held: RefCell<Vec<(Holder, Span)>>,
     parked: RefCell<Vec<Parked>>,
     changed: Waiters,
 }
 
-impl Holds {
+impl RangeLocks {
     fn covers(&self, span: &Span) -> bool {
         self.held.borrow().iter().any(|(_, held)| held.overlaps(span))
     }
@@ -76,17 +76,17 @@ impl Holds {
 
 /// Whether any range of a namespace is locked on this core.
 pub fn has_any(core: &Core, subsystem: u64, nsid: u32) -> bool {
-    core.local(Holds::default).covers(&Span { subsystem, nsid, blocks: 0..u64::MAX })
+    core.local(RangeLocks::default).covers(&Span { subsystem, nsid, blocks: 0..u64::MAX })
 }
 
 /// Locks a range on this core. Returns false on timeout. The caller must call [`release`] in either case.
 pub async fn take(core: Core, holder: Holder, span: Span) -> bool {
-    let holds = core.local(Holds::default);
+    let holds = core.local(RangeLocks::default);
     let is_free = || !holds.covers(&span) && !holds.parked.borrow().iter().any(|parked| parked.span.overlaps(&span));
     let taking = async {
         holds.changed.until(is_free).await;
         holds.held.borrow_mut().push((holder, span.clone()));
-        poll_group::set_held(&core, span.subsystem, span.nsid, true);
+        poll_group::set_range_locked(&core, span.subsystem, span.nsid, true);
         let writes = |sqe: &Sqe| Span::written_by(span.subsystem, sqe).is_some_and(|written| written.overlaps(&span));
         let queues = poll_group::queues_of(&core, span.subsystem);
         let running: Vec<_> = queues.iter().filter_map(|queue| queue.when_ended(writes)).collect();
@@ -97,9 +97,9 @@ pub async fn take(core: Core, holder: Holder, span: Span) -> bool {
 
 /// Unlocks the holder's range, if it is locked.
 pub fn release(core: &Core, holder: Holder) {
-    let holds = core.local(Holds::default);
+    let holds = core.local(RangeLocks::default);
     let Some((_, span)) = holds.held.borrow_mut().extract_if(.., |(by, _)| *by == holder).next() else { return };
-    poll_group::set_held(core, span.subsystem, span.nsid, has_any(core, span.subsystem, span.nsid));
+    poll_group::set_range_locked(core, span.subsystem, span.nsid, has_any(core, span.subsystem, span.nsid));
     let freed: Vec<Parked> = holds.parked.borrow_mut().extract_if(.., |parked| parked.span.overlaps(&span)).collect();
     for Parked { queue, slot, .. } in freed {
         super::io::execute(&queue, core, slot);
@@ -110,7 +110,7 @@ pub fn release(core: &Core, holder: Holder) {
 /// Parks the command in `slot` if it may write to a locked range.
 #[cold]
 pub fn parks(core: &Core, queue: &Rc<IoQueue>, slot: u16) -> bool {
-    let holds = core.local(Holds::default);
+    let holds = core.local(RangeLocks::default);
     let span = Span::written_by(queue.table.subsystem, queue.conn.session().sqe(slot));
     let Some(span) = span.filter(|span| holds.covers(span)) else { return false };
     holds.parked.borrow_mut().push(Parked { queue: Rc::clone(queue), slot, span });
@@ -119,7 +119,7 @@ pub fn parks(core: &Core, queue: &Rc<IoQueue>, slot: u16) -> bool {
 
 /// Removes the parked commands of a queue, or only the one in `slot`. The caller must complete them.
 pub fn unpark(core: &Core, queue: QueueKey, slot: Option<u16>) -> Vec<u16> {
-    let holds = core.local(Holds::default);
+    let holds = core.local(RangeLocks::default);
     let meant = |parked: &mut Parked| parked.queue.key == queue && slot.is_none_or(|slot| slot == parked.slot);
     let slots = holds.parked.borrow_mut().extract_if(.., meant).map(|parked| parked.slot).collect();
     holds.changed.wake();

@@ -20,7 +20,7 @@ use engine_tls::{FIRST_BYTE, Key};
 use nvme_auth::psk::{Psk, names};
 
 use super::address::Address;
-use super::auth::Passage;
+use super::auth::ChannelMode;
 use super::connect::hides_existence;
 use super::subsystem::Subsystem;
 use super::target::Target;
@@ -93,18 +93,24 @@ impl Channel {
     /// Determines how `host` may connect a queue to `subsystem` over this channel, accepted on `listen`. Returns `None`
     /// if it may not.
     #[must_use]
-    pub fn passage(&self, host: &str, subsystem: &Subsystem, listen: Address, is_admin: bool) -> Option<Passage> {
+    pub fn channel_mode(
+        &self,
+        host: &str,
+        subsystem: &Subsystem,
+        listen: Address,
+        is_admin: bool,
+    ) -> Option<ChannelMode> {
         let keys = subsystem.keys_of(host).unwrap_or_default();
         let (is_configured, has_secret) = (keys.psk().is_some(), keys.terms().is_some());
         let is_demanded = subsystem.listener(listen).is_some_and(|listener| listener.is_secure);
         match self {
             Self::Secure { host: proven, subsystem: to, psk } => {
                 let holds = proven == host && *to == subsystem.id && keys.accepted().contains(psk);
-                holds.then_some(if is_configured { Passage::Usual } else { Passage::Generated { is_admin } })
+                holds.then_some(if is_configured { ChannelMode::Usual } else { ChannelMode::Generated { is_admin } })
             }
             Self::Plain if is_configured => None,
-            Self::Plain if is_admin && has_secret => Some(Passage::MayGenerate { must: is_demanded }),
-            Self::Plain => (!is_demanded).then_some(Passage::Usual),
+            Self::Plain if is_admin && has_secret => Some(ChannelMode::MayGenerate { must: is_demanded }),
+            Self::Plain => (!is_demanded).then_some(ChannelMode::Usual),
         }
     }
 }

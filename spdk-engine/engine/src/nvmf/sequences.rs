@@ -32,7 +32,7 @@ const RUNNING_MAX: u32 = 32;
 
 /// Limits the number of concurrent sequences.
 #[derive(Default)]
-pub struct Turns {
+pub struct SequenceLimiter {
     running: Cell<u32>,
     ended: Waiters,
 }
@@ -112,7 +112,7 @@ impl Sequence {
     }
 
     pub async fn run(self, steps: Steps) -> Result<(), Status> {
-        let Turns { running, ended } = &steps.namespace.sequences;
+        let SequenceLimiter { running, ended } = &steps.namespace.sequences;
         ended.until(|| running.get() < RUNNING_MAX).await;
         running.update(|count| count + 1);
         let outcome = self.steps(&steps).await;

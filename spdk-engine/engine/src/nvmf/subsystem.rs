@@ -27,7 +27,7 @@ use super::address::Address;
 use super::ana::AnaStates;
 use super::controller::Controller;
 use super::poll_group::{self, NamespaceUse};
-use super::reservation::{Keeper, Keeping};
+use super::reservation::{ReservationManager, ReservationStore};
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
 use crate::bdev::{Bdev, BdevError, BdevInfo};
 use crate::keyring::HostKeys;
@@ -84,7 +84,7 @@ pub struct Namespace {
     pub eui64: [u8; 8],
     pub uuid: Uuid,
     pub ana_group: u32,
-    pub keeper: Option<Rc<Keeper>>,
+    pub reservation_manager: Option<Rc<ReservationManager>>,
 }
 
 impl Namespace {
@@ -105,7 +105,7 @@ impl Namespace {
             nsid: self.nsid,
             entry: Arc::clone(self.desc.entry()),
             ana_group: self.ana_group,
-            reservations: self.keeper.as_deref().and_then(Keeper::in_force),
+            reservations: self.reservation_manager.as_deref().and_then(ReservationManager::in_force),
         }
     }
 }
@@ -120,7 +120,7 @@ pub struct NamespaceParams {
     pub eui64: Option<[u8; 8]>,
     pub uuid: Option<Uuid>,
     pub ana_group: Option<u32>,
-    pub reservations: Keeping,
+    pub reservations: ReservationStore,
 }
 
 /// The reason that a change to a subsystem failed.
@@ -334,8 +334,8 @@ impl Subsystem {
 
     /// The reservation manager of a namespace.
     #[must_use]
-    pub fn keeper(&self, nsid: u32) -> Option<Rc<Keeper>> {
-        self.namespaces.borrow().get(&nsid)?.keeper.clone()
+    pub fn reservation_manager(&self, nsid: u32) -> Option<Rc<ReservationManager>> {
+        self.namespaces.borrow().get(&nsid)?.reservation_manager.clone()
     }
 
     /// The namespace descriptions that a data core needs.
@@ -382,7 +382,7 @@ impl Subsystem {
         let desc = registry.open(&params.bdev_name, Access::Exclusive(CLAIM), listener)?;
         let uuid = params.uuid.unwrap_or(desc.entry().bdev.info().uuid);
         let namespace = Namespace {
-            keeper: Keeper::open(&*desc.entry().bdev, params.reservations)?,
+            reservation_manager: ReservationManager::open(&*desc.entry().bdev, params.reservations)?,
             nsid,
             nguid: params.nguid.unwrap_or(*uuid.as_bytes()),
             eui64: params.eui64.unwrap_or_default(),
@@ -432,7 +432,7 @@ impl Subsystem {
     }
 
     /// Handles the imminent removal of a namespace's device.
-    fn device_goes(&self, core: &Core, nsid: u32) {
+    fn on_device_removing(&self, core: &Core, nsid: u32) {
         let shared = |namespace: &Namespace| namespace.desc.entry().bdev.has_other_paths();
         if self.namespaces.borrow().get(&nsid).is_some_and(shared) {
             self.moved_away.set(true);
@@ -521,7 +521,7 @@ fn device_event(subsystem: &Weak<Subsystem>, core: &Core, nsid: u32, event: Bdev
     match event {
         BdevEvent::Resized => subsystem.namespace_changed(core, nsid),
         BdevEvent::Removing => {
-            subsystem.device_goes(core, nsid);
+            subsystem.on_device_removing(core, nsid);
             let task_core = core.clone();
             core.spawn(async move {
                 if let Err(error) = subsystem.remove_namespace(&task_core, nsid).await {

@@ -18,8 +18,8 @@ use serde_json::Value;
 
 use super::address::Address;
 use super::conn::Conn;
-use super::connect::Greeter;
-use super::limits::{self, Arrivals, ConnectionLimits, Pace, Pools, Seat, Seats};
+use super::connect::PendingConn;
+use super::limits::{self, Arrivals, ConnectionLimits, Permit, Permits, Pools, SourceRateLimiter};
 use super::log_limit::LogLimit;
 use super::options::TransportOptions;
 use super::queues::QueueKey;
@@ -76,7 +76,7 @@ pub struct Target {
     /// `dup_host_policy` is `restrict_per_listener`.
     pub restricts_hosts: Cell<bool>,
     pub discovery_filters: RefCell<Vec<super::discovery::Filter>>,
-    discovery_pace: Pace,
+    discovery_limiter: SourceRateLimiter,
     /// Rate limit for log lines about rejected hosts.
     pub refusals: LogLimit,
     /// The allowed DH-HMAC-CHAP hashes and groups.
@@ -132,7 +132,7 @@ impl Target {
             limits: Cell::default(),
             restricts_hosts: Cell::new(false),
             discovery_filters: RefCell::default(),
-            discovery_pace: Pace::default(),
+            discovery_limiter: SourceRateLimiter::default(),
             refusals: LogLimit::default(),
             dhchap: RefCell::default(),
         }))
@@ -340,7 +340,7 @@ impl Target {
             listener: RefCell::new(Some(listener)),
             watch: Cell::new(None),
             users: Cell::new(1),
-            seats: Seats::default(),
+            permits: Permits::default(),
             arrivals: Arrivals::default(),
             target: Rc::downgrade(self),
         });
@@ -415,17 +415,17 @@ impl Target {
     }
 
     /// Issues a connection permit to a host, if the limits allow it.
-    pub fn seat(&self, subsystem: &Subsystem, host: &str, listen: Address) -> Option<Seat> {
+    pub fn permit(&self, subsystem: &Subsystem, host: &str, listen: Address) -> Option<Permit> {
         let most = self.limits.get();
-        let of_host = subsystem.controllers().iter().filter(|c| c.host() == host).map(|c| c.seats()).sum();
+        let of_host = subsystem.controllers().iter().filter(|c| c.host() == host).map(|c| c.permits()).sum();
         let sockets = self.sockets.borrow();
-        let socket = sockets.get(&listen).filter(|_| limits::has_room(of_host, most.connections_per_host))?;
-        socket.seats.take(most.connections_per_listener).inspect(|_| socket.arrivals.authorized())
+        let socket = sockets.get(&listen).filter(|_| limits::is_below_limit(of_host, most.connections_per_host))?;
+        socket.permits.take(most.connections_per_listener).inspect(|_| socket.arrivals.authorized())
     }
 
     /// Counts a command of a discovery controller, and pauses the connection if it exceeds the rate limit.
-    pub fn pace_discovery(&self, conn: &Rc<Conn>) {
-        let wait = self.discovery_pace.spend(
+    pub fn throttle_discovery(&self, conn: &Rc<Conn>) {
+        let wait = self.discovery_limiter.spend(
             conn.peer.map(|peer| peer.ip()),
             self.core.now(),
             self.limits.get().strangers_per_sec,
@@ -450,7 +450,7 @@ struct ListenSocket {
     /// `None` while a timer or deferred call drives accepting, so that new connections do not wake the reactor.
     watch: Cell<Option<WatchId>>,
     users: Cell<usize>,
-    seats: Seats,
+    permits: Permits,
     arrivals: Arrivals,
     target: Weak<Target>,
 }
@@ -486,7 +486,7 @@ impl ListenSocket {
             match accepted {
                 // Most connections of a storm are already closed, and must not evict others.
                 Ok(stream) if is_stormy && stream.has_hung_up() => {}
-                Ok(stream) => Greeter::start(core, &target, self.address, stream),
+                Ok(stream) => PendingConn::start(core, &target, self.address, stream),
                 Err(error) if error.kind() == ErrorKind::WouldBlock && is_stormy => wait = ACCEPT_PAUSE_NS,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return self.set_watched(core, true),
                 Err(error) => wait = accept_failed(core, "NVMe/TCP", &error),

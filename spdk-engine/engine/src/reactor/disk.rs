@@ -29,7 +29,7 @@ pub struct DiskFile {
     pub alignment_bytes: u32,
     /// Whether it is a block device.
     pub is_block_device: bool,
-    /// Whether ranges can be freed so that they read as zeroes ([`DiskVerb::PunchHole`]).
+    /// Whether ranges can be freed so that they read as zeroes ([`DiskOpKind::PunchHole`]).
     pub punches_holes: bool,
 }
 
@@ -116,7 +116,7 @@ fn block_device_size(fd: RawFd) -> io::Result<u64> {
 
 /// The type of a disk operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskVerb {
+pub enum DiskOpKind {
     /// Fill the buffers from `offset`.
     Read,
     /// Write the buffers at `offset`.
@@ -133,7 +133,7 @@ pub enum DiskVerb {
 #[derive(Debug)]
 pub struct DiskOp {
     pub file: Arc<DiskFile>,
-    pub verb: DiskVerb,
+    pub verb: DiskOpKind,
     pub offset: u64,
     /// Length in bytes, for operations without buffers.
     pub len: u64,
@@ -147,14 +147,14 @@ unsafe impl Send for DiskOp {}
 impl DiskOp {
     /// A read or write of whole buffers.
     #[must_use]
-    pub fn transfer(file: Arc<DiskFile>, verb: DiskVerb, offset: u64, bufs: Bufs) -> Self {
+    pub fn transfer(file: Arc<DiskFile>, verb: DiskOpKind, offset: u64, bufs: Bufs) -> Self {
         let iov = bufs.iter().map(|b| libc::iovec { iov_base: b.as_mut_ptr().cast(), iov_len: b.len() }).collect();
         Self { file, verb, offset, len: 0, bufs, iov }
     }
 
     /// An operation without buffers.
     #[must_use]
-    pub fn plain(file: Arc<DiskFile>, verb: DiskVerb, offset: u64, len: u64) -> Self {
+    pub fn plain(file: Arc<DiskFile>, verb: DiskOpKind, offset: u64, len: u64) -> Self {
         Self { file, verb, offset, len, bufs: Bufs::new(), iov: SmallVec::new() }
     }
 

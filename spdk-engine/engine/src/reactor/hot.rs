@@ -5,7 +5,7 @@
 //! socket's current state, so no data that arrives in between is missed. A paused socket ([`Polled::Paused`]) is in
 //! neither.
 //!
-//! *Cost.* A socket in the list costs one receive per iteration. It is removed after [`SILENT_TURNS`] busy iterations
+//! *Cost.* A socket in the list costs one receive per iteration. It is removed after [`SILENT_ITERATIONS`] busy iterations
 //! without traffic, which cost about as much as arming it and handling its next event. Polling costs nothing extra
 //! while the reactor has no other work.
 
@@ -16,7 +16,7 @@ use std::rc::Rc;
 use super::{Core, OnReady, Polled};
 
 /// Number of iterations without traffic after which a busy reactor returns a socket to the driver.
-const SILENT_TURNS: u32 = 32;
+const SILENT_ITERATIONS: u32 = 32;
 
 struct Hot {
     token: u64,
@@ -71,7 +71,7 @@ impl HotList {
     /// Returns inactive sockets to the driver with `arm`. Called at the end of a busy iteration.
     pub(super) fn cool_silent(&self, mut arm: impl FnMut(RawFd, u64)) {
         self.0.borrow_mut().retain(|hot| {
-            let stays = hot.handler.is_some() && hot.silent < SILENT_TURNS;
+            let stays = hot.handler.is_some() && hot.silent < SILENT_ITERATIONS;
             if !stays && hot.handler.is_some() {
                 arm(hot.fd, hot.token);
             }

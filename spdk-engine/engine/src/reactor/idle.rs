@@ -73,7 +73,7 @@ impl Idle {
     }
 
     /// Records that the iteration that ended at `now` found no work. Returns whether to sleep.
-    pub fn is_over(&mut self, now: Nanos) -> bool {
+    pub fn should_sleep(&mut self, now: Nanos) -> bool {
         self.idle = true;
         now.saturating_sub(self.last_work) >= self.limit()
     }
@@ -97,7 +97,7 @@ mod tests {
         let mut idle = Idle::new(Policy::POLL, 0);
         let mut now = 0;
         for _ in 0..times {
-            idle.is_over(now);
+            idle.should_sleep(now);
             now += gap;
             idle.worked(now);
         }
@@ -123,7 +123,7 @@ mod tests {
         let mut idle = Idle::new(Policy::POLL, 0);
         let mut now = 0;
         let mut work = |gap: Nanos| {
-            idle.is_over(now);
+            idle.should_sleep(now);
             now += gap;
             idle.worked(now);
             idle.limit()
@@ -139,6 +139,6 @@ mod tests {
     #[test]
     fn a_core_that_must_not_spin_sleeps_at_once() {
         let mut idle = Idle::new(Policy::SLEEP, 7);
-        assert!(idle.is_over(7));
+        assert!(idle.should_sleep(7));
     }
 }

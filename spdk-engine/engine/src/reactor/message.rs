@@ -31,15 +31,15 @@ impl std::fmt::Debug for Mailbox {
 }
 
 /// The receiving end.
-pub(super) struct MailSlot {
+pub(super) struct MessageReceiver {
     receiver: mpsc::Receiver<Message>,
     parked: Arc<AtomicBool>,
 }
 
-pub(super) fn mailbox(waker: Arc<dyn Waker>) -> (Mailbox, MailSlot) {
+pub(super) fn mailbox(waker: Arc<dyn Waker>) -> (Mailbox, MessageReceiver) {
     let (sender, receiver) = mpsc::channel();
     let parked = Arc::new(AtomicBool::new(false));
-    (Mailbox { sender, parked: Arc::clone(&parked), waker }, MailSlot { receiver, parked })
+    (Mailbox { sender, parked: Arc::clone(&parked), waker }, MessageReceiver { receiver, parked })
 }
 
 impl Mailbox {
@@ -51,7 +51,7 @@ impl Mailbox {
     }
 }
 
-impl MailSlot {
+impl MessageReceiver {
     pub(super) fn take(&self) -> Option<Message> {
         self.receiver.try_recv().ok()
     }

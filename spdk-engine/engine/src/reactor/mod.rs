@@ -48,13 +48,13 @@ use addax_hugepages::BufPool;
 use slab::Slab;
 
 use crate::bdev::{Io, IoSink, IoStatus};
-use cpu_yield::Courtesy;
+use cpu_yield::YieldTimer;
 use disk::DiskOp;
 use driver::{Driver, Event, Nanos};
 use exec::LocalTasks;
 use hot::HotList;
 use idle::{Idle, Policy};
-use message::{MailSlot, Mailbox};
+use message::{Mailbox, MessageReceiver};
 use timer::{TimerFn, TimerId, Timers};
 
 /// Index of a reactor; 0 is the control core.
@@ -85,7 +85,7 @@ pub trait OnReady {
         Polled::Worked
     }
     /// Called at the end of the poll iteration, as requested with [`Core::queue_flush`].
-    fn turn_ends(self: Rc<Self>, _core: &Core) {}
+    fn end_of_iteration(self: Rc<Self>, _core: &Core) {}
 }
 
 /// Handler for the completion of a disk operation.
@@ -387,7 +387,7 @@ impl Core {
         self.0.done.borrow_mut().push_back(Done { sink, tag, status: IoStatus::SUCCESS });
     }
 
-    /// Calls [`OnReady::turn_ends`] at the end of this poll iteration. The caller must avoid duplicate requests.
+    /// Calls [`OnReady::end_of_iteration`] at the end of this poll iteration. The caller must avoid duplicate requests.
     pub fn queue_flush(&self, socket: Rc<dyn OnReady>) {
         self.0.flushes.borrow_mut().push(socket);
     }
@@ -434,14 +434,14 @@ impl Drop for Sleep {
 /// The loop of one core.
 pub struct Reactor {
     core: Core,
-    mail: MailSlot,
+    mail: MessageReceiver,
     idle: Idle,
     stats: Arc<CoreStats>,
     events: Vec<Event>,
     /// Reused across iterations to keep its allocation.
     flushing: Vec<Rc<dyn OnReady>>,
     /// Number of idle iterations since the clock was read.
-    stale_turns: u32,
+    stale_iterations: u32,
 }
 
 impl std::fmt::Debug for Reactor {
@@ -454,7 +454,7 @@ impl std::fmt::Debug for Reactor {
 const BATCH: usize = 256;
 /// Number of idle iterations that share one clock reading. Reading the clock costs as much as the rest of an idle
 /// iteration.
-const STALE_TURNS: u32 = 8;
+const STALE_ITERATIONS: u32 = 8;
 
 impl Reactor {
     /// Creates a reactor on the current thread.
@@ -490,7 +490,7 @@ impl Reactor {
             stats,
             events: Vec::new(),
             flushing: Vec::new(),
-            stale_turns: 0,
+            stale_iterations: 0,
         };
         (reactor, peer)
     }
@@ -509,7 +509,7 @@ impl Reactor {
     /// Runs until [`Core::stop`].
     pub fn run(&mut self) {
         let mut mark = self.core.now();
-        let mut courtesy = Courtesy::new(mark);
+        let mut courtesy = YieldTimer::new(mark);
         let mut was_working = true;
         while !self.core.0.stop.get() {
             let worked = self.turn();
@@ -523,9 +523,9 @@ impl Reactor {
             if worked {
                 self.idle.worked(now);
                 if courtesy.is_due(now) {
-                    self.offer(&mut courtesy);
+                    self.yield_cpu(&mut courtesy);
                 }
-            } else if self.idle.is_over(now) {
+            } else if self.idle.should_sleep(now) {
                 self.park();
                 let after = self.core.now();
                 add(&self.stats.parked_ns, after.saturating_sub(mark));
@@ -535,12 +535,12 @@ impl Reactor {
     }
 
     /// Yields the CPU to another runnable thread, if there is one.
-    fn offer(&mut self, courtesy: &mut Courtesy) {
+    fn yield_cpu(&mut self, courtesy: &mut YieldTimer) {
         self.refresh_clock();
         let before = self.core.now();
         std::thread::yield_now();
         self.refresh_clock();
-        courtesy.offered(before, self.core.now());
+        courtesy.record_yield(before, self.core.now());
     }
 
     /// Sleeps until there is something to do.
@@ -568,14 +568,14 @@ impl Reactor {
     }
 
     fn refresh_clock(&mut self) {
-        self.stale_turns = 0;
+        self.stale_iterations = 0;
         let now = self.core.0.driver.borrow().now();
         self.core.0.now.set(now);
     }
 
     /// Runs one poll iteration. Returns true if it did any work.
     pub fn turn(&mut self) -> bool {
-        if self.stale_turns == 0 || self.stale_turns >= STALE_TURNS {
+        if self.stale_iterations == 0 || self.stale_iterations >= STALE_ITERATIONS {
             self.refresh_clock();
         }
         let mut events = std::mem::take(&mut self.events);
@@ -583,17 +583,17 @@ impl Reactor {
         let mut worked = self.deliver(&mut events);
         self.events = events;
         worked |= self.core.0.hot.poll(&self.core);
-        worked |= self.run_mail();
+        worked |= self.run_messages();
         worked |= self.run_timers();
         worked |= self.core.0.tasks.run(BATCH);
         worked |= self.run_deferred();
         worked |= self.run_completions();
         worked |= self.run_flushes();
         if worked {
-            self.stale_turns = 0;
+            self.stale_iterations = 0;
             self.cool_silent();
         } else {
-            self.stale_turns += 1;
+            self.stale_iterations += 1;
         }
         worked
     }
@@ -670,7 +670,7 @@ impl Reactor {
         pending.sink.disk_done(&self.core, pending.tag, result);
     }
 
-    fn run_mail(&self) -> bool {
+    fn run_messages(&self) -> bool {
         for count in 0..BATCH {
             let Some(message) = self.mail.take() else { return count > 0 };
             message(&self.core);
@@ -720,7 +720,7 @@ impl Reactor {
         std::mem::swap(&mut *self.core.0.flushes.borrow_mut(), &mut self.flushing);
         let any = !self.flushing.is_empty();
         for socket in self.flushing.drain(..) {
-            socket.turn_ends(&self.core);
+            socket.end_of_iteration(&self.core);
         }
         any
     }

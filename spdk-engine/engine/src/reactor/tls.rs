@@ -30,7 +30,7 @@ const BATCH_BYTES: usize = 8 * RECORD_BYTES;
 pub async fn connect(socket: Socket, key: Key) -> io::Result<Box<dyn Stream>> {
     socket.connected().await?;
     let compute = async |_, step: Computation| HANDSHAKES.run(step).await;
-    shake(socket, Box::new(move || Handshake::client(key)), None, |_| None, compute).await
+    run_handshake(socket, Box::new(move || Handshake::client(key)), None, |_| None, compute).await
 }
 
 /// Performs a server handshake. `first` holds the bytes already received from the client. `keys` returns the candidate
@@ -46,7 +46,8 @@ pub async fn accept(
 ) -> io::Result<Box<dyn Stream>> {
     let (core, class) = (socket.core().clone(), Class { source: socket.source(), cost: 1, is_known: false });
     let compute = async |is_continuation, step: Computation| fair::run(&core, class, is_continuation, step).await;
-    let stream = shake(socket, Box::new(move || Handshake::server(&first)), certificates, keys, compute).await?;
+    let stream =
+        run_handshake(socket, Box::new(move || Handshake::server(&first)), certificates, keys, compute).await?;
     fair::succeeded(&core, class);
     Ok(stream)
 }
@@ -54,7 +55,7 @@ pub async fn accept(
 type Computation = Box<dyn FnOnce() -> Step + Send>;
 
 /// `compute` runs a step on a worker thread, and is told whether the step follows the client's first message.
-async fn shake(
+async fn run_handshake(
     socket: Socket,
     first: Computation,
     mut certificates: Option<Certificates>,
@@ -75,7 +76,7 @@ async fn shake(
                 handshake.pipes().received(count);
                 compute(has_hello, Box::new(move || handshake.advance())).await?
             }
-            Step::Asks(question) => match (keys(question.identities()), certificates.take()) {
+            Step::NeedsCredentials(question) => match (keys(question.identities()), certificates.take()) {
                 (Some(keys), certificates) => {
                     has_hello = true;
                     compute(true, Box::new(move || question.answer(keys, certificates.as_ref()))).await?
@@ -90,7 +91,12 @@ async fn shake(
             }
         };
     };
-    Ok(Box::new(Secured { inner: socket.into_stream(), session, record: vec![0; RECORD_BYTES], owes: false }))
+    Ok(Box::new(Secured {
+        inner: socket.into_stream(),
+        session,
+        record: vec![0; RECORD_BYTES],
+        has_unreported_byte: false,
+    }))
 }
 
 struct Secured {
@@ -99,7 +105,7 @@ struct Secured {
     /// The plaintext of one record, staged for copying from or to I/O buffers.
     record: Vec<u8>,
     /// The last byte that was sealed has not been reported as sent.
-    owes: bool,
+    has_unreported_byte: bool,
 }
 
 impl std::fmt::Debug for Secured {
@@ -179,13 +185,13 @@ impl Stream for Secured {
 
     fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize> {
         self.flush()?;
-        if std::mem::take(&mut self.owes) {
+        if std::mem::take(&mut self.has_unreported_byte) {
             return Ok(1);
         }
         let count = self.seal(pieces)?;
         match self.flush() {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                self.owes = true;
+                self.has_unreported_byte = true;
                 if count > 1 { Ok(count - 1) } else { Err(error) }
             }
             flushed => flushed.map(|()| count),
@@ -211,7 +217,7 @@ impl Stream for Secured {
 
 impl Drop for Secured {
     fn drop(&mut self) {
-        if !self.owes {
+        if !self.has_unreported_byte {
             self.session.close();
             // Best effort: send the close alert if the socket does not block.
             let _ = self.flush();

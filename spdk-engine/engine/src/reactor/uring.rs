@@ -22,7 +22,7 @@ use io_uring::types::{Fd, SubmitArgs, Timespec};
 use io_uring::{IoUring, cqueue, opcode, squeue};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
-use super::disk::{DiskOp, DiskVerb};
+use super::disk::{DiskOp, DiskOpKind};
 use super::driver::{Driver, Event, Nanos, Waker};
 
 /// The kernel's size limit for one registered buffer.
@@ -200,16 +200,16 @@ impl Driver for UringDriver {
         let count = op.iov.len() as u32;
         let fixed = self.fixed_part(op);
         let entry = match (op.verb, fixed) {
-            (DiskVerb::Read, Some((at, len))) => opcode::ReadFixed::new(fd, at, len, 0).offset(op.offset).build(),
-            (DiskVerb::Write, Some((at, len))) => opcode::WriteFixed::new(fd, at, len, 0).offset(op.offset).build(),
-            (DiskVerb::Read, None) => opcode::Readv::new(fd, op.iov.as_ptr(), count).offset(op.offset).build(),
-            (DiskVerb::Write, None) => opcode::Writev::new(fd, op.iov.as_ptr(), count).offset(op.offset).build(),
-            (DiskVerb::Flush, _) => opcode::Fsync::new(fd).flags(io_uring::types::FsyncFlags::DATASYNC).build(),
-            (DiskVerb::PunchHole, _) => opcode::Fallocate::new(fd, op.len)
+            (DiskOpKind::Read, Some((at, len))) => opcode::ReadFixed::new(fd, at, len, 0).offset(op.offset).build(),
+            (DiskOpKind::Write, Some((at, len))) => opcode::WriteFixed::new(fd, at, len, 0).offset(op.offset).build(),
+            (DiskOpKind::Read, None) => opcode::Readv::new(fd, op.iov.as_ptr(), count).offset(op.offset).build(),
+            (DiskOpKind::Write, None) => opcode::Writev::new(fd, op.iov.as_ptr(), count).offset(op.offset).build(),
+            (DiskOpKind::Flush, _) => opcode::Fsync::new(fd).flags(io_uring::types::FsyncFlags::DATASYNC).build(),
+            (DiskOpKind::PunchHole, _) => opcode::Fallocate::new(fd, op.len)
                 .offset(op.offset)
                 .mode(libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),
-            (DiskVerb::ZeroRange, _) => opcode::Fallocate::new(fd, op.len)
+            (DiskOpKind::ZeroRange, _) => opcode::Fallocate::new(fd, op.len)
                 .offset(op.offset)
                 .mode(libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_KEEP_SIZE)
                 .build(),

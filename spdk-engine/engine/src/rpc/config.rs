@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bad_file_is_refused_with_its_place() {
+    fn a_bad_file_is_rejected_with_the_error_location() {
         let bad = Config::parse(r#"{"subsystems":[{"subsystem":"bdev","config":[{"params":{}}]}]}"#).unwrap_err();
         assert!(bad.contains("bdev") && bad.contains("entry 0") && bad.contains("method"), "{bad}");
         assert!(Config::parse("{").unwrap_err().contains("EOF"));

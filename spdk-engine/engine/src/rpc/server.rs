@@ -80,7 +80,7 @@ impl Server {
     /// # Errors
     /// If another process holds the lock, or the socket cannot be created.
     pub fn start(app: App, methods: Rc<Methods>, path: &Path) -> io::Result<Self> {
-        let lock = lock_beside(path)?;
+        let lock = acquire_lock_file(path)?;
         match std::fs::symlink_metadata(path) {
             Ok(meta) if meta.file_type().is_socket() => std::fs::remove_file(path)?,
             Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket")),
@@ -109,7 +109,7 @@ impl Drop for Server {
     }
 }
 
-fn lock_beside(path: &Path) -> io::Result<Flock<File>> {
+fn acquire_lock_file(path: &Path) -> io::Result<Flock<File>> {
     let mut name = path.as_os_str().to_owned();
     name.push(".lock");
     // The default path is in a directory in which any user can create a symbolic link.
@@ -251,7 +251,7 @@ impl Connection {
                 Ok(None) | Err(()) => {
                     self.input.borrow_mut().clear();
                     self.finishing.set(true);
-                    return self.answer(&error_answer(&Value::Null, &RpcError::new(RpcError::PARSE, "Parse error")));
+                    return self.answer(&error_response(&Value::Null, &RpcError::new(RpcError::PARSE, "Parse error")));
                 }
             }
         }
@@ -415,7 +415,7 @@ impl<'de> serde::de::Visitor<'de> for StrictVisitor {
     }
 }
 
-fn error_answer(id: &Value, error: &RpcError) -> Value {
+fn error_response(id: &Value, error: &RpcError) -> Value {
     json!({ "jsonrpc": "2.0", "id": id, "error": { "code": error.code, "message": error.message } })
 }
 
@@ -423,7 +423,7 @@ fn error_answer(id: &Value, error: &RpcError) -> Value {
 async fn handle(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Value> {
     let Value::Array(batch) = request else { return handle_one(app, methods, request).await };
     if batch.is_empty() {
-        return Some(error_answer(&Value::Null, &RpcError::new(RpcError::INVALID_REQUEST, "Invalid request")));
+        return Some(error_response(&Value::Null, &RpcError::new(RpcError::INVALID_REQUEST, "Invalid request")));
     }
     let mut running: futures::stream::FuturesUnordered<_> =
         batch.into_iter().map(|one| handle_one(app, methods, one)).collect();
@@ -436,7 +436,7 @@ async fn handle(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Valu
 
 async fn handle_one(app: &App, methods: &Rc<Methods>, request: Value) -> Option<Value> {
     let invalid = || RpcError::new(RpcError::INVALID_REQUEST, "Invalid request");
-    let Value::Object(mut request) = request else { return Some(error_answer(&Value::Null, &invalid())) };
+    let Value::Object(mut request) = request else { return Some(error_response(&Value::Null, &invalid())) };
     let id = request.remove("id").unwrap_or(Value::Null);
     let method = request.remove("method");
     let params = request.remove("params").filter(|p| !p.is_null());
@@ -446,12 +446,12 @@ async fn handle_one(app: &App, methods: &Rc<Methods>, request: Value) -> Option<
         && params.as_ref().is_none_or(|p| p.is_object() || p.is_array())
         && request.is_empty();
     let (true, Some(Value::String(method))) = (well_formed, method) else {
-        return Some(error_answer(&id, &invalid()));
+        return Some(error_response(&id, &invalid()));
     };
     match call(app, methods, &method, params).await {
         Ok(_) if id.is_null() => None,
         Ok(result) => Some(json!({ "jsonrpc": "2.0", "id": id, "result": result })),
-        Err(error) => Some(error_answer(&id, &error)),
+        Err(error) => Some(error_response(&id, &error)),
     }
 }
 
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_text_is_told_from_incomplete_text() {
+    fn malformed_text_is_distinguished_from_incomplete_text() {
         assert_eq!(next_value(b"{\"a\":"), Ok(None));
         assert_eq!(next_value(b"{]"), Err(()));
         assert_eq!(next_value(b"x"), Err(()));

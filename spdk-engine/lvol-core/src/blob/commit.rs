@@ -14,8 +14,8 @@
 use super::{Blob, Inner};
 use crate::{
     error::Error,
+    injected::{self, Bug},
     map::Table,
-    planted::{self, Bug},
 };
 use blobstore_format::{
     MdPage, Metadata,
@@ -140,7 +140,7 @@ impl Inner {
             self.mark_dirty().await?;
             let rest: Vec<_> = places.iter().copied().zip(pages.iter().cloned()).skip(1).collect();
             self.write_pages(&rest).await?;
-            if (flush_first || !rest.is_empty()) && !planted::is(Bug::RootBeforeChain) {
+            if (flush_first || !rest.is_empty()) && !injected::is(Bug::RootBeforeChain) {
                 self.flush().await?;
             }
             Ok::<_, Error>(())
@@ -151,7 +151,7 @@ impl Inner {
         }
         let committed = async {
             self.write_page(root, &pages[0]).await?;
-            if planted::is(Bug::CommitNotDurable) { Ok(()) } else { self.flush().await }
+            if injected::is(Bug::CommitNotDurable) { Ok(()) } else { self.flush().await }
         }
         .await;
         match committed {

@@ -18,8 +18,8 @@ use super::{Blob, Failed, Fill, Fresh, Inner, Next};
 use crate::{
     alloc::Taken,
     error::Error,
+    injected::{self, Bug},
     map::{CHUNK, Table},
-    planted::{self, Bug},
     sync::WaitList,
     types::BlobId,
 };
@@ -126,7 +126,7 @@ impl Inner {
         if !taken.is_empty() {
             let filled = async {
                 let wrote = self.fill(blob, &taken, fill).await?;
-                if wrote && !planted::is(Bug::ExtentBeforeData) { self.flush().await } else { Ok(()) }
+                if wrote && !injected::is(Bug::ExtentBeforeData) { self.flush().await } else { Ok(()) }
             }
             .await;
             if let Err(error) = filled {
@@ -176,7 +176,7 @@ impl Inner {
         self.grace().await;
         let holes: Vec<Entry> = entries.iter().map(|(n, _)| (*n, 0)).collect();
         let mut written = self.write_entries(blob, &holes).await;
-        if written.is_ok() && !planted::is(Bug::ReuseBeforeUnnamed) {
+        if written.is_ok() && !injected::is(Bug::ReuseBeforeUnreferenced) {
             written = self.flush().await.map_err(|error| Failed { error, certain: false });
         }
         if let Err(failed) = written {

@@ -8,8 +8,8 @@ use crate::{
     alloc::Taken,
     device::Device,
     error::Error,
+    injected::{self, Bug},
     map::Place,
-    planted::{self, Bug},
     store::IN_FLIGHT,
     sync::all,
 };
@@ -43,7 +43,7 @@ impl Inner {
     async fn fill_one(&self, blob: &Blob, n: u64, taken: Taken, place: Place, wrote: &Cell<bool>) -> Result<(), Error> {
         let (size, to) = (self.cluster_size(), self.geometry().cluster_offset(taken.cluster));
         match place {
-            Place::Own(_) | Place::Ancestor(_) if planted::is(Bug::NoCopy) => {}
+            Place::Own(_) | Place::Ancestor(_) if injected::is(Bug::NoCopy) => {}
             Place::Own(from) | Place::Ancestor(from) => {
                 let _access = self.accesses.enter();
                 wrote.set(true);
@@ -59,7 +59,7 @@ impl Inner {
                     self.device.write_zeroes(to + shown, size - shown).await?;
                 }
             }
-            Place::Zeroes if taken.zeroed || planted::is(Bug::NoZeroing) => {}
+            Place::Zeroes if taken.zeroed || injected::is(Bug::NoZeroing) => {}
             Place::Zeroes => {
                 wrote.set(true);
                 self.make_zero(taken.cluster, 1).await?;

@@ -17,7 +17,7 @@ use crate::{
     error::Error,
     map::{Backing, Map, Table},
     store::Inner,
-    sync::{Closed, Gate, Inside, LocalMutex, WaitList},
+    sync::{Closed, Gate, GateGuard, LocalMutex, WaitList},
     types::*,
 };
 use blobstore_format::{
@@ -161,7 +161,7 @@ impl Blob {
 /// An operation in progress. Its blobs stay locked until it is dropped.
 pub(crate) struct Operation<'a> {
     blobs: Vec<Rc<Blob>>,
-    _running: Inside<'a>,
+    _running: GateGuard<'a>,
 }
 
 impl Operation<'_> {
@@ -183,13 +183,13 @@ impl Drop for Operation<'_> {
 }
 
 /// Keeps a blob's I/O paused until dropped.
-pub(crate) struct Quiet<'a> {
+pub(crate) struct QuiesceGuard<'a> {
     inner: &'a Inner,
     blob: &'a Blob,
     closed: Option<Closed<'a>>,
 }
 
-impl Drop for Quiet<'_> {
+impl Drop for QuiesceGuard<'_> {
     fn drop(&mut self) {
         drop(self.closed.take());
         self.inner.hooks.resume(self.blob.id);
@@ -207,10 +207,10 @@ impl Inner {
 
     /// Pauses the blob's I/O and waits for in-flight I/O. The engine is quiesced first, because its I/O may be waiting
     /// for a request that this crate serves.
-    pub(crate) async fn quiet<'a>(&'a self, blob: &'a Blob) -> Quiet<'a> {
+    pub(crate) async fn quiet<'a>(&'a self, blob: &'a Blob) -> QuiesceGuard<'a> {
         self.hooks.quiesce(blob.id).await;
         // From here on, I/O is resumed even if this future is dropped.
-        let mut quiet = Quiet { inner: self, blob, closed: None };
+        let mut quiet = QuiesceGuard { inner: self, blob, closed: None };
         quiet.closed = Some(blob.io.close().await);
         quiet
     }

@@ -16,7 +16,7 @@ impl Loader<'_> {
         let ids: Vec<BlobId> = self.blobs.keys().copied().collect();
         for id in &ids {
             if let Some(reason) = self.blobs.get(id).and_then(|blob| self.wrong_clusters(blob)) {
-                self.leave_out(*id, reason);
+                self.exclude_blob(*id, reason);
             }
         }
         let mut good: HashSet<BlobId> = HashSet::new();
@@ -61,7 +61,7 @@ impl Loader<'_> {
         };
         match problem {
             None => good.extend(path),
-            Some(reason) => path.into_iter().for_each(|id| self.leave_out(id, reason.clone())),
+            Some(reason) => path.into_iter().for_each(|id| self.exclude_blob(id, reason.clone())),
         }
     }
 
@@ -87,7 +87,7 @@ impl Loader<'_> {
         }
         self.report(LoadStage::Claims, total, total);
         if !twice_pages.is_empty() || !twice_clusters.is_empty() {
-            self.leave_out_sharers(&twice_pages, &twice_clusters);
+            self.exclude_conflicting(&twice_pages, &twice_clusters);
         }
         for n in pages.iter() {
             self.masks.pages.set(n);
@@ -100,7 +100,7 @@ impl Loader<'_> {
         }
     }
 
-    fn leave_out_sharers(&mut self, pages: &HashSet<u32>, clusters: &HashSet<u32>) {
+    fn exclude_conflicting(&mut self, pages: &HashSet<u32>, clusters: &HashSet<u32>) {
         let mut sharers: HashMap<BlobId, String> = HashMap::new();
         for blob in self.blobs.values() {
             if let Some(page) = pages_of(blob).find(|page| pages.contains(page)) {
@@ -109,15 +109,15 @@ impl Loader<'_> {
                 sharers.insert(blob.id, format!("its cluster {n}, at {at}, has a second owner"));
             }
         }
-        self.leave_out_families(sharers);
+        self.exclude_with_descendants(sharers);
     }
 
     /// Excludes blobs and their descendants.
-    fn leave_out_families(&mut self, blobs: HashMap<BlobId, String>) {
+    fn exclude_with_descendants(&mut self, blobs: HashMap<BlobId, String>) {
         if blobs.is_empty() {
             return;
         }
-        blobs.into_iter().for_each(|(id, reason)| self.leave_out(id, reason));
+        blobs.into_iter().for_each(|(id, reason)| self.exclude_blob(id, reason));
         let mut good = HashSet::new();
         let ids: Vec<BlobId> = self.blobs.keys().copied().collect();
         ids.into_iter().for_each(|id| self.check_chain(id, &mut good));
@@ -141,7 +141,7 @@ impl Loader<'_> {
                 doubles.insert(blob.id, format!("another lvol has its UUID, {uuid}"));
             }
         }
-        self.leave_out_families(doubles);
+        self.exclude_with_descendants(doubles);
         Ok(())
     }
 }

@@ -15,7 +15,13 @@ impl Loader<'_> {
                 if *page < self.geometry.md_len {
                     users.entry(*page).or_default().push((blob.id, chunk));
                 } else {
-                    problems.push((blob.id, format!("it references page {page}, but there are only {} metadata pages", self.geometry.md_len)));
+                    problems.push((
+                        blob.id,
+                        format!(
+                            "it references page {page}, but there are only {} metadata pages",
+                            self.geometry.md_len
+                        ),
+                    ));
                 }
             }
         }
@@ -43,7 +49,7 @@ impl Loader<'_> {
             if !self.clean {
                 return Err(Error::Damaged(format!("blob {id}: {reason}")));
             }
-            self.leave_out(id, reason);
+            self.exclude_blob(id, reason);
         }
         Ok(())
     }
@@ -55,7 +61,7 @@ impl Loader<'_> {
         let expected = blob.table.chunk_len(chunk);
         if page.clusters.len() != expected {
             // Possible if SPDK crashed during a resize, because it rewrites the page before changing the size.
-            blob.odd_chunks.push(chunk);
+            blob.mismatched_chunks.push(chunk);
         }
         for (i, at) in page.clusters.iter().enumerate().take(expected).filter(|(_, at)| **at != 0) {
             blob.table.set(chunk as u64 * CHUNK + i as u64, *at);

@@ -44,7 +44,7 @@ pub(crate) struct Loading {
     pub(crate) chain: Vec<u32>,
     pub(crate) parent: Parent,
     /// Chunks whose extent page has an entry count that does not match the blob's size.
-    pub(crate) odd_chunks: Vec<usize>,
+    pub(crate) mismatched_chunks: Vec<usize>,
 }
 
 /// State of a load in progress.
@@ -132,7 +132,7 @@ impl Loader<'_> {
     }
 
     /// Excludes a blob as corrupt. Its pages and clusters stay reserved.
-    pub(crate) fn leave_out(&mut self, id: BlobId, reason: impl Into<String>) {
+    pub(crate) fn exclude_blob(&mut self, id: BlobId, reason: impl Into<String>) {
         let name = self.blobs.get(&id).and_then(|blob| name_of(&blob.md));
         let reason = reason.into();
         self.damaged.entry(id).or_insert(DamagedBlob { id, name, reason });

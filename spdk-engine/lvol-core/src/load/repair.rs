@@ -7,7 +7,7 @@
 
 use super::{Loader, Loading, check::pages_of, name_of};
 use crate::{
-    planted::{self, Bug},
+    injected::{self, Bug},
     types::BlobId,
 };
 use blobstore_format::{
@@ -30,7 +30,7 @@ pub(crate) enum Repair {
 impl Loader<'_> {
     /// Plans the repairs and applies them to the loaded state in memory.
     pub(super) fn plan_repairs(&mut self) -> Vec<Repair> {
-        if planted::is(Bug::NoRepair) {
+        if injected::is(Bug::NoRepair) {
             return Vec::new();
         }
         let marked: Vec<(BlobId, &'static str, BlobId)> = self
@@ -50,7 +50,7 @@ impl Loader<'_> {
         }
         if !self.clean {
             for blob in self.blobs.values() {
-                repairs.extend(blob.odd_chunks.iter().map(|chunk| Repair::Rewrite(blob.id, *chunk)));
+                repairs.extend(blob.mismatched_chunks.iter().map(|chunk| Repair::Rewrite(blob.id, *chunk)));
             }
         }
         repairs.sort_unstable();
@@ -59,7 +59,7 @@ impl Loader<'_> {
 
     fn repair_snapshot(&mut self, id: BlobId, mark: &'static str, other: BlobId, repairs: &mut Vec<Repair>) {
         if !self.usable(other) {
-            self.leave_out(
+            self.exclude_blob(
                 id,
                 format!("it is marked {mark}, and the volume {other} that the mark refers to is not usable"),
             );
@@ -82,7 +82,7 @@ impl Loader<'_> {
             blob.md.remove_internal_xattr(internal::SNAPSHOT_IN_PROGRESS);
             blob.md.flags.data_ro |= Flags::READ_ONLY;
         }
-        self.return_inheritance(id, other, repairs);
+        self.revert_partial_merge(id, other, repairs);
     }
 
     /// Clears a removed blob's pages and clusters in the masks. Those shared with other blobs are set again later.
@@ -100,7 +100,7 @@ impl Loader<'_> {
 
     /// Reverts a partial merge into the clone of a snapshot that is kept. SPDK merges extent pages in place before it
     /// commits the clone.
-    fn return_inheritance(&mut self, snapshot: BlobId, clone: BlobId, repairs: &mut Vec<Repair>) {
+    fn revert_partial_merge(&mut self, snapshot: BlobId, clone: BlobId, repairs: &mut Vec<Repair>) {
         let (Some(parent), Some(child)) = (self.blobs.get(&snapshot), self.blobs.get(&clone)) else { return };
         let mut chunks: Vec<usize> = Vec::new();
         for (n, at) in parent.table.allocated() {

@@ -39,7 +39,7 @@ impl Loader<'_> {
         while !open.is_empty() {
             let (complete, rest): (Vec<_>, Vec<_>) = open.into_iter().partition(|(_, chain)| chain.next().is_none());
             for (id, chain) in complete {
-                self.take_in(id, chain)?;
+                self.parse_chain(id, chain)?;
             }
             open = rest.into_iter().collect();
             self.report(LoadStage::Blobs, total - open.len() as u64, total);
@@ -62,7 +62,7 @@ impl Loader<'_> {
             }
         })
         .await?;
-        bad.into_iter().for_each(|(id, reason)| self.leave_out(id, reason));
+        bad.into_iter().for_each(|(id, reason)| self.exclude_blob(id, reason));
         Ok(open)
     }
 
@@ -167,14 +167,14 @@ impl Loader<'_> {
         chain.places.iter().for_each(|page| {
             self.masks.pages.set(*page);
         });
-        self.leave_out(id, reason);
+        self.exclude_blob(id, reason);
         if let Some(root) = id.page() {
             self.masks.blobids.set(root);
         }
     }
 
     /// Parses a complete chain.
-    fn take_in(&mut self, id: BlobId, chain: Chain) -> Result<(), Error> {
+    fn parse_chain(&mut self, id: BlobId, chain: Chain) -> Result<(), Error> {
         let reading = if self.clean { Reading::Load } else { Reading::Replay };
         match Metadata::parse(id, &chain.pages, reading) {
             Ok(md) => self.add(md, chain.places),
@@ -223,10 +223,11 @@ impl Loader<'_> {
         };
         pages.resize(table.chunk_count(), 0);
         debug_assert_eq!(crate::map::CHUNK, u64::from(CLUSTERS_PER_PAGE));
-        let blob = Loading { id, md, table, table_mode, extent_pages: pages, chain, parent, odd_chunks: Vec::new() };
+        let blob =
+            Loading { id, md, table, table_mode, extent_pages: pages, chain, parent, mismatched_chunks: Vec::new() };
         self.blobs.insert(id, blob);
         if let Some(problem) = problem {
-            self.leave_out(id, problem);
+            self.exclude_blob(id, problem);
         }
     }
 }

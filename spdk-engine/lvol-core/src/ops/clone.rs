@@ -11,7 +11,10 @@ impl Inner {
     pub(crate) async fn clone_blob(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
         let draft = self.draft(name, uuid)?;
         if !blob.data_read_only() || !blob.md_read_only() {
-            return Err(Error::Invalid(format!("{:?} is not read-only; only read-only volumes can be cloned", blob.name())));
+            return Err(Error::Invalid(format!(
+                "{:?} is not read-only; only read-only volumes can be cloned",
+                blob.name()
+            )));
         }
         let _operation = self.begin(&[blob])?;
         let parent = Parent::Snapshot(blob.id);

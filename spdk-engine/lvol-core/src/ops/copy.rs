@@ -27,7 +27,9 @@ impl Inner {
             return Err(Error::Invalid(format!("the target has {} bytes; {size} are needed", target.size_bytes())));
         }
         if block == 0 || !self.device.block_size().is_multiple_of(block) {
-            return Err(Error::Invalid(format!("the target's block size of {block} bytes does not divide the store's block size")));
+            return Err(Error::Invalid(format!(
+                "the target's block size of {block} bytes does not divide the store's block size"
+            )));
         }
         let _operation = self.begin(&[blob])?;
         let table = blob.map.table();

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     blob::{Blob, Fresh, Next},
     error::Error,
-    planted::{self, Bug},
+    injected::{self, Bug},
     store::Inner,
 };
 use blobstore_format::metadata::{Parent, internal};
@@ -39,7 +39,7 @@ impl Inner {
         let quiet = self.quiet(blob).await;
         let left = match &clone {
             None => everything(blob),
-            Some(clone) => self.bequeath(blob, clone).await?,
+            Some(clone) => self.merge_into_clone(blob, clone).await?,
         };
         let mut gone = self.remove_root(blob).await;
         if let Err(error) = &gone {
@@ -60,7 +60,7 @@ impl Inner {
             return Ok(());
         }
         self.grace().await;
-        if clone.is_none() || !planted::is(Bug::LeakClusters) {
+        if clone.is_none() || !injected::is(Bug::LeakClusters) {
             self.retire_clusters(left.clusters, blob.clear_method()).await;
         }
         self.retire_pages(left.pages).await;
@@ -68,7 +68,7 @@ impl Inner {
     }
 
     /// Moves the clusters of a snapshot to its only clone. The operation has locked both.
-    async fn bequeath(&self, snapshot: &Rc<Blob>, clone: &Rc<Blob>) -> Result<Left, Error> {
+    async fn merge_into_clone(&self, snapshot: &Rc<Blob>, clone: &Rc<Blob>) -> Result<Left, Error> {
         let id = clone.id;
         self.commit_md(snapshot, |md| md.set_internal_id(internal::SNAPSHOT_PENDING_REMOVAL, id)).await?;
         let quiet = self.quiet(clone).await;

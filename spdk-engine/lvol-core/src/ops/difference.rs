@@ -18,7 +18,7 @@ use crate::{
 use std::rc::Rc;
 
 /// Maximum number of clusters examined in one call.
-const LOOK_MAX: u64 = 1 << 16;
+const MAX_SCANNED_CLUSTERS: u64 = 1 << 16;
 /// Bytes per read.
 const PIECE: u64 = 1 << 20;
 
@@ -35,7 +35,7 @@ impl Inner {
             }
         }
         let clusters = blob.num_clusters();
-        let (mut next, end) = (part.first, clusters.min(part.first.saturating_add(LOOK_MAX)));
+        let (mut next, end) = (part.first, clusters.min(part.first.saturating_add(MAX_SCANNED_CLUSTERS)));
         let (mut view, mut under) = (blob.map.view(), base.map(|base| base.map.view()));
         let mut differing = Vec::new();
         while next < end && (differing.len() as u64) < part.most.max(1) {
@@ -61,7 +61,9 @@ impl Inner {
             return Err(Error::Invalid(format!("the target has {has} bytes; {needs} are needed")));
         }
         if block == 0 || !self.device.block_size().is_multiple_of(block) {
-            return Err(Error::Invalid(format!("the target's block size of {block} bytes does not divide the store's block size")));
+            return Err(Error::Invalid(format!(
+                "the target's block size of {block} bytes does not divide the store's block size"
+            )));
         }
         let _running = self.operations.enter_now();
         all(IN_FLIGHT, wanted.iter().map(|n| self.copy_shown(blob, *n, target))).await?;

@@ -4,8 +4,8 @@ use super::{Draft, set_parent};
 use crate::{
     blob::{Blob, Failed, Next},
     error::Error,
+    injected::{self, Bug},
     map::{Backing, Table},
-    planted::{self, Bug},
     store::Inner,
 };
 use blobstore_format::{
@@ -22,10 +22,7 @@ impl Inner {
     pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
         let draft = self.draft(name, uuid)?;
         if blob.data_read_only() || blob.md_read_only() {
-            return Err(Error::Invalid(format!(
-                "cannot take a snapshot of {:?} because it is read-only",
-                blob.name()
-            )));
+            return Err(Error::Invalid(format!("cannot take a snapshot of {:?} because it is read-only", blob.name())));
         }
         let mut operation = self.begin(&[blob])?;
         self.mark_dirty().await?;
@@ -51,7 +48,7 @@ impl Inner {
         };
         md.flags.invalid = origin.flags.invalid;
         md.flags.md_ro = origin.flags.md_ro;
-        if !planted::is(Bug::NoMark) {
+        if !injected::is(Bug::NoMark) {
             md.set_internal_id(internal::SNAPSHOT_IN_PROGRESS, blob.id);
         }
         set_parent(&mut md, &parent);
@@ -69,7 +66,7 @@ impl Inner {
         }
         let empty = Table::new(table.clusters(), Backing::Parent(snapshot.map.clone()));
         if let Err(failed) = self.commit(blob, clone_of(&snapshot, origin, &empty)).await {
-            return Err(self.take_back(&mut draft, &snapshot, failed).await);
+            return Err(self.roll_back_snapshot(&mut draft, &snapshot, failed).await);
         }
         blob.state.borrow_mut().allocated = 0;
         blob.map.replace(empty);
@@ -82,7 +79,7 @@ impl Inner {
 
     /// Rolls back a snapshot whose source volume was not committed as its clone. If that commit may be on disk, the
     /// decision is left to recovery.
-    async fn take_back(&self, draft: &mut Draft<'_>, snapshot: &Blob, failed: Failed) -> Error {
+    async fn roll_back_snapshot(&self, draft: &mut Draft<'_>, snapshot: &Blob, failed: Failed) -> Error {
         let pages: Vec<u32> = snapshot.state.borrow().chain[1..].to_vec();
         let removed = failed.certain
             && async {

@@ -3,7 +3,7 @@
 use crate::{
     device::Device,
     error::Error,
-    planted::{self, Bug},
+    injected::{self, Bug},
     store::Inner,
     sync::all,
 };
@@ -117,7 +117,7 @@ impl Inner {
     /// Zeroes and frees pages that are durably unreferenced. Errors are ignored because the content no longer matters.
     pub(crate) async fn retire_pages(&self, pages: Vec<u32>) {
         let _ = all(super::IN_FLIGHT, pages.iter().map(|page| self.zero_page(*page))).await;
-        if planted::is(Bug::LeakPages) {
+        if injected::is(Bug::LeakPages) {
             return;
         }
         let mut state = self.state.borrow_mut();
@@ -138,7 +138,7 @@ impl Inner {
         if super_block.size == 0 {
             super_block.size = self.geometry().size;
         }
-        if !planted::is(Bug::StaysClean) {
+        if !injected::is(Bug::StaysClean) {
             write_super(&*self.device, &super_block).await?;
             self.flush().await?;
         }
@@ -204,7 +204,7 @@ mod tests {
     use super::neighbours;
 
     #[test]
-    fn pages_near_each_other_are_read_at_once() {
+    fn nearby_pages_are_read_in_one_request() {
         let pages = [0, 1, 3, 30, 31, 32, 33, 34, 35, 36];
         let groups: Vec<&[u32]> = neighbours(&pages, 2, 5).collect();
         assert_eq!(groups, [&[0, 1, 3][..], &[30, 31, 32, 33, 34], &[35, 36]]);

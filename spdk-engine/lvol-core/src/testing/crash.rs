@@ -269,7 +269,9 @@ impl Cut<'_> {
         let model = self.adopt(world, model).await.map_err(|error| format!("{error}, after a cut in {running:?}"))?;
         *world.ledger().borrow_mut() = Ledger::new(model);
         adopted.set(true);
-        self.go_on(world, disk).await.map_err(|error| format!("going on after a cut in {running:?}: {error}"))
+        self.run_after_recovery(world, disk)
+            .await
+            .map_err(|error| format!("going on after a cut in {running:?}: {error}"))
     }
 
     fn matching(&self, store: &Store) -> Result<&Model, String> {
@@ -304,7 +306,7 @@ impl Cut<'_> {
         Ok(model)
     }
 
-    async fn go_on(&self, world: &Rc<World>, disk: &PowerDisk) -> Result<(), String> {
+    async fn run_after_recovery(&self, world: &Rc<World>, disk: &PowerDisk) -> Result<(), String> {
         let shape = Shape { ops: 6, ..self.crash.setup.layout.shape };
         world.run(&generate(self.seed, shape)).await?;
         world.check_contents().await?;

@@ -49,10 +49,10 @@ impl Gates {
     }
 
     /// Waits until the lvol's gate is open and goes through; the I/O has ended when the guard is dropped.
-    pub async fn enter(self: &Rc<Self>, lvol: BlobId) -> Inside {
+    pub async fn enter(self: &Rc<Self>, lvol: BlobId) -> GateGuard {
         self.wait(|state| !state.closed.contains_key(&lvol)).await;
         *self.0.borrow_mut().inside.entry(lvol).or_default() += 1;
-        Inside { gates: Rc::clone(self), lvol }
+        GateGuard { gates: Rc::clone(self), lvol }
     }
 
     /// Tracks an I/O that is based on a map lookup, until the guard is dropped.
@@ -129,12 +129,12 @@ impl Hooks for Gates {
 
 /// An I/O that went through the gate.
 #[derive(Debug)]
-pub struct Inside {
+pub struct GateGuard {
     gates: Rc<Gates>,
     lvol: BlobId,
 }
 
-impl Drop for Inside {
+impl Drop for GateGuard {
     fn drop(&mut self) {
         self.gates.change(|state| {
             if let Some(count) = state.inside.get_mut(&self.lvol) {

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_tell_what_they_are() {
+    fn blocks_identify_their_origin() {
         let bytes = blocks(512, 7, 2, 3);
         assert_eq!(read(&bytes[..512], 7), Found::Tag(3));
         assert_eq!(read(&bytes[512..], 8), Found::Tag(3));

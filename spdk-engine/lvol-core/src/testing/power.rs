@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_flushed_survives_every_cut_and_what_was_not_survives_some() {
+    fn flushed_writes_always_survive_a_cut_and_others_sometimes() {
         let disk = disk(Unmapped::Zeroes);
         let program = async {
             disk.submit(write(0, 1, 4096)).await.unwrap();
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pulled_disk_and_a_range_beyond_the_end_are_errors_and_waiting_for_nothing_is_found() {
+    fn removed_disk_out_of_range_io_and_deadlock_are_errors() {
         let disk = disk(Unmapped::Unsupported);
         let mut exec = Exec::new(1, &[&disk]);
         assert_eq!(exec.run(disk.submit(write(1 << 20, 1, 512))).unwrap(), Err(DiskFailure::Range));

@@ -84,7 +84,7 @@ const WEIGHTS: [(Kind, u64); 24] = [
 ];
 
 /// Weights of the I/O that runs concurrently with other operations.
-const BESIDE: [(Kind, u64); 7] =
+const CONCURRENT_WEIGHTS: [(Kind, u64); 7] =
     [(Write, 10), (WriteCluster, 3), (Zero, 1), (UnmapCluster, 2), (ZeroCluster, 1), (Flush, 2), (Read, 4)];
 
 fn draw(rng: &mut Rng, weights: &[(Kind, u64)]) -> Kind {
@@ -130,7 +130,7 @@ pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
         let mut op = Op::drawn(&mut rng, &WEIGHTS);
         if rng.percent(50) {
             let beside = rng.below(shape.beside as u64 + 1);
-            op.beside = (0..beside).map(|_| Op::drawn(&mut rng, &BESIDE)).collect();
+            op.beside = (0..beside).map(|_| Op::drawn(&mut rng, &CONCURRENT_WEIGHTS)).collect();
         }
         program.push(op);
     }

@@ -249,7 +249,7 @@ impl World {
         let mut running: Vec<LocalFuture<'a, Result<(), String>>> = Vec::new();
         for io in &op.beside {
             let picked = io.picked(self.ledger.borrow().model());
-            if picked.is_none_or(|vol| must_not_meet(call, vol)) {
+            if picked.is_none_or(|vol| conflicts_with_io(call, vol)) {
                 continue;
             }
             if io.kind == Kind::Read {
@@ -564,7 +564,7 @@ const FEW_PAGES: u32 = 8;
 const WIDE: u64 = 100;
 
 /// Whether I/O to an lvol during this call would be a caller error.
-fn must_not_meet(call: Option<&Call>, vol: VolId) -> bool {
+fn conflicts_with_io(call: Option<&Call>, vol: VolId) -> bool {
     match call {
         Some(Call::Delete { vol: of } | Call::Resize { vol: of, .. } | Call::ReadOnly { vol: of }) => *of == vol,
         Some(Call::SetParent { vol: of, parent }) => *of == vol || *parent == vol,

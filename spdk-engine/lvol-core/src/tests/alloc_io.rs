@@ -16,7 +16,7 @@ async fn pause() {
 }
 
 #[test]
-fn many_first_writes_at_once_share_their_metadata_write() {
+fn concurrent_first_writes_share_a_metadata_write() {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE).with_waits());
         let store = format(&device).await;
@@ -41,8 +41,8 @@ fn many_first_writes_at_once_share_their_metadata_write() {
 fn holes_read_as_zeroes_whatever_the_device_held() {
     for device in [
         MemoryDevice::new(SIZE).without_unmap(),
-        MemoryDevice::new(SIZE).with_unmap_rubbish(),
-        MemoryDevice::new(SIZE).with_unmap_rubbish().with_write_cache(),
+        MemoryDevice::new(SIZE).with_unmap_garbage(),
+        MemoryDevice::new(SIZE).with_unmap_garbage().with_write_cache(),
     ] {
         run(async {
             device.fill(0, SIZE, 0xaa);
@@ -110,7 +110,7 @@ fn a_full_store_refuses_and_recovers() {
 }
 
 #[test]
-fn unmap_and_write_of_one_cluster_at_once_end_as_either() {
+fn concurrent_unmap_and_write_of_a_cluster_end_as_either() {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE).with_waits().with_write_cache());
         let store = format(&device).await;
@@ -127,7 +127,7 @@ fn unmap_and_write_of_one_cluster_at_once_end_as_either() {
 }
 
 #[test]
-fn an_unmap_beside_a_growth_stays_an_unmap() {
+fn an_unmap_during_an_expansion_is_preserved() {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE).with_waits().with_write_cache());
         let store = format(&device).await;

@@ -16,7 +16,7 @@ async fn chain(store: &Store) -> (Lvol, Lvol, Lvol) {
 }
 
 #[test]
-fn snapshots_keep_what_was_and_go_in_any_order() {
+fn snapshots_keep_their_content_and_can_be_deleted_in_any_order() {
     for order in [["s1", "s2"], ["s2", "s1"]] {
         run(async {
             let device = Rc::new(MemoryDevice::new(SIZE));
@@ -111,7 +111,7 @@ fn a_grown_clone_inherits_pages_of_another_length() {
 }
 
 #[test]
-fn parents_can_be_changed_but_not_into_a_ring() {
+fn parents_can_be_changed_but_not_into_a_cycle() {
     run(async {
         let device = Rc::new(MemoryDevice::new(SIZE));
         let store = format(&device).await;

@@ -237,7 +237,7 @@ proptest! {
             let device = match kind {
                 0 => MemoryDevice::new(8 << 20),
                 1 => MemoryDevice::new(8 << 20).without_unmap().with_write_cache(),
-                _ => MemoryDevice::new(8 << 20).with_unmap_rubbish().with_block_size(512),
+                _ => MemoryDevice::new(8 << 20).with_unmap_garbage().with_block_size(512),
             };
             device.fill(0, 8 << 20, 0xaa);
             let device = Rc::new(device);

@@ -110,7 +110,7 @@ fn clusters_that_are_used_again_show_nothing_of_their_former_content() {
 }
 
 #[test]
-fn what_a_clone_gave_up_reads_as_zeroes_and_not_as_its_parent() {
+fn unmapped_ranges_of_a_clone_read_as_zeroes() {
     for (unmapped, fill) in DISKS {
         let when = format!("{unmapped:?}, {fill:?}");
         let disk = disk(60, unmapped, fill);

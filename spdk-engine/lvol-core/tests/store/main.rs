@@ -7,7 +7,7 @@
 mod crash;
 mod golden;
 mod holes;
-mod planted;
+mod injected;
 mod property;
 mod scale;
 mod space;

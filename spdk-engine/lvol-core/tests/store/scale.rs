@@ -92,7 +92,7 @@ fn load(image: &Image) -> Load {
 }
 
 #[test]
-fn what_a_load_reads_grows_with_what_is_used() {
+fn load_reads_are_proportional_to_usage() {
     let size = 64 << 30;
     let (dirty, clean) = made(size, 100, 3);
     let (dirty_double, clean_double) = made(size, 200, 3);

@@ -49,7 +49,7 @@ async fn read(lvol: &Lvol, cluster: u64) -> u8 {
 }
 
 #[test]
-fn the_writer_is_told_others_go_on_and_freed_space_is_used_again() {
+fn a_full_store_fails_only_allocating_writes_and_reuses_freed_space() {
     let disk = disk(40, Unmapped::Zeroes, Fill::Zeroes);
     on(&disk, async {
         let store = format(&disk).await;
@@ -159,7 +159,7 @@ fn metadata_pages_run_out_and_come_back() {
 
 /// If the disk is thin and full, or fails, only the affected request fails.
 #[test]
-fn failures_of_the_disk_reach_the_request_that_met_them_and_no_other() {
+fn disk_errors_fail_only_the_affected_request() {
     for failure in [DiskFailure::NoSpace, DiskFailure::Io] {
         let expected = DeviceError::from(failure);
         let disk = disk(60, Unmapped::Zeroes, Fill::Zeroes);

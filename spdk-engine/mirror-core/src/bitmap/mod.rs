@@ -42,7 +42,7 @@ const COVERED: u8 = 4;
 
 /// An active region.
 #[derive(Debug, Clone, Copy)]
-struct Live {
+struct ActiveRegion {
     region: u32,
     /// Writes that wait for its bit or are in flight.
     writes: u32,
@@ -57,7 +57,7 @@ struct Live {
     last_write: Nanos,
 }
 
-impl Live {
+impl ActiveRegion {
     fn count(&mut self, now: Nanos, keeps_cooling: bool) {
         self.writes += 1;
         self.last_write = now;
@@ -85,7 +85,7 @@ pub(crate) struct Wib {
     pub(crate) sums: Option<Sums>,
     /// For each region, its index in `live` plus one, or 0 if it is cold.
     index: Vec<u32>,
-    live: Vec<Live>,
+    live: Vec<ActiveRegion>,
     free: Vec<u32>,
     live_max: u32,
     /// Indices of active regions that are not ready.
@@ -95,7 +95,7 @@ pub(crate) struct Wib {
     /// Injected bug (rule 18): a write does not cancel the cooling of its region.
     pub(crate) keeps_cooling: bool,
     /// Injected bug (rule 18): data does not wait for the bitmap.
-    pub(crate) ready_at_once: bool,
+    pub(crate) skips_bitmap_wait: bool,
 }
 
 impl Wib {
@@ -115,13 +115,13 @@ impl Wib {
             cooling: Vec::new(),
             geometry,
             keeps_cooling: false,
-            ready_at_once: false,
+            skips_bitmap_wait: false,
         }
     }
 
     /// Copies the injected-bug settings from another bitmap.
-    pub(crate) fn take_bends(&mut self, from: &Self) {
-        (self.keeps_cooling, self.ready_at_once) = (from.keeps_cooling, from.ready_at_once);
+    pub(crate) fn copy_injected_bugs(&mut self, from: &Self) {
+        (self.keeps_cooling, self.skips_bitmap_wait) = (from.keeps_cooling, from.skips_bitmap_wait);
         (self.stamps.keeps_dirty, self.stamps.by_number) = (from.stamps.keeps_dirty, from.stamps.by_number);
     }
 
@@ -155,7 +155,7 @@ impl Wib {
     }
 
     #[inline]
-    fn live_mut(&mut self, region: u32) -> Option<&mut Live> {
+    fn live_mut(&mut self, region: u32) -> Option<&mut ActiveRegion> {
         let place = self.place(region)?;
         self.live.get_mut(place)
     }
@@ -242,8 +242,8 @@ impl Wib {
                     sums.heat(region, before, self.stamps.get(region));
                 }
                 let (needs, needs_stamps) = (self.versions[block as usize], self.stamps.version_of(region));
-                let ready = self.ready_at_once;
-                let fresh = Live { region, writes: 0, needs, needs_stamps, ready, flags: 0, last_write: now };
+                let ready = self.skips_bitmap_wait;
+                let fresh = ActiveRegion { region, writes: 0, needs, needs_stamps, ready, flags: 0, last_write: now };
                 let place = self.insert(fresh);
                 if !ready {
                     self.pending.push(place);
@@ -254,7 +254,7 @@ impl Wib {
         self.count_write(range, now);
     }
 
-    fn insert(&mut self, fresh: Live) -> u32 {
+    fn insert(&mut self, fresh: ActiveRegion) -> u32 {
         let place = match self.free.pop() {
             Some(place) => {
                 self.live[place as usize] = fresh;
@@ -303,7 +303,7 @@ impl Wib {
     }
 
     /// Turns a resynchronized region into an active one. Its bit is already on every disk.
-    pub(crate) fn equalised(&mut self, region: u32, now: Nanos) {
+    pub(crate) fn mark_resynced(&mut self, region: u32, now: Nanos) {
         if self.inherited.contains(region) {
             self.inherited.remove(region);
             self.inherited_left -= 1;
@@ -315,7 +315,7 @@ impl Wib {
             match self.live_mut(region) {
                 Some(live) => (live.flags, live.last_write) = (0, now),
                 None => {
-                    self.insert(Live {
+                    self.insert(ActiveRegion {
                         region,
                         writes: 0,
                         needs,
@@ -365,8 +365,8 @@ impl Wib {
         self.entries().map(|live| live.last_write.saturating_add(idle_ns)).min()
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Live> {
-        let in_use = |(place, live): &(usize, &Live)| self.index[live.region as usize] as usize == place + 1;
+    fn entries(&self) -> impl Iterator<Item = &ActiveRegion> {
+        let in_use = |(place, live): &(usize, &ActiveRegion)| self.index[live.region as usize] as usize == place + 1;
         self.live.iter().enumerate().filter(in_use).map(|(_, live)| live)
     }
 
@@ -411,7 +411,7 @@ impl Wib {
     pub(crate) fn clear_cooled(&mut self) -> usize {
         let mut cleared = 0;
         for place in std::mem::take(&mut self.cooling) {
-            let Live { region, flags, .. } = self.live[place as usize];
+            let ActiveRegion { region, flags, .. } = self.live[place as usize];
             if flags & COOLING == 0 {
                 continue; // A write has begun since the region was selected.
             }
@@ -504,11 +504,11 @@ mod tests {
     }
 
     #[test]
-    fn rule_18_inherited_regions_go_on_as_live_ones() {
+    fn rule_18_resynced_regions_become_active() {
         let mut w = wib(&[0, 5], 8);
         assert!(w.touches_inherited((4, 6)) && !w.touches_inherited((1, 4)) && !w.touches_inherited((6, 15)));
-        w.equalised(5, 7);
-        w.equalised(5, 7);
+        w.mark_resynced(5, 7);
+        w.mark_resynced(5, 7);
         assert_eq!((w.inherited_left, w.live_len()), (1, 1));
         assert!(w.begin_write((5, 5), 8));
         w.end_write((5, 5));
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_on_their_way_count_as_live() {
+    fn incoming_regions_count_as_active() {
         let mut w = wib(&[1, 2], 2);
         w.mark((0, 0), 1);
         assert!(!w.is_full(0) && w.is_full(1));

@@ -32,7 +32,7 @@ use crate::format::{
     Geometry, META_BLOCK_BYTES, MetaError, RegionBits, ReplicaState, SUPERBLOCK_SLOTS, Superblock, decode_bits,
     encode_bits, newest_superblock,
 };
-use crate::integrity::checksum_io::Room;
+use crate::integrity::checksum_io::PageSpace;
 use crate::membership::record::Config;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{IoEntry, Leg, LegMask, MetaPart, Owner, Role};
@@ -68,7 +68,7 @@ pub(crate) struct LegMeta {
     pub(crate) stamps: LegStamps,
     /// Whether the area has space for checksum pages. The value is kept for the lifetime of the leg, so that no
     /// outdated page is left behind.
-    pub(crate) room: Room,
+    pub(crate) room: PageSpace,
     /// Time of the next retry. Set when a write fails for lack of space, and cleared when all writes have succeeded.
     full: Option<Nanos>,
     pub(crate) found: Found,
@@ -84,7 +84,7 @@ impl LegMeta {
             blocks: vec![BlockCopy::default(); geometry.bits_blocks() as usize],
             superblock: BlockCopy::default(),
             stamps: LegStamps::new(geometry),
-            room: Room::Unasked,
+            room: PageSpace::Unasked,
             full: None,
             found: Found::default(),
             checkpoint: Checkpoint::default(),
@@ -211,18 +211,18 @@ impl Mirror {
     /// Sends outstanding metadata writes and processes what has become durable.
     pub(crate) fn pump_meta(&mut self, out: &mut Vec<Action>) {
         // The expansion is checked first, so that the `pump` flag stays set while metadata writes are blocked.
-        if self.expansion_stills_meta() || !std::mem::take(&mut self.meta.pump) {
+        if self.expansion_blocks_meta() || !std::mem::take(&mut self.meta.pump) {
             return;
         }
         // Changed region generations are queued first, so that the loop below sends them in this call.
         self.pump_stamps(out);
-        let wants = |l: &Leg| usable(l).is_some() && (l.role == Role::Member || l.is_mirrored_joiner());
+        let wants = |l: &Leg| usable(l).is_some() && (l.role == Role::Member || l.is_mirrored_rebuild_target());
         let mut encoded = None;
         for leg in self.legs.mask(|l| l.is_sendable() && wants(l)).iter() {
             self.pump_leg_meta(leg, &mut encoded, out);
         }
         self.settle_bits();
-        if !self.meta.carried && self.is_carried() {
+        if !self.meta.carried && self.is_record_stored() {
             self.meta.carried = true;
             (self.meta.reverted, self.meta.outdated) = (false, false);
             self.rescan = true;
@@ -231,16 +231,18 @@ impl Mirror {
 
     /// Whether every remaining in-sync replica has stored the record. This includes a replica whose metadata area has
     /// failed, because a stale record could otherwise undo acknowledged writes (rules 6 and 21).
-    fn is_carried(&self) -> bool {
+    fn is_record_stored(&self) -> bool {
         let version = self.meta.required;
         let areas = self.legs.iter().filter(is_staying).filter_map(|l| l.meta.as_deref());
-        areas.filter(|m| !self.skips_broken(m)).all(|m| m.superblock.durable >= version && self.carries_stamps(m))
+        areas
+            .filter(|m| !self.injects_skip_of_failed_meta(m))
+            .all(|m| m.superblock.durable >= version && self.carries_stamps(m))
     }
 
     /// Injected bug (rule 21): ignores a replica that cannot store the record.
-    fn skips_broken(&self, meta: &LegMeta) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        if self.options.bug == Some(crate::PlantedBug::Rule06BrokenNeedNotCarry) {
+    fn injects_skip_of_failed_meta(&self, meta: &LegMeta) -> bool {
+        #[cfg(feature = "injected-bugs")]
+        if self.options.bug == Some(crate::InjectedBug::Rule06BrokenNeedNotCarry) {
             return meta.broken_until().is_some();
         }
         let _ = meta;
@@ -301,7 +303,7 @@ impl Mirror {
     }
 
     /// Whether every expected leg has received the whole bitmap at least once.
-    pub(crate) fn bits_are_everywhere(&self) -> bool {
+    pub(crate) fn all_legs_have_bitmap(&self) -> bool {
         let alone = self.expected.len() == 1;
         let areas = self.expected.iter().filter_map(|id| self.legs.get(id)).filter_map(usable);
         areas.filter(|m| !(alone && m.is_full())).all(LegMeta::has_bits)
@@ -501,9 +503,9 @@ impl Mirror {
         self.meta.pump = true;
         let read = self.meta.read.take();
         let joins = self.legs.get(id).is_some_and(|l| l.role != Role::Member);
-        let versions = self.pretended_bits(joins);
+        let versions = self.injected_bitmap_versions(joins);
         if let (MetaPart::Read, Some(data), Ok(())) = (part, &read, result)
-            && !self.judge_meta(id, data, out)
+            && !self.evaluate_meta(id, data, out)
         {
             return;
         }
@@ -558,7 +560,7 @@ impl Mirror {
 
     /// Evaluates the superblock and bitmap read from a leg. Returns `false` for an in-sync replica that was rolled
     /// back.
-    fn judge_meta(&mut self, id: LegId, data: &[u8], out: &mut Vec<Action>) -> bool {
+    fn evaluate_meta(&mut self, id: LegId, data: &[u8], out: &mut Vec<Action>) -> bool {
         let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return true };
         let own = self.own_superblock(id, data);
         let found = Found::of(own.as_ref());
@@ -571,7 +573,7 @@ impl Mirror {
         }
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
         let bits = decode_bits(&geometry, data.get(slots..).unwrap_or_default()).0;
-        self.judge_stamps(id, own.as_ref(), bits);
+        self.classify_generations(id, own.as_ref(), bits);
         if let Some(meta) = self.meta_of(id) {
             (meta.sequence, meta.found) = (newest_superblock(data).map_or(0, |s| s.sequence), found);
         }
@@ -579,11 +581,11 @@ impl Mirror {
     }
 
     /// Injected bug (rule 9): assumes that a rebuild target already has the bitmap.
-    fn pretended_bits(&self, joins: bool) -> Vec<u64> {
-        #[cfg(feature = "planted-bugs")]
+    fn injected_bitmap_versions(&self, joins: bool) -> Vec<u64> {
+        #[cfg(feature = "injected-bugs")]
         if let Some(wib) = self.wib.as_ref()
             && joins
-            && self.options.bug == Some(crate::PlantedBug::Rule09JoinWithoutBits)
+            && self.options.bug == Some(crate::InjectedBug::Rule09JoinWithoutBits)
         {
             return (0..wib.geometry.bits_blocks()).map(|b| wib.version(b)).collect();
         }

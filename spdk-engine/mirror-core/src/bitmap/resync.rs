@@ -31,7 +31,7 @@ use crate::events::{Action, CopySlot, DropReason, Event, LegError, LegId, Op, Pa
 use crate::format::RegionBits;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
-use crate::mirror::{Life, LockOwner, Mirror};
+use crate::mirror::{Lifecycle, LockOwner, Mirror};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -166,8 +166,8 @@ impl Mirror {
         // Runs before the membership update is planned, so that the last good replica is not removed from the record.
         self.check_sources(out);
         // Nothing may be written after the final flush of a close, because the record would claim that it is flushed.
-        let writes = matches!(self.life, Life::Running | Life::Draining);
-        if !writes || !self.may_equalise() {
+        let writes = matches!(self.life, Lifecycle::Running | Lifecycle::Draining);
+        if !writes || !self.may_resync() {
             return;
         }
         for slot in 0..self.regions.slots.len() {
@@ -192,9 +192,9 @@ impl Mirror {
     }
 
     /// Whether all expected legs are connected and have stored the dirty bits.
-    fn may_equalise(&self) -> bool {
+    fn may_resync(&self) -> bool {
         let up = self.expected.iter().all(|id| self.legs.get(id).is_some_and(Leg::is_sendable));
-        up && self.bits_are_everywhere()
+        up && self.all_legs_have_bitmap()
     }
 
     fn next_region(&mut self) -> Option<u32> {
@@ -212,7 +212,7 @@ impl Mirror {
         regions.stalled = wib.is_crowded();
         // A close also waits for writes, which may wait for all regions.
         let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
-        if regions.stalled || (self.life != Life::Running && !awaited) {
+        if regions.stalled || (self.life != Lifecycle::Running && !awaited) {
             return None;
         }
         // Terminates quickly, because only regions that occupy a slot are skipped.
@@ -228,7 +228,7 @@ impl Mirror {
         let end = wib.geometry.range_of(self.regions.slots[slot].region).1;
         let blocks = u64::from(self.copies.window()).min(end.saturating_sub(lba));
         let owner = LockOwner::Region(u32::try_from(slot).unwrap_or(u32::MAX));
-        let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Equalise, owner);
+        let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Resync, owner);
         let window = &mut self.regions.slots[slot];
         *window = Slot { stage: Stage::Locking, lba, lock: Some(key), region: window.region, ..FREE };
         window.blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
@@ -252,17 +252,17 @@ impl Mirror {
     fn read_region(&mut self, slot: u32, source: Option<LegId>, out: &mut Vec<Action>) {
         let window = self.regions.slots[slot as usize];
         if self.expected.len() <= 1 || self.opened_single {
-            return self.window_equal(slot, out);
+            return self.window_resynced(slot, out);
         }
-        if !self.may_equalise() {
-            return self.give_up_region(slot);
+        if !self.may_resync() {
+            return self.requeue_region(slot);
         }
         let mut choose = |not: LegMask| self.legs.choose_source(self.options.prefer_local, not);
         let chosen =
             source.or_else(|| choose(window.tried.or(self.regions.reconnected))).or_else(|| choose(window.tried));
         let Some(source) = chosen else {
             self.no_region_source(window.tried);
-            return self.give_up_region(slot);
+            return self.requeue_region(slot);
         };
         let live = &mut self.regions.slots[slot as usize];
         live.stage = Stage::Reading;
@@ -278,16 +278,16 @@ impl Mirror {
     fn no_region_source(&mut self, tried: LegMask) {
         let stuck = tried.iter().filter(|leg| !self.eject_or_drop(*leg, DropReason::NoSource)).count() > 0;
         if stuck {
-            for joiner in self.legs.mask(Leg::is_mirrored_joiner).iter() {
-                self.eject_or_drop(joiner, DropReason::NoSource);
+            for rebuild_target in self.legs.mask(Leg::is_mirrored_rebuild_target).iter() {
+                self.eject_or_drop(rebuild_target, DropReason::NoSource);
             }
         }
     }
 
     fn write_region(&mut self, slot: u32, out: &mut Vec<Action>) {
         // Checked again, because a leg may have been lost or added during the read.
-        if !self.may_equalise() {
-            return self.give_up_region(slot);
+        if !self.may_resync() {
+            return self.requeue_region(slot);
         }
         let window = &mut self.regions.slots[slot as usize];
         window.stage = Stage::Writing;
@@ -300,7 +300,7 @@ impl Mirror {
             self.send(leg, Owner::Region { slot }, Op::Write { fua: false }, (lba, blocks), payload, out);
         }
         if need.is_empty() {
-            self.window_equal(slot, out);
+            self.window_resynced(slot, out);
         }
     }
 
@@ -315,7 +315,7 @@ impl Mirror {
         window.sent.remove(leg);
         match (window.stage, result) {
             (Stage::Reading, Ok(())) => self.write_region(slot, out),
-            (Stage::Reading, Err(LegError::Gone)) => self.give_up_region(slot),
+            (Stage::Reading, Err(LegError::Gone)) => self.requeue_region(slot),
             (Stage::Reading, Err(error)) => {
                 window.tried.insert(leg);
                 let (lba, blocks) = (window.lba, window.blocks);
@@ -344,17 +344,17 @@ impl Mirror {
             return;
         }
         if window.need.and(self.expected).without(window.done).is_empty() {
-            self.window_equal(slot, out);
+            self.window_resynced(slot, out);
         } else if let Some(source) = window.next_source.filter(|l| self.expected.contains(*l)) {
             window.full.insert(source);
             self.read_region(slot, Some(source), out);
         } else {
-            self.give_up_region(slot);
+            self.requeue_region(slot);
         }
     }
 
     /// Releases the range lock and requeues the region, which stays dirty.
-    fn give_up_region(&mut self, slot: u32) {
+    fn requeue_region(&mut self, slot: u32) {
         let Slot { region, lock, .. } = std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
         // The lock is released before the retry, because a rebuild that the resync waits for may need this range.
         if let Some(key) = lock {
@@ -363,7 +363,7 @@ impl Mirror {
         self.regions.want(std::iter::once(region));
     }
 
-    fn window_equal(&mut self, slot: u32, out: &mut Vec<Action>) {
+    fn window_resynced(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Slot { region, lba, blocks, lock, .. } = std::mem::replace(&mut self.regions.slots[slot as usize], FREE);
         if let Some(key) = lock {
             self.release_lock(key);
@@ -374,12 +374,12 @@ impl Mirror {
             self.regions.slots[slot as usize].region = region;
             return self.lock_window(slot as usize, next);
         }
-        wib.equalised(region, now);
+        wib.mark_resynced(region, now);
         let all = wib.inherited_left == 0;
         let idle = self.options.clear_idle_ns;
-        self.marks.look_at.get_or_insert(now.saturating_add(idle));
+        self.marks.check_at.get_or_insert(now.saturating_add(idle));
         if all {
-            out.push(Action::Event(Event::Equalised));
+            out.push(Action::Event(Event::Resynced));
             self.trust_changed();
         }
         // Runs after the region and the replicas are marked as resynchronized, because parked commands recheck both.

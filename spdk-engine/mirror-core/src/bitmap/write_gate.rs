@@ -31,7 +31,7 @@ use std::collections::VecDeque;
 use crate::events::{Action, DropReason, LegError, LegId, Nanos, Op, Payload};
 use crate::io::host::Stage;
 use crate::mirror::legs::{Leg, LegMask, Owner};
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 use crate::rollback::checkpoint::Phase;
 
 /// Commands that wait for bits, and the clearing round.
@@ -50,7 +50,7 @@ pub(crate) struct Marks {
     /// The round's checkpoint, once it has begun.
     checkpoint: Option<Phase>,
     /// Time of the next scan for idle regions.
-    pub(crate) look_at: Option<Nanos>,
+    pub(crate) check_at: Option<Nanos>,
 }
 
 impl Marks {
@@ -180,7 +180,7 @@ impl Mirror {
             self.marks.room.pop_front();
             self.meta.pump = true;
             let idle = self.options.clear_idle_ns;
-            self.marks.look_at.get_or_insert(self.now.saturating_add(idle));
+            self.marks.check_at.get_or_insert(self.now.saturating_add(idle));
         }
     }
 
@@ -202,11 +202,12 @@ impl Mirror {
     /// Starts a round if one is due, and advances the round in progress.
     pub(crate) fn pump_clear(&mut self, out: &mut Vec<Action>) {
         if self.marks.round.is_none() {
-            if self.expansion_stills_meta() {
+            if self.expansion_blocks_meta() {
                 return; // The new layout starts with an empty bitmap.
             }
             // A close does not wait for a failed metadata area.
-            let may = self.life == Life::Running || (self.life == Life::Draining && self.broken().next().is_none());
+            let may =
+                self.life == Lifecycle::Running || (self.life == Lifecycle::Draining && self.broken().next().is_none());
             let checkpoint = self.checkpoint_is_due(out) && may;
             // Regions are selected before the flush is sent, because the flush covers only writes that completed
             // earlier.
@@ -225,17 +226,17 @@ impl Mirror {
     fn cool_regions(&mut self) -> bool {
         let fails = self.broken().next().is_some();
         let Some(wib) = self.wib.as_mut() else { return false };
-        let due = self.marks.look_at.is_some_and(|at| at <= self.now);
+        let due = self.marks.check_at.is_some_and(|at| at <= self.now);
         let crowded = !self.marks.room.is_empty() || (self.regions.is_stalled() && wib.is_crowded());
         // Checksum pages must be written before a close.
-        let closes = self.life == Life::Draining && self.host.is_empty() && wib.sums.is_some() && !fails;
-        if !(crowded || closes || (due && self.life == Life::Running)) {
+        let closes = self.life == Lifecycle::Draining && self.host.is_empty() && wib.sums.is_some() && !fails;
+        if !(crowded || closes || (due && self.life == Lifecycle::Running)) {
             return false;
         }
         let idle = self.options.clear_idle_ns;
         if due {
             let next = wib.oldest_idle(idle);
-            self.marks.look_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
+            self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
         }
         let until = if closes { self.now } else { self.now.saturating_sub(idle) };
         wib.cool(until, crowded) > 0
@@ -243,7 +244,7 @@ impl Mirror {
 
     fn move_round(&mut self, out: &mut Vec<Action>) {
         let Some((mut sent, done)) = self.marks.round else { return };
-        let skips = self.bends_clear();
+        let skips = self.injects_clear_without_flush();
         for leg in self.expected.without(sent.or(done)).iter().filter(|_| !skips) {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
@@ -252,8 +253,8 @@ impl Mirror {
         }
         self.marks.round = Some((sent, done));
         let flushed = skips || self.expected.without(done).is_empty();
-        if flushed && self.life != Life::Running && self.broken().next().is_some() {
-            return self.give_up_round(); // A close does not wait for a failed metadata area.
+        if flushed && self.life != Lifecycle::Running && self.broken().next().is_some() {
+            return self.abandon_round(); // A close does not wait for a failed metadata area.
         }
         // A bit may be cleared only when the region's generation is durable everywhere. After a crash, nothing else
         // shows that the region changed.
@@ -279,14 +280,14 @@ impl Mirror {
             wib.clear_cooled();
             let idle = self.options.clear_idle_ns;
             let next = wib.oldest_idle(idle);
-            self.marks.look_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
+            self.marks.check_at = next.map(|at| at.max(self.now.saturating_add(idle / 2)));
         }
         self.meta.pump = true;
         self.rescan = true;
     }
 
     /// Abandons the round. No bit is cleared, and the regions stay active.
-    pub(crate) fn give_up_round(&mut self) {
+    pub(crate) fn abandon_round(&mut self) {
         (self.marks.round, self.marks.checkpoint) = (None, None);
         self.abandon_checkpoint();
         self.pages.outdate();
@@ -319,12 +320,12 @@ impl Mirror {
     }
 
     /// Injected bug (rule 18): clears bits without a flush.
-    fn bends_clear(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_clear_without_flush(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule18ClearBeforeFlush)
+            self.options.bug == Some(crate::InjectedBug::Rule18ClearBeforeFlush)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

@@ -29,7 +29,7 @@ use crate::events::{Action, IoId, LegError, LegId, MetaOp, Op, Payload};
 use crate::format::{PageId, RegionBits, Stamp, decode_page, page_in_series, page_series};
 use crate::integrity::checksums::{Check, Sums};
 use crate::mirror::legs::{IoEntry, Leg, LegMask, Owner, Role};
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 
 /// Maximum numbers of concurrent page reads and page writes.
 const LOADS_MAX: usize = 64;
@@ -37,7 +37,7 @@ const SAVES_MAX: usize = 32;
 
 /// Whether a leg's metadata area has space for checksum pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum Room {
+pub(crate) enum PageSpace {
     #[default]
     Unasked,
     Asked,
@@ -116,7 +116,7 @@ impl Pages {
 
 /// The series of a leg on which pages can be read and written now.
 fn series_of(leg: &Leg) -> Option<u32> {
-    leg.meta.as_deref().filter(|m| leg.is_sendable() && m.room == Room::Yes)?.page_series()
+    leg.meta.as_deref().filter(|m| leg.is_sendable() && m.room == PageSpace::Yes)?.page_series()
 }
 
 impl Mirror {
@@ -202,7 +202,7 @@ impl Mirror {
         if let Some(entry) = self.io.take(io, leg) {
             // The leg is credited before the verification, which may wait for a page and must not make the leg look
             // hung.
-            self.legs.book_answered(leg, &entry, Ok(()));
+            self.legs.record_completed(leg, &entry, Ok(()));
             self.check_read(Unchecked { leg, entry, sums, gone: false }, out);
         }
     }
@@ -215,16 +215,16 @@ impl Mirror {
             _ => Check::Fine,
         };
         match found {
-            _ if gone => self.hand_over(leg, entry, Err(LegError::Gone), out),
-            Check::Fine => self.hand_over(leg, entry, Ok(()), out),
-            Check::Wrong => self.hand_over(leg, entry, Err(LegError::Corrupt), out),
+            _ if gone => self.notify_owner(leg, entry, Err(LegError::Gone), out),
+            Check::Fine => self.notify_owner(leg, entry, Ok(()), out),
+            Check::Wrong => self.notify_owner(leg, entry, Err(LegError::Corrupt), out),
             Check::Unread => self.pages.unchecked.push(read),
         }
     }
 
     fn check_range(&mut self, lba: u64, blocks: u32, sums: &[u32]) -> Check {
         let found = self.sums().map_or(Check::Fine, |table| table.check(lba, blocks, sums));
-        if self.bends_check() {
+        if self.injects_skipped_verification() {
             return Check::Fine;
         }
         if found == Check::Unread {
@@ -234,12 +234,12 @@ impl Mirror {
     }
 
     /// Injected bug: skips checksum verification.
-    fn bends_check(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_skipped_verification(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::SumsNotCompared)
+            self.options.bug == Some(crate::InjectedBug::SumsNotCompared)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
@@ -262,10 +262,10 @@ impl Mirror {
 
     /// Advances page loads and saves, and rechecks reads that wait for a page.
     pub(crate) fn pump_pages(&mut self, out: &mut Vec<Action>) {
-        if !self.keeps_sums() || (self.expansion_stills_meta() && self.marks.is_idle()) {
+        if !self.keeps_sums() || (self.expansion_blocks_meta() && self.marks.is_idle()) {
             return;
         }
-        self.ask_for_room(out);
+        self.probe_page_space(out);
         for read in std::mem::take(&mut self.pages.unchecked) {
             self.check_read(read, out);
         }
@@ -276,17 +276,17 @@ impl Mirror {
     }
 
     /// Tests which legs have space for pages.
-    fn ask_for_room(&mut self, out: &mut Vec<Action>) {
+    fn probe_page_space(&mut self, out: &mut Vec<Action>) {
         let Some(end) = self.sums().map(|table| table.area.end()) else { return };
-        let counts = |l: &Leg| l.is_sendable() && (l.role == Role::Member || l.is_mirrored_joiner());
-        let unasked = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room == Room::Unasked);
+        let counts = |l: &Leg| l.is_sendable() && (l.role == Role::Member || l.is_mirrored_rebuild_target());
+        let unasked = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room == PageSpace::Unasked);
         for leg in self.legs.mask(|l| counts(l) && unasked(l)).iter() {
-            self.set_room(leg, Room::Asked);
+            self.set_room(leg, PageSpace::Asked);
             self.send_page(leg, Owner::PageRoom, MetaOp::Read { block: end - 1, blocks: 1 }, out);
         }
     }
 
-    fn set_room(&mut self, leg: LegId, room: Room) {
+    fn set_room(&mut self, leg: LegId, room: PageSpace) {
         if let Some(meta) = self.meta_of(leg) {
             meta.room = room;
         }
@@ -302,12 +302,12 @@ impl Mirror {
     }
 
     /// Handles the result of the test for page space.
-    pub(crate) fn room_told(&mut self, leg: LegId, result: Result<(), LegError>) {
+    pub(crate) fn page_space_probed(&mut self, leg: LegId, result: Result<(), LegError>) {
         self.meta.take_read();
         let room = match result {
-            Ok(()) => Room::Yes,
-            Err(LegError::Gone) => Room::Unasked,
-            Err(_) => Room::No,
+            Ok(()) => PageSpace::Yes,
+            Err(LegError::Gone) => PageSpace::Unasked,
+            Err(_) => PageSpace::No,
         };
         self.set_room(leg, room);
     }
@@ -332,7 +332,7 @@ impl Mirror {
             return self.pages.loads.push(load);
         }
         let may_tell = |l: &Leg| {
-            let meta = l.meta.as_deref().filter(|m| m.broken_until().is_none() && m.room != Room::No);
+            let meta = l.meta.as_deref().filter(|m| m.broken_until().is_none() && m.room != PageSpace::No);
             l.role == Role::Member && l.eject.is_none() && meta.is_some()
         };
         let waited_for = self.legs.mask(may_tell).without(load.tried);
@@ -371,7 +371,7 @@ impl Mirror {
             return;
         };
         let area = table.area;
-        if let Some(found) = data.and_then(|data| decode_page(&area, self.bend_page(id, &data), &data)) {
+        if let Some(found) = data.and_then(|data| decode_page(&area, self.inject_stale_page_id(id, &data), &data)) {
             if let Some(table) = self.sums_mut() {
                 table.merge(region, Some(found));
             }
@@ -380,9 +380,9 @@ impl Mirror {
     }
 
     /// Injected bug: accepts a page with any generation.
-    fn bend_page(&self, id: PageId, data: &[u8]) -> PageId {
-        #[cfg(feature = "planted-bugs")]
-        if self.options.bug == Some(crate::PlantedBug::SumsVoidPageBelieved) {
+    fn inject_stale_page_id(&self, id: PageId, data: &[u8]) -> PageId {
+        #[cfg(feature = "injected-bugs")]
+        if self.options.bug == Some(crate::InjectedBug::SumsVoidPageBelieved) {
             return PageId { stamp: crate::format::page_stamp(data), ..id };
         }
         let _ = data;
@@ -391,7 +391,7 @@ impl Mirror {
 
     /// Starts saving the next page that a replica lacks, if no other save or round is in progress.
     fn save_missing(&mut self) {
-        let idle = self.pages.saves.is_empty() && self.marks.is_idle() && self.life == Life::Running;
+        let idle = self.pages.saves.is_empty() && self.marks.is_idle() && self.life == Lifecycle::Running;
         let Some(wib) = self.wib.as_ref().filter(|w| idle && w.stamps.is_known()) else { return };
         while let Some(region) = self.pages.missing.next(0) {
             self.pages.missing.remove(region);
@@ -406,7 +406,7 @@ impl Mirror {
     /// flush.
     pub(crate) fn round_is_saved(&mut self, out: &mut Vec<Action>) -> bool {
         let Some(wib) = self.wib.as_ref().filter(|w| w.sums.is_some()) else { return true };
-        if self.bends_saves() {
+        if self.injects_clear_before_save() {
             return true;
         }
         if self.pages.round.is_none() {
@@ -423,12 +423,12 @@ impl Mirror {
     }
 
     /// Injected bug: clears bits before the pages are durable.
-    fn bends_saves(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_clear_before_save(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::SumsClearedBeforeSaved)
+            self.options.bug == Some(crate::InjectedBug::SumsClearedBeforeSaved)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
@@ -484,7 +484,7 @@ impl Mirror {
             (save.page, save.done) = (Some((stamp, page.into())), LegMask::EMPTY);
         }
         let Some(block) = self.sums().map(|table| table.area.page(region)) else { return };
-        let keeps = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room != Room::No);
+        let keeps = |l: &Leg| l.meta.as_deref().is_some_and(|m| m.room != PageSpace::No);
         // This includes legs marked for ejection. The ejection may be canceled, and the leg must not return with an
         // older page.
         let need = self.expected.and(self.legs.mask(keeps));

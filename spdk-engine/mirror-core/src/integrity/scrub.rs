@@ -8,7 +8,7 @@
 //!                            │  returns checksums
 //!                            └ checksum pages ([`crate::pages`])
 //! ```
-//! [`judge`] evaluates each checksum block. A known checksum identifies the correct replicas. Without one, identical
+//! [`evaluate_block`] evaluates each checksum block. A known checksum identifies the correct replicas. Without one, identical
 //! replicas are assumed correct and their checksum is learned. If they differ, there is no vote: the mismatch is
 //! reported and left unchanged.
 //!
@@ -23,16 +23,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::events::{Action, CopySlot, DropReason, Event, IoId, LegError, LegId, Nanos, Op, Payload, RotOutcome};
+use crate::events::{
+    Action, CopySlot, CorruptionOutcome, DropReason, Event, IoId, LegError, LegId, Nanos, Op, Payload,
+};
 use crate::integrity::checksums::UNKNOWN;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
-use crate::mirror::{Life, LockOwner, Mirror};
+use crate::mirror::{Lifecycle, LockOwner, Mirror};
 
 /// Maximum number of queued ranges reported by reads. Further ranges are found by a later read or a pass.
 const WANTED_MAX: usize = 256;
 /// Maximum number of remembered unrecoverable ranges, which are not reported again before the next pass.
-const HOPELESS_MAX: usize = 256;
+const UNRECOVERABLE_MAX: usize = 256;
 /// Maximum number of retries of a window whose repair source has become unreadable.
 const TRIES_MAX: u32 = 3;
 
@@ -51,11 +53,11 @@ enum Stage {
 
 /// Action for the blocks of one checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum Finding {
     Fine,
     Learn(u32),
     Repair { from: LegId, to: LegMask },
-    Tell { legs: LegMask, outcome: RotOutcome },
+    Report { legs: LegMask, outcome: CorruptionOutcome },
 }
 
 /// Contiguous blocks with the same repair source and targets.
@@ -74,7 +76,7 @@ struct Window {
     blocks: u32,
     lock: Option<LockKey>,
     sent: LegMask,
-    told: Vec<(LegId, Option<Arc<[u32]>>)>,
+    responses: Vec<(LegId, Option<Arc<[u32]>>)>,
     /// Parts to repair, processed from the end.
     parts: Vec<Part>,
     tries: u32,
@@ -114,7 +116,7 @@ pub struct ScrubStatus {
 #[derive(Debug, Default)]
 pub(crate) struct Scrub {
     wanted: VecDeque<(u64, u32)>,
-    hopeless: VecDeque<(u64, u32)>,
+    unrecoverable: VecDeque<(u64, u32)>,
     window: Window,
     status: ScrubStatus,
     bytes_per_s: u64,
@@ -130,8 +132,8 @@ impl Scrub {
         let end = lba + u64::from(blocks);
         let is_hopeless = |(start, len): &(u64, u32)| lba <= *start && start + u64::from(*len) <= end;
         let Window { lba: start, blocks: len, .. } = self.window;
-        let is_under_way = !self.is_still() && start <= lba && end <= start + u64::from(len);
-        let known = self.wanted.contains(&(lba, blocks)) || self.hopeless.iter().any(is_hopeless) || is_under_way;
+        let is_under_way = !self.is_quiesced() && start <= lba && end <= start + u64::from(len);
+        let known = self.wanted.contains(&(lba, blocks)) || self.unrecoverable.iter().any(is_hopeless) || is_under_way;
         if !known && self.wanted.len() < WANTED_MAX {
             self.wanted.push_back((lba, blocks));
         }
@@ -144,13 +146,13 @@ impl Scrub {
     }
 
     /// Whether no window is in progress.
-    pub(crate) fn is_still(&self) -> bool {
+    pub(crate) fn is_quiesced(&self) -> bool {
         self.window.stage == Stage::Free
     }
 
     /// Whether there is no work.
     pub(crate) fn is_idle(&self) -> bool {
-        self.is_still() && self.wanted.is_empty() && !self.status.running
+        self.is_quiesced() && self.wanted.is_empty() && !self.status.running
     }
 
     pub(crate) fn has_pass(&self) -> bool {
@@ -177,23 +179,23 @@ impl Scrub {
 
 /// Evaluates one checksum block, given the expected checksum, if known, and that of each replica. `None` means
 /// unreadable.
-fn judge(right: u32, held: &[(LegId, Option<u32>)]) -> Verdict {
+fn evaluate_block(right: u32, held: &[(LegId, Option<u32>)]) -> Finding {
     let all = held.iter().fold(LegMask::EMPTY, |all, (leg, _)| all.or(LegMask::of(*leg)));
     let mut readable = held.iter().filter_map(|(_, sum)| *sum);
     let first = readable.next();
     let truth = if right == UNKNOWN { first.filter(|sum| readable.all(|other| other == *sum)) } else { Some(right) };
     let Some(truth) = truth else {
-        let outcome = if first.is_some() { RotOutcome::Undecided } else { RotOutcome::Lost };
-        return Verdict::Tell { legs: all, outcome };
+        let outcome = if first.is_some() { CorruptionOutcome::Undecided } else { CorruptionOutcome::Lost };
+        return Finding::Report { legs: all, outcome };
     };
     let good =
         held.iter().filter(|(_, sum)| *sum == Some(truth)).fold(LegMask::EMPTY, |m, (l, _)| m.or(LegMask::of(*l)));
     let bad = all.without(good);
     match good.iter().next() {
-        None => Verdict::Tell { legs: all, outcome: RotOutcome::Lost },
-        Some(from) if !bad.is_empty() => Verdict::Repair { from, to: bad },
-        Some(_) if right == UNKNOWN => Verdict::Learn(truth),
-        Some(_) => Verdict::Fine,
+        None => Finding::Report { legs: all, outcome: CorruptionOutcome::Lost },
+        Some(from) if !bad.is_empty() => Finding::Repair { from, to: bad },
+        Some(_) if right == UNKNOWN => Finding::Learn(truth),
+        Some(_) => Finding::Fine,
     }
 }
 
@@ -213,14 +215,14 @@ impl Mirror {
         let next = from.min(self.num_blocks);
         (status.running, status.next, status.pass) = (true, next, Found::default());
         (self.scrub.bytes_per_s, self.scrub.not_before) = (bytes_per_s, 0);
-        self.scrub.hopeless.clear();
+        self.scrub.unrecoverable.clear();
         self.scrub.window.of_pass = false; // The current window belongs to an earlier pass.
     }
 
     /// Whether all replicas are connected and in sync, and no other copy is in progress.
     fn may_scrub(&self) -> bool {
         let member = |l: &Leg| l.is_source() && l.role == Role::Member;
-        self.life == Life::Running
+        self.life == Lifecycle::Running
             && self.copies.has_no_jobs()
             && self.barrier.is_none()
             && self.expansion.is_none()
@@ -233,7 +235,7 @@ impl Mirror {
         if self.scrub.is_idle() {
             return;
         }
-        if self.scrub.is_still() {
+        if self.scrub.is_quiesced() {
             self.next_window(out);
         } else {
             self.step_scrub(out);
@@ -319,20 +321,20 @@ impl Mirror {
             Stage::Loading if self.want_pages(lba, blocks) => {
                 // Checked again, because the replicas may have changed while the window waited for its lock and pages.
                 if !self.may_scrub() {
-                    return self.give_up_window();
+                    return self.retry_window();
                 }
                 self.scrub.window.stage = Stage::Asking;
                 self.scrub.window.sent = self.legs.mask(Leg::is_source);
                 for leg in self.scrub.window.sent.iter() {
-                    let ids = self.book_sent(LegMask::of(leg), Owner::ScrubAsk, Op::Read, None);
+                    let ids = self.record_sent(LegMask::of(leg), Owner::ScrubChecksums, Op::Read, None);
                     out.push(Action::SumIo { leg, io: ids.on(leg), lba, blocks });
                 }
             }
             Stage::Asking if self.scrub.window.sent.is_empty() => {
                 if !self.want_pages(lba, blocks) {
-                    return self.give_up_window(); // The pages were evicted in the meantime.
+                    return self.retry_window(); // The pages were evicted in the meantime.
                 }
-                self.judge_window(out);
+                self.evaluate_window(out);
                 self.next_part_of_scrub(out);
             }
             _ => {}
@@ -340,22 +342,22 @@ impl Mirror {
     }
 
     /// Evaluates a window after all replicas have returned their checksums.
-    fn judge_window(&mut self, out: &mut Vec<Action>) {
+    fn evaluate_window(&mut self, out: &mut Vec<Action>) {
         let Window { lba, blocks, .. } = self.scrub.window;
-        let told = std::mem::take(&mut self.scrub.window.told);
+        let responses = std::mem::take(&mut self.scrub.window.responses);
         let unit = self.sum_blocks().unwrap_or(1);
         let count = (blocks / unit) as usize;
         let right = self.sums().map_or_else(|| vec![UNKNOWN; count], |table| table.list(lba, blocks));
-        let mut runs: Vec<(Verdict, u64, u32)> = Vec::new();
+        let mut runs: Vec<(Finding, u64, u32)> = Vec::new();
         let mut learned = false;
         for (i, right) in right.iter().enumerate() {
             let of = |sums: &Option<Arc<[u32]>>| sums.as_ref().and_then(|sums| sums.get(i).copied());
-            let held: Vec<(LegId, Option<u32>)> = told.iter().map(|(leg, sums)| (*leg, of(sums))).collect();
-            let verdict = judge(*right, &held);
+            let held: Vec<(LegId, Option<u32>)> = responses.iter().map(|(leg, sums)| (*leg, of(sums))).collect();
+            let verdict = evaluate_block(*right, &held);
             let at = lba + i as u64 * u64::from(unit);
             match (verdict, runs.last_mut()) {
-                (Verdict::Fine, _) => {}
-                (Verdict::Learn(sum), _) => {
+                (Finding::Fine, _) => {}
+                (Finding::Learn(sum), _) => {
                     if let Some(table) = self.sums_mut() {
                         learned = true;
                         table.learn(lba, i, sum);
@@ -372,25 +374,31 @@ impl Mirror {
         // Reversed, because parts are taken from the end of the list.
         for (verdict, lba, blocks) in runs.into_iter().rev() {
             match verdict {
-                Verdict::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
-                Verdict::Tell { legs, outcome } => self.tell_rot(legs, (lba, blocks), outcome, out),
-                Verdict::Fine | Verdict::Learn(_) => {}
+                Finding::Repair { from, to } => self.scrub.window.parts.push(Part { lba, blocks, from, to }),
+                Finding::Report { legs, outcome } => self.report_corruption(legs, (lba, blocks), outcome, out),
+                Finding::Fine | Finding::Learn(_) => {}
             }
         }
     }
 
-    fn tell_rot(&mut self, legs: LegMask, (lba, blocks): (u64, u32), outcome: RotOutcome, out: &mut Vec<Action>) {
+    fn report_corruption(
+        &mut self,
+        legs: LegMask,
+        (lba, blocks): (u64, u32),
+        outcome: CorruptionOutcome,
+        out: &mut Vec<Action>,
+    ) {
         let count = u64::from(blocks);
         self.scrub.count(|found| match outcome {
-            RotOutcome::Repaired => found.repaired += count,
-            RotOutcome::Lost => found.lost += count,
-            RotOutcome::Undecided => found.undecided += count,
+            CorruptionOutcome::Repaired => found.repaired += count,
+            CorruptionOutcome::Lost => found.lost += count,
+            CorruptionOutcome::Undecided => found.undecided += count,
         });
-        if outcome == RotOutcome::Lost {
-            if self.scrub.hopeless.len() == HOPELESS_MAX {
-                self.scrub.hopeless.pop_front();
+        if outcome == CorruptionOutcome::Lost {
+            if self.scrub.unrecoverable.len() == UNRECOVERABLE_MAX {
+                self.scrub.unrecoverable.pop_front();
             }
-            self.scrub.hopeless.push_back((lba, blocks));
+            self.scrub.unrecoverable.push_back((lba, blocks));
         }
         out.extend(legs.iter().map(|leg| Action::Event(Event::Rot { leg, lba, blocks, outcome })));
     }
@@ -399,7 +407,7 @@ impl Mirror {
     fn next_part_of_scrub(&mut self, out: &mut Vec<Action>) {
         let Some(part) = self.scrub.window.parts.last().copied() else { return self.end_window() };
         if !self.legs.get(part.from).is_some_and(Leg::is_source) {
-            return self.give_up_window();
+            return self.retry_window();
         }
         self.scrub.window.stage = Stage::Reading;
         self.scrub.window.sent = LegMask::of(part.from);
@@ -413,14 +421,14 @@ impl Mirror {
         if of_pass && self.scrub.status.running && self.scrub.status.next == lba {
             self.scrub.status.next = lba + u64::from(blocks);
         }
-        self.let_scrub_go();
+        self.release_scrub_window();
         self.scrub.window.tries = 0;
     }
 
-    fn let_scrub_go(&mut self) {
+    fn release_scrub_window(&mut self) {
         let window = &mut self.scrub.window;
         window.stage = if window.sent.is_empty() { Stage::Free } else { Stage::Draining };
-        window.told.clear();
+        window.responses.clear();
         window.parts.clear();
         if let Some(key) = window.lock.take() {
             self.release_lock(key);
@@ -429,7 +437,7 @@ impl Mirror {
     }
 
     /// Abandons the window and schedules a retry, unless it has failed too often.
-    fn give_up_window(&mut self) {
+    fn retry_window(&mut self) {
         let Window { lba, blocks, of_pass, tries, .. } = self.scrub.window;
         if tries >= TRIES_MAX {
             return self.end_window();
@@ -437,7 +445,7 @@ impl Mirror {
         if !of_pass {
             self.scrub.wanted.push_front((lba, blocks));
         }
-        self.let_scrub_go();
+        self.release_scrub_window();
     }
 
     /// Handles the checksums returned by a leg.
@@ -448,7 +456,7 @@ impl Mirror {
     }
 
     /// Records a completion. Returns `false` if its window was abandoned.
-    fn scrub_answered(&mut self, leg: LegId) -> bool {
+    fn record_scrub_completion(&mut self, leg: LegId) -> bool {
         let window = &mut self.scrub.window;
         window.sent.remove(leg);
         if window.stage == Stage::Draining && window.sent.is_empty() {
@@ -457,15 +465,15 @@ impl Mirror {
         !matches!(window.stage, Stage::Draining | Stage::Free)
     }
 
-    pub(crate) fn scrub_told(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
+    pub(crate) fn scrub_checksums_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
         let arrived = self.scrub.arrived.take();
-        if !self.scrub_answered(leg) {
+        if !self.record_scrub_completion(leg) {
             return;
         }
         if result == Err(LegError::Gone) {
-            return self.give_up_window();
+            return self.retry_window();
         }
-        self.scrub.window.told.push((leg, arrived.filter(|_| result.is_ok())));
+        self.scrub.window.responses.push((leg, arrived.filter(|_| result.is_ok())));
         self.step_scrub(out);
     }
 
@@ -476,21 +484,28 @@ impl Mirror {
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
-        if !self.scrub_answered(leg) {
+        if !self.record_scrub_completion(leg) {
             return;
         }
         let Some(part) = self.scrub.window.parts.last().copied() else { return };
         match (reads, result) {
-            (_, Err(LegError::Gone)) => return self.give_up_window(),
+            (_, Err(LegError::Gone)) => return self.retry_window(),
             (true, Err(_)) => {
                 self.scrub.window.tries += 1;
-                return self.give_up_window();
+                return self.retry_window();
             }
             (true, Ok(())) => return self.write_part(part, out),
-            (false, Ok(())) => self.tell_rot(LegMask::of(leg), (part.lba, part.blocks), RotOutcome::Repaired, out),
+            (false, Ok(())) => {
+                self.report_corruption(LegMask::of(leg), (part.lba, part.blocks), CorruptionOutcome::Repaired, out)
+            }
             (false, Err(error)) => {
                 if error == LegError::NoSpace || !self.eject_or_drop(leg, DropReason::WriteFailed(error)) {
-                    self.tell_rot(LegMask::of(leg), (part.lba, part.blocks), RotOutcome::Undecided, out);
+                    self.report_corruption(
+                        LegMask::of(leg),
+                        (part.lba, part.blocks),
+                        CorruptionOutcome::Undecided,
+                        out,
+                    );
                 }
             }
         }
@@ -503,7 +518,7 @@ impl Mirror {
     fn write_part(&mut self, part: Part, out: &mut Vec<Action>) {
         let targets = part.to.and(self.legs.mask(Leg::is_sendable));
         if targets != part.to {
-            return self.give_up_window();
+            return self.retry_window();
         }
         self.scrub.window.stage = Stage::Writing;
         self.scrub.window.sent = targets;
@@ -520,18 +535,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checksum_says_who_is_right_and_nobody_votes_without() {
+    fn checksum_identifies_the_good_replica_and_there_is_no_vote() {
         let [a, b, c] = [0, 1, 2].map(LegId);
         let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
-        let tell = |legs: &[LegId], outcome| Verdict::Tell { legs: mask(legs), outcome };
+        let emit_on_change = |legs: &[LegId], outcome| Finding::Report { legs: mask(legs), outcome };
         let held = |sums: [Option<u32>; 3]| [(a, sums[0]), (b, sums[1]), (c, sums[2])];
         let (five, six) = (Some(5), Some(6));
-        assert_eq!(judge(5, &held([five; 3])), Verdict::Fine);
-        assert_eq!(judge(5, &held([six, five, None])), Verdict::Repair { from: b, to: mask(&[a, c]) });
-        assert_eq!(judge(5, &held([six, six, None])), tell(&[a, b, c], RotOutcome::Lost), "also when they agree");
-        assert_eq!(judge(UNKNOWN, &held([five; 3])), Verdict::Learn(5));
-        assert_eq!(judge(UNKNOWN, &held([five, five, six])), tell(&[a, b, c], RotOutcome::Undecided), "no majority");
-        assert_eq!(judge(UNKNOWN, &held([five, None, five])), Verdict::Repair { from: a, to: mask(&[b]) });
-        assert_eq!(judge(UNKNOWN, &held([None; 3])), tell(&[a, b, c], RotOutcome::Lost));
+        assert_eq!(evaluate_block(5, &held([five; 3])), Finding::Fine);
+        assert_eq!(evaluate_block(5, &held([six, five, None])), Finding::Repair { from: b, to: mask(&[a, c]) });
+        assert_eq!(
+            evaluate_block(5, &held([six, six, None])),
+            emit_on_change(&[a, b, c], CorruptionOutcome::Lost),
+            "also when they agree"
+        );
+        assert_eq!(evaluate_block(UNKNOWN, &held([five; 3])), Finding::Learn(5));
+        assert_eq!(
+            evaluate_block(UNKNOWN, &held([five, five, six])),
+            emit_on_change(&[a, b, c], CorruptionOutcome::Undecided),
+            "no majority"
+        );
+        assert_eq!(evaluate_block(UNKNOWN, &held([five, None, five])), Finding::Repair { from: a, to: mask(&[b]) });
+        assert_eq!(evaluate_block(UNKNOWN, &held([None; 3])), emit_on_change(&[a, b, c], CorruptionOutcome::Lost));
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct PendingSwap {
 
 /// Interpretation of a response from the membership store.
 #[derive(Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum UpdateResult {
     /// The proposed record is committed.
     Committed(SwapReason),
     /// The update must be retried later.
@@ -91,9 +91,9 @@ impl Gate {
     }
 
     /// Processes a response from the membership store.
-    pub(crate) fn answer(&mut self, id: SwapId, outcome: SwapOutcome, retry_at: Nanos) -> Verdict {
+    pub(crate) fn answer(&mut self, id: SwapId, outcome: SwapOutcome, retry_at: Nanos) -> UpdateResult {
         let Some(pending) = self.pending.as_mut().filter(|s| s.id == id && s.retry_at.is_none()) else {
-            return Verdict::Ignored;
+            return UpdateResult::Ignored;
         };
         match outcome {
             SwapOutcome::Committed => self.commit(),
@@ -101,26 +101,26 @@ impl Gate {
             // foreign.
             SwapOutcome::Refused { current } if is_same_record(&current, &pending.next) => self.commit(),
             SwapOutcome::Refused { current } if current.version() != self.config.version() => {
-                Verdict::Superseded(Box::new(current))
+                UpdateResult::Superseded(Box::new(current))
             }
             SwapOutcome::Refused { .. } => {
                 pending.retry_at = Some(retry_at);
-                Verdict::Unsettled { unknown: false }
+                UpdateResult::Unsettled { unknown: false }
             }
             SwapOutcome::Unknown => {
                 pending.retry_at = Some(retry_at);
-                Verdict::Unsettled { unknown: true }
+                UpdateResult::Unsettled { unknown: true }
             }
         }
     }
 
-    pub(crate) fn commit(&mut self) -> Verdict {
+    pub(crate) fn commit(&mut self) -> UpdateResult {
         match self.pending.take() {
             Some(pending) => {
                 self.config = pending.next;
-                Verdict::Committed(pending.reason)
+                UpdateResult::Committed(pending.reason)
             }
-            None => Verdict::Ignored,
+            None => UpdateResult::Ignored,
         }
     }
 }

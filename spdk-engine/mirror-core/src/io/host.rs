@@ -14,12 +14,12 @@
 //! *Invariants.* At most `max_inflight` commands are in flight. A slot is reused only with a new generation, so a late
 //! completion cannot be attributed to another command.
 //!
-//! *Failures.* See the crate documentation and [`Core::judge_failures`].
+//! *Failures.* See the crate documentation and [`Core::handle_failures`].
 
 use crate::events::{Action, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos, Op, Payload};
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner};
-use crate::mirror::{Life, LockOwner, Mirror};
+use crate::mirror::{Lifecycle, LockOwner, Mirror};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -192,9 +192,9 @@ impl Mirror {
     pub(crate) fn apply_host(&mut self, id: HostId, op: Op, lba: u64, blocks: u32, out: &mut Vec<Action>) {
         let end = lba.checked_add(u64::from(blocks)).filter(|end| *end <= self.num_blocks && blocks > 0);
         let refusal = match end {
-            _ if self.life != Life::Running => Some(HostError::Closing),
+            _ if self.life != Lifecycle::Running => Some(HostError::Closing),
             None if op != Op::Flush => Some(HostError::OutOfRange),
-            _ if self.keeps_hosts_out() => Some(HostError::PathGone),
+            _ if self.rejects_hosts() => Some(HostError::PathGone),
             _ if !self.host.has_room() => Some(HostError::Busy),
             _ => None,
         };
@@ -204,7 +204,7 @@ impl Mirror {
         }
         let (lba, blocks) = if op == Op::Flush { (0, 0) } else { (lba, blocks) };
         let (slot, _) = self.host.insert(HostOp::new(id, op, lba, blocks));
-        let met = !self.copies.is_idle() || !self.scrub.is_still();
+        let met = !self.copies.is_idle() || !self.scrub.is_quiesced();
         self.pace.host_began(self.now, slot, met);
         if op != Op::Read && self.snapshot.is_some() && self.holds_changes() {
             self.hold_back(slot);
@@ -254,7 +254,7 @@ impl Mirror {
             // wait.
             op.need = expected;
             self.send_change(slot, out);
-            self.judge(slot, out);
+            self.try_complete(slot, out);
         }
     }
 
@@ -277,7 +277,7 @@ impl Mirror {
             return;
         }
         self.note_zeroes(op.op, op.lba, op.blocks);
-        let ids = self.book_sent(todo, owner, op.op, None);
+        let ids = self.record_sent(todo, owner, op.op, None);
         let (op, lba, blocks) = (op.op, op.lba, op.blocks);
         out.extend(todo.iter().map(|leg| Action::LegIo { leg, io: ids.on(leg), op, lba, blocks, payload }));
     }
@@ -334,11 +334,11 @@ impl Mirror {
             }
         }
         if op.op != Op::Read {
-            self.judge(slot, out);
+            self.try_complete(slot, out);
             return;
         }
         match result {
-            Ok(()) => self.answer_read(slot, out),
+            Ok(()) => self.complete_read(slot, out),
             Err(error) => {
                 let (lba, blocks) = (op.lba, op.blocks);
                 if error != LegError::Gone {
@@ -353,7 +353,7 @@ impl Mirror {
     }
 
     /// Checks whether a running write or flush can be completed.
-    pub(crate) fn judge(&mut self, slot: u32, out: &mut Vec<Action>) {
+    pub(crate) fn try_complete(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(op) = self.host.get(slot).copied() else { return };
         if op.stage != Stage::Running || op.op == Op::Read {
             return;
@@ -367,7 +367,7 @@ impl Mirror {
             return;
         }
         let missing = op.need.and(self.expected).without(op.ok);
-        if self.now < self.quiet_until && op.failed.is_empty() {
+        if self.now < self.steady_until && op.failed.is_empty() {
             return; // Common case: no leg has failed, and some are still outstanding.
         }
         let leaving = self.legs.mask(Leg::is_failed);
@@ -375,7 +375,7 @@ impl Mirror {
         // Failures are evaluated only after all legs have responded, because the decision depends on which legs
         // succeeded.
         if may_answer.is_empty() {
-            self.judge_failures(slot, op, missing.and(op.failed).without(leaving), out);
+            self.handle_failures(slot, op, missing.and(op.failed).without(leaving), out);
         }
         if self.frozen {
             self.settle_frozen();
@@ -385,14 +385,14 @@ impl Mirror {
     /// Whether `ok` includes every leg that must have the write or flush.
     #[inline]
     pub(crate) fn has_all(&self, op: &HostOp, ok: LegMask) -> bool {
-        op.need.and(self.expected).without(ok).is_empty() || self.bends_ack_first(op, ok)
+        op.need.and(self.expected).without(ok).is_empty() || self.injects_ack_on_first_completion(op, ok)
     }
 
     /// Injected bug (rule 1): acknowledges after the first completion.
     #[inline]
-    fn bends_ack_first(&self, op: &HostOp, ok: LegMask) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        if self.options.bug == Some(crate::PlantedBug::Rule01AckFirst) {
+    fn injects_ack_on_first_completion(&self, op: &HostOp, ok: LegMask) -> bool {
+        #[cfg(feature = "injected-bugs")]
+        if self.options.bug == Some(crate::InjectedBug::Rule01AckFirst) {
             return op.op != Op::Flush && !ok.is_empty();
         }
         let _ = (op, ok);
@@ -401,7 +401,7 @@ impl Mirror {
 
     /// Handles failures once every leg has responded or is leaving. `fresh` contains the failed legs that are not yet
     /// leaving.
-    fn judge_failures(&mut self, slot: u32, op: HostOp, fresh: LegMask, out: &mut Vec<Action>) {
+    fn handle_failures(&mut self, slot: u32, op: HostOp, fresh: LegMask, out: &mut Vec<Action>) {
         if fresh.is_empty() {
             return; // Waits for the membership update that removes the failed legs (rule 6).
         }
@@ -421,8 +421,8 @@ impl Mirror {
             }
             return;
         }
-        #[cfg(feature = "planted-bugs")]
-        if member_full && self.options.bug == Some(crate::PlantedBug::Rule27NotResynchronized) {
+        #[cfg(feature = "injected-bugs")]
+        if member_full && self.options.bug == Some(crate::InjectedBug::Rule27NotResynchronized) {
             return self.answer(slot, Err(HostError::NoSpace), out);
         }
         if op.op == Op::Flush {
@@ -466,7 +466,7 @@ impl Mirror {
                 Some((Stage::Running, Op::Read)) => self.send_read(slot, out),
                 Some((Stage::Running, _)) => {
                     self.send_change(slot, out);
-                    self.judge(slot, out);
+                    self.try_complete(slot, out);
                 }
                 _ => {}
             }

@@ -17,7 +17,7 @@ const WIDE: u64 = 64;
 
 /// The range filter. See the module documentation.
 #[derive(Debug)]
-pub(crate) struct Crowd {
+pub(crate) struct RangeFilter {
     buckets: Box<[u32; BUCKETS]>,
     wide: u32,
     live: u32,
@@ -25,7 +25,7 @@ pub(crate) struct Crowd {
     shift: u32,
 }
 
-impl Crowd {
+impl RangeFilter {
     /// An empty filter with granules of `1 << shift` blocks.
     pub(crate) fn new(shift: u32) -> Self {
         Self { buckets: Box::new([0; BUCKETS]), wide: 0, live: 0, shift }
@@ -89,12 +89,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_said_to_be_free_overlaps_nothing(
+        fn range_reported_as_free_has_no_overlap(
             ranges in proptest::collection::vec((0u64..2000, 1u64..900), 1..40),
             asked in (0u64..2000, 1u64..900),
             gone in any::<proptest::sample::Index>(),
         ) {
-            let mut crowd = Crowd::new(3);
+            let mut crowd = RangeFilter::new(3);
             let mut live: Vec<(u64, u64)> = ranges.iter().map(|(start, len)| (*start, start + len)).collect();
             live.iter().for_each(|(start, end)| crowd.add(*start, *end));
             let (start, end) = live.swap_remove(gone.index(ranges.len()));
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn small_ranges_apart_are_free() {
-        let mut crowd = Crowd::new(3);
+        let mut crowd = RangeFilter::new(3);
         for at in 0..32 {
             assert!(crowd.is_free(at * 8, at * 8 + 8), "{at}");
             crowd.add(at * 8, at * 8 + 8);

@@ -21,7 +21,7 @@
 //!
 //! *Failures.* A disconnected replica cannot confirm the lease. The read waits until the replica reconnects or leaves
 //! `S`, and fails with a path error after `lease_hold_ns`. A replica whose responses do not confirm the lease is probed
-//! [`VAIN_PROBES_MAX`] times, with pauses, and then ejected. A probe that finds a newer epoch stops the mirror.
+//! [`FAILED_PROBES_MAX`] times, with pauses, and then ejected. A probe that finds a newer epoch stops the mirror.
 
 use crate::events::{Action, DropReason, HostError, LegError, LegId, Nanos, Op, Payload};
 use crate::io::host::Stage;
@@ -29,9 +29,9 @@ use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner};
 
 /// Number of consecutive failed probes after which a replica is ejected.
-const VAIN_PROBES_MAX: u32 = 8;
+const FAILED_PROBES_MAX: u32 = 8;
 /// The pause between failed probes is the lease duration divided by this value.
-const VAIN_PAUSE_PART: Nanos = 20;
+const PROBE_PAUSE_DIVISOR: Nanos = 20;
 
 /// State of the read lease.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl Lease {
 
 impl Mirror {
     /// Completes a read that has its data, either immediately or once the lease is confirmed.
-    pub(crate) fn answer_read(&mut self, slot: u32, out: &mut Vec<Action>) {
+    pub(crate) fn complete_read(&mut self, slot: u32, out: &mut Vec<Action>) {
         if self.lease_holds() {
             self.answer(slot, Ok(()), out);
         } else if let Some(op) = self.host.get_mut(slot) {
@@ -77,7 +77,7 @@ impl Mirror {
             self.lease.valid_until = self.lease_end();
             self.lease.renew |= self.now.saturating_add(half) > self.lease.valid_until;
         }
-        self.now < self.lease.valid_until || self.bends_lease()
+        self.now < self.lease.valid_until || self.injects_ignored_lease()
     }
 
     /// Computes the expiry time from the confirmations so far. Returns 0 if a required leg has never confirmed.
@@ -134,19 +134,19 @@ impl Mirror {
     /// Handles the completion of a probe. A replica whose response does not confirm the lease is probed again after a
     /// pause. After repeated failures it is ejected if possible, because it would block every read.
     pub(crate) fn probe_done(&mut self, id: LegId, result: Result<(), LegError>) {
-        let after = self.now.saturating_add(self.options.lease_ns / VAIN_PAUSE_PART);
+        let after = self.now.saturating_add(self.options.lease_ns / PROBE_PAUSE_DIVISOR);
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.probing = false;
         match result {
             // A lost session is reported by another input, and the new session is probed separately.
             Ok(())
             | Err(LegError::Media | LegError::Corrupt | LegError::NoSpace | LegError::Gone | LegError::Fenced) => {
-                leg.vain_probes = 0
+                leg.failed_probes = 0
             }
             Err(error @ LegError::Other) => {
-                (leg.probe_after, leg.vain_probes) = (after, leg.vain_probes + 1);
-                if leg.vain_probes >= VAIN_PROBES_MAX {
-                    leg.vain_probes = 0;
+                (leg.probe_after, leg.failed_probes) = (after, leg.failed_probes + 1);
+                if leg.failed_probes >= FAILED_PROBES_MAX {
+                    leg.failed_probes = 0;
                     self.eject_or_drop(id, DropReason::Unusable(error));
                 }
             }
@@ -163,12 +163,12 @@ impl Mirror {
     }
 
     /// Injected bug: ignores the read lease (rule 16).
-    fn bends_lease(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_ignored_lease(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule16NoReadGate)
+            self.options.bug == Some(crate::InjectedBug::Rule16NoReadGate)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

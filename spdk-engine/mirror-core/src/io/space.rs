@@ -23,10 +23,10 @@ impl Mirror {
     /// Whether full replicas may leave when `holders`, in-sync replicas that stay, have the write: these must number at least
     /// `minInSync` and at least half of the requested replica count.
     pub(crate) fn may_go_on_with(&self, holders: LegMask) -> bool {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         match self.options.bug {
-            Some(crate::PlantedBug::Rule27LeavesTooFew) => return !holders.is_empty(),
-            Some(crate::PlantedBug::Rule27NeverLeaves) => return false,
+            Some(crate::InjectedBug::Rule27LeavesTooFew) => return !holders.is_empty(),
+            Some(crate::InjectedBug::Rule27NeverLeaves) => return false,
             _ => {}
         }
         let config = &self.gate.config;

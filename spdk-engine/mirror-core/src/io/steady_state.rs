@@ -2,24 +2,24 @@
 //!
 //! Most inputs are host commands and successful completions that arrive while every replica is connected, no membership
 //! update or copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Core::run`]
-//! examines. After each full pass, [`Core::become_quiet`] determines whether the mirror is in this state and for how
+//! examines. After each full pass, [`Core::update_steady_state`] determines whether the mirror is in this state and for how
 //! long. Until then, these inputs skip the full pass.
 //!
 //! *Invariants.* Only a full pass enters the steady state. Any input other than a host command or a successful
-//! completion ends it, as does any flag with which host I/O requests more work ([`Core::asks_for_more`]).
+//! completion ends it, as does any flag with which host I/O requests more work ([`Core::has_pending_work`]).
 
 use crate::events::{Action, Input, Nanos, Payload};
 use crate::io::fast_path::Answered;
 use crate::mirror::legs::Role;
-use crate::mirror::{Life, LockOwner, Mirror};
+use crate::mirror::{Lifecycle, LockOwner, Mirror};
 
 impl Mirror {
     /// Handles a host command or a successful completion in the steady state. Returns any other input to the caller.
-    pub(crate) fn apply_quiet(&mut self, input: Input, out: &mut Vec<Action>) -> Option<Input> {
-        if self.now >= self.quiet_until {
+    pub(crate) fn apply_steady(&mut self, input: Input, out: &mut Vec<Action>) -> Option<Input> {
+        if self.now >= self.steady_until {
             return Some(input);
         }
-        if self.apply_quick(&input, out) {
+        if self.apply_fast(&input, out) {
             return None;
         }
         match input {
@@ -27,7 +27,7 @@ impl Mirror {
             Input::LegDone { leg, io, result: Ok(()) } => self.apply_leg_done(self.now, leg, io, Ok(()), out),
             other => {
                 // Leave the steady state before this input is processed. Only a full pass may re-enter it.
-                self.quiet_until = 0;
+                self.steady_until = 0;
                 return Some(other);
             }
         }
@@ -41,8 +41,8 @@ impl Mirror {
                 }
             }
         }
-        if self.asks_for_more() {
-            self.quiet_until = 0;
+        if self.has_pending_work() {
+            self.steady_until = 0;
             self.run(self.now, out);
             self.arm(self.now, out);
         } else if self.wants_watch() {
@@ -52,14 +52,14 @@ impl Mirror {
     }
 
     /// Tries the fast path (see [`crate::quick`]) and returns whether it handled the input.
-    fn apply_quick(&mut self, input: &Input, out: &mut Vec<Action>) -> bool {
+    fn apply_fast(&mut self, input: &Input, out: &mut Vec<Action>) -> bool {
         match *input {
             Input::Host { id, op, lba, blocks } => {
-                let Some(sent) = self.quick_host(self.now, id, op, lba, blocks) else { return false };
+                let Some(sent) = self.submit_fast(self.now, id, op, lba, blocks) else { return false };
                 let payload = Payload::Host(id);
                 out.extend(sent.ios().map(|(leg, io)| Action::LegIo { leg, io, op, lba, blocks, payload }));
             }
-            Input::LegDone { leg, io, result: Ok(()) } => match self.quick_done(self.now, leg, io, Nanos::MAX) {
+            Input::LegDone { leg, io, result: Ok(()) } => match self.complete_fast(self.now, leg, io, Nanos::MAX) {
                 Some(Answered::Host(id)) => out.push(Action::HostDone { id, result: Ok(()) }),
                 Some(Answered::Waits) => {}
                 None => return false,
@@ -70,7 +70,7 @@ impl Mirror {
     }
 
     /// Whether host I/O has left work for a full pass.
-    fn asks_for_more(&self) -> bool {
+    fn has_pending_work(&self) -> bool {
         self.rescan
             || self.meta.pump
             || !self.ready.is_empty()
@@ -80,8 +80,8 @@ impl Mirror {
     }
 
     /// Determines after a full pass whether the mirror is in the steady state, which lasts until the deadline `next`.
-    pub(crate) fn become_quiet(&mut self, next: Option<Nanos>) {
-        let undisturbed = self.life == Life::Running
+    pub(crate) fn update_steady_state(&mut self, next: Option<Nanos>) {
+        let undisturbed = self.life == Lifecycle::Running
             && self.gate.pending.is_none()
             && self.barrier.is_none()
             && self.snapshot.is_none()
@@ -94,8 +94,8 @@ impl Mirror {
             && self.copies.has_no_jobs()
             && self.scrub.is_idle()
             && self.meta.carried
-            && !self.asks_for_more()
+            && !self.has_pending_work()
             && self.legs.iter().all(|l| l.role == Role::Member && l.is_up() && l.eject.is_none() && !l.unequal);
-        self.quiet_until = if undisturbed { next.unwrap_or(Nanos::MAX) } else { 0 };
+        self.steady_until = if undisturbed { next.unwrap_or(Nanos::MAX) } else { 0 };
     }
 }

@@ -102,7 +102,7 @@ impl Mirror {
         loop {
             if self.repairs.active.is_none() {
                 let Some(Queued { slot, without }) = self.repairs.queue.front().copied() else { break };
-                let tried = self.sources_to_spare(without);
+                let tried = self.excluded_sources(without);
                 let Some(source) = self.repair_source(slot, tried) else { break };
                 self.repairs.queue.pop_front();
                 self.repairs.active = Some(fresh(slot, source, tried));
@@ -117,7 +117,7 @@ impl Mirror {
 
     /// Returns the legs to exclude as the source of a range that was settled without them. If no other leg remains,
     /// their data becomes authoritative, and rebuilds are restarted because they may have copied different data.
-    fn sources_to_spare(&mut self, without: LegMask) -> LegMask {
+    fn excluded_sources(&mut self, without: LegMask) -> LegMask {
         if without.is_empty() || !self.legs.mask(stays).without(without).is_empty() {
             return without;
         }
@@ -221,7 +221,7 @@ impl Mirror {
         }
         let offset = active.offset + u64::from(range.1);
         if offset < total {
-            let skipped = active.skipped.or(self.on_their_way_out());
+            let skipped = active.skipped.or(self.pending_removals());
             self.repairs.active = Some(Active { offset, skipped, ..fresh(active.slot, active.source, active.tried) });
             return true;
         }
@@ -232,7 +232,7 @@ impl Mirror {
     /// may start, because this one may be waiting for a rebuild that needs the ranges of later repairs.
     fn settle_repair(&mut self, active: Active) -> bool {
         self.repairs.active = None;
-        let skipped = active.skipped.or(self.on_their_way_out());
+        let skipped = active.skipped.or(self.pending_removals());
         self.repairs.settling.push(Settled { slot: active.slot, skipped });
         if let Some(op) = self.host.get_mut(active.slot) {
             op.settled = true;
@@ -246,7 +246,7 @@ impl Mirror {
     }
 
     /// Returns failed legs that stay required until a membership update removes them.
-    fn on_their_way_out(&self) -> LegMask {
+    fn pending_removals(&self) -> LegMask {
         self.expected.and(self.legs.mask(Leg::is_failed))
     }
 
@@ -254,7 +254,7 @@ impl Mirror {
     /// canceled, the range is repaired again for it.
     fn finish_settled(&mut self, out: &mut Vec<Action>) {
         // Until its removal commits, a failed leg with different data could still be read by the next engine.
-        if self.repairs.settling.is_empty() || !self.on_their_way_out().is_empty() {
+        if self.repairs.settling.is_empty() || !self.pending_removals().is_empty() {
             return;
         }
         for Settled { slot, skipped } in std::mem::take(&mut self.repairs.settling) {

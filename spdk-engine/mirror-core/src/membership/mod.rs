@@ -30,13 +30,13 @@ pub(crate) mod straggler;
 
 use crate::bitmap::persist::LegMeta;
 use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, StopReason, SwapId, SwapOutcome, SwapReason};
-use crate::io::ack_gate::Verdict;
+use crate::io::ack_gate::UpdateResult;
 use crate::io::flushes::ignores_flushes;
 use crate::io::host::{HostOp, Stage};
 use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, Link, Role};
 use crate::mirror::new::known_instance;
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 
 impl Mirror {
     /// Starts the grace window of legs that were down at open. The time is not known before the first input.
@@ -96,7 +96,7 @@ impl Mirror {
 
     /// Starts using the leg's new session. Returns whether the leg is back in use.
     pub(crate) fn resume_leg(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
-        let asked = self.leave_is_asked(id);
+        let asked = self.removal_is_pending(id);
         self.meta.pump = true;
         let Some(leg) = self.legs.get_mut(id) else { return false };
         let cache_lost = std::mem::take(&mut leg.cache_lost);
@@ -125,7 +125,8 @@ impl Mirror {
         let Some(leg) = self.legs.get(id) else { return false };
         // Checked before the replay, which restores only in-flight writes and not acknowledged ones that the cache lost
         // (rule 1).
-        let lost = cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.bends_cache();
+        let lost =
+            cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.injects_ignored_cache_loss();
         if lost && !self.eject_or_drop(id, DropReason::CacheLost) {
             self.stop(StopReason::CacheLost { leg: id }, out);
             return false;
@@ -136,7 +137,7 @@ impl Mirror {
     /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see [`crate::reconnect`]).
     fn restart_rebuild(&mut self, id: LegId) {
         let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return };
-        let restarts = |l: &&mut Leg| l.is_mirrored_joiner() && l.meta.is_some() && l.eject.is_none();
+        let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.meta.is_some() && l.eject.is_none();
         let Some(leg) = self.legs.get_mut(id).filter(restarts) else { return };
         (leg.role, leg.meta) = (Role::Announced, Some(Box::new(LegMeta::new(&geometry))));
         self.end_copy(id);
@@ -172,19 +173,19 @@ impl Mirror {
     }
 
     /// Injected bug (rule 1): ignores a lost cache.
-    fn bends_cache(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_ignored_cache_loss(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule01CacheLossIgnored)
+            self.options.bug == Some(crate::InjectedBug::Rule01CacheLossIgnored)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
     }
 
     /// Whether a pending update removes this leg's replica, or the leg is not in sync.
-    pub(crate) fn leave_is_asked(&self, id: LegId) -> bool {
+    pub(crate) fn removal_is_pending(&self, id: LegId) -> bool {
         let Some(leg) = self.legs.get(id).filter(|l| l.role == Role::Member) else { return true };
         self.gate.pending.as_ref().is_some_and(|swap| !swap.next.in_sync.contains(&leg.replica))
     }
@@ -229,7 +230,7 @@ impl Mirror {
         let member = self.gate.requires(&fresh.replica);
         self.gone.back(&fresh.replica);
         // A replica that was prepared for the old size must not join an expanded volume (rule 10).
-        let refused = self.life != Life::Running || member || self.expansion.is_some();
+        let refused = self.life != Lifecycle::Running || member || self.expansion.is_some();
         if refused || !self.legs.insert(fresh) {
             out.push(Action::LegDrop { leg, reason: DropReason::Refused });
         }
@@ -261,29 +262,29 @@ impl Mirror {
     /// Returns how many replicas the record allows to leave `S`.
     fn may_leave(&self) -> usize {
         let config = &self.gate.config;
-        let min = if self.bends_strict() { 1 } else { config.members_min() };
+        let min = if self.injects_shrink_below_minimum() { 1 } else { config.members_min() };
         config.in_sync.len().saturating_sub(min)
     }
 
     /// Injected bug (rule 12): ejects replicas although all of them were lost.
-    pub(crate) fn bends_suspicion(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    pub(crate) fn injects_eject_while_suspect(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule12EjectAlthoughSuspect)
+            self.options.bug == Some(crate::InjectedBug::Rule12EjectAlthoughSuspect)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
     }
 
     /// Injected bug (rule 6): lets strict mode shrink below its minimum.
-    fn bends_strict(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_shrink_below_minimum(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule06StrictShrinks)
+            self.options.bug == Some(crate::InjectedBug::Rule06StrictShrinks)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
@@ -295,7 +296,7 @@ impl Mirror {
     }
 
     /// Whether `S` may lose this replica in addition to those already marked for ejection.
-    pub(crate) fn has_room_to_leave(&self, leg: &Leg) -> bool {
+    pub(crate) fn can_be_ejected(&self, leg: &Leg) -> bool {
         self.leaving() + usize::from(leg.eject.is_none()) <= self.may_leave()
     }
 
@@ -311,12 +312,12 @@ impl Mirror {
         self.all_lost = !lost.is_empty() && lost == members;
         // Suspicion is updated before the loop, because it selects the length of the grace windows.
         let suspect = self.is_suspect(now, out);
-        Self::tell(&mut self.suspect, suspect, Event::Suspect, None, out);
+        Self::emit_on_change(&mut self.suspect, suspect, Event::Suspect, None, out);
         let mut stuck = self.leaving() > self.may_leave() || self.is_stuck_on_meta();
         for id in self.legs.mask(|l| !l.is_up() && !l.is_failed()).iter() {
             let expired = self.grace_end(id).is_some_and(|end| end <= now);
             let member = members.contains(id);
-            if !expired || (member && self.all_lost && !self.bends_suspicion()) {
+            if !expired || (member && self.all_lost && !self.injects_eject_while_suspect()) {
                 continue;
             }
             if member && !self.may_shrink() {
@@ -328,7 +329,7 @@ impl Mirror {
         if stuck && !self.frozen {
             self.rescan = true;
         }
-        Self::tell(&mut self.frozen, stuck, Event::Frozen, Some(Event::Thawed), out);
+        Self::emit_on_change(&mut self.frozen, stuck, Event::Frozen, Some(Event::Thawed), out);
     }
 
     /// Returns the end of a lost leg's grace window.
@@ -346,7 +347,7 @@ impl Mirror {
     pub(crate) fn delays_only_its_rebuild(&self, id: LegId) -> bool {
         let is_served = |op: &HostOp| op.op == Op::Read && matches!(op.stage, Stage::Running | Stage::Confirming);
         self.legs.get(id).is_some_and(|l| matches!(l.role, Role::Announced | Role::Copying | Role::Flushing))
-            && self.life == Life::Running
+            && self.life == Lifecycle::Running
             && self.snapshot.is_none()
             && self.revert.is_none()
             && self.marks.is_idle()
@@ -356,7 +357,7 @@ impl Mirror {
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
         let swap = self.gate.pending.as_ref().and_then(|s| s.retry_at);
         let lost = self.legs.iter().filter(|l| !l.is_failed()).filter_map(|l| self.grace_end(l.id));
-        let later = self.lease_deadline().into_iter().chain(self.marks.look_at).chain(self.stragglers.look_at);
+        let later = self.lease_deadline().into_iter().chain(self.marks.check_at).chain(self.stragglers.check_at);
         let held = self.snapshot_deadline().into_iter().chain(self.revert_deadline()).chain(self.expansion_deadline());
         lost.chain(swap)
             .chain(later)
@@ -372,7 +373,7 @@ impl Mirror {
     /// Requests the next membership update, or retries the pending one.
     pub(crate) fn pump_swap(&mut self, now: Nanos, out: &mut Vec<Action>) {
         // Failed rebuild targets are dropped first, so that the update planned below can remove them from `R`.
-        self.drop_failed_joiners(out);
+        self.drop_failed_rebuild_targets(out);
         self.begin_announced(out);
         let ask = if self.gate.pending.is_some() {
             self.gate.retry(now)
@@ -409,8 +410,8 @@ impl Mirror {
 
     pub(crate) fn next_config(&self) -> Config {
         let mut next = self.gate.config.clone();
-        #[cfg(feature = "planted-bugs")]
-        if self.options.bug == Some(crate::PlantedBug::Rule08SameNumber) {
+        #[cfg(feature = "injected-bugs")]
+        if self.options.bug == Some(crate::InjectedBug::Rule08SameNumber) {
             return next;
         }
         next.config_number = next.config_number.next();
@@ -443,7 +444,7 @@ impl Mirror {
 
     fn plan_start(&self) -> Option<(Config, SwapReason)> {
         let announced = |l: &&Leg| l.role == Role::Announced && l.eject.is_none();
-        if self.life != Life::Running || self.expansion.is_some() || !self.legs.iter().any(|l| announced(&l)) {
+        if self.life != Lifecycle::Running || self.expansion.is_some() || !self.legs.iter().any(|l| announced(&l)) {
             return None;
         }
         let mut next = self.next_config();
@@ -454,7 +455,7 @@ impl Mirror {
     /// Plans the join of rebuild targets that are copied, flushed and already required for acknowledgements (rule 10).
     fn plan_join(&self) -> Option<(Config, SwapReason)> {
         let ready = |l: &&Leg| l.role == Role::Admitted && l.eject.is_none() && l.is_up() && self.may_join(l);
-        if self.life != Life::Running || self.keeps_joiners_out() || !self.legs.iter().any(|l| ready(&l)) {
+        if self.life != Lifecycle::Running || self.blocks_joins() || !self.legs.iter().any(|l| ready(&l)) {
             return None;
         }
         let mut next = self.next_config();
@@ -466,7 +467,7 @@ impl Mirror {
     }
 
     /// Drops failed rebuild targets that are not in `S` of the committed or the pending record.
-    fn drop_failed_joiners(&mut self, out: &mut Vec<Action>) {
+    fn drop_failed_rebuild_targets(&mut self, out: &mut Vec<Action>) {
         let gate = &self.gate;
         let failed = |l: &Leg| l.eject.is_some() && l.role != Role::Member && !gate.requires(&l.replica);
         let failed = self.legs.mask(|l| l.role != Role::Dropped && failed(l));
@@ -477,7 +478,7 @@ impl Mirror {
 
     /// Starts mirroring and copying to announced legs whose replica is recorded in `R`.
     fn begin_announced(&mut self, out: &mut Vec<Action>) {
-        if self.life != Life::Running || self.expansion.is_some() {
+        if self.life != Lifecycle::Running || self.expansion.is_some() {
             return;
         }
         let (recorded, abandoned) = (&self.gate.config.rebuilding, &self.abandoned);
@@ -535,23 +536,23 @@ impl Mirror {
     pub(crate) fn apply_swap_answer(&mut self, now: Nanos, swap: SwapId, outcome: SwapOutcome, out: &mut Vec<Action>) {
         let retry_at = now.saturating_add(self.options.swap_retry_ns);
         match self.gate.answer(swap, outcome, retry_at) {
-            Verdict::Committed(reason) => self.committed(reason, out),
-            Verdict::Superseded(current) => {
+            UpdateResult::Committed(reason) => self.committed(reason, out),
+            UpdateResult::Superseded(current) => {
                 self.stop(StopReason::Superseded { current: current.version() }, out);
             }
-            Verdict::Unsettled { unknown: true } => {
+            UpdateResult::Unsettled { unknown: true } => {
                 out.push(Action::Event(Event::SwapUnknown { swap }));
-                self.bend_unknown(out);
+                self.inject_assumed_commit(out);
             }
-            Verdict::Unsettled { unknown: false } | Verdict::Ignored => {}
+            UpdateResult::Unsettled { unknown: false } | UpdateResult::Ignored => {}
         }
     }
 
     /// Injected bug (rule 7): treats an unknown outcome as committed.
-    fn bend_unknown(&mut self, out: &mut Vec<Action>) {
-        #[cfg(feature = "planted-bugs")]
-        if self.options.bug == Some(crate::PlantedBug::Rule07AssumeCommitted)
-            && let Verdict::Committed(reason) = self.gate.commit()
+    fn inject_assumed_commit(&mut self, out: &mut Vec<Action>) {
+        #[cfg(feature = "injected-bugs")]
+        if self.options.bug == Some(crate::InjectedBug::Rule07AssumeCommitted)
+            && let UpdateResult::Committed(reason) = self.gate.commit()
         {
             self.committed(reason, out);
         }

@@ -72,11 +72,11 @@ impl Mirror {
     pub(crate) fn is_suspect(&mut self, now: Nanos, out: &mut Vec<Action>) -> bool {
         let Some(first) = self.legs.iter().filter_map(lost_since).min() else { return false };
         // Peers are probed as soon as a leg is lost, so that they can respond before its grace window expires.
-        self.ask_for_signs(now, out);
+        self.probe_peers(now, out);
         let gone = self.gone.since(first, self.options.grace_long_ns);
         let lost = self.legs.mask(|l| is_counted(l) && !l.is_up());
         let counted = self.legs.mask(is_counted);
-        if self.bends_one_by_one() {
+        if self.injects_isolated_losses() {
             return lost.len() * 2 > counted.len();
         }
         let bad = lost.or(self.silent(now).and(counted)).len() + gone;
@@ -85,28 +85,28 @@ impl Mirror {
 
     /// Whether most legs are unhealthy, given that the connected legs in `these` have been so since `first`. Rebuild
     /// targets count too, because they may join before the result is acted on.
-    pub(crate) fn most_look_bad(&self, first: Nanos, these: LegMask) -> bool {
+    pub(crate) fn most_are_unhealthy(&self, first: Nanos, these: LegMask) -> bool {
         let gone = self.gone.since(first, self.options.grace_long_ns);
-        let counted = self.legs.mask(|l| is_counted(l) || (l.is_mirrored_joiner() && !l.is_failed()));
+        let counted = self.legs.mask(|l| is_counted(l) || (l.is_mirrored_rebuild_target() && !l.is_failed()));
         let lost = self.legs.mask(|l| !l.is_up()).and(counted);
         let bad = lost.or(these.and(counted)).len() + gone;
-        !self.bends_peers() && bad * 2 > counted.len() + gone
+        !self.injects_ignored_peers() && bad * 2 > counted.len() + gone
     }
 
     /// Injected bug (rule 12): evaluates a slow replica without regard to its peers.
-    fn bends_peers(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_ignored_peers(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule12HungAlone)
+            self.options.bug == Some(crate::InjectedBug::Rule12HungAlone)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
     }
 
     /// Probes in-sync replicas that have completed no I/O sent since the last loss.
-    fn ask_for_signs(&mut self, now: Nanos, out: &mut Vec<Action>) {
+    fn probe_peers(&mut self, now: Nanos, out: &mut Vec<Action>) {
         let last = self.legs.iter().filter_map(lost_since).max();
         let is_due = |l: &Leg| !l.probing && l.probe_after <= now && l.is_sendable();
         let due = self.legs.mask(|l| l.role == Role::Member && l.confirmed < last && is_due(l));
@@ -134,12 +134,12 @@ impl Mirror {
     }
 
     /// Injected bug (rule 12): evaluates each loss in isolation.
-    fn bends_one_by_one(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_isolated_losses(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule12OneByOne)
+            self.options.bug == Some(crate::InjectedBug::Rule12OneByOne)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

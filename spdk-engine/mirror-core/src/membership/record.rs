@@ -51,7 +51,7 @@ pub enum ConfigError {
     },
     /// The epoch would decrease.
     #[error("epoch would go from {from} to {to}: it must not decrease")]
-    EpochFalls {
+    EpochDecreases {
         /// Recorded epoch.
         from: Epoch,
         /// Proposed epoch.
@@ -67,7 +67,7 @@ pub enum ConfigError {
     },
     /// The volume would shrink.
     #[error("size_blocks would go from {from} to {to}: it must not decrease")]
-    SizeFalls {
+    SizeDecreases {
         /// Recorded size.
         from: u64,
         /// Proposed size.
@@ -340,14 +340,14 @@ impl Config {
             return Err(ConfigError::Lineage { from: self.lineage.clone(), to: next.lineage.clone() });
         }
         if next.epoch < self.epoch {
-            return Err(ConfigError::EpochFalls { from: self.epoch, to: next.epoch });
+            return Err(ConfigError::EpochDecreases { from: self.epoch, to: next.epoch });
         }
         let sets_changed = next.in_sync != self.in_sync || next.rebuilding != self.rebuilding;
         if next.config_number < self.config_number || (sets_changed && next.config_number == self.config_number) {
             return Err(ConfigError::ConfigNumber { from: self.config_number, to: next.config_number });
         }
         if next.size_blocks < self.size_blocks {
-            return Err(ConfigError::SizeFalls { from: self.size_blocks, to: next.size_blocks });
+            return Err(ConfigError::SizeDecreases { from: self.size_blocks, to: next.size_blocks });
         }
         if next.tree.version < self.tree.version {
             return Err(ConfigError::TreeVersion { from: self.tree.version, to: next.tree.version });

@@ -21,7 +21,7 @@
 use crate::LEGS_MAX;
 use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, Payload};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 
 /// Timeout multiplier for flushes, which write out a disk's entire cache.
 const FLUSH_WINDOWS: u64 = 5;
@@ -30,14 +30,14 @@ const FLUSH_WINDOWS: u64 = 5;
 #[derive(Debug, Default)]
 pub(crate) struct Stragglers {
     /// Time of the next check, or `None` while no I/O is in flight.
-    pub(crate) look_at: Option<Nanos>,
+    pub(crate) check_at: Option<Nanos>,
     /// End of the engine's last suspension. Earlier I/O counts as sent at this time.
     since: Nanos,
 }
 
 /// Outstanding I/O of a leg.
 #[derive(Debug, Clone, Copy)]
-struct Debt {
+struct Outstanding {
     /// Time at which its first I/O becomes overdue.
     due: Nanos,
     /// Send time of its oldest outstanding I/O.
@@ -47,63 +47,65 @@ struct Debt {
 impl Mirror {
     /// Whether I/O is in flight but no check is scheduled.
     pub(crate) fn wants_watch(&self) -> bool {
-        self.stragglers.look_at.is_none() && self.life != Life::Stopped && self.legs.iter().any(|l| l.inflight > 0)
+        self.stragglers.check_at.is_none()
+            && self.life != Lifecycle::Stopped
+            && self.legs.iter().any(|l| l.inflight > 0)
     }
 
     /// Schedules a check if any I/O is in flight.
     pub(crate) fn watch_stragglers(&mut self, now: Nanos) {
         if self.wants_watch() {
-            self.stragglers.look_at = Some(now.saturating_add(self.look_every()));
+            self.stragglers.check_at = Some(now.saturating_add(self.check_interval()));
         }
     }
 
-    fn look_every(&self) -> Nanos {
+    fn check_interval(&self) -> Nanos {
         (self.options.hung_ns / 4).max(1)
     }
 
     /// Checks for hung legs if a check is due.
     pub(crate) fn pump_stragglers(&mut self, now: Nanos, out: &mut Vec<Action>) {
-        let Some(at) = self.stragglers.look_at.filter(|at| *at <= now) else { return };
-        self.stragglers.look_at = None;
-        if now > at.saturating_add(self.look_every()) {
+        let Some(at) = self.stragglers.check_at.filter(|at| *at <= now) else { return };
+        self.stragglers.check_at = None;
+        if now > at.saturating_add(self.check_interval()) {
             self.stragglers.since = now; // The check is late, so completions may have arrived without being processed.
             return;
         }
-        let debts = self.debts();
-        let debt = |l: &Leg| debts.get(l.id.0 as usize).copied().flatten();
+        let outstanding = self.outstanding();
+        let debt = |l: &Leg| outstanding.get(l.id.0 as usize).copied().flatten();
         let hung = self.legs.mask(|l| l.is_sendable() && debt(l).is_some_and(|d| d.due <= now));
-        let Some(asked) = hung.iter().filter_map(|id| debts[id.0 as usize]).map(|d| d.sent).min() else { return };
+        let Some(asked) = hung.iter().filter_map(|id| outstanding[id.0 as usize]).map(|d| d.sent).min() else { return };
         let soon = now.saturating_add(self.options.hung_ns / 2);
         let slow = self.legs.mask(|l| debt(l).is_some_and(|d| d.due <= soon));
         let unheard = self.legs.mask(|l| l.confirmed.is_none_or(|at| at < asked));
         self.probe_unheard(unheard.without(slow), out);
         let bad = slow.or(unheard);
-        let patience = if self.most_look_bad(asked, bad) { self.options.grace_long_ns } else { 0 };
+        let timeout = if self.most_are_unhealthy(asked, bad) { self.options.grace_long_ns } else { 0 };
         let somebody_is_well = self.legs.iter().any(|l| l.is_healthy_member() && !bad.contains(l.id));
-        for id in hung.iter().filter(|_| patience == 0 || somebody_is_well) {
-            let patience = if self.delays_only_its_rebuild(id) { self.options.grace_long_ns } else { patience };
-            if debts[id.0 as usize].is_some_and(|d| d.due.saturating_add(patience) <= now) {
+        for id in hung.iter().filter(|_| timeout == 0 || somebody_is_well) {
+            let timeout = if self.delays_only_its_rebuild(id) { self.options.grace_long_ns } else { timeout };
+            if outstanding[id.0 as usize].is_some_and(|d| d.due.saturating_add(timeout) <= now) {
                 self.end_hung(now, id, out);
             }
         }
     }
 
     /// Returns the outstanding I/O of each leg.
-    fn debts(&self) -> [Option<Debt>; LEGS_MAX] {
-        let mut debts = [None; LEGS_MAX];
+    fn outstanding(&self) -> [Option<Outstanding>; LEGS_MAX] {
+        let mut outstanding = [None; LEGS_MAX];
         for entry in self.io.in_flight() {
             let windows = if entry.flushes() { FLUSH_WINDOWS } else { 1 };
             // Time during which the engine was suspended does not count against the leg.
             let counted = entry.sent.max(self.stragglers.since);
             let due = counted.saturating_add(self.options.hung_ns.saturating_mul(windows));
             for leg in entry.legs.iter() {
-                if let Some(debt) = debts.get_mut(leg.0 as usize) {
-                    let known = debt.unwrap_or(Debt { due, sent: entry.sent });
-                    *debt = Some(Debt { due: known.due.min(due), sent: known.sent.min(entry.sent) });
+                if let Some(debt) = outstanding.get_mut(leg.0 as usize) {
+                    let known = debt.unwrap_or(Outstanding { due, sent: entry.sent });
+                    *debt = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
                 }
             }
         }
-        debts
+        outstanding
     }
 
     /// Probes idle in-sync replicas to find out whether they are healthy.

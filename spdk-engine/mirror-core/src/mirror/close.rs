@@ -12,7 +12,7 @@
 //! *Failures.* A replica that cannot flush is first removed by a membership update. If it is the last in-sync replica,
 //! the mirror stops and the record stays unclean.
 
-use super::{Life, Mirror};
+use super::{Lifecycle, Mirror};
 use crate::events::{Action, DropReason, LegError, LegId, Op, Payload, StopReason, SwapReason};
 use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -20,45 +20,45 @@ use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 impl Mirror {
     /// Advances a clean close through the drain and the flush. `pump_swap` sends the final membership update.
     pub(crate) fn pump_close(&mut self, out: &mut Vec<Action>) {
-        if self.life == Life::Draining
+        if self.life == Lifecycle::Draining
             && self.host.is_empty()
             && self.copies.is_idle()
             && self.repairs.is_idle()
             && self.regions.is_idle()
             && !self.regions.delays_close
             && self.marks.is_idle()
-            && self.scrub.is_still()
+            && self.scrub.is_quiesced()
             && self.pages_are_saved()
             && self.barrier.is_none()
             // Evaluated last, because it starts a checkpoint and requires that no write is in flight.
             && self.cover_writes()
         {
-            self.life = Life::ClosingFlush { sent: LegMask::EMPTY, done: LegMask::EMPTY };
+            self.life = Lifecycle::ClosingFlush { sent: LegMask::EMPTY, done: LegMask::EMPTY };
         }
-        if self.life == Life::ClosingMeta && self.is_stuck_on_meta() {
+        if self.life == Lifecycle::ClosingMeta && self.is_stuck_on_meta() {
             return self.closed(out); // The metadata area may never recover.
         }
-        if self.life == Life::ClosingMeta && self.meta.carried && self.meta_is_settled() {
+        if self.life == Lifecycle::ClosingMeta && self.meta.carried && self.meta_is_settled() {
             // Dirty regions keep their bits, and the record stays unclean. It also stays unclean while hosts have to
             // detach, because the next engine must reject them too.
             if self.inherited_left() > 0 || self.hosts_must_detach || self.has_unsaved_pages() {
                 return self.closed(out);
             }
             // The record is marked clean last, after all replicas are flushed and their superblocks are durable.
-            self.life = Life::ClosingSwap;
+            self.life = Lifecycle::ClosingSwap;
         }
-        let Life::ClosingFlush { mut sent, done } = self.life else { return };
+        let Lifecycle::ClosingFlush { mut sent, done } = self.life else { return };
         for leg in self.expected.without(sent.or(done)).iter() {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
                 self.send(leg, Owner::CloseFlush, Op::Flush, (0, 0), Payload::None, out);
             }
         }
-        self.life = Life::ClosingFlush { sent, done };
+        self.life = Lifecycle::ClosingFlush { sent, done };
         // Clearing a bit would make an outdated checksum page of its region valid.
         let stuck = self.is_stuck_on_meta() || self.has_unsaved_pages();
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
-            self.life = Life::ClosingMeta;
+            self.life = Lifecycle::ClosingMeta;
             // Bits may be cleared only if the region generations are durable on every replica.
             if let Some(wib) = self.wib.as_mut().filter(|_| !stuck) {
                 wib.clear_all();
@@ -70,7 +70,7 @@ impl Mirror {
     }
 
     pub(crate) fn close_flush_done(&mut self, leg: LegId, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        if let Life::ClosingFlush { sent, done } = &mut self.life {
+        if let Lifecycle::ClosingFlush { sent, done } = &mut self.life {
             sent.remove(leg);
             match result {
                 Ok(()) => done.insert(leg),
@@ -86,7 +86,7 @@ impl Mirror {
 
     /// Returns the membership update that records a clean close, once all other steps are done.
     pub(crate) fn plan_close(&self) -> Option<(Config, SwapReason)> {
-        (self.life == Life::ClosingSwap).then(|| {
+        (self.life == Lifecycle::ClosingSwap).then(|| {
             let mut next = self.gate.config.clone();
             next.clean = true;
             (next, SwapReason::Close)
@@ -95,7 +95,7 @@ impl Mirror {
 
     /// Completes the close and drops all legs.
     pub(crate) fn closed(&mut self, out: &mut Vec<Action>) {
-        self.life = Life::Closed;
+        self.life = Lifecycle::Closed;
         for leg in self.legs.iter_mut().filter(|l| l.role != Role::Dropped) {
             leg.role = Role::Dropped;
             out.push(Action::LegDrop { leg: leg.id, reason: DropReason::Stopped });

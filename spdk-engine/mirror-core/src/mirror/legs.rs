@@ -138,7 +138,7 @@ pub(crate) struct Leg {
     /// A probe is in flight.
     pub(crate) probing: bool,
     /// Number of consecutive probes whose response did not confirm the lease.
-    pub(crate) vain_probes: u32,
+    pub(crate) failed_probes: u32,
     /// Earliest time of the next probe.
     pub(crate) probe_after: Nanos,
     /// The metadata area, if the replica has one and the volume uses it.
@@ -168,7 +168,7 @@ impl Leg {
             inflight: 0,
             confirmed: None,
             probing: false,
-            vain_probes: 0,
+            failed_probes: 0,
             probe_after: 0,
             meta: None,
         }
@@ -179,7 +179,7 @@ impl Leg {
     }
 
     /// Whether the leg is a rebuild target that receives every write and must complete it (rule 10).
-    pub(crate) fn is_mirrored_joiner(&self) -> bool {
+    pub(crate) fn is_mirrored_rebuild_target(&self) -> bool {
         matches!(self.role, Role::Copying | Role::Flushing | Role::Admitted)
     }
 
@@ -261,7 +261,7 @@ impl Legs {
 
     /// Updates the counters for an I/O that is sent to all of `targets`.
     #[inline(always)]
-    pub(crate) fn book_sent(&mut self, targets: LegMask, op: Op) {
+    pub(crate) fn record_sent(&mut self, targets: LegMask, op: Op) {
         let (reads, changes) = (u32::from(op == Op::Read), u32::from(op.changes_blocks()));
         let volatile = u64::from(op.changes_blocks() && op != Op::Write { fua: true });
         for target in targets.iter() {
@@ -275,7 +275,7 @@ impl Legs {
 
     /// Updates a leg's counters and lease confirmation for a completed I/O.
     #[inline(always)]
-    pub(crate) fn book_answered(&mut self, id: LegId, entry: &IoEntry, result: Result<(), LegError>) {
+    pub(crate) fn record_completed(&mut self, id: LegId, entry: &IoEntry, result: Result<(), LegError>) {
         let Some(leg) = self.get_mut(id) else { return };
         leg.inflight = leg.inflight.saturating_sub(1);
         leg.reading = leg.reading.saturating_sub(u32::from(entry.reads));
@@ -375,7 +375,7 @@ pub(crate) enum Owner {
     /// A read or write of a scrub repair.
     Scrub,
     /// A checksum request of a scrub.
-    ScrubAsk,
+    ScrubChecksums,
 }
 
 impl Owner {
@@ -431,7 +431,7 @@ struct IoSlot {
 }
 
 /// Layout of an [`IoId`], from the lowest bits up: slot index, leg, generation.
-const PLACE_BITS: u32 = 24;
+const SLOT_BITS: u32 = 24;
 const LEG_BITS: u32 = 4;
 const _: () = assert!(LEGS_MAX <= 1 << LEG_BITS, "an I/O ID has enough bits for every leg ID");
 
@@ -448,7 +448,7 @@ pub(crate) struct IoIds(u64);
 
 impl IoIds {
     pub(crate) fn on(self, leg: LegId) -> IoId {
-        IoId(self.0 | u64::from(leg.0) << PLACE_BITS)
+        IoId(self.0 | u64::from(leg.0) << SLOT_BITS)
     }
 }
 
@@ -467,17 +467,17 @@ impl IoTable {
                 u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
             }
         };
-        debug_assert!(place < 1 << PLACE_BITS, "host commands and copies are bounded far below that");
-        IoIds(self.slots[place as usize].generation << (PLACE_BITS + LEG_BITS) | u64::from(place))
+        debug_assert!(place < 1 << SLOT_BITS, "host commands and copies are bounded far below that");
+        IoIds(self.slots[place as usize].generation << (SLOT_BITS + LEG_BITS) | u64::from(place))
     }
 
     /// Returns the slot index of an I/O, or `None` if it is not in flight on this leg.
     #[inline]
     fn place(&self, io: IoId, leg: LegId) -> Option<usize> {
-        let place = (io.0 & ((1 << PLACE_BITS) - 1)) as usize;
-        let number = (io.0 >> PLACE_BITS) & ((1 << LEG_BITS) - 1);
+        let place = (io.0 & ((1 << SLOT_BITS) - 1)) as usize;
+        let number = (io.0 >> SLOT_BITS) & ((1 << LEG_BITS) - 1);
         let slot = self.slots.get(place)?;
-        let known = slot.generation == io.0 >> (PLACE_BITS + LEG_BITS) && number == u64::from(leg.0);
+        let known = slot.generation == io.0 >> (SLOT_BITS + LEG_BITS) && number == u64::from(leg.0);
         (known && slot.entry.legs.contains(leg)).then_some(place)
     }
 
@@ -513,7 +513,7 @@ impl IoTable {
     pub(crate) fn list(&self, leg: LegId, found: &mut Vec<IoId>) {
         found.clear();
         for (place, slot) in self.slots.iter().enumerate().filter(|(_, slot)| slot.entry.legs.contains(leg)) {
-            found.push(IoIds(slot.generation << (PLACE_BITS + LEG_BITS) | place as u64).on(leg));
+            found.push(IoIds(slot.generation << (SLOT_BITS + LEG_BITS) | place as u64).on(leg));
         }
     }
 }
@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn each_leg_answers_once_and_by_its_own_number() {
+    fn each_leg_completes_once_with_its_own_id() {
         let mut table = IoTable::default();
         let both = LegMask::of(LegId(1)).or(LegMask::of(LegId(15)));
         let ids = table.insert(entry(both));

@@ -41,7 +41,7 @@ use crate::ops::expand::Expansion;
 use crate::ops::revert::Revert;
 use crate::ops::snapshot::Snapshot;
 use crate::rebuild::Copies;
-use crate::rebuild::throttle::Pace;
+use crate::rebuild::throttle::Throttle;
 use crate::rollback::checkpoint::Checkpointer;
 
 /// Size and alignment of most I/O; see [`crate::crowd`].
@@ -59,7 +59,7 @@ pub(crate) enum LockOwner {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Life {
+pub(crate) enum Lifecycle {
     Running,
     /// Waits until no command, copy or repair is in flight.
     Draining,
@@ -89,7 +89,7 @@ pub struct Mirror {
     pub(crate) locks: RangeLocks<LockOwner>,
     pub(crate) host: HostOps,
     pub(crate) copies: Copies,
-    pub(crate) pace: Pace,
+    pub(crate) pace: Throttle,
     pub(crate) repairs: Repairs,
     pub(crate) lease: Lease,
     /// Write-intent bitmap, or `None` if the volume has no metadata areas.
@@ -112,7 +112,7 @@ pub struct Mirror {
     pub(crate) expansion: Option<Expansion>,
     /// `S` had a single replica at open, so all other replicas were rebuilt from it.
     pub(crate) opened_single: bool,
-    pub(crate) life: Life,
+    pub(crate) life: Lifecycle,
     /// No in-sync replica is certain to hold every acknowledged write, and hosts that may have seen the lost writes are
     /// still attached.
     pub(crate) hosts_must_detach: bool,
@@ -141,12 +141,12 @@ pub struct Mirror {
     /// No in-sync replica is connected, so none is ejected.
     pub(crate) all_lost: bool,
     /// End of the steady state, in which only host I/O happens. 0 if unknown.
-    pub(crate) quiet_until: Nanos,
+    pub(crate) steady_until: Nanos,
     pub(crate) full_passes: u64,
     armed: Option<Nanos>,
     /// Disables the fast path.
     #[cfg(test)]
-    pub(crate) without_quick: bool,
+    pub(crate) fast_path_disabled: bool,
 }
 
 impl Mirror {
@@ -191,7 +191,7 @@ impl Mirror {
             ),
             host: HostOps::new(options.max_inflight),
             copies: Copies::new(&options, params.num_blocks, unit),
-            pace: Pace::new(options.paced),
+            pace: Throttle::new(options.paced),
             repairs: Repairs::default(),
             lease: Lease::default(),
             wib,
@@ -205,7 +205,7 @@ impl Mirror {
             revert: None,
             expansion: None,
             opened_single,
-            life: Life::Running,
+            life: Lifecycle::Running,
             hosts_must_detach: params.hosts_must_detach,
             replica_count: None,
             now: 0,
@@ -221,24 +221,24 @@ impl Mirror {
             gone: Gone::default(),
             stragglers: Stragglers::default(),
             all_lost: false,
-            quiet_until: 0,
+            steady_until: 0,
             full_passes: 0,
             armed: None,
             #[cfg(test)]
-            without_quick: false,
+            fast_path_disabled: false,
         };
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         core.locks.ignore(crate::io::range_lock::Ignore {
-            writes_vs_writes: options.bug == Some(crate::PlantedBug::Rule02NoOverlapOrder),
-            reads_vs_writes: options.bug == Some(crate::PlantedBug::Rule03ReadsDoNotWait),
+            writes_vs_writes: options.bug == Some(crate::InjectedBug::Rule02NoOverlapOrder),
+            reads_vs_writes: options.bug == Some(crate::InjectedBug::Rule03ReadsDoNotWait),
         });
-        core.open_equalise(params.resync_from)?;
+        core.start_full_resync(params.resync_from)?;
         core.update_expected();
         Ok(core)
     }
 
     /// In strict mode after an unclean shutdown, copies one in-sync replica to all others before hosts are served.
-    fn open_equalise(&mut self, from: Option<LegId>) -> Result<(), CoreError> {
+    fn start_full_resync(&mut self, from: Option<LegId>) -> Result<(), CoreError> {
         let Some(source) = from else { return Ok(()) };
         if self.legs.get(source).is_none_or(|l| l.role != Role::Member) {
             return Err(CoreError::ResyncFrom(source.0));
@@ -257,11 +257,11 @@ impl Mirror {
     /// Processes one input and appends the resulting actions in the order in which they must be performed.
     pub fn apply(&mut self, now: Nanos, input: Input, out: &mut Vec<Action>) {
         self.now = now;
-        if matches!(self.life, Life::Stopped | Life::Closed) {
+        if matches!(self.life, Lifecycle::Stopped | Lifecycle::Closed) {
             self.apply_finished(input, out);
             return;
         }
-        let Some(input) = self.apply_quiet(input, out) else { return };
+        let Some(input) = self.apply_steady(input, out) else { return };
         self.start_grace(now);
         match input {
             Input::Host { id, op, lba, blocks } => self.apply_host(id, op, lba, blocks, out),
@@ -290,14 +290,14 @@ impl Mirror {
             Input::RevertPrepared { id, replicas } => self.apply_revert_prepared(&id, replicas, out),
             Input::RevertAbort { id } => self.apply_revert_abort(&id, out),
             Input::Close => {
-                if self.life == Life::Running {
+                if self.life == Lifecycle::Running {
                     self.close_revert(out);
                     // An expansion or snapshot is aborted first, because the commands that it has paused would delay
                     // the drain.
                     self.close_expansion(out);
                     self.close_snapshot(out);
                     self.scrub.end();
-                    self.life = Life::Draining;
+                    self.life = Lifecycle::Draining;
                     self.retry_full_meta();
                     self.checkpoints.wanted = true;
                 }
@@ -315,7 +315,7 @@ impl Mirror {
             Input::Host { id, .. } => out.push(Action::HostDone { id, result: Err(HostError::PathGone) }),
             Input::AddLeg { leg, .. } => out.push(Action::LegDrop { leg, reason: DropReason::Stopped }),
             Input::Expand { num_blocks, .. } => {
-                let error = if self.life == Life::Closed { ExpandError::Closing } else { ExpandError::Stopped };
+                let error = if self.life == Lifecycle::Closed { ExpandError::Closing } else { ExpandError::Stopped };
                 out.push(Action::ExpandDone { num_blocks, result: Err(error) });
             }
             Input::SnapshotTaken { id, .. } => {
@@ -325,11 +325,12 @@ impl Mirror {
                 out.push(Action::RevertDone { id, result: Err(RevertError::NotReady) });
             }
             Input::RevertBegin { head, .. } => {
-                let error = if self.life == Life::Closed { RevertError::Closing } else { RevertError::Stopped };
+                let error = if self.life == Lifecycle::Closed { RevertError::Closing } else { RevertError::Stopped };
                 out.push(Action::RevertDone { id: head.id, result: Err(error) });
             }
             Input::SnapshotBegin { id, .. } => {
-                let error = if self.life == Life::Closed { SnapshotError::Closing } else { SnapshotError::Stopped };
+                let error =
+                    if self.life == Lifecycle::Closed { SnapshotError::Closing } else { SnapshotError::Stopped };
                 out.push(Action::SnapshotDone { id, result: Err(error) });
             }
             _ => {}
@@ -340,7 +341,7 @@ impl Mirror {
     pub(crate) fn run(&mut self, now: Nanos, out: &mut Vec<Action>) {
         self.full_passes += 1;
         loop {
-            if self.life == Life::Stopped {
+            if self.life == Lifecycle::Stopped {
                 return;
             }
             while let Some(owner) = self.ready.pop_front() {
@@ -398,10 +399,10 @@ impl Mirror {
     pub(crate) fn arm(&mut self, now: Nanos, out: &mut Vec<Action>) {
         self.watch_stragglers(now);
         let next = self.next_deadline(now);
-        self.become_quiet(next);
+        self.update_steady_state(next);
         if let Some(at) = next
             && self.armed != Some(at)
-            && self.life != Life::Stopped
+            && self.life != Lifecycle::Stopped
         {
             out.push(Action::WakeAt { at });
             self.armed = Some(at);
@@ -421,15 +422,15 @@ impl Mirror {
         let Some(leg) = self.legs.get(target) else { return };
         // A flush is only known to cover the leg's changes if none of them is still in flight.
         let covers = (op == Op::Flush && leg.changing == 0).then_some(leg.changes);
-        let ids = self.book_sent(LegMask::of(target), owner, op, covers);
+        let ids = self.record_sent(LegMask::of(target), owner, op, covers);
         let (lba, blocks) = range;
         out.push(Action::LegIo { leg: target, io: ids.on(target), op, lba, blocks, payload });
     }
 
     /// Registers an I/O that is sent to all of `legs`, which must exist.
     #[inline(always)]
-    pub(crate) fn book_sent(&mut self, legs: LegMask, owner: Owner, op: Op, covers: Option<u64>) -> IoIds {
-        self.legs.book_sent(legs, op);
+    pub(crate) fn record_sent(&mut self, legs: LegMask, owner: Owner, op: Op, covers: Option<u64>) -> IoIds {
+        self.legs.record_sent(legs, op);
         let (reads, changes) = (op == Op::Read, op.changes_blocks());
         self.io.insert(IoEntry { legs, owner, reads, changes, covers, sent: self.now })
     }
@@ -443,7 +444,7 @@ impl Mirror {
         out: &mut Vec<Action>,
     ) {
         let Some(entry) = self.io.take(io, leg) else { return };
-        let result = self.bend_fenced(result, entry.reads);
+        let result = self.inject_ignored_fencing(result, entry.reads);
         if result == Err(LegError::Fenced) && self.legs.get(leg).is_some_and(|l| l.role != Role::Dropped) {
             self.stop(StopReason::Fenced { leg }, out);
             return;
@@ -458,15 +459,15 @@ impl Mirror {
 
     fn apply_leg_fenced(&mut self, leg: LegId, out: &mut Vec<Action>) {
         let live = self.legs.get(leg).is_some_and(|l| l.role != Role::Dropped);
-        if live && self.bend_fenced(Err(LegError::Fenced), false).is_err() {
+        if live && self.inject_ignored_fencing(Err(LegError::Fenced), false).is_err() {
             self.stop(StopReason::Fenced { leg }, out);
         }
     }
 
     /// Injected bug: violates fencing (rule 13).
-    fn bend_fenced(&self, result: Result<(), LegError>, reads: bool) -> Result<(), LegError> {
-        #[cfg(feature = "planted-bugs")]
-        if result == Err(LegError::Fenced) && self.options.bug == Some(crate::PlantedBug::Rule13FencedCountsAsDone) {
+    fn inject_ignored_fencing(&self, result: Result<(), LegError>, reads: bool) -> Result<(), LegError> {
+        #[cfg(feature = "injected-bugs")]
+        if result == Err(LegError::Fenced) && self.options.bug == Some(crate::InjectedBug::Rule13FencedCountsAsDone) {
             return if reads { Err(LegError::Gone) } else { Ok(()) };
         }
         let _ = reads;
@@ -475,12 +476,18 @@ impl Mirror {
 
     /// Records the completion of an I/O on its leg and notifies its owner.
     pub(crate) fn finish_io(&mut self, id: LegId, entry: IoEntry, result: Result<(), LegError>, out: &mut Vec<Action>) {
-        self.legs.book_answered(id, &entry, result);
-        self.hand_over(id, entry, result, out);
+        self.legs.record_completed(id, &entry, result);
+        self.notify_owner(id, entry, result, out);
     }
 
     /// Passes the result of an I/O to its owner.
-    pub(crate) fn hand_over(&mut self, id: LegId, entry: IoEntry, result: Result<(), LegError>, out: &mut Vec<Action>) {
+    pub(crate) fn notify_owner(
+        &mut self,
+        id: LegId,
+        entry: IoEntry,
+        result: Result<(), LegError>,
+        out: &mut Vec<Action>,
+    ) {
         // Results from a dropped leg are ignored.
         let dropped = self.legs.get(id).is_none_or(|l| l.role == Role::Dropped);
         let result = if dropped { Err(LegError::Gone) } else { result };
@@ -500,9 +507,9 @@ impl Mirror {
             Owner::Meta(part) => self.meta_io_done(id, part, result, out),
             Owner::PageRead { region } => self.page_read(id, region, result),
             Owner::PageWrite { region } => self.page_written(id, region, result, out),
-            Owner::PageRoom => self.room_told(id, result),
+            Owner::PageRoom => self.page_space_probed(id, result),
             Owner::Scrub => self.scrub_io_done(id, entry.reads, result, out),
-            Owner::ScrubAsk => self.scrub_told(id, result, out),
+            Owner::ScrubChecksums => self.scrub_checksums_done(id, result, out),
         }
         // The leg is freed last, because the handlers above still look it up.
         self.legs.reap(id);
@@ -510,7 +517,7 @@ impl Mirror {
 
     /// Stops the mirror permanently. Every host command fails with a retryable error, and nothing more is acknowledged.
     pub(crate) fn stop(&mut self, reason: StopReason, out: &mut Vec<Action>) {
-        self.life = Life::Stopped;
+        self.life = Lifecycle::Stopped;
         for leg in self.legs.iter_mut().filter(|l| l.role != Role::Dropped) {
             leg.role = Role::Dropped;
             out.push(Action::LegDrop { leg: leg.id, reason: DropReason::Stopped });
@@ -534,13 +541,13 @@ impl Mirror {
     /// ejection.
     pub(crate) fn update_expected(&mut self) {
         let gate = &self.gate;
-        let joiners_count = !self.bends_join();
-        let early = self.bends_ack();
+        let rebuild_targets_count = !self.injects_unmirrored_join();
+        let early = self.injects_early_ack();
         self.expected = self.legs.mask(|l| {
             if l.role == Role::Dropped || (early && l.eject.is_some()) {
                 return false;
             }
-            gate.requires(&l.replica) || (joiners_count && l.is_mirrored_joiner())
+            gate.requires(&l.replica) || (rebuild_targets_count && l.is_mirrored_rebuild_target())
         });
         self.lease.required = self.legs.mask(|l| l.role != Role::Dropped && gate.requires(&l.replica));
         // The cached expiry was computed for the previous set of legs.
@@ -550,24 +557,24 @@ impl Mirror {
     }
 
     /// Injected bug: violates the join rule (rule 10).
-    fn bends_join(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_unmirrored_join(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule10JoinWithoutMirroring)
+            self.options.bug == Some(crate::InjectedBug::Rule10JoinWithoutMirroring)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
     }
 
     /// Injected bug: acknowledges before the membership update (rule 6).
-    fn bends_ack(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_early_ack(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule06AckBeforeSwap)
+            self.options.bug == Some(crate::InjectedBug::Rule06AckBeforeSwap)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
@@ -584,7 +591,7 @@ impl Mirror {
     }
 
     /// Sets `flag` to `value`. If that changes the flag, emits the event `on` or `off`.
-    pub(crate) fn tell(flag: &mut bool, value: bool, on: Event, off: Option<Event>, out: &mut Vec<Action>) {
+    pub(crate) fn emit_on_change(flag: &mut bool, value: bool, on: Event, off: Option<Event>, out: &mut Vec<Action>) {
         if *flag != value {
             *flag = value;
             let event = if value { Some(on) } else { off };

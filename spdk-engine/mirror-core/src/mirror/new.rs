@@ -69,7 +69,7 @@ pub enum CoreError {
     },
     /// Both a full resync and a write-intent bitmap were specified.
     #[error("a full resync from leg {0} cannot be combined with metadata areas")]
-    EqualiseWithBits(u32),
+    ResyncWithBitmap(u32),
     /// An option is out of range.
     #[error("{name} is {value}: it must be from {min} to {max}")]
     Bound {
@@ -111,7 +111,7 @@ pub(crate) fn check_bounds(params: &mut OpenParams) -> Result<(), CoreError> {
 pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError> {
     let Some(meta) = params.meta.take() else { return Ok(None) };
     if let Some(leg) = params.resync_from {
-        return Err(CoreError::EqualiseWithBits(leg.0));
+        return Err(CoreError::ResyncWithBitmap(leg.0));
     }
     let options = &params.options;
     let geometry = geometry(params.num_blocks, params.block_size, options.region_blocks)?;
@@ -124,23 +124,23 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
     let inherited = if changed { RegionBits::full(geometry.regions()) } else { meta.inherited };
     let mut wib = Wib::new(geometry, inherited, options.live_regions_max, params.config.epoch);
     wib.sums = open_sums(options, &params.volume, &params.config.lineage, &geometry);
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     {
-        wib.keeps_cooling = options.bug == Some(crate::PlantedBug::Rule18ClearThoughWritten);
-        wib.ready_at_once = options.bug == Some(crate::PlantedBug::Rule18DataBeforeBits);
-        wib.stamps.keeps_dirty = options.bug == Some(crate::PlantedBug::Rule09DirtyNotStamped);
+        wib.keeps_cooling = options.bug == Some(crate::InjectedBug::Rule18ClearThoughWritten);
+        wib.skips_bitmap_wait = options.bug == Some(crate::InjectedBug::Rule18DataBeforeBits);
+        wib.stamps.keeps_dirty = options.bug == Some(crate::InjectedBug::Rule09DirtyNotStamped);
         let number = u32::try_from(params.config.config_number.0).unwrap_or(u32::MAX);
-        wib.stamps.by_number = (options.bug == Some(crate::PlantedBug::Rule08StampsByNumber)).then_some(number);
+        wib.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
     }
     // This engine's resync changes the dirty regions, and a revert changes all regions.
     wib.stamp_inherited();
     #[allow(unused_mut)]
-    let mut anew = meta.reverted;
-    #[cfg(feature = "planted-bugs")]
+    let mut afresh = meta.reverted;
+    #[cfg(feature = "injected-bugs")]
     {
-        anew &= options.bug != Some(crate::PlantedBug::Rule09RevertKeepsStamps);
+        afresh &= options.bug != Some(crate::InjectedBug::Rule09RevertKeepsStamps);
     }
-    if anew {
+    if afresh {
         wib.stamp_all();
     }
     Ok(Some(wib))
@@ -187,8 +187,8 @@ pub(crate) fn open_legs(params: &OpenParams, wib: Option<&Wib>) -> Result<Legs, 
     let without = params.config.in_sync.iter().find(|r| !legs.iter().any(|l| l.replica == **r));
     match without {
         // Injected bug (rule 15): opens with in-sync replicas that have no leg.
-        #[cfg(feature = "planted-bugs")]
-        Some(_) if params.options.bug == Some(crate::PlantedBug::Rule15OpenKeepsUnpromoted) => Ok(legs),
+        #[cfg(feature = "injected-bugs")]
+        Some(_) if params.options.bug == Some(crate::InjectedBug::Rule15OpenKeepsUnpromoted) => Ok(legs),
         Some(replica) => Err(CoreError::MemberWithoutLeg(replica.clone())),
         None => Ok(legs),
     }

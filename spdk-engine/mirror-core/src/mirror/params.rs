@@ -85,8 +85,8 @@ pub struct Options {
     /// Maximum time that writes are paused for a snapshot.
     pub snapshot_hold_max_ns: Nanos,
     /// The bug to inject.
-    #[cfg(feature = "planted-bugs")]
-    pub bug: Option<crate::PlantedBug>,
+    #[cfg(feature = "injected-bugs")]
+    pub bug: Option<crate::InjectedBug>,
 }
 
 impl Default for Options {
@@ -117,7 +117,7 @@ impl Default for Options {
             checkpoint_interval_ns: 5_000_000_000,
             // Shorter than the typical command timeout, after which a host resets the path itself.
             snapshot_hold_max_ns: 20_000_000_000,
-            #[cfg(feature = "planted-bugs")]
+            #[cfg(feature = "injected-bugs")]
             bug: None,
         }
     }

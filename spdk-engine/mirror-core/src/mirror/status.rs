@@ -1,9 +1,9 @@
 //! Read-only status of a mirror.
 
-use super::{Life, Mirror};
+use super::{Lifecycle, Mirror};
 use crate::bitmap::Wib;
 use crate::events::{IoId, LegId, Nanos};
-use crate::integrity::checksum_io::Room;
+use crate::integrity::checksum_io::PageSpace;
 use crate::integrity::scrub::ScrubStatus;
 use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, Role};
@@ -86,7 +86,7 @@ pub struct Healed {
 
 /// Whether a leg's metadata area is too small for checksum pages.
 fn lacks_room(leg: &Leg) -> bool {
-    leg.role != Role::Dropped && leg.meta.as_deref().is_none_or(|m| m.room == Room::No)
+    leg.role != Role::Dropped && leg.meta.as_deref().is_none_or(|m| m.room == PageSpace::No)
 }
 
 impl Mirror {
@@ -115,7 +115,7 @@ impl Mirror {
     /// Whether one more host command would be accepted.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.life == Life::Running && self.host.has_room()
+        self.life == Lifecycle::Running && self.host.has_room()
     }
 
     /// Returns the send time of an in-flight I/O, which is the time of the input that caused it.
@@ -133,7 +133,7 @@ impl Mirror {
     /// Whether the mirror has stopped or closed.
     #[must_use]
     pub fn is_finished(&self) -> bool {
-        matches!(self.life, Life::Stopped | Life::Closed)
+        matches!(self.life, Lifecycle::Stopped | Lifecycle::Closed)
     }
 
     /// Returns a status report.
@@ -153,7 +153,7 @@ impl Mirror {
             held_reads: self.lease.held,
             hosts_must_detach: self.hosts_must_detach,
             replica_count: self.replica_count,
-            rebuilds: self.legs.iter().filter(|l| l.is_mirrored_joiner() || l.unequal).map(rebuild).collect(),
+            rebuilds: self.legs.iter().filter(|l| l.is_mirrored_rebuild_target() || l.unequal).map(rebuild).collect(),
             healed: self.copies.healed,
             lost: self.legs.iter().filter(|l| !l.is_up() && l.role != Role::Dropped).map(|l| l.id).collect(),
             leaving: self.legs.iter().filter(|l| l.role == Role::Member && l.is_failed()).map(|l| l.id).collect(),

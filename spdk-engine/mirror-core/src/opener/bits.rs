@@ -66,7 +66,7 @@ impl Opener {
             .collect();
         for (leg, replica, readable) in members {
             if readable {
-                self.ask_bits(leg, &replica, 1, out);
+                self.request_bitmap(leg, &replica, 1, out);
             } else {
                 self.bits.insert(replica, MemberBits::Unreadable);
             }
@@ -74,7 +74,7 @@ impl Opener {
     }
 
     /// Requests the superblock slots and the bitmap of a replica.
-    pub(super) fn ask_bits(&mut self, leg: LegId, replica: &ReplicaId, reads: u32, out: &mut Vec<OpenAction>) {
+    pub(super) fn request_bitmap(&mut self, leg: LegId, replica: &ReplicaId, reads: u32, out: &mut Vec<OpenAction>) {
         let Some(geometry) = self.geometry() else { return };
         let blocks = u32::try_from(geometry.stamps_start()).unwrap_or(u32::MAX);
         self.bits.insert(replica.clone(), MemberBits::Reading { reads });
@@ -98,10 +98,10 @@ impl Opener {
         match result {
             Ok(bytes) => {
                 // Checked first, because a stale record invalidates every decision that would be based on it (rule 21).
-                if let Some(error) = self.record_is_old(&replica, &bytes) {
+                if let Some(error) = self.detect_stale_record(&replica, &bytes) {
                     return self.fail(error, out);
                 }
-                let bits = self.judge_bits(&replica, &bytes, out);
+                let bits = self.evaluate_bitmap(&replica, &bytes, out);
                 self.bits.insert(replica, bits);
             }
             Err(MetaUnreadable) => self.read_failed(now, &replica, reads),
@@ -109,7 +109,7 @@ impl Opener {
     }
 
     /// Returns the replica's bitmap if the last engine wrote it. Otherwise, every region counts as dirty.
-    fn judge_bits(&mut self, replica: &ReplicaId, bytes: &[u8], out: &mut Vec<OpenAction>) -> MemberBits {
+    fn evaluate_bitmap(&mut self, replica: &ReplicaId, bytes: &[u8], out: &mut Vec<OpenAction>) -> MemberBits {
         let Some(geometry) = self.geometry() else { return MemberBits::Unreadable };
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
         let superblock = newest_superblock(bytes.get(..slots).unwrap_or_default());
@@ -135,7 +135,7 @@ impl Opener {
     }
 
     /// Detects a stale membership record: a replica has stored a newer one (rule 21).
-    fn record_is_old(&self, replica: &ReplicaId, bytes: &[u8]) -> Option<OpenError> {
+    fn detect_stale_record(&self, replica: &ReplicaId, bytes: &[u8]) -> Option<OpenError> {
         let config = self.config.as_ref()?;
         let slots = SUPERBLOCK_SLOTS as usize * META_BLOCK_BYTES;
         let superblock = newest_superblock(bytes.get(..slots)?)?;
@@ -246,11 +246,11 @@ impl Opener {
 
     /// Injected bug (rule 1): trusts replicas that may have lost their cache.
     fn trusts_all(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         {
-            self.params.options.bug == Some(crate::PlantedBug::Rule01AnySource)
+            self.params.options.bug == Some(crate::InjectedBug::Rule01AnySource)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

@@ -22,11 +22,11 @@ impl Opener {
 
     /// Injected bug (rule 16): does not wait for the old engine's lease.
     fn skips_lease(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         {
-            self.params.options.bug == Some(crate::PlantedBug::Rule16NoWait)
+            self.params.options.bug == Some(crate::InjectedBug::Rule16NoWait)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
@@ -89,11 +89,11 @@ impl Opener {
 
     /// Injected bug (rule 15): keeps replicas in `S` that were not activated.
     fn skips_drop(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+        #[cfg(feature = "injected-bugs")]
         {
-            self.params.options.bug == Some(crate::PlantedBug::Rule15OpenKeepsUnpromoted)
+            self.params.options.bug == Some(crate::InjectedBug::Rule15OpenKeepsUnpromoted)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_needed_or_not_possible_is_refused_with_its_reason() {
+    fn unnecessary_or_impossible_force_is_rejected_with_a_reason() {
         let lost = Found::Unreachable;
         let refuse = |members: &[&str], min, found: &[(&str, Found)], chosen| {
             force_open(&evidence(members, min, found, chosen)).unwrap_err()
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn in_strict_mode_the_member_that_is_left_goes_on_alone_and_nothing_is_lost() {
+    fn strict_mode_force_from_last_in_sync_replica_is_lossless() {
         let forced = force_open(&evidence(&["a", "b"], 2, &[("a", USED), ("b", Found::Unreachable)], "a")).unwrap();
         assert!(forced.lossless);
         assert_eq!((forced.config.in_sync, forced.discarded), (ids(&["a"]), ids(&["b"])));
@@ -302,7 +302,7 @@ mod tests {
         /// For any observed state, the result is a valid record that supersedes all earlier ones, no replica with data
         /// is forgotten, and usable in-sync replicas are never bypassed.
         #[test]
-        fn a_forced_record_stands_above_what_was_and_keeps_all_data(
+        fn forced_record_supersedes_earlier_records_and_keeps_all_data(
             found in proptest::collection::vec(found(), 4),
             members in 1..16_u8, min in 1..4_u32, chosen in 0..4_usize,
         ) {

@@ -106,7 +106,7 @@ pub struct Opener {
     candidates: BTreeMap<ReplicaId, Candidate>,
     first_promoted_at: Option<Nanos>,
     /// The wait for the old engine's lease has been reported.
-    lease_told: bool,
+    lease_wait_reported: bool,
     resync_from: Option<LegId>,
     legs: Vec<LegInit>,
     connected: u32,
@@ -135,7 +135,7 @@ impl Opener {
             follows_dead: false,
             candidates: BTreeMap::new(),
             first_promoted_at: None,
-            lease_told: false,
+            lease_wait_reported: false,
             resync_from: None,
             legs: Vec::new(),
             connected: 0,
@@ -158,9 +158,9 @@ impl Opener {
 
     /// Returns the value to pass to the next attempt if this one has failed.
     #[must_use]
-    pub fn raised_in_vain(&self) -> Option<RaisedInVain> {
+    pub fn unserved_epoch(&self) -> Option<UnservedEpoch> {
         let raised = self.config.as_ref()?.epoch;
-        self.served.map(|served| RaisedInVain { served, raised })
+        self.served.map(|served| UnservedEpoch { served, raised })
     }
 
     /// Whether no earlier engine can still serve I/O. If so and this attempt fails, its engine belongs in
@@ -229,8 +229,8 @@ impl Opener {
         // Saved now, because the raised record no longer shows whether the last close was clean.
         self.was_clean = record.clean;
         self.follows_dead = self.params.dead_engines.contains(&record.engine_incarnation);
-        let in_vain = self.params.in_vain.filter(|v| v.raised == record.epoch);
-        self.served = Some(in_vain.map_or(record.epoch, |v| v.served));
+        let unserved = self.params.unserved.filter(|v| v.raised == record.epoch);
+        self.served = Some(unserved.map_or(record.epoch, |v| v.served));
         let cas = self.send_cas(record, next, out);
         self.phase = Phase::Raising(cas);
     }
@@ -397,7 +397,7 @@ impl Opener {
         }
         // The timeout is checked last, so that an input that completes the open is not discarded.
         if !self.is_finished() && self.give_up_at <= now {
-            let reason = self.give_up_reason();
+            let reason = self.timeout_reason();
             self.fail(reason, out);
         }
     }
@@ -411,7 +411,7 @@ impl Opener {
             // The lease must expire before a smaller `S` is recorded, or the next opener would skip the wait (rule 16).
             match self.lease_end(promoted).filter(|end| *end > now) {
                 None => return self.connect_all(now, out),
-                Some(until) if !std::mem::replace(&mut self.lease_told, true) => {
+                Some(until) if !std::mem::replace(&mut self.lease_wait_reported, true) => {
                     out.push(OpenAction::Event(OpenEvent::LeaseWait { until }));
                 }
                 Some(_) => {}
@@ -498,13 +498,13 @@ impl Opener {
         out.push(OpenAction::Failed { reason });
     }
 
-    fn give_up_reason(&self) -> OpenError {
+    fn timeout_reason(&self) -> OpenError {
         match (&self.phase, &self.config) {
             (Phase::Promoting, Some(config)) => {
                 let (promoted, _) = self.count_members(config);
                 OpenError::NoMember { promoted, needed: members_needed(config) }
             }
-            _ => OpenError::ArbiterTimeout,
+            _ => OpenError::MembershipStoreTimeout,
         }
     }
 
@@ -542,8 +542,8 @@ fn members_needed(config: &Config) -> usize {
 fn promote(options: &Options, config: &Config, replica: &ReplicaId) -> OpenAction {
     #[allow(unused_mut)]
     let mut head = config.tree.head.clone();
-    #[cfg(feature = "planted-bugs")]
-    if options.bug == Some(crate::PlantedBug::Rule19PromotesAnyHead) {
+    #[cfg(feature = "injected-bugs")]
+    if options.bug == Some(crate::InjectedBug::Rule19PromotesAnyHead) {
         head = None;
     }
     let _ = options;

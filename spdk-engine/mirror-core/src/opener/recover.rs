@@ -49,7 +49,7 @@ pub fn fence_epoch(known: impl Iterator<Item = Epoch>) -> Epoch {
 
 /// A replica's view of its volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaKnows {
+pub struct ReplicaView {
     /// The record in its superblock. `clean` is set if the engine closed cleanly while this replica was in sync.
     pub record: Config,
     /// Epoch for which the replica was activated. It is at least that of the record.
@@ -58,7 +58,7 @@ pub struct ReplicaKnows {
     pub checkpoint: Checkpoint,
 }
 
-impl ReplicaKnows {
+impl ReplicaView {
     /// Builds the view from a superblock and the activation epoch that the replica stores.
     #[must_use]
     pub fn of(superblock: &Superblock, promoted: Epoch) -> Self {
@@ -78,7 +78,7 @@ pub enum Report {
     /// The replica exists but has no data of this volume, as on a new or wiped disk.
     Empty,
     /// The replica's view of the volume.
-    Knows(Box<ReplicaKnows>),
+    Knows(Box<ReplicaView>),
 }
 
 /// Inputs for recovering a record that may be stale.
@@ -97,7 +97,7 @@ pub struct Evidence {
 /// Why an operator has to decide.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum AskReason {
+pub enum ManualRecoveryReason {
     /// No replica is known, or none has data of the volume.
     #[error("no replica has data of the volume")]
     NoData,
@@ -129,7 +129,7 @@ pub enum Recovery {
     /// These known replicas have to be read first.
     Wait(BTreeSet<ReplicaId>),
     /// An operator has to decide.
-    Ask(AskReason),
+    Ask(ManualRecoveryReason),
 }
 
 /// Determines the correct membership record (rule 21).
@@ -141,7 +141,7 @@ pub fn recover(evidence: &Evidence) -> Recovery {
     if !unread.is_empty() {
         return Recovery::Wait(unread);
     }
-    let all: Vec<(&ReplicaId, &ReplicaKnows)> = evidence
+    let all: Vec<(&ReplicaId, &ReplicaView)> = evidence
         .replicas
         .iter()
         .filter_map(|(replica, report)| match report {
@@ -149,14 +149,14 @@ pub fn recover(evidence: &Evidence) -> Recovery {
             Report::Unread | Report::Empty => None,
         })
         .collect();
-    let predates_lineage = |(replica, knows): &(&ReplicaId, &ReplicaKnows)| {
+    let predates_lineage = |(replica, knows): &(&ReplicaId, &ReplicaView)| {
         let mut later = all.iter().filter(|(_, peer)| peer.record.lineage != knows.record.lineage);
         later.any(|(_, peer)| Rollback::detect(replica, knows.checkpoint, &peer.record.checkpoints).is_some())
     };
     // Filtered before `newest`, which would report the earlier lineage as a conflict.
     let known: Vec<_> = all.iter().copied().filter(|entry| !predates_lineage(entry)).collect();
     match newest(&known) {
-        Ok((_, newest)) => judge(evidence, &known, &newest.record),
+        Ok((_, newest)) => choose_record(evidence, &known, &newest.record),
         Err(reason) => Recovery::Ask(reason),
     }
 }
@@ -177,23 +177,25 @@ pub fn with_checkpoints(mut record: Config, lineage: &Lineage, evidence: &Eviden
 }
 
 /// Returns the replica with the newest record, or an error if the evidence is contradictory.
-fn newest<'a>(known: &[(&'a ReplicaId, &'a ReplicaKnows)]) -> Result<(&'a ReplicaId, &'a ReplicaKnows), AskReason> {
+fn newest<'a>(
+    known: &[(&'a ReplicaId, &'a ReplicaView)],
+) -> Result<(&'a ReplicaId, &'a ReplicaView), ManualRecoveryReason> {
     let lineages: BTreeSet<Lineage> = known.iter().map(|(_, k)| k.record.lineage.clone()).collect();
     if lineages.len() > 1 {
-        return Err(AskReason::Lineages(lineages));
+        return Err(ManualRecoveryReason::Lineages(lineages));
     }
     let Some(newest) = known.iter().max_by_key(|(_, k)| k.record.config_number).copied() else {
-        return Err(AskReason::NoData);
+        return Err(ManualRecoveryReason::NoData);
     };
-    let content = |k: &ReplicaKnows| (k.record.in_sync.clone(), k.record.rebuilding.clone(), k.record.size_blocks);
+    let content = |k: &ReplicaView| (k.record.in_sync.clone(), k.record.rebuilding.clone(), k.record.size_blocks);
     let same_number = known.iter().filter(|(_, k)| k.record.config_number == newest.1.record.config_number);
     match same_number.clone().find(|(_, k)| content(k) != content(newest.1)) {
-        Some((other, _)) => Err(AskReason::Contradiction(newest.0.clone(), (*other).clone())),
+        Some((other, _)) => Err(ManualRecoveryReason::Contradiction(newest.0.clone(), (*other).clone())),
         None => Ok(newest),
     }
 }
 
-fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Config) -> Recovery {
+fn choose_record(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaView)], newest: &Config) -> Recovery {
     let promoted = known.iter().map(|(_, k)| k.promoted).max().unwrap_or_default();
     let carried = known.iter().map(|(_, k)| k.record.epoch).max().unwrap_or_default();
     if let Some(record) = &evidence.record
@@ -204,14 +206,14 @@ fn judge(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaKnows)], newest: &Co
         return keep(record, promoted, evidence);
     }
     let named = newest.in_sync.iter().chain(&newest.rebuilding);
-    if let Some(stranger) = named.clone().find(|r| !evidence.replicas.contains_key(*r)) {
-        return Recovery::Ask(AskReason::Unknown(stranger.clone()));
+    if let Some(unknown) = named.clone().find(|r| !evidence.replicas.contains_key(*r)) {
+        return Recovery::Ask(ManualRecoveryReason::Unknown(unknown.clone()));
     }
     // A replica that lost its data is no longer in sync. The others have every acknowledged write.
     let has_data = |r: &&ReplicaId| known.iter().any(|(replica, _)| replica == r);
     let in_sync: BTreeSet<ReplicaId> = newest.in_sync.iter().filter(has_data).cloned().collect();
     if in_sync.is_empty() {
-        return Recovery::Ask(AskReason::MembersGone(newest.in_sync.clone()));
+        return Recovery::Ask(ManualRecoveryReason::MembersGone(newest.in_sync.clone()));
     }
     let recorded = evidence.record.as_ref();
     let rebuilt = Config {

@@ -89,7 +89,7 @@ impl Opener {
         if !up {
             self.read_failed(now, &replica, reads + 1);
         } else if init.meta {
-            self.ask_bits(leg, &replica, reads + 1, out);
+            self.request_bitmap(leg, &replica, reads + 1, out);
         } else {
             self.bits.insert(replica, MemberBits::Unreadable);
         }

@@ -60,8 +60,8 @@ pub struct OpenerParams {
     /// directly followed a qualifying engine ([`crate::Opener::follows_dead`]). Any other engine does not, because one
     /// before it may still be serving reads.
     pub dead_engines: BTreeSet<EngineIncarnation>,
-    /// Epoch that the driver's previous attempts raised without serving I/O; see [`RaisedInVain`].
-    pub in_vain: Option<RaisedInVain>,
+    /// Epoch that the driver's previous attempts raised without serving I/O; see [`UnservedEpoch`].
+    pub unserved: Option<UnservedEpoch>,
     /// [`crate::Core::record`] of the driver's previous mirror, whose checkpoints the membership store may lack (rule
     /// 24).
     pub previous: Option<Config>,
@@ -74,9 +74,9 @@ pub struct OpenerParams {
 /// State left by a failed open: the record has an epoch whose engine never served I/O.
 ///
 /// A bitmap is trusted only if the last engine that served I/O wrote the replica's superblock. This value identifies
-/// that engine to the driver's next attempt ([`crate::Opener::raised_in_vain`]).
+/// that engine to the driver's next attempt ([`crate::Opener::unserved_epoch`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RaisedInVain {
+pub struct UnservedEpoch {
     /// Epoch of the last engine that may have served.
     pub served: Epoch,
     /// Epoch to which the failed attempt raised the record.
@@ -175,7 +175,7 @@ pub enum OpenError {
     },
     /// The membership store did not respond in time.
     #[error("the membership store did not respond in time")]
-    ArbiterTimeout,
+    MembershipStoreTimeout,
 }
 
 fn list(rollbacks: &[Rollback]) -> String {

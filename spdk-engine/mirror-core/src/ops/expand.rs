@@ -36,7 +36,7 @@ use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, ReplicaId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::new::{geometry, open_sums};
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -79,7 +79,7 @@ impl Mirror {
     }
 
     /// Whether an expansion currently forbids metadata writes.
-    pub(crate) fn expansion_stills_meta(&self) -> bool {
+    pub(crate) fn expansion_blocks_meta(&self) -> bool {
         self.expansion.as_ref().is_some_and(|e| matches!(e.stage, Stage::Settling | Stage::Recording))
     }
 
@@ -101,7 +101,7 @@ impl Mirror {
                 self.expansion = Some(Expansion { num_blocks, geometry, stage, until, waiting });
                 // An image from before the devices were expanded must be behind the checkpoint that the record gets.
                 self.checkpoints.wanted = true;
-                if self.bends_published() {
+                if self.injects_publish_before_update() {
                     out.push(Action::ExpandDone { num_blocks, result: Ok(()) });
                 }
             }
@@ -111,7 +111,7 @@ impl Mirror {
 
     /// Validates an expansion and returns the new metadata layout, if the volume has metadata areas.
     fn check_expand(&self, num_blocks: u64, grown: &BTreeSet<ReplicaId>) -> Result<Option<Geometry>, ExpandError> {
-        if self.life != Life::Running {
+        if self.life != Lifecycle::Running {
             return Err(ExpandError::Closing);
         }
         if self.expansion.is_some() || self.snapshot.is_some() || self.revert.is_some() {
@@ -123,10 +123,10 @@ impl Mirror {
         if self.inherited_left() > 0 || self.barrier.is_some() || self.legs.iter().any(|l| l.unequal) {
             return Err(ExpandError::Unequal { regions: self.inherited_left() });
         }
-        if self.has_joiners() {
+        if self.has_rebuild_targets() {
             return Err(ExpandError::Rebuilding);
         }
-        self.check_grown(grown)?;
+        self.check_expanded(grown)?;
         match &self.wib {
             Some(_) => geometry(num_blocks, self.block_size, self.options.region_blocks)
                 .map(Some)
@@ -135,13 +135,17 @@ impl Mirror {
         }
     }
 
-    fn has_joiners(&self) -> bool {
+    fn has_rebuild_targets(&self) -> bool {
         self.legs.iter().any(|l| !matches!(l.role, Role::Member | Role::Dropped))
     }
 
-    fn check_grown(&self, grown: &BTreeSet<ReplicaId>) -> Result<(), ExpandError> {
+    fn check_expanded(&self, grown: &BTreeSet<ReplicaId>) -> Result<(), ExpandError> {
         let missing: BTreeSet<ReplicaId> = self.gate.config.in_sync.difference(grown).cloned().collect();
-        if missing.is_empty() || self.bends_grown() { Ok(()) } else { Err(ExpandError::NotGrown { missing }) }
+        if missing.is_empty() || self.injects_unexpanded_replica() {
+            Ok(())
+        } else {
+            Err(ExpandError::NotExpanded { missing })
+        }
     }
 
     /// Advances the expansion in progress.
@@ -155,10 +159,10 @@ impl Mirror {
         self.drain_for_expansion();
         self.flush_for_expansion(out);
         let Some(expansion) = &self.expansion else { return };
-        if expansion.stage == Stage::Settling && self.is_still() {
+        if expansion.stage == Stage::Settling && self.is_quiesced() {
             // The layout may change only when no metadata write in the old layout is in flight.
             self.set_expansion(Stage::Recording);
-        } else if expansion.stage == Stage::Publishing && (self.meta.carried || self.bends_publishing()) {
+        } else if expansion.stage == Stage::Publishing && (self.meta.carried || self.injects_publish_before_stored()) {
             self.end_expansion(Ok(()), out);
         }
     }
@@ -191,20 +195,20 @@ impl Mirror {
                 self.send(leg, Owner::ExpandFlush, Op::Flush, (0, 0), Payload::None, out);
             }
         }
-        let over = need.without(done).is_empty() && self.leaving_nobody();
+        let over = need.without(done).is_empty() && self.no_ejection_pending();
         self.set_expansion(if over { Stage::Settling } else { Stage::Flushing { sent, done } });
     }
 
     /// Whether no in-sync replica is waiting to be removed. Such a replica could not store the new record.
-    fn leaving_nobody(&self) -> bool {
+    fn no_ejection_pending(&self) -> bool {
         !self.legs.iter().any(|l| l.role == Role::Member && l.eject.is_some())
     }
 
     /// Whether all of these have completed: metadata I/O, the flush before bits are cleared, and I/O of a scrub or a
     /// failed rebuild.
-    fn is_still(&self) -> bool {
+    fn is_quiesced(&self) -> bool {
         self.marks.is_quiet()
-            && self.scrub.is_still()
+            && self.scrub.is_quiesced()
             && self.copies.is_idle()
             && !self.io.in_flight().any(|entry| entry.owner.is_meta())
     }
@@ -247,7 +251,7 @@ impl Mirror {
                 self.options.live_regions_max,
                 self.gate.config.epoch,
             );
-            fresh.take_bends(wib);
+            fresh.copy_injected_bugs(wib);
             fresh.sums = open_sums(&self.options, &self.volume, &self.gate.config.lineage, &geometry);
             *wib = fresh;
             for leg in self.legs.iter_mut().filter(|l| l.meta.is_some()) {
@@ -271,7 +275,7 @@ impl Mirror {
         if let Some(expansion) = self.expansion.take() {
             self.rescan = true;
             self.meta.pump = true;
-            if !(self.bends_published() && result.is_ok()) {
+            if !(self.injects_publish_before_update() && result.is_ok()) {
                 out.push(Action::ExpandDone { num_blocks: expansion.num_blocks, result });
             }
         }
@@ -294,31 +298,31 @@ impl Mirror {
     }
 
     /// Injected bug (rule 20): publishes the size before it is recorded.
-    fn bends_published(&self) -> bool {
-        self.bends_expansion(BentBy::Early)
+    fn injects_publish_before_update(&self) -> bool {
+        self.injects_expansion_bug(ExpansionBug::Early)
     }
 
     /// Injected bug (rule 20): keeps a replica that was not expanded.
-    fn bends_grown(&self) -> bool {
-        self.bends_expansion(BentBy::Grown)
+    fn injects_unexpanded_replica(&self) -> bool {
+        self.injects_expansion_bug(ExpansionBug::Grown)
     }
 
     /// Injected bug (rule 20): publishes the size before the replicas have stored it.
-    fn bends_publishing(&self) -> bool {
-        self.bends_expansion(BentBy::Carried)
+    fn injects_publish_before_stored(&self) -> bool {
+        self.injects_expansion_bug(ExpansionBug::Carried)
     }
 
-    fn bends_expansion(&self, how: BentBy) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_expansion_bug(&self, how: ExpansionBug) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
             let bug = match how {
-                BentBy::Early => crate::PlantedBug::Rule20PublishedBeforeSwap,
-                BentBy::Grown => crate::PlantedBug::Rule20MemberTooSmall,
-                BentBy::Carried => crate::PlantedBug::Rule20PublishedBeforeCarried,
+                ExpansionBug::Early => crate::InjectedBug::Rule20PublishedBeforeSwap,
+                ExpansionBug::Grown => crate::InjectedBug::Rule20MemberTooSmall,
+                ExpansionBug::Carried => crate::InjectedBug::Rule20PublishedBeforeCarried,
             };
             self.options.bug == Some(bug)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             let _ = how;
             false
@@ -340,7 +344,7 @@ impl Expansion {
 
 /// Injected bugs that violate rule 20.
 #[derive(Debug, Clone, Copy)]
-enum BentBy {
+enum ExpansionBug {
     Early,
     Grown,
     Carried,

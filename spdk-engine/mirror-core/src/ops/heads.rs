@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_22_a_head_goes_only_when_nothing_can_want_it_any_more() {
+    fn rule_22_head_is_deleted_only_when_no_record_can_name_it() {
         let (prepared, left) = (Spare { epoch: Epoch(5), left: false }, Spare { epoch: Epoch(5), left: true });
         assert!(!may_go(prepared, Epoch(5), Some(true)) && may_go(prepared, Epoch(6), Some(false)));
         assert!(!may_go(left, Epoch(9), Some(false)) && may_go(left, Epoch(5), Some(true)));

@@ -36,7 +36,7 @@ use std::collections::BTreeSet;
 use crate::events::{Action, DropReason, Nanos, RevertError, StopReason, SwapReason};
 use crate::membership::record::{Config, Head, HeadId, ReplicaId, TreeVersion};
 use crate::mirror::legs::{Leg, Role};
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
@@ -70,7 +70,7 @@ impl Revert {
 
 impl Mirror {
     /// Whether a revert blocks joins, because the in-sync replicas are preparing the new head.
-    pub(crate) fn revert_keeps_joiners_out(&self) -> bool {
+    pub(crate) fn revert_blocks_joins(&self) -> bool {
         self.revert.as_ref().is_some_and(|r| r.stage != Stage::Waiting)
     }
 
@@ -80,8 +80,8 @@ impl Mirror {
     }
 
     /// Whether host commands are rejected because a revert is in progress or not yet stored on every in-sync replica.
-    pub(crate) fn keeps_hosts_out(&self) -> bool {
-        self.revert.is_some() || (self.meta.reverted && !self.meta.carried && !self.bends_carried())
+    pub(crate) fn rejects_hosts(&self) -> bool {
+        self.revert.is_some() || (self.meta.reverted && !self.meta.carried && !self.injects_reads_before_stored())
     }
 
     pub(crate) fn apply_revert_begin(&mut self, head: Head, within_ns: Nanos, out: &mut Vec<Action>) {
@@ -89,7 +89,7 @@ impl Mirror {
         let other = other.or_else(|| self.revert.as_ref().map(|r| r.id().to_string()));
         let other = other.or_else(|| self.expansion.as_ref().map(|_| "an expansion".to_owned()));
         let refusal = match other {
-            _ if self.life != Life::Running => Some(RevertError::Closing),
+            _ if self.life != Lifecycle::Running => Some(RevertError::Closing),
             Some(other) => Some(RevertError::Busy { other }),
             None if !self.host.is_empty() => {
                 Some(RevertError::HostsActive { commands: u32::try_from(self.host.len()).unwrap_or(u32::MAX) })
@@ -114,9 +114,9 @@ impl Mirror {
         let staying = |l: &Leg| l.role == Role::Member && l.eject.is_none();
         let missed = self.legs.mask(|l| staying(l) && !prepared.contains(&l.replica));
         if self.legs.mask(|l| staying(l) && prepared.contains(&l.replica)).is_empty() {
-            return self.end_revert(RevertError::NobodyHoldsIt, out);
+            return self.end_revert(RevertError::NoReplicaHasSnapshot, out);
         }
-        if !self.bends_unprepared() {
+        if !self.injects_unprepared_replica() {
             // Do not eject replicas that may have missed it only because the engine is partitioned (rule 12).
             let suspect = self.suspect && !missed.is_empty();
             if missed.len() > self.may_still_leave() || suspect {
@@ -150,7 +150,7 @@ impl Mirror {
 
     /// Aborts the revert because a replica has reconnected and may have lost its prepared head.
     pub(crate) fn interrupt_revert(&mut self, out: &mut Vec<Action>) {
-        if self.revert_keeps_joiners_out() && !self.is_recording_revert() {
+        if self.revert_blocks_joins() && !self.is_recording_revert() {
             self.end_revert(RevertError::Reconnected, out);
         }
     }
@@ -184,7 +184,7 @@ impl Mirror {
     pub(crate) fn plan_revert(&self) -> Option<(Config, SwapReason)> {
         let revert = self.revert.as_ref()?;
         let Stage::Recording { prepared } = &revert.stage else { return None };
-        if !self.gate.config.in_sync.is_subset(prepared) && !self.bends_unprepared() {
+        if !self.gate.config.in_sync.is_subset(prepared) && !self.injects_unprepared_replica() {
             return None; // Replicas without the head are removed first.
         }
         if !self.members_have_required_checkpoint() {
@@ -203,7 +203,7 @@ impl Mirror {
         if let Some(revert) = self.revert.take() {
             out.push(Action::RevertDone { id: revert.head.id, result: Ok(version) });
         }
-        if !self.bends_stop() {
+        if !self.injects_serving_old_head() {
             self.stop(StopReason::Reverted, out);
         }
     }
@@ -216,36 +216,36 @@ impl Mirror {
     }
 
     /// Injected bug (rule 21): lets hosts read data that a stale record could undo.
-    fn bends_carried(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_reads_before_stored(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule21ReadsBeforeCarried)
+            self.options.bug == Some(crate::InjectedBug::Rule21ReadsBeforeCarried)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
     }
 
     /// Injected bug (rule 19): keeps a replica without the new head.
-    fn bends_unprepared(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_unprepared_replica(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule19UnpreparedStays)
+            self.options.bug == Some(crate::InjectedBug::Rule19UnpreparedStays)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }
     }
 
     /// Injected bug (rule 19): continues to serve the old head.
-    fn bends_stop(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_serving_old_head(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule19ServesOldHead)
+            self.options.bug == Some(crate::InjectedBug::Rule19ServesOldHead)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

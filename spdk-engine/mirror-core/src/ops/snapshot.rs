@@ -27,7 +27,7 @@ use crate::events::{Action, DropReason, LegError, LegId, Nanos, Op, Payload, Sna
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, LastSnapshot, ReplicaId, SnapshotId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
-use crate::mirror::{Life, Mirror};
+use crate::mirror::{Lifecycle, Mirror};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Stage {
@@ -85,15 +85,15 @@ impl Mirror {
     }
 
     /// Whether a snapshot, a revert or an expansion currently blocks joins.
-    pub(crate) fn keeps_joiners_out(&self) -> bool {
+    pub(crate) fn blocks_joins(&self) -> bool {
         self.snapshot.as_ref().is_some_and(|s| s.stage != Stage::Draining)
-            || self.revert_keeps_joiners_out()
+            || self.revert_blocks_joins()
             || self.expansion.is_some()
     }
 
     pub(crate) fn apply_snapshot_begin(&mut self, id: SnapshotId, hold_ns: Nanos, out: &mut Vec<Action>) {
-        let unequal = self.inherited_left() > 0 && !self.bends_inherited();
-        let refusal = if self.life != Life::Running {
+        let unequal = self.inherited_left() > 0 && !self.injects_snapshot_while_dirty();
+        let refusal = if self.life != Lifecycle::Running {
             Some(SnapshotError::Closing)
         } else if let Some(other) = &self.snapshot {
             Some(SnapshotError::Busy { other: other.id.clone() })
@@ -111,7 +111,7 @@ impl Mirror {
             return;
         }
         let until = self.now.saturating_add(hold_ns.min(self.options.snapshot_hold_max_ns));
-        let holds = !self.bends_drain();
+        let holds = !self.injects_no_pause();
         self.snapshot = Some(Snapshot { id, stage: Stage::Draining, until, holds, waiting: VecDeque::new() });
     }
 
@@ -126,11 +126,11 @@ impl Mirror {
         let missed = self.legs.mask(|l| staying(l) && !taken.contains(&l.replica));
         let have = self.legs.mask(|l| staying(l) && taken.contains(&l.replica));
         if have.is_empty() {
-            return self.end_snapshot(Err(SnapshotError::NobodyTookIt), out);
+            return self.end_snapshot(Err(SnapshotError::NoReplicaTookSnapshot), out);
         }
-        if !self.bends_missed() {
+        if !self.injects_missed_snapshot() {
             // Do not eject replicas that may have missed it only because the engine is partitioned (rule 12).
-            let suspect = self.suspect && !missed.is_empty() && !self.bends_suspicion();
+            let suspect = self.suspect && !missed.is_empty() && !self.injects_eject_while_suspect();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
                 return self.end_snapshot(Err(SnapshotError::MayNotShrink { missed }), out);
@@ -193,8 +193,8 @@ impl Mirror {
             return;
         }
         let changes = |slot: u32| self.host.get(slot).is_some_and(|o| o.op != Op::Read && o.stage != HostStage::Held);
-        let drained = !(0..self.host.slots()).any(changes) || self.bends_drain();
-        let equal = self.inherited_left() == 0 || self.bends_inherited();
+        let drained = !(0..self.host.slots()).any(changes) || self.injects_no_pause();
+        let equal = self.inherited_left() == 0 || self.injects_snapshot_while_dirty();
         // A pending membership update may still change the in-sync set.
         if drained && equal && self.repairs.is_idle() && self.gate.pending.is_none() {
             self.set_stage(Stage::Flushing { sent: LegMask::EMPTY, done: LegMask::EMPTY });
@@ -212,7 +212,7 @@ impl Mirror {
     fn flush_for_snapshot(&mut self, out: &mut Vec<Action>) {
         let Some(Stage::Flushing { mut sent, done }) = self.snapshot.as_ref().map(|s| s.stage.clone()) else { return };
         let staying = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none());
-        let need = if self.bends_flush() { LegMask::EMPTY } else { staying };
+        let need = if self.injects_no_flush() { LegMask::EMPTY } else { staying };
         for leg in need.without(sent.or(done)).iter() {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
@@ -258,7 +258,7 @@ impl Mirror {
         let snapshot = self.snapshot.as_ref()?;
         let Stage::Recording { taken } = &snapshot.stage else { return None };
         let members = &self.gate.config.in_sync;
-        if !members.is_subset(taken) && !self.bends_missed() {
+        if !members.is_subset(taken) && !self.injects_missed_snapshot() {
             return None; // Replicas without the snapshot are removed first.
         }
         if !self.members_have_required_checkpoint() {
@@ -297,37 +297,37 @@ impl Mirror {
     }
 
     /// Injected bug (rule 19): takes a snapshot while replicas may differ.
-    fn bends_inherited(&self) -> bool {
-        self.bends(BentBy::Inherited)
+    fn injects_snapshot_while_dirty(&self) -> bool {
+        self.injects(SnapshotBug::Inherited)
     }
 
     /// Injected bug (rule 19): does not pause writes.
-    fn bends_drain(&self) -> bool {
-        self.bends(BentBy::Drain)
+    fn injects_no_pause(&self) -> bool {
+        self.injects(SnapshotBug::Drain)
     }
 
     /// Injected bug (rule 19): skips the flush before the snapshot.
-    fn bends_flush(&self) -> bool {
-        self.bends(BentBy::Flush)
+    fn injects_no_flush(&self) -> bool {
+        self.injects(SnapshotBug::Flush)
     }
 
     /// Injected bug (rule 19): keeps a replica without the snapshot.
-    fn bends_missed(&self) -> bool {
-        self.bends(BentBy::Missed)
+    fn injects_missed_snapshot(&self) -> bool {
+        self.injects(SnapshotBug::Missed)
     }
 
-    fn bends(&self, how: BentBy) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects(&self, how: SnapshotBug) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
             let bug = match how {
-                BentBy::Inherited => crate::PlantedBug::Rule19SnapshotWhileInherited,
-                BentBy::Drain => crate::PlantedBug::Rule19SnapshotUnderWrites,
-                BentBy::Flush => crate::PlantedBug::Rule19SnapshotUnflushed,
-                BentBy::Missed => crate::PlantedBug::Rule19MissedStays,
+                SnapshotBug::Inherited => crate::InjectedBug::Rule19SnapshotWhileInherited,
+                SnapshotBug::Drain => crate::InjectedBug::Rule19SnapshotUnderWrites,
+                SnapshotBug::Flush => crate::InjectedBug::Rule19SnapshotUnflushed,
+                SnapshotBug::Missed => crate::InjectedBug::Rule19MissedStays,
             };
             self.options.bug == Some(bug)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             let _ = how;
             false
@@ -337,7 +337,7 @@ impl Mirror {
 
 /// Injected bugs that violate rule 19.
 #[derive(Debug, Clone, Copy)]
-enum BentBy {
+enum SnapshotBug {
     Inherited,
     Drain,
     Flush,

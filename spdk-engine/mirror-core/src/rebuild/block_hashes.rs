@@ -28,7 +28,7 @@ use crate::rebuild::{Copies, Stage, Window};
 
 /// State of the hash comparison of one window.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Ask {
+pub(crate) struct HashComparison {
     /// The in-sync replica that the targets are compared with.
     source: Option<LegId>,
     answers: Vec<(LegId, Arc<[u8]>)>,
@@ -38,7 +38,7 @@ pub(crate) struct Ask {
     differs: Vec<LegMask>,
 }
 
-impl Ask {
+impl HashComparison {
     /// Resets the state.
     pub(crate) fn begin(&mut self) {
         (self.source, self.mute) = (None, LegMask::EMPTY);
@@ -93,54 +93,54 @@ impl Ask {
 impl Copies {
     /// Drops the hashes of a leg that has reconnected, because its data may have changed.
     pub(crate) fn forget_hashes(&mut self, leg: LegId) {
-        self.asks.iter_mut().for_each(|ask| ask.forget(leg));
+        self.comparisons.iter_mut().for_each(|ask| ask.forget(leg));
     }
 }
 
 impl Mirror {
     /// Sends outstanding hash requests, and compares the hashes once all legs have responded.
     pub(crate) fn step_hashes(&mut self, slot: u32, window: Window, out: &mut Vec<Action>) {
-        let tells = self.tell_hashes(slot, window);
+        let tells = self.hashable_targets(slot, window);
         if tells.is_empty() {
             return self.copy_all(slot, out);
         }
         let Some(source) = self.hash_source(slot, window) else { return self.copy_all(slot, out) };
         let asked = tells.or(LegMask::of(source));
-        let ask = &self.copies.asks[slot as usize];
+        let ask = &self.copies.comparisons[slot as usize];
         let answered = asked.iter().filter(|leg| ask.has(*leg)).count();
         // Outstanding requests must complete first, because `sent` tracks the window's writes afterwards.
         if answered == asked.len() && window.sent.is_empty() {
             return self.compare_hashes(slot, window, tells, out);
         }
         for leg in asked.without(window.sent).iter() {
-            let waits = !self.copies.asks[slot as usize].has(leg);
+            let waits = !self.copies.comparisons[slot as usize].has(leg);
             if waits && self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 self.copies.windows[slot as usize].sent.insert(leg);
-                self.ask_hashes(slot, leg, window, out);
+                self.request_hashes(slot, leg, window, out);
             }
         }
     }
 
     /// Returns the targets that can be queried for hashes.
-    fn tell_hashes(&self, slot: u32, window: Window) -> LegMask {
+    fn hashable_targets(&self, slot: u32, window: Window) -> LegMask {
         let hashless = self.legs.mask(|l| l.hashless);
-        self.copies.by_hash(window.targets).without(hashless).without(self.copies.asks[slot as usize].mute)
+        self.copies.by_hash(window.targets).without(hashless).without(self.copies.comparisons[slot as usize].mute)
     }
 
     /// Returns the in-sync replica to compare with.
     fn hash_source(&mut self, slot: u32, window: Window) -> Option<LegId> {
-        if let Some(source) = self.copies.asks[slot as usize].source {
+        if let Some(source) = self.copies.comparisons[slot as usize].source {
             return Some(source);
         }
         let behind = self.behind_settled(window.lba, window.blocks);
-        let unable = self.legs.mask(|l| l.hashless).or(self.copies.asks[slot as usize].mute);
+        let unable = self.legs.mask(|l| l.hashless).or(self.copies.comparisons[slot as usize].mute);
         let source = self.legs.choose_source(false, behind.or(unable))?;
-        self.copies.asks[slot as usize].source = Some(source);
+        self.copies.comparisons[slot as usize].source = Some(source);
         Some(source)
     }
 
-    fn ask_hashes(&mut self, slot: u32, leg: LegId, window: Window, out: &mut Vec<Action>) {
-        let ids = self.book_sent(LegMask::of(leg), Owner::Hash { slot: CopySlot(slot) }, Op::Read, None);
+    fn request_hashes(&mut self, slot: u32, leg: LegId, window: Window, out: &mut Vec<Action>) {
+        let ids = self.record_sent(LegMask::of(leg), Owner::Hash { slot: CopySlot(slot) }, Op::Read, None);
         let Window { lba, blocks, .. } = window;
         out.push(Action::HashIo { leg, io: ids.on(leg), lba, blocks });
     }
@@ -152,14 +152,14 @@ impl Mirror {
             return; // Outstanding hash responses would be mistaken for write completions.
         }
         (window.stage, window.part, window.need) = (Stage::Read, (0, window.blocks), window.targets);
-        self.copies.asks[slot as usize].begin();
+        self.copies.comparisons[slot as usize].begin();
         self.step_copy(slot, out);
     }
 
     fn compare_hashes(&mut self, slot: u32, window: Window, tells: LegMask, out: &mut Vec<Action>) {
         let hash_blocks = self.copies.hash_blocks;
         let hashes = window.blocks.div_ceil(hash_blocks) as usize;
-        let equal = self.copies.asks[slot as usize].compare(hashes, window.targets.without(tells));
+        let equal = self.copies.comparisons[slot as usize].compare(hashes, window.targets.without(tells));
         for (leg, same) in equal {
             let blocks = |i: usize| {
                 let first = u32::try_from(i).unwrap_or(u32::MAX).saturating_mul(hash_blocks);
@@ -173,7 +173,7 @@ impl Mirror {
             }
         }
         self.copies.windows[slot as usize].part = (0, 0);
-        self.bend_lock(slot);
+        self.inject_unlocked_copy(slot);
         self.next_part(slot, out);
     }
 
@@ -211,7 +211,7 @@ impl Mirror {
             return;
         }
         let bytes = window.blocks.div_ceil(hash_blocks) as usize * HASH_BYTES;
-        let ask = &mut self.copies.asks[slot as usize];
+        let ask = &mut self.copies.comparisons[slot as usize];
         let Some(leg) = self.legs.get_mut(id) else { return };
         match (result, arrived.filter(|data| data.len() == bytes)) {
             (Ok(()), Some(data)) => {
@@ -232,9 +232,9 @@ impl Mirror {
     }
 
     /// Injected bug (rule 10): lets hosts write between the comparison and the copy.
-    fn bend_lock(&mut self, slot: u32) {
-        #[cfg(feature = "planted-bugs")]
-        if self.options.bug == Some(crate::PlantedBug::Rule10CopiedUnlocked)
+    fn inject_unlocked_copy(&mut self, slot: u32) {
+        #[cfg(feature = "injected-bugs")]
+        if self.options.bug == Some(crate::InjectedBug::Rule10CopiedUnlocked)
             && let Some(key) = self.copies.windows[slot as usize].lock.take()
         {
             self.release_lock(key);
@@ -252,7 +252,7 @@ mod tests {
         of.iter().flat_map(|h| [*h; HASH_BYTES]).collect()
     }
 
-    fn parts(ask: &Ask, window: &Window, hash_blocks: u32) -> Vec<((u32, u32), LegMask)> {
+    fn parts(ask: &HashComparison, window: &Window, hash_blocks: u32) -> Vec<((u32, u32), LegMask)> {
         let mut found: Vec<((u32, u32), LegMask)> = Vec::new();
         while let Some(part) = ask.part(found.last().map_or(0, |((at, len), _)| at + len), window, hash_blocks) {
             found.push(part);
@@ -264,7 +264,7 @@ mod tests {
     fn parts_are_runs_that_the_same_targets_lack() {
         let [source, one, two, blind] = [0, 1, 2, 3].map(LegId);
         let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
-        let mut ask = Ask { source: Some(source), ..Ask::default() };
+        let mut ask = HashComparison { source: Some(source), ..HashComparison::default() };
         ask.answers =
             vec![(one, hashes(&[1, 9, 9, 4, 5])), (source, hashes(&[1, 2, 3, 4, 5])), (two, hashes(&[1, 2, 9, 9, 9]))];
         let equal = ask.compare(5, LegMask::EMPTY);

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_09_the_highest_stamp_counts_and_what_nobody_knows_counts_as_changed() {
+    fn rule_09_highest_generation_wins_and_unknown_regions_count_as_changed() {
         let mut s = stamps(3);
         s.stamp(0);
         let now = s.get(0);

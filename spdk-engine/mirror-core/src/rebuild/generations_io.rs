@@ -206,7 +206,7 @@ impl Mirror {
     }
 
     /// Determines the origin of a leg's generations from its superblock.
-    pub(crate) fn judge_stamps(&mut self, id: LegId, found: Option<&Superblock>, bits: RegionBits) {
+    pub(crate) fn classify_generations(&mut self, id: LegId, found: Option<&Superblock>, bits: RegionBits) {
         let Some(wib) = self.wib.as_ref() else { return };
         let own = |s: &&Superblock| {
             s.record.lineage == self.gate.config.lineage
@@ -353,8 +353,8 @@ impl Mirror {
     fn settle_stamps(&mut self, id: LegId, out: &mut Vec<Action>) {
         let joins = self.legs.get(id).is_some_and(|l| !matches!(l.role, Role::Member | Role::Admitted));
         let trusted = !joins || self.trusts_generations(id, out);
-        let lacking = if joins { self.what_it_lacks(id, trusted) } else { RegionBits::default() };
-        let pretends = joins && self.bends_takeover();
+        let lacking = if joins { self.regions_to_copy(id, trusted) } else { RegionBits::default() };
+        let pretends = joins && self.injects_join_without_generations();
         let (Some(leg), Some(wib)) = (self.legs.get_mut(id), self.wib.as_ref()) else { return };
         let Some(meta) = leg.meta.as_deref_mut() else { return };
         meta.found.page_series = meta.found.page_series.wrapping_add(u32::from(!trusted));
@@ -390,7 +390,7 @@ impl Mirror {
     }
 
     /// Returns the regions that must be copied to a rebuild target.
-    fn what_it_lacks(&self, id: LegId, trusted: bool) -> RegionBits {
+    fn regions_to_copy(&self, id: LegId, trusted: bool) -> RegionBits {
         let (Some(wib), Some(meta)) = (&self.wib, self.legs.get(id).and_then(|l| l.meta.as_deref())) else {
             return RegionBits::default();
         };
@@ -431,12 +431,12 @@ impl Mirror {
     }
 
     /// Injected bug (rule 9): assumes that a rebuild target already has the generations.
-    fn bends_takeover(&self) -> bool {
-        #[cfg(feature = "planted-bugs")]
+    fn injects_join_without_generations(&self) -> bool {
+        #[cfg(feature = "injected-bugs")]
         {
-            self.options.bug == Some(crate::PlantedBug::Rule09JoinWithoutStamps)
+            self.options.bug == Some(crate::InjectedBug::Rule09JoinWithoutStamps)
         }
-        #[cfg(not(feature = "planted-bugs"))]
+        #[cfg(not(feature = "injected-bugs"))]
         {
             false
         }

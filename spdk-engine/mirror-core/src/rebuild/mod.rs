@@ -41,8 +41,8 @@ use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::params::Options;
 use crate::mirror::status::Healed;
-use crate::mirror::{Life, LockOwner, Mirror};
-use crate::rebuild::block_hashes::Ask;
+use crate::mirror::{Lifecycle, LockOwner, Mirror};
+use crate::rebuild::block_hashes::HashComparison;
 
 /// Progress is reported in steps of 1/64.
 const PROGRESS_STEPS: u64 = 64;
@@ -80,9 +80,9 @@ pub(crate) struct Window {
     pub(crate) lock: Option<LockKey>,
     pub(crate) tried: LegMask,
     /// The subset of `tried` that returned corrupt data.
-    pub(crate) rotten: LegMask,
+    pub(crate) corrupt: LegMask,
     /// No source has correct data, so the window is copied unverified. The checksums continue to flag the corruption.
-    pub(crate) as_it_is: bool,
+    pub(crate) unverified: bool,
 }
 
 pub(crate) const FREE: Window = Window {
@@ -96,8 +96,8 @@ pub(crate) const FREE: Window = Window {
     part: (0, 0),
     lock: None,
     tried: LegMask::EMPTY,
-    rotten: LegMask::EMPTY,
-    as_it_is: false,
+    corrupt: LegMask::EMPTY,
+    unverified: false,
 };
 
 /// The copy of one region to its targets.
@@ -155,7 +155,7 @@ pub(crate) struct Copies {
     runs: Vec<Run>,
     pub(crate) windows: Vec<Window>,
     /// Hash comparison of each window.
-    pub(crate) asks: Vec<Ask>,
+    pub(crate) comparisons: Vec<HashComparison>,
     pub(crate) hash_blocks: u32,
     pub(crate) healed: Healed,
     /// Hashes delivered by the current input.
@@ -172,9 +172,21 @@ impl Copies {
     pub(crate) fn new(options: &Options, num_blocks: u64, unit: u64) -> Self {
         let Options { copy_queue_depth: depth, copy_window_blocks: window_blocks, hash_blocks, .. } = *options;
         let windows = vec![FREE; depth as usize];
-        let asks = vec![Ask::default(); depth as usize];
+        let comparisons = vec![HashComparison::default(); depth as usize];
         let (jobs, runs, healed, arrived) = (Vec::new(), Vec::new(), Healed::default(), None);
-        Self { jobs, runs, windows, asks, hash_blocks, healed, arrived, window_blocks, num_blocks, unit, turn: 0 }
+        Self {
+            jobs,
+            runs,
+            windows,
+            comparisons,
+            hash_blocks,
+            healed,
+            arrived,
+            window_blocks,
+            num_blocks,
+            unit,
+            turn: 0,
+        }
     }
 
     /// Updates the volume size. No job may exist.
@@ -263,7 +275,7 @@ impl Copies {
     pub(crate) fn forget_leg(&mut self, leg: LegId) {
         self.windows.iter_mut().for_each(|w| {
             w.tried.remove(leg);
-            w.rotten.remove(leg);
+            w.corrupt.remove(leg);
         });
     }
 
@@ -283,7 +295,7 @@ impl Copies {
 
     /// Returns the range that a window is reading, if it must be verified.
     pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<(u64, u32)> {
-        let window = self.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.as_it_is)?;
+        let window = self.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.unverified)?;
         Some((window.lba + u64::from(window.part.0), window.part.1))
     }
 
@@ -312,7 +324,7 @@ impl Mirror {
             window.targets.remove(leg);
             window.need.remove(leg);
             if window.targets.is_empty() {
-                self.let_window_go(slot);
+                self.release_window(slot);
             } else {
                 self.rescan = true; // The window may now be complete for its remaining targets.
             }
@@ -324,7 +336,7 @@ impl Mirror {
     }
 
     /// Releases a window that is complete or has no target left.
-    fn let_window_go(&mut self, slot: usize) {
+    fn release_window(&mut self, slot: usize) {
         let window = &mut self.copies.windows[slot];
         let in_flight = window.stage == Stage::Reading || !window.sent.is_empty();
         let (lock, run) = (window.lock.take(), window.run);
@@ -343,7 +355,7 @@ impl Mirror {
 
     /// Advances the full resync, starts windows and flushes copied data.
     pub(crate) fn pump_copies(&mut self, out: &mut Vec<Action>) {
-        self.pump_equalise(out);
+        self.pump_full_resync(out);
         let copying = !self.copies.has_no_jobs();
         self.pace.set_copying(self.now, copying || self.scrub.has_pass());
         for slot in 0..self.copies.windows.len() {
@@ -358,7 +370,7 @@ impl Mirror {
 
     /// Returns the legs to copy to now. During a close, only a resync continues, because a clean close requires it.
     fn copied_to(&self) -> LegMask {
-        let running = self.life == Life::Running;
+        let running = self.life == Lifecycle::Running;
         self.legs.mask(|l| l.is_sendable() && (running || l.unequal))
     }
 
@@ -404,7 +416,7 @@ impl Mirror {
         let wanted = self.copied_to();
         let Some(run) = self.choose_run(wanted) else { return false };
         // Do not throttle while a barrier blocks hosts or while the volume is closing.
-        let paced = self.barrier.is_none() && self.life == Life::Running;
+        let paced = self.barrier.is_none() && self.life == Lifecycle::Running;
         if let (true, Err(at)) = (paced, self.pace.may_begin(self.now)) {
             self.pace.waits = Some(at);
             return false;
@@ -422,7 +434,7 @@ impl Mirror {
         let (key, granted) = self.locks.acquire(lba, lba + blocks, LockKind::Copy, owner);
         let blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
         let (need, part, lock) = (targets, (0, blocks), Some(key));
-        self.copies.asks[slot].begin();
+        self.copies.comparisons[slot].begin();
         self.copies.windows[slot] =
             Window { stage: Stage::Locking, run, targets, need, lba, blocks, part, lock, ..FREE };
         if granted {
@@ -444,8 +456,8 @@ impl Mirror {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
         // The job may have ended since the grant, and the slot may already wait for another range.
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
-            let asks = !self.copies.by_hash(window.targets).is_empty();
-            self.copies.windows[slot as usize].stage = if asks { Stage::Hashing } else { Stage::Read };
+            let comparisons = !self.copies.by_hash(window.targets).is_empty();
+            self.copies.windows[slot as usize].stage = if comparisons { Stage::Hashing } else { Stage::Read };
             self.step_copy(slot, out);
         }
     }
@@ -467,7 +479,11 @@ impl Mirror {
                 let behind = self.behind_settled(window.lba, window.blocks);
                 // Rotate among all sources. A local replica alone would limit the rebuild to its own speed.
                 let Some(source) = self.legs.choose_source(false, window.tried.or(behind)) else {
-                    return if self.takes_as_it_is(slot) { self.step_copy(slot, out) } else { self.no_source(window) };
+                    return if self.fall_back_to_unverified(slot) {
+                        self.step_copy(slot, out)
+                    } else {
+                        self.no_source(window)
+                    };
                 };
                 self.copies.windows[slot as usize].stage = Stage::Reading;
                 self.send(source, owner, Op::Read, range, payload, out);
@@ -486,14 +502,14 @@ impl Mirror {
 
     /// Switches to an unverified copy if no source has correct data but some return corrupt data, so that corruption
     /// does not prevent a rebuild. Returns `true` if the window must be read again.
-    fn takes_as_it_is(&mut self, slot: u32) -> bool {
+    fn fall_back_to_unverified(&mut self, slot: u32) -> bool {
         let may_come = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
         let Some(window) = self.copies.windows.get_mut(slot as usize) else { return false };
-        if window.as_it_is || window.rotten.and(may_come).is_empty() || !may_come.without(window.tried).is_empty() {
+        if window.unverified || window.corrupt.and(may_come).is_empty() || !may_come.without(window.tried).is_empty() {
             return false;
         }
-        window.as_it_is = true;
-        window.tried = window.tried.without(window.rotten);
+        window.unverified = true;
+        window.tried = window.tried.without(window.corrupt);
         true
     }
 
@@ -534,7 +550,7 @@ impl Mirror {
                 window.tried.insert(leg);
                 let lba = window.lba + u64::from(window.part.0);
                 if error == LegError::Corrupt {
-                    window.rotten.insert(leg);
+                    window.corrupt.insert(leg);
                     self.scrub.want(lba, blocks);
                 }
                 out.push(Action::Event(Event::ReadFailed { leg, lba, blocks, error }));
@@ -556,7 +572,7 @@ impl Mirror {
         let copies = &mut self.copies;
         let window = &mut copies.windows[slot as usize];
         let next = window.part.0 + window.part.1;
-        let Some((part, need)) = copies.asks[slot as usize].part(next, window, copies.hash_blocks) else {
+        let Some((part, need)) = copies.comparisons[slot as usize].part(next, window, copies.hash_blocks) else {
             return self.window_copied(CopySlot(slot), out);
         };
         if !window.sent.is_empty() {
@@ -580,7 +596,7 @@ impl Mirror {
             }
         }
         // Released after the progress report, because releasing the last window resets the run.
-        self.let_window_go(slot.0 as usize);
+        self.release_window(slot.0 as usize);
     }
 
     fn run_blocks(&self, run: usize) -> u64 {
@@ -661,7 +677,7 @@ impl Mirror {
 
     /// Advances the full resync of strict mode. It maintains one source, and unblocks hosts when all replicas are
     /// identical.
-    fn pump_equalise(&mut self, out: &mut Vec<Action>) {
+    fn pump_full_resync(&mut self, out: &mut Vec<Action>) {
         let Some(barrier) = self.barrier else { return };
         let staying = |l: &Leg| l.role == Role::Member && l.eject.is_none();
         if !self.legs.iter().any(|l| staying(l) && !l.unequal) {
@@ -690,7 +706,7 @@ impl Mirror {
         if !self.legs.iter().any(|l| l.role == Role::Member && l.unequal) {
             self.barrier = None;
             self.release_lock(barrier);
-            out.push(Action::Event(Event::Equalised));
+            out.push(Action::Event(Event::Resynced));
         }
     }
 }

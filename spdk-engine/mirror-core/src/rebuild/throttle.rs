@@ -31,27 +31,27 @@ const GAP_MAX: Nanos = 4 * MS;
 /// is not sampled, so only the window size bounds it.
 const BUSY_WINDOW_BYTES: u64 = 64 << 10;
 /// Time without commands after which hosts count as idle.
-const SILENT: Nanos = 100 * MS;
+const IDLE_AFTER: Nanos = 100 * MS;
 /// Maximum interval between baseline measurements, and maximum duration of one.
-const LOOK_EVERY: Nanos = 500 * MS;
-const LOOK_FOR: Nanos = 20 * MS;
+const BASELINE_INTERVAL: Nanos = 500 * MS;
+const BASELINE_DURATION: Nanos = 20 * MS;
 /// Number of samples without a copy that completes a baseline measurement.
-const LOOKS: u32 = 32;
+const BASELINE_SAMPLES: u32 = 32;
 
 /// Estimate of the 99th-percentile latency.
 #[derive(Debug, Clone, Copy, Default)]
-struct Usual {
+struct Baseline {
     ns: Nanos,
     seen: u32,
 }
 
-impl Usual {
+impl Baseline {
     /// Adds a sample. A higher sample raises the estimate by 1/8, and any other lowers it by 1/99 of that.
     fn note(&mut self, took: Nanos) {
         self.seen = self.seen.saturating_add(1);
         if took > self.ns {
             // Use the maximum until there are enough samples.
-            self.ns = if self.seen <= LOOKS { took } else { self.ns + self.ns / 8 };
+            self.ns = if self.seen <= BASELINE_SAMPLES { took } else { self.ns + self.ns / 8 };
         } else {
             self.ns -= self.ns / (8 * 99);
         }
@@ -59,13 +59,13 @@ impl Usual {
 
     /// Returns the estimate, or `None` until there are enough samples.
     fn known(&self) -> Option<Nanos> {
-        (self.seen >= LOOKS).then_some(self.ns)
+        (self.seen >= BASELINE_SAMPLES).then_some(self.ns)
     }
 }
 
 /// An in-flight host command.
 #[derive(Debug, Clone, Copy, Default)]
-struct Began {
+struct TrackedCommand {
     at: Nanos,
     /// Number of windows started before the command arrived.
     windows: u64,
@@ -75,14 +75,14 @@ struct Began {
 
 /// The rebuild throttle. See the module documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     is_on: bool,
     /// Rate limit in bytes per second, or 0 for no limit.
     limit: u64,
-    began: Vec<Began>,
+    began: Vec<TrackedCommand>,
     live: u32,
-    reads: Usual,
-    changes: Usual,
+    reads: Baseline,
+    changes: Baseline,
     gap: Nanos,
     /// Start time of the last window.
     last: Nanos,
@@ -93,14 +93,14 @@ pub(crate) struct Pace {
     /// Earliest start of a delayed window.
     pub(crate) waits: Option<Nanos>,
     /// Time of the last host submission or completion.
-    heard: Nanos,
-    /// End of the last baseline measurement. `looking` is the start of the one in progress.
-    looked: Nanos,
-    looking: Option<Nanos>,
-    looks: u32,
+    last_host_io: Nanos,
+    /// End of the last baseline measurement. `measuring_since` is the start of the one in progress.
+    measured_at: Nanos,
+    measuring_since: Option<Nanos>,
+    samples: u32,
 }
 
-impl Pace {
+impl Throttle {
     pub(crate) fn new(is_on: bool) -> Self {
         Self { is_on, ..Self::default() }
     }
@@ -117,7 +117,7 @@ impl Pace {
         self.waits = None;
         if copying && !self.copying {
             self.began.clear();
-            (self.live, self.looking, self.looked, self.heard) = (0, None, now, now);
+            (self.live, self.measuring_since, self.measured_at, self.last_host_io) = (0, None, now, now);
         }
         self.copying = copying;
     }
@@ -129,18 +129,18 @@ impl Pace {
         }
         let slot = slot as usize;
         if self.began.len() <= slot {
-            self.began.resize(slot + 1, Began::default());
+            self.began.resize(slot + 1, TrackedCommand::default());
         }
         self.live += u32::from(!self.began[slot].live);
-        self.began[slot] = Began { at: now, windows: self.windows, met, live: true };
-        self.heard = now;
+        self.began[slot] = TrackedCommand { at: now, windows: self.windows, met, live: true };
+        self.last_host_io = now;
     }
 
     /// Records the completion of a host command.
     pub(crate) fn host_done(&mut self, now: Nanos, slot: u32, op: Op) {
         let Some(began) = self.began.get_mut(slot as usize).filter(|b| b.live).map(std::mem::take) else { return };
         self.live -= 1;
-        self.heard = now;
+        self.last_host_io = now;
         let took = now.saturating_sub(began.at);
         let usual = match op {
             Op::Read => &mut self.reads,
@@ -150,9 +150,9 @@ impl Pace {
         let met = began.met || began.windows != self.windows;
         if !met {
             usual.note(took);
-            self.looks += 1;
-            if self.looks >= LOOKS {
-                (self.looks, self.looked, self.looking) = (0, now, None);
+            self.samples += 1;
+            if self.samples >= BASELINE_SAMPLES {
+                (self.samples, self.measured_at, self.measuring_since) = (0, now, None);
             }
         }
         let Some(usual) = usual.known() else { return };
@@ -166,13 +166,13 @@ impl Pace {
         }
     }
 
-    fn is_silent(&self, now: Nanos) -> bool {
-        self.live == 0 && now >= self.heard.saturating_add(SILENT)
+    fn hosts_are_idle(&self, now: Nanos) -> bool {
+        self.live == 0 && now >= self.last_host_io.saturating_add(IDLE_AFTER)
     }
 
     /// Returns the maximum size in bytes of a window that starts now.
     pub(crate) fn window_bytes(&self, now: Nanos) -> u64 {
-        if !self.is_on || self.is_silent(now) { u64::MAX } else { BUSY_WINDOW_BYTES }
+        if !self.is_on || self.hosts_are_idle(now) { u64::MAX } else { BUSY_WINDOW_BYTES }
     }
 
     /// Checks whether a window may start now. If not, returns the time to retry.
@@ -182,22 +182,22 @@ impl Pace {
         if self.limit > 0 && now < by_limit {
             return Err(by_limit);
         }
-        if !self.is_on || self.is_silent(now) {
-            self.looking = None;
+        if !self.is_on || self.hosts_are_idle(now) {
+            self.measuring_since = None;
             return Ok(());
         }
         let by_gap = self.last.saturating_add(self.gap);
         if now < by_gap {
             return Err(by_gap);
         }
-        if now >= self.looked.saturating_add(LOOK_EVERY) {
-            let since = *self.looking.get_or_insert(now);
-            let until = since.saturating_add(LOOK_FOR);
+        if now >= self.measured_at.saturating_add(BASELINE_INTERVAL) {
+            let since = *self.measuring_since.get_or_insert(now);
+            let until = since.saturating_add(BASELINE_DURATION);
             if now < until {
                 return Err(until);
             }
             // Too few samples arrived. Try again in the next interval.
-            (self.looking, self.looked, self.looks) = (None, now, 0);
+            (self.measuring_since, self.measured_at, self.samples) = (None, now, 0);
         }
         Ok(())
     }
@@ -222,7 +222,7 @@ mod tests {
 
     /// Simulates a host that issues sequential reads. Each takes `quick`, plus `load` for every window started within
     /// the last 2 ms. Copies start whenever allowed. Returns the number of windows and the latencies during copying.
-    fn run(pace: &mut Pace, from: Nanos, span: Nanos, quick: Nanos, load: Nanos) -> (u64, Vec<Nanos>) {
+    fn run(pace: &mut Throttle, from: Nanos, span: Nanos, quick: Nanos, load: Nanos) -> (u64, Vec<Nanos>) {
         pace.set_copying(from, true);
         let (mut now, mut windows, mut took) = (from, Vec::<Nanos>::new(), Vec::new());
         let (mut ends, mut done) = (0, 0);
@@ -249,14 +249,14 @@ mod tests {
         (done, took)
     }
 
-    fn exceeded_by_one_in_a_hundred(mut took: Vec<Nanos>) -> Nanos {
+    fn p99_latency(mut took: Vec<Nanos>) -> Nanos {
         took.sort_unstable();
         took[took.len() * 99 / 100]
     }
 
     #[test]
-    fn what_one_in_a_hundred_exceeds_is_followed() {
-        let mut usual = Usual::default();
+    fn baseline_tracks_the_99th_percentile() {
+        let mut usual = Baseline::default();
         assert_eq!(usual.known(), None);
         let spread = |i: u64| 100 * US + i * 7919 % 1000 * US;
         (0..20_000).for_each(|i| usual.note(spread(i)));
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn copies_that_hosts_do_not_notice_go_at_full_speed() {
-        let mut pace = Pace::new(true);
+        let mut pace = Throttle::new(true);
         let (windows, _) = run(&mut pace, MS, 5000 * MS, 400 * US, 0);
         // 4 concurrent windows of 2 ms each, minus baseline pauses of 20 ms in every 520 ms.
         assert!(windows > 9000, "{windows}");
@@ -277,26 +277,26 @@ mod tests {
 
     #[test]
     fn copies_that_hosts_notice_are_slowed_down_until_they_do_not() {
-        let mut pace = Pace::new(true);
+        let mut pace = Throttle::new(true);
         // One window at a time does not affect latency, but two do.
         run(&mut pace, MS, 5000 * MS, 400 * US, 150 * US);
         let (windows, took) = run(&mut pace, 5000 * MS, 20_000 * MS, 400 * US, 150 * US);
-        let p99 = exceeded_by_one_in_a_hundred(took);
+        let p99 = p99_latency(took);
         assert!(p99 <= 2 * 440 * US, "{p99} with {windows} windows");
         assert!(windows > 8000, "one at a time is 10 000 windows: {windows}");
         assert_eq!(pace.window_bytes(25_000 * MS), BUSY_WINDOW_BYTES);
         // The host becomes idle, so the rebuild runs at full speed.
         pace.host_done(25_000 * MS, 0, Op::Read);
-        assert_eq!(pace.window_bytes(25_000 * MS + SILENT), u64::MAX);
+        assert_eq!(pace.window_bytes(25_000 * MS + IDLE_AFTER), u64::MAX);
         for i in 0..100 {
-            assert_eq!(pace.may_begin(25_000 * MS + SILENT + i), Ok(()));
-            pace.began(25_000 * MS + SILENT + i, WINDOW);
+            assert_eq!(pace.may_begin(25_000 * MS + IDLE_AFTER + i), Ok(()));
+            pace.began(25_000 * MS + IDLE_AFTER + i, WINDOW);
         }
     }
 
     #[test]
     fn copies_that_hosts_always_notice_go_on_at_the_least_speed() {
-        let mut pace = Pace::new(true);
+        let mut pace = Throttle::new(true);
         run(&mut pace, MS, 5000 * MS, 400 * US, 5000 * US);
         let (windows, _) = run(&mut pace, 5000 * MS, 10_000 * MS, 400 * US, 5000 * US);
         let least = 10_000 * MS / GAP_MAX;
@@ -304,8 +304,8 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_a_later_time_at_which_it_ends() {
-        let mut pace = Pace::new(true);
+    fn delayed_window_gets_a_retry_time() {
+        let mut pace = Throttle::new(true);
         pace.gap = GAP_MAX;
         pace.set_copying(MS, true);
         pace.host_began(MS, 0, false);
@@ -317,17 +317,17 @@ mod tests {
         }
         assert_eq!((now, refused), (MS + GAP_MAX, 1));
         // A baseline measurement delays the window further, but the delay still ends.
-        let mut now = LOOK_EVERY * 3;
+        let mut now = BASELINE_INTERVAL * 3;
         while let Err(at) = pace.may_begin(now) {
             assert!(at > now);
             now = at;
         }
-        assert_eq!(now, LOOK_EVERY * 3 + LOOK_FOR);
+        assert_eq!(now, BASELINE_INTERVAL * 3 + BASELINE_DURATION);
     }
 
     #[test]
     fn a_limit_holds_without_hosts_and_however_many_windows_begin_at_once() {
-        let mut pace = Pace::new(false);
+        let mut pace = Throttle::new(false);
         pace.set_limit(100 << 20);
         let (mut now, mut bytes) = (MS, 0);
         while now < 2001 * MS {
@@ -345,8 +345,8 @@ mod tests {
     }
 
     #[test]
-    fn without_it_nothing_waits() {
-        let mut pace = Pace::new(false);
+    fn disabled_throttle_never_delays() {
+        let mut pace = Throttle::new(false);
         pace.set_copying(1, true);
         pace.host_began(1, 0, true);
         pace.began(1, WINDOW);

@@ -133,7 +133,7 @@ impl Mirror {
         out.push(event);
         let others = |l: &Leg| l.id != id && l.role == Role::Member && l.eject.is_none() && !l.unequal;
         let Some(leg) = self.legs.get(id) else { return };
-        let may_leave = self.leave_is_asked(id) || (self.legs.iter().any(others) && self.has_room_to_leave(leg));
+        let may_leave = self.removal_is_pending(id) || (self.legs.iter().any(others) && self.can_be_ejected(leg));
         if !may_leave {
             return self.stop(StopReason::RolledBack { leg: id }, out);
         }
@@ -150,7 +150,7 @@ impl Mirror {
         }
         self.meta.carried = false;
         // The round's flush may have reached only the old session, so its bits must not be cleared.
-        self.give_up_round();
+        self.abandon_round();
         self.interrupt_snapshot(out);
         self.interrupt_revert(out);
         let was_equal = self.inherited_left() == 0;

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 enum Step {
     Host { op: u8, lba: u64, blocks: u32 },
     Finish { pick: usize, result: u8 },
-    Stranger { leg: u32, io: u64 },
+    Unauthenticated { leg: u32, io: u64 },
     Lost(u32),
     Back { leg: u32, cache_lost: bool },
     Swap { pick: u8 },
@@ -36,7 +36,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => (0u8..6, 0u64..66, 0u32..20).prop_map(|(op, lba, blocks)| Step::Host { op, lba, blocks }),
         30 => (any::<usize>(), 0u8..40).prop_map(|(pick, result)| Step::Finish { pick, result }),
-        1 => (0u32..99, any::<u64>()).prop_map(|(leg, io)| Step::Stranger { leg, io }),
+        1 => (0u32..99, any::<u64>()).prop_map(|(leg, io)| Step::Unauthenticated { leg, io }),
         2 => (0u32..20).prop_map(Step::Lost),
         4 => (0u32..20, proptest::bool::weighted(0.1)).prop_map(|(leg, cache_lost)| Step::Back { leg, cache_lost }),
         8 => (0u8..6).prop_map(|pick| Step::Swap { pick }),
@@ -232,7 +232,7 @@ impl Any {
                 }
             }
             Step::Finish { .. } => Input::Tick,
-            Step::Stranger { leg, io } => Input::LegDone { leg: LegId(leg), io: IoId(io), result: Ok(()) },
+            Step::Unauthenticated { leg, io } => Input::LegDone { leg: LegId(leg), io: IoId(io), result: Ok(()) },
             Step::Lost(leg) => {
                 self.lose(LegId(leg));
                 Input::LegLost { leg: LegId(leg), announced: leg % 2 == 0 }
@@ -328,10 +328,10 @@ proptest! {
         inherited in proptest::option::of(proptest::collection::vec(0u32..16, 0..4)),
         steps in proptest::collection::vec(step(), 1..400),
     ) {
-        let (members, joiners) = (["a", "b", "c"], ["d"]);
+        let (members, rebuild_targets) = (["a", "b", "c"], ["d"]);
         let mut p = match &inherited {
-            Some(inherited) => with_bits(&members, &joiners, min, inherited),
-            None => params(&members, &joiners, min),
+            Some(inherited) => with_bits(&members, &rebuild_targets, min, inherited),
+            None => params(&members, &rebuild_targets, min),
         };
         p.resync_from = (equalise && min == 2 && inherited.is_none()).then_some(LegId(1));
         p.options = Options { max_inflight: 16, live_regions_max: 4, ..p.options };

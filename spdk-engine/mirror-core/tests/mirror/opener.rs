@@ -9,7 +9,7 @@ use mirror_core::{
 };
 
 #[test]
-fn rule_15_the_epoch_is_raised_before_anybody_is_promoted() {
+fn rule_15_epoch_is_raised_before_any_replica_is_activated() {
     let mut b = Bench::new();
     b.record(clean(&["a", "b"], &[], 1));
     let (_, next) = b.asked().unwrap();
@@ -83,7 +83,7 @@ fn after_an_unclean_stop_one_member_is_the_source_and_the_others_are_rebuilt() {
 }
 
 #[test]
-fn strict_mode_keeps_its_members_and_makes_them_equal_first() {
+fn strict_mode_keeps_its_replicas_and_resyncs_first() {
     let mut b = Bench::raised(&config(&["a", "b"], &[], 2));
     b.promoted("a", Ok(()));
     b.advance(10_000 * MS);
@@ -180,7 +180,7 @@ fn rule_16_a_dead_engine_that_is_not_the_records_proves_nothing() {
 }
 
 #[test]
-fn rule_16_the_engine_that_the_record_is_of_in_the_end_has_to_be_dead() {
+fn rule_16_final_owner_of_the_record_must_be_dead() {
     let mut b = Bench::with(&["e5"]);
     b.record(config(&["a", "b"], &[], 1));
     assert!(b.opener.follows_dead());
@@ -227,13 +227,13 @@ fn a_replica_without_usable_data_is_not_waited_for() {
 }
 
 #[test]
-fn an_arbiter_that_does_not_answer_is_asked_again_and_given_up_at_last() {
+fn unresponsive_membership_store_is_retried_until_timeout() {
     let mut b = Bench::new();
     b.input(OpenInput::RecordRead { result: Err(RecordError::Unavailable) });
     b.advance(250 * MS);
     assert_eq!(b.out[0], OpenAction::ReadRecord);
     b.advance(60_000 * MS);
-    assert_eq!(b.failed(), Some(OpenError::ArbiterTimeout));
+    assert_eq!(b.failed(), Some(OpenError::MembershipStoreTimeout));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::common::{MS, config, regions, replica, set, superblock};
 use mirror_core::format::{META_BLOCK_BYTES, Superblock, encode_bits};
 use mirror_core::{
     Config, ConfigNumber, Epoch, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams,
-    RaisedInVain, SwapOutcome,
+    SwapOutcome, UnservedEpoch,
 };
 
 /// Returns a metadata area as written by an engine of `epoch`.
@@ -54,7 +54,7 @@ fn rule_15_bits_are_read_only_after_every_promote_and_connect() {
 }
 
 #[test]
-fn rule_18_the_union_of_all_members_is_inherited_and_nobody_leaves() {
+fn rule_18_union_of_bitmaps_is_dirty_and_no_replica_leaves() {
     let mut b = asked_for_bits(&["a", "b", "c"], 1);
     b.bits(0, Ok(area("a", 5, &[1])));
     b.bits(1, Ok(area("b", 5, &[1, 4])));
@@ -146,7 +146,7 @@ fn carries(name: &str, k: u64, lineage: &str) -> Arc<[u8]> {
 }
 
 #[test]
-fn rule_21_a_replica_that_carries_a_later_record_shows_that_it_is_an_old_copy() {
+fn rule_21_newer_superblock_reveals_a_stale_record() {
     let mut b = asked_for_bits(&["a", "b"], 1);
     b.bits(0, Ok(carries("a", 10, "l")));
     b.bits(1, Ok(carries("b", 11, "l")));
@@ -187,10 +187,10 @@ fn rule_18_attempts_that_never_served_do_not_make_bits_untrusted() {
     let mut b = Bench::raised(&config(&["a", "b"], &[], 1));
     b.advance(60_000 * MS);
     assert!(matches!(b.failed(), Some(OpenError::NoMember { .. })));
-    let in_vain = b.opener.raised_in_vain();
-    assert_eq!(in_vain, Some(RaisedInVain { served: Epoch(5), raised: Epoch(6) }));
+    let unserved = b.opener.unserved_epoch();
+    assert_eq!(unserved, Some(UnservedEpoch { served: Epoch(5), raised: Epoch(6) }));
     let record = Config { epoch: Epoch(6), ..config(&["a", "b"], &[], 1) };
-    for (told, expected) in [(in_vain, 1), (None, 16)] {
+    for (told, expected) in [(unserved, 1), (None, 16)] {
         let mut b = Bench::told(&[], told);
         b.record(record.clone());
         b.cas(SwapOutcome::Committed);

@@ -203,7 +203,7 @@ fn a_deallocation_of_any_size_waits_for_at_most_one_round() {
 }
 
 #[test]
-fn rule_18_an_inherited_region_is_made_equal_before_it_is_read() {
+fn rule_18_dirty_region_is_resynced_before_it_is_read() {
     let mut b = Bench::new(with_bits(&["a", "b", "c"], &[], 1, &[2]));
     let (touches, apart) = (b.read(8, 1), b.read(0, 1));
     assert!(b.ios_of(touches).is_empty());
@@ -221,7 +221,7 @@ fn rule_18_an_inherited_region_is_made_equal_before_it_is_read() {
     assert!(b.ios_of(touches).is_empty(), "one is not equal yet");
     b.finish(writes[1], Ok(()));
     assert_eq!(b.legs_of(touches).len(), 1);
-    assert!(b.has_event(|e| *e == Event::Equalised) && b.bit_writes().is_empty(), "the bit stays until the flush");
+    assert!(b.has_event(|e| *e == Event::Resynced) && b.bit_writes().is_empty(), "the bit stays until the flush");
     b.reply_all(touches);
     b.advance(5_000 * MS);
     assert_eq!(flushes(&b), [0, 1, 2]);
@@ -242,7 +242,7 @@ fn rule_18_a_write_to_an_inherited_region_waits_too_and_needs_no_new_bit() {
 }
 
 #[test]
-fn rule_18_the_rest_is_made_equal_in_the_background() {
+fn rule_18_remaining_regions_are_resynced_in_the_background() {
     let mut b = opened(&["a", "b"], &[1, 4, 5, 15]);
     let mut copied = Vec::new();
     while let Some(copy) = b.copies().first().copied() {
@@ -281,7 +281,7 @@ fn rule_18_large_regions_are_copied_window_by_window() {
 }
 
 #[test]
-fn rule_18_making_equal_waits_for_a_lost_member_or_its_leaving() {
+fn rule_18_resync_waits_until_a_lost_replica_returns_or_leaves() {
     let mut b = opened(&["a", "b"], &[0]);
     let r = b.read(0, 1);
     b.lose(1);
@@ -315,7 +315,7 @@ fn rule_18_a_source_that_cannot_be_read_is_replaced_and_one_that_cannot_be_writt
 }
 
 #[test]
-fn rule_18_a_region_that_nobody_can_read_leaves_one_member() {
+fn rule_18_unreadable_region_leaves_one_replica() {
     let mut b = opened(&["a", "b"], &[0]);
     for _ in 0..2 {
         let read = b.copies()[0];

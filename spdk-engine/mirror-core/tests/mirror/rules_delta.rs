@@ -149,13 +149,13 @@ fn rule_08_an_interrupted_rebuild_goes_on_where_it_was_and_copies_again_what_was
     b.settle_io();
     b.settle_meta();
     assert_eq!(b.asked().reason, SwapReason::Join);
-    let (a, joiner) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
+    let (a, rebuild_target) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
     // The engine crashes. The next one cannot reach b at first, and a host overwrites a copied region.
     let mut b = next_engine(&["a"], &[], &[a], &[]);
     b.settle_meta();
     warm(&mut b, 5);
     cool(&mut b);
-    add(&mut b, 1, "b", joiner);
+    add(&mut b, 1, "b", rebuild_target);
     assert_eq!(rebuild(&mut b, 1), [5]);
 }
 
@@ -172,8 +172,8 @@ fn rule_09_what_was_copied_and_not_flushed_is_copied_again() {
     while let Some(io) = b.ios.iter().find(|io| io.op != Op::Flush).copied() {
         b.finish(io, Ok(()));
     }
-    let (a, joiner) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
-    let mut b = next_engine(&["a"], &["b"], &[a, joiner], &[]);
+    let (a, rebuild_target) = (b.disks[&LegId(0)].clone(), b.disks[&LegId(2)].clone());
+    let mut b = next_engine(&["a"], &["b"], &[a, rebuild_target], &[]);
     b.settle_meta();
     assert_eq!(rebuild(&mut b, 1), (0..8).collect::<Vec<_>>());
 }
@@ -209,7 +209,7 @@ fn rule_09_acknowledgements_wait_for_the_new_stamps_of_what_is_live() {
 }
 
 #[test]
-fn rule_08_a_joiner_that_leaves_makes_new_stamps_before_its_swap_is_committed() {
+fn rule_08_a_rebuild_target_that_leaves_makes_new_stamps_before_its_swap_is_committed() {
     let mut b = opened(&["a"], &[]);
     add(&mut b, 1, "b", vec![0; 64 * 4096]);
     b.commit();
@@ -219,8 +219,8 @@ fn rule_08_a_joiner_that_leaves_makes_new_stamps_before_its_swap_is_committed() 
     b.settle_meta();
     assert_eq!(b.asked().reason, SwapReason::Join);
     b.answer(mirror_core::SwapOutcome::Refused { current: b.core.config().clone() });
-    let joiner = b.disks[&LegId(1)].clone();
-    let before = stamps_of(&joiner)[7];
+    let rebuild_target = b.disks[&LegId(1)].clone();
+    let before = stamps_of(&rebuild_target)[7];
     b.lose(1);
     b.now += 10_000 * MS;
     b.input(Input::Tick);

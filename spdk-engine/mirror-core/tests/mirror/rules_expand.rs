@@ -52,7 +52,7 @@ fn rule_20_the_size_is_shown_after_the_swap_and_after_every_member_carries_it() 
 #[test]
 fn rule_20_all_or_nothing() {
     let mut b = opened(&["a", "b", "c"], &[]);
-    assert_eq!(refused(&mut b, MORE, &["a", "c"]), ExpandError::NotGrown { missing: set(&["b"]) });
+    assert_eq!(refused(&mut b, MORE, &["a", "c"]), ExpandError::NotExpanded { missing: set(&["b"]) });
     assert_eq!(refused(&mut b, BLOCKS, &["a", "b", "c"]), ExpandError::NotLarger { size_blocks: BLOCKS });
     let beyond = b.read(BLOCKS, 1);
     assert_eq!(b.result_of(beyond), Some(Err(HostError::OutOfRange)));
@@ -60,7 +60,7 @@ fn rule_20_all_or_nothing() {
 }
 
 #[test]
-fn rule_20_members_are_equal_and_nobody_joins_meanwhile() {
+fn rule_20_expansion_excludes_resyncs_and_joins() {
     let mut b = opened(&["a", "b"], &[3]);
     b.lose(1); // Prevents the resync of the region.
     assert_eq!(refused(&mut b, MORE, &["a", "b"]), ExpandError::Unequal { regions: 1 });
@@ -77,7 +77,7 @@ fn rule_20_members_are_equal_and_nobody_joins_meanwhile() {
 }
 
 #[test]
-fn rule_20_it_is_given_up_in_time_and_changes_go_on() {
+fn rule_20_expansion_times_out_and_writes_resume() {
     let mut b = Bench::of(&["a", "b"]);
     let write = b.write(0, 1);
     b.reply(write, 0, Ok(()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::{BLOCKS, Bench, HashAsked, Io, MS, REGION, opened, replica, set, warm, with_bits};
+use crate::common::{BLOCKS, Bench, HashRequest, Io, MS, REGION, opened, replica, set, warm, with_bits};
 use mirror_core::{CopySlot, DropReason, HostId, Input, LegError, LegId, Op, Payload, SwapReason};
 use proptest::prelude::*;
 
@@ -32,7 +32,7 @@ fn returned() -> Bench {
     b
 }
 
-fn asked(b: &Bench, leg: u32) -> HashAsked {
+fn asked(b: &Bench, leg: u32) -> HashRequest {
     *b.hashes.iter().find(|h| h.leg == LegId(leg)).unwrap_or_else(|| panic!("leg {leg} is not asked"))
 }
 
@@ -71,7 +71,7 @@ fn rule_10_only_blocks_that_differ_are_copied_and_hosts_wait_until_then() {
 }
 
 #[test]
-fn who_does_not_tell_gets_whole_regions_and_is_asked_once() {
+fn target_without_hashes_gets_whole_regions_and_is_queried_once() {
     for leg in [0, 2] {
         let mut b = returned();
         let (mute, other) = (asked(&b, leg), asked(&b, 2 - leg));
@@ -117,7 +117,7 @@ fn a_target_that_is_lost_is_asked_again_and_what_it_said_is_forgotten() {
 
 /// Rule 1: a block with a matching hash is durable only after the next flush.
 #[test]
-fn rule_01_a_joiner_whose_cache_is_lost_before_its_flush_leaves() {
+fn rule_01_a_rebuild_target_whose_cache_is_lost_before_its_flush_leaves() {
     for (differs, leaves) in [(false, true), (true, false)] {
         let mut b = returned();
         let (source, target) = (asked(&b, 0), asked(&b, 2));
@@ -188,7 +188,7 @@ proptest! {
     /// For any differences and concurrent host writes, both replicas end up identical, and no block is copied that was
     /// already equal and not written.
     #[test]
-    fn after_a_rebuild_by_hashes_the_copies_are_equal(
+    fn replicas_are_identical_after_a_rebuild_by_hashes(
         away in proptest::collection::vec((0..BLOCKS - 4, 1u32..4), 1..12),
         stale in proptest::collection::vec(any::<bool>(), BLOCKS as usize),
         writes in proptest::collection::vec((0..BLOCKS - 4, 1u32..4, 0usize..20), 0..20),
@@ -247,7 +247,7 @@ proptest! {
 
 /// No hashes are requested unless the option is set.
 #[test]
-fn it_is_off_unless_asked_for() {
+fn hashing_is_off_by_default() {
     let b = opened(&["a", "b"], &[]);
     assert_eq!(b.core.status().healed, mirror_core::Healed::default());
 }

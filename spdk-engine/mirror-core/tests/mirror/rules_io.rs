@@ -214,7 +214,7 @@ fn no_space_on_a_member_that_may_not_leave_reaches_the_host_after_the_range_is_e
 }
 
 #[test]
-fn several_full_members_are_made_equal_from_the_one_that_has_room_for_the_least() {
+fn full_replicas_are_resynced_from_the_one_with_least_space() {
     let mut b = Bench::of(&["a", "b", "c"]);
     let w = b.write(0, 4);
     b.reply(w, 0, Ok(()));
@@ -280,7 +280,7 @@ fn rule_18_a_member_that_leaves_does_not_get_what_was_repaired_without_it() {
 }
 
 #[test]
-fn no_space_on_a_joiner_ends_its_rebuild_and_the_host_hears_nothing_of_it() {
+fn no_space_on_a_rebuild_target_ends_its_rebuild_and_the_host_hears_nothing_of_it() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     b.reply(w, 1, Err(LegError::NoSpace));
@@ -290,7 +290,7 @@ fn no_space_on_a_joiner_ends_its_rebuild_and_the_host_hears_nothing_of_it() {
 }
 
 #[test]
-fn a_member_that_cannot_be_made_equal_leaves_before_the_host_hears() {
+fn replica_that_fails_a_repair_leaves_before_the_write_completes() {
     let mut b = Bench::of(&["a", "b"]);
     b.input(Input::ReplicaCount { count: 3 });
     let w = b.write(0, 4);
@@ -320,7 +320,7 @@ fn a_write_that_fails_everywhere_is_an_error_and_keeps_all_members() {
 }
 
 #[test]
-fn a_range_that_nobody_can_read_leaves_one_member() {
+fn unreadable_range_leaves_one_replica() {
     let mut b = Bench::of(&["a", "b"]);
     let w = b.write(0, 4);
     b.reply(w, 0, Err(LegError::Media));
@@ -365,7 +365,7 @@ fn commands_out_of_range_and_beyond_the_bound_are_refused() {
 }
 
 #[test]
-fn a_late_answer_of_an_old_life_is_ignored() {
+fn stale_completion_is_ignored() {
     let mut b = Bench::of(&["a", "b"]);
     let w = b.write(0, 1);
     let old = b.ios_of(w)[1];

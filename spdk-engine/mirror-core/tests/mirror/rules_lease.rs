@@ -182,7 +182,7 @@ fn rule_16_a_read_is_not_held_for_ever() {
 }
 
 #[test]
-fn rule_16_a_joiner_confirms_from_when_its_swap_is_sent() {
+fn rule_16_a_rebuild_target_confirms_from_when_its_swap_is_sent() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     b.settle_io();
     assert_eq!(b.asked().reason, SwapReason::Join);
@@ -197,7 +197,7 @@ fn rule_16_a_joiner_confirms_from_when_its_swap_is_sent() {
 }
 
 #[test]
-fn rule_16_a_joiner_outside_the_set_confirms_nothing_and_holds_up_nothing() {
+fn rule_16_a_rebuild_target_outside_the_set_confirms_nothing_and_holds_up_nothing() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     b.hold_probes = true;
     let r = b.read(60, 1);

@@ -158,7 +158,7 @@ fn rule_07_a_record_that_did_not_move_is_tried_again() {
 }
 
 #[test]
-fn rule_07_a_joiner_stays_required_while_the_outcome_is_unknown() {
+fn rule_07_a_rebuild_target_stays_required_while_the_outcome_is_unknown() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     b.settle_io();
     assert_eq!(b.asked().reason, SwapReason::Join);
@@ -226,7 +226,7 @@ fn rule_08_a_replica_that_is_being_rebuilt_and_never_came_can_leave_the_record()
 }
 
 #[test]
-fn rule_10_the_joiner_gets_writes_and_is_waited_for_before_it_is_added() {
+fn rule_10_the_rebuild_target_gets_writes_and_is_waited_for_before_it_is_added() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     assert_eq!(b.legs_of(w), [0, 1]);
@@ -237,7 +237,7 @@ fn rule_10_the_joiner_gets_writes_and_is_waited_for_before_it_is_added() {
 }
 
 #[test]
-fn rule_10_the_joiner_is_never_a_source_until_added() {
+fn rule_10_the_rebuild_target_is_never_a_source_until_added() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     let all_from_a = |b: &mut Bench| {
         (0..4).all(|i| {
@@ -284,7 +284,7 @@ fn rule_10_a_window_is_copied_under_a_lock_and_flushed_before_joining() {
 }
 
 #[test]
-fn rule_10_a_joiner_lost_within_grace_goes_on_and_is_dropped_after_it() {
+fn rule_10_a_rebuild_target_lost_within_grace_goes_on_and_is_dropped_after_it() {
     let mut b = Bench::new(params(&["a"], &["b"], 1));
     let w = b.write(60, 1);
     b.reply(w, 0, Ok(()));
@@ -419,7 +419,7 @@ fn rule_12_when_most_are_lost_they_are_waited_for_longer() {
 }
 
 /// Completes the probe of one leg and leaves the others outstanding.
-fn sign_of_life(b: &mut Bench, leg: u32) {
+fn complete_probe(b: &mut Bench, leg: u32) {
     let at = b.probes.iter().position(|io| io.leg == LegId(leg));
     let io = b.probes.remove(at.unwrap_or_else(|| panic!("leg {leg} is not asked")));
     b.input(Input::LegDone { leg: io.leg, io: io.io, result: Ok(()) });
@@ -432,24 +432,24 @@ fn rule_12_a_member_that_is_silent_while_another_is_lost_looks_bad_too() {
     b.lose(1);
     let asked: Vec<u32> = b.probes.iter().map(|io| io.leg.0).collect();
     assert_eq!(asked, [0, 2], "all others are asked for a sign of life at once");
-    sign_of_life(&mut b, 0);
+    complete_probe(&mut b, 0);
     b.advance(1000 * MS);
     assert!(b.swaps.is_empty() && b.has_event(|e| *e == Event::Suspect), "two of three look bad");
     b.advance(500 * MS);
     assert!(b.swaps.is_empty());
-    sign_of_life(&mut b, 2);
+    complete_probe(&mut b, 2);
     assert_eq!(b.asked().next.in_sync, set(&["a", "c"]), "it was one alone after all, and its window is over");
 }
 
 #[test]
-fn rule_12_a_cut_that_is_noticed_of_one_after_the_other_ejects_nobody() {
+fn rule_12_partition_detected_leg_by_leg_ejects_no_replica() {
     let mut b = Bench::of(&["a", "b", "c"]);
     b.hold_probes = true;
     b.lose(1);
-    sign_of_life(&mut b, 0); // The local replica.
+    complete_probe(&mut b, 0); // The local replica.
     b.advance(2000 * MS);
     b.lose(2);
-    sign_of_life(&mut b, 0);
+    complete_probe(&mut b, 0);
     b.advance(7_999 * MS);
     assert!(b.swaps.is_empty(), "{:?}", b.swaps);
     b.back(1);
@@ -600,12 +600,12 @@ fn strict_mode_after_an_unclean_stop_serves_nothing_before_all_are_equal() {
     let (w, r) = (b.write(0, 1), b.read(5, 1));
     assert!(b.ios_of(w).is_empty() && b.ios_of(r).is_empty());
     while let Some(io) = b.ios.first().copied() {
-        let served = b.has_event(|e| *e == Event::Equalised);
+        let served = b.has_event(|e| *e == Event::Resynced);
         assert!(served || io.op != Op::Read || io.leg == LegId(0), "only the source is read");
         b.finish(io, Ok(()));
     }
     assert_eq!((b.result_of(w), b.result_of(r)), (Some(Ok(())), Some(Ok(()))));
-    assert!(b.has_event(|e| *e == Event::Equalised) && b.swaps.is_empty());
+    assert!(b.has_event(|e| *e == Event::Resynced) && b.swaps.is_empty());
 }
 
 #[test]

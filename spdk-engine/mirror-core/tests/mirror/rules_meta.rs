@@ -11,7 +11,7 @@ fn add(b: &mut Bench, leg: u32, name: &str) {
 }
 
 #[test]
-fn rule_09_a_joiner_has_live_and_inherited_bits_before_the_swap_that_adds_it() {
+fn rule_09_a_rebuild_target_has_live_and_inherited_bits_before_the_swap_that_adds_it() {
     let mut b = opened(&["a", "b"], &[7]);
     warm(&mut b, 0);
     b.lose(1); // Prevents the resync of region 7.
@@ -43,7 +43,7 @@ fn rule_09_a_joiner_has_live_and_inherited_bits_before_the_swap_that_adds_it() {
 }
 
 #[test]
-fn rule_09_new_bits_wait_for_a_joiner_too() {
+fn rule_09_new_bits_wait_for_a_rebuild_target_too() {
     let mut b = Bench::new(with_bits(&["a"], &["b"], 1, &[]));
     b.settle_meta();
     let w = b.write(60, 1);
@@ -316,7 +316,7 @@ fn parameters_of_meta_areas_that_contradict_each_other_are_refused() {
     assert_eq!(Mirror::open(p).err(), Some(CoreError::Regions { given: 16, regions: 8 }));
     let mut p = with_bits(&["a", "b"], &[], 2, &[]);
     p.resync_from = Some(LegId(0));
-    assert_eq!(Mirror::open(p).err(), Some(CoreError::EqualiseWithBits(0)));
+    assert_eq!(Mirror::open(p).err(), Some(CoreError::ResyncWithBitmap(0)));
     let mut p = params(&["a"], &[], 1);
     p.options.live_regions_max = 0;
     assert!(matches!(Mirror::open(p).err(), Some(CoreError::Bound { name: "live_regions_max", .. })));

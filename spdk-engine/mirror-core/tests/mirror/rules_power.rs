@@ -26,7 +26,7 @@ impl Opening {
             lineage: None,
             local: [].into(),
             dead_engines: [EngineIncarnation::new("e5").unwrap()].into(),
-            in_vain: None,
+            unserved: None,
             previous: None,
             options: Options { region_blocks: REGION, ..Options::default() },
             waits: OpenWaits::default(),
@@ -170,7 +170,7 @@ fn rule_01_what_was_closed_in_order_lost_nothing_though_an_opening_failed_since(
 }
 
 #[test]
-fn rule_01_strict_mode_makes_a_changed_member_equal_before_it_serves() {
+fn rule_01_strict_mode_resyncs_a_changed_replica_before_serving() {
     let mut b = Opening::new(&config(&["a", "b"], &[], 2), &[("a", "a2"), ("b", "b1")], true);
     b.connect(&[("a", Some("a1")), ("b", Some("b1"))]);
     let params = b.ready().unwrap();

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use crate::common::{self, config, replica, set};
 use mirror_core::opener::recover::{
-    AskReason, Evidence, KeepReason, Recovery, ReplicaKnows, Report, may_delete, recover,
+    Evidence, KeepReason, ManualRecoveryReason, Recovery, ReplicaView, Report, may_delete, recover,
 };
 use mirror_core::{Checkpoint, Config, ConfigNumber, EngineIncarnation, Epoch, Lineage};
 
 /// Returns a replica at epoch 5 whose record has configuration number `k` and this in-sync set.
 fn knows(k: u64, in_sync: &[&str]) -> Report {
     let record = Config { config_number: ConfigNumber(k), ..config(in_sync, &[], 1) };
-    Report::Knows(Box::new(ReplicaKnows { record, promoted: Epoch(5), checkpoint: Default::default() }))
+    Report::Knows(Box::new(ReplicaView { record, promoted: Epoch(5), checkpoint: Default::default() }))
 }
 
-fn change(report: &Report, change: impl FnOnce(&mut ReplicaKnows)) -> Report {
+fn change(report: &Report, change: impl FnOnce(&mut ReplicaView)) -> Report {
     let Report::Knows(mut knows) = report.clone() else { panic!("{report:?} knows nothing") };
     change(&mut knows);
     Report::Knows(knows)
@@ -93,10 +93,10 @@ fn rule_21_a_replica_of_a_newer_epoch_shows_that_the_record_is_old() {
 #[test]
 fn rule_21_a_volume_is_never_initialised() {
     let none = evidence(None, &[("a", Report::Empty), ("b", Report::Empty)]);
-    assert_eq!(recover(&none), Recovery::Ask(AskReason::NoData));
-    assert_eq!(recover(&evidence(None, &[])), Recovery::Ask(AskReason::NoData));
+    assert_eq!(recover(&none), Recovery::Ask(ManualRecoveryReason::NoData));
+    assert_eq!(recover(&evidence(None, &[])), Recovery::Ask(ManualRecoveryReason::NoData));
     let lost = evidence(None, &[("a", Report::Empty), ("b", knows(10, &["a"]))]);
-    assert_eq!(recover(&lost), Recovery::Ask(AskReason::MembersGone(set(&["a"]))));
+    assert_eq!(recover(&lost), Recovery::Ask(ManualRecoveryReason::MembersGone(set(&["a"]))));
 }
 
 #[test]
@@ -109,11 +109,11 @@ fn rule_21_a_member_whose_disk_was_emptied_is_no_member() {
 fn rule_21_what_contradicts_itself_is_left_to_an_operator() {
     let other = change(&knows(12, &["b"]), |k| k.record.lineage = Lineage::new("x").unwrap());
     let e = evidence(None, &[("a", knows(12, &["a"])), ("b", other)]);
-    assert!(matches!(recover(&e), Recovery::Ask(AskReason::Lineages(l)) if l.len() == 2));
+    assert!(matches!(recover(&e), Recovery::Ask(ManualRecoveryReason::Lineages(l)) if l.len() == 2));
     let e = evidence(None, &[("a", knows(12, &["a"])), ("b", knows(12, &["b"]))]);
-    assert!(matches!(recover(&e), Recovery::Ask(AskReason::Contradiction(..))));
+    assert!(matches!(recover(&e), Recovery::Ask(ManualRecoveryReason::Contradiction(..))));
     let e = evidence(None, &[("a", knows(12, &["a", "z"]))]);
-    assert_eq!(recover(&e), Recovery::Ask(AskReason::Unknown(replica("z"))));
+    assert_eq!(recover(&e), Recovery::Ask(ManualRecoveryReason::Unknown(replica("z"))));
 }
 
 #[test]

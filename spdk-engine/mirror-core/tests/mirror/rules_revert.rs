@@ -71,7 +71,7 @@ fn rule_19_a_member_that_cannot_hold_it_leaves_before_the_record_names_it() {
 }
 
 #[test]
-fn rule_19_nobody_joins_between_the_asking_and_the_record() {
+fn rule_19_no_replica_joins_between_request_and_record() {
     let mut b = Bench::new(params(&["a"], &[], 1));
     b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: false });
     b.commit();
@@ -95,7 +95,7 @@ fn rule_19_nobody_joins_between_the_asking_and_the_record() {
 }
 
 #[test]
-fn what_is_refused_and_what_ends_it() {
+fn revert_is_rejected_or_aborted() {
     let mut b = opened(&["a", "b"], &[]);
     let w = b.write(0, 1);
     begin(&mut b, "h1");
@@ -110,7 +110,7 @@ fn what_is_refused_and_what_ends_it() {
     prepared(&mut b, "h3", &["a", "b"]);
     assert_eq!(ended(&b), Some(Err(RevertError::NotReady)));
     prepared(&mut b, "h2", &[]);
-    assert_eq!(ended(&b), Some(Err(RevertError::NobodyHoldsIt)));
+    assert_eq!(ended(&b), Some(Err(RevertError::NoReplicaHasSnapshot)));
     begin(&mut b, "h4");
     b.advance(WITHIN);
     assert_eq!(ended(&b), Some(Err(RevertError::TooSlow)));
@@ -132,7 +132,7 @@ fn strict_mode_does_not_shrink_for_it() {
 }
 
 #[test]
-fn rule_07_while_nobody_knows_whether_it_is_recorded_no_command_is_answered() {
+fn rule_07_no_command_succeeds_while_the_revert_outcome_is_unknown() {
     let mut b = opened(&["a", "b"], &[]);
     begin(&mut b, "h");
     prepared(&mut b, "h", &["a", "b"]);
@@ -261,10 +261,10 @@ fn rule_15_a_member_that_does_not_have_the_head_leaves() {
 }
 
 #[test]
-fn rule_09_regions_are_stamped_anew_unless_every_member_carries_the_head() {
+fn rule_09_regions_get_new_generations_unless_every_replica_stores_the_head() {
     let (old, new) = (None, Some(head("h")));
     let other = Some(head("g"));
-    for (a, b_holds, anew) in [
+    for (a, b_holds, afresh) in [
         (old.clone(), old.clone(), true),
         (new.clone(), old, true),
         (new.clone(), other, true),
@@ -276,7 +276,7 @@ fn rule_09_regions_are_stamped_anew_unless_every_member_carries_the_head() {
         assert!(b.connect_all().is_none());
         b.bits(0, Ok(area("a", a)));
         b.bits(1, Ok(area("b", b_holds)));
-        assert_eq!(b.ready().unwrap().meta.unwrap().reverted, anew);
+        assert_eq!(b.ready().unwrap().meta.unwrap().reverted, afresh);
     }
     let mut b = Opening::raised(&config(&["a"], &[], 1));
     b.meta = true;

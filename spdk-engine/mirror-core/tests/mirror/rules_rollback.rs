@@ -60,7 +60,7 @@ fn open(record: &Config, images: &[(&str, &[u8])], facts: &ReplicaFacts) -> Open
         lineage: None,
         local: [].into(),
         dead_engines: [record.engine_incarnation.clone()].into(),
-        in_vain: None,
+        unserved: None,
         previous: None,
         options: Options { region_blocks: REGION, ..Options::default() },
         waits: OpenWaits::default(),

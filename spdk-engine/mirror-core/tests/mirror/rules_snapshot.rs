@@ -140,11 +140,11 @@ fn a_member_that_may_not_leave_undoes_the_snapshot() {
     assert_eq!(b.legs_of(w), [0, 1]);
     held(&mut b, "t");
     taken(&mut b, "t", &[]);
-    assert_eq!(ended(&b), Some(Err(SnapshotError::NobodyTookIt)));
+    assert_eq!(ended(&b), Some(Err(SnapshotError::NoReplicaTookSnapshot)));
 }
 
 #[test]
-fn rule_12_an_engine_that_is_cut_off_ejects_nobody_for_missing_a_snapshot() {
+fn rule_12_partitioned_engine_ejects_no_replica_for_a_missed_snapshot() {
     let mut b = opened(&["a", "b", "c"], &[]);
     warm(&mut b, 0);
     held(&mut b, "s");
@@ -175,7 +175,7 @@ fn a_member_that_is_lost_meanwhile_leaves_by_its_window_and_the_others_go_on() {
 }
 
 #[test]
-fn the_hold_ends_by_itself_and_a_late_word_counts_for_nothing() {
+fn pause_times_out_and_a_late_report_is_ignored() {
     let mut b = two();
     held(&mut b, "s");
     let w = b.write(0, 1);
@@ -228,7 +228,7 @@ fn given_up_closed_or_stopped_it_ends_and_nothing_is_left_waiting() {
 }
 
 #[test]
-fn rule_19_nobody_joins_between_the_asking_and_the_record() {
+fn rule_19_no_replica_joins_between_request_and_record() {
     let mut b = opened(&["a"], &[]);
     b.input(Input::AddLeg { leg: LegId(1), replica: replica("b"), local: false, meta: true });
     b.commit();

@@ -15,7 +15,7 @@ fn hung(b: &Bench) -> usize {
 }
 
 /// Submits a write that only this leg leaves outstanding.
-fn owed_by(b: &mut Bench, leg: u32) -> HostId {
+fn write_outstanding_on(b: &mut Bench, leg: u32) -> HostId {
     let write = b.write(0, 1);
     for other in b.legs_of(write).into_iter().filter(|other| *other != leg) {
         b.reply(write, other, Ok(()));
@@ -26,7 +26,7 @@ fn owed_by(b: &mut Bench, leg: u32) -> HostId {
 #[test]
 fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
     let mut b = Bench::of(&["a", "b", "c"]);
-    let write = owed_by(&mut b, 1);
+    let write = write_outstanding_on(&mut b, 1);
     pass(&mut b, 1900);
     assert!(b.resets.is_empty() && b.swaps.is_empty(), "disks have their time");
     // The peers last responded when they completed the write.
@@ -43,7 +43,7 @@ fn rule_12_a_member_that_alone_does_not_answer_is_ended_and_leaves() {
 #[test]
 fn rule_12_it_leaves_also_when_only_two_are_left() {
     let mut b = Bench::of(&["a", "b"]);
-    let write = owed_by(&mut b, 0);
+    let write = write_outstanding_on(&mut b, 0);
     pass(&mut b, 3000);
     assert_eq!(b.asked().next.in_sync, set(&["b"]));
     b.commit();
@@ -55,7 +55,7 @@ fn rule_12_it_leaves_also_when_only_two_are_left() {
 }
 
 #[test]
-fn rule_12_nobody_leaves_for_being_as_slow_as_most() {
+fn rule_12_no_replica_is_ejected_for_being_as_slow_as_most() {
     let mut b = Bench::of(&["a", "b", "c"]);
     let write = b.write(0, 1);
     b.reply(write, 2, Ok(()));
@@ -104,7 +104,7 @@ fn rule_12_peers_that_were_asked_nothing_are_asked_first() {
 #[test]
 fn rule_12_strict_mode_waits_for_a_slow_member() {
     let mut b = Bench::new(params(&["a", "b"], &[], 2));
-    let write = owed_by(&mut b, 1);
+    let write = write_outstanding_on(&mut b, 1);
     pass(&mut b, 60_000);
     assert!(b.resets.is_empty() && b.swaps.is_empty());
     b.reply(write, 1, Ok(()));
@@ -112,9 +112,9 @@ fn rule_12_strict_mode_waits_for_a_slow_member() {
 }
 
 #[test]
-fn rule_12_an_engine_that_was_away_itself_blames_nobody() {
+fn rule_12_suspended_engine_ejects_no_replica() {
     let mut b = Bench::of(&["a", "b", "c"]);
-    let write = owed_by(&mut b, 1);
+    let write = write_outstanding_on(&mut b, 1);
     b.advance(60_000 * MS);
     pass(&mut b, 1500);
     assert!(b.resets.is_empty() && b.swaps.is_empty());
@@ -135,7 +135,7 @@ fn rule_12_a_flush_has_longer() {
 }
 
 #[test]
-fn an_idle_volume_looks_for_nobody() {
+fn idle_volume_schedules_no_straggler_check() {
     let mut b = Bench::of(&["a", "b", "c"]);
     let write = b.write(0, 1);
     b.reply_all(write);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::common::{self, BLOCKS, Bench, Io, MS, with_bits};
 use mirror_core::{
-    Event, HostError, HostId, HostResult, Input, LegError, LegId, Op, OpenParams, Payload, RotOutcome, SumOptions,
+    CorruptionOutcome, Event, HostError, HostId, HostResult, Input, LegError, LegId, Op, OpenParams, Payload,
+    SumOptions,
 };
 
 /// A volume whose disks hold numbers.
@@ -142,7 +143,7 @@ impl Volume {
         assert!(!status.running && status.next == BLOCKS && status.pass.checked == BLOCKS, "{status:?}");
     }
 
-    fn rot(&self) -> Vec<(u32, u64, u32, RotOutcome)> {
+    fn rot(&self) -> Vec<(u32, u64, u32, CorruptionOutcome)> {
         let rot = |event: &Event| match event {
             Event::Rot { leg, lba, blocks, outcome } => Some((leg.0, *lba, *blocks, *outcome)),
             _ => None,
@@ -159,7 +160,7 @@ fn read_all_ways(volume: &mut Volume, lba: u64, blocks: u32, expected: &Result<V
 }
 
 #[test]
-fn what_rots_on_one_member_is_never_read_and_is_repaired_with_its_place() {
+fn corruption_on_one_replica_is_never_returned_and_is_repaired() {
     for cold in [false, true] {
         let mut volume = Volume::new(&["a", "b", "c"]);
         volume.write(8, 4, 7);
@@ -168,21 +169,21 @@ fn what_rots_on_one_member_is_never_read_and_is_repaired_with_its_place() {
         }
         volume.data[1][10] = 666;
         read_all_ways(&mut volume, 8, 4, &Ok(vec![7; 4]));
-        assert_eq!(volume.rot(), [(1, 10, 1, RotOutcome::Repaired)], "cold: {cold}");
+        assert_eq!(volume.rot(), [(1, 10, 1, CorruptionOutcome::Repaired)], "cold: {cold}");
         assert_eq!(volume.data[1], volume.data[0]);
         assert_eq!(volume.bench.core.status().scrub.all.repaired, 1);
     }
 }
 
 #[test]
-fn what_no_member_has_is_a_media_error_and_heals_when_it_is_written() {
+fn corruption_on_all_replicas_is_a_media_error_until_overwritten() {
     let mut volume = Volume::new(&["a", "b"]);
     volume.write(8, 4, 7);
     volume.cool();
     (volume.data[0][9], volume.data[1][9]) = (666, 666);
     read_all_ways(&mut volume, 8, 4, &Err(HostError::Media));
     assert_eq!(volume.read(10, 2), Ok(vec![7; 2]), "only what rots");
-    assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 9, 1, RotOutcome::Lost)), "told once");
+    assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 9, 1, CorruptionOutcome::Lost)), "told once");
     volume.write(9, 1, 8);
     assert_eq!(volume.read(8, 2), Ok(vec![7, 8]));
 }
@@ -198,7 +199,7 @@ fn the_next_engine_knows_what_the_disks_say_and_nothing_of_regions_that_were_liv
     read_all_ways(&mut volume, 0, 8, &Ok([[7; 4], [8; 4]].concat()));
     volume.data[0][2] = 666;
     read_all_ways(&mut volume, 0, 4, &Ok(vec![7; 4]));
-    assert_eq!(volume.rot(), [(0, 2, 1, RotOutcome::Repaired)]);
+    assert_eq!(volume.rot(), [(0, 2, 1, CorruptionOutcome::Repaired)]);
 }
 
 #[test]
@@ -230,14 +231,14 @@ fn a_scrub_learns_what_members_agree_on_and_votes_about_nothing() {
     volume.data.iter_mut().for_each(|disk| disk.fill(5));
     volume.data[2][33] = 666;
     volume.scrub();
-    let undecided = [0, 1, 2].map(|leg| (leg, 33, 1, RotOutcome::Undecided));
+    let undecided = [0, 1, 2].map(|leg| (leg, 33, 1, CorruptionOutcome::Undecided));
     assert_eq!(volume.rot(), undecided);
     let mut volume = volume.reopen(&[]);
     volume.data[1][20] = 666;
     volume.data[0][63] = 666;
     volume.scrub();
-    let found = [(1, 20, 1, RotOutcome::Repaired), (0, 63, 1, RotOutcome::Repaired)];
-    assert_eq!(volume.rot().into_iter().filter(|r| r.3 == RotOutcome::Repaired).collect::<Vec<_>>(), found);
+    let found = [(1, 20, 1, CorruptionOutcome::Repaired), (0, 63, 1, CorruptionOutcome::Repaired)];
+    assert_eq!(volume.rot().into_iter().filter(|r| r.3 == CorruptionOutcome::Repaired).collect::<Vec<_>>(), found);
     assert_eq!((volume.data[1][20], volume.data[0][63]), (5, 5));
 }
 
@@ -279,7 +280,7 @@ fn a_scrub_of_a_volume_that_keeps_no_checksums_tells_where_members_differ_and_en
     let mut volume = Volume::open(params, vec![vec![5; BLOCKS as usize]; 2], BTreeMap::new());
     volume.data[1][63] = 666;
     volume.scrub();
-    assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 63, 1, RotOutcome::Undecided)));
+    assert_eq!(volume.rot(), [0, 1].map(|leg| (leg, 63, 1, CorruptionOutcome::Undecided)));
     assert_eq!((volume.bench.core.status().scrub.passes, volume.data[1][63]), (1, 666));
 }
 

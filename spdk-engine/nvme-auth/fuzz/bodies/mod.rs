@@ -158,7 +158,9 @@ impl End {
             pipes.received(count);
             self.step =
                 self.step.take().map(|step| if let Step::Wait(handshake) = step { handshake.advance() } else { step });
-            if let Some(Step::Asks(question)) = self.step.take_if(|step| matches!(step, Step::Asks(_))) {
+            if let Some(Step::NeedsCredentials(question)) =
+                self.step.take_if(|step| matches!(step, Step::NeedsCredentials(_)))
+            {
                 let of =
                     |identity: &Vec<u8>| psks().iter().flat_map(|psk| psk.candidates(identity)).collect::<Vec<_>>();
                 let keys = question.identities().iter().flat_map(of).map(for_tls).collect();

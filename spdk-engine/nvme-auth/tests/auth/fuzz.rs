@@ -10,9 +10,9 @@ mod bodies;
 
 fn run(target: &str, body: fn(&[u8]) -> bool, cost: usize) {
     let inputs = std::env::var("ADDAX_FUZZ_INPUTS").map_or(30_000, |count| count.parse::<usize>().unwrap()) / cost;
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target);
     let mut seeds: Vec<_> =
-        std::fs::read_dir(folder).unwrap().map(|entry| std::fs::read(entry.unwrap().path()).unwrap()).collect();
+        std::fs::read_dir(directory).unwrap().map(|entry| std::fs::read(entry.unwrap().path()).unwrap()).collect();
     seeds.sort();
     let mut state = 1_u64;
     let mut below = |bound: usize| {
@@ -57,7 +57,7 @@ fn messages_of_authentication() {
 }
 
 #[test]
-fn handshakes_of_strangers() {
+fn handshakes_of_unauthenticated_peers() {
     run("hello", bodies::hello, 100);
 }
 

@@ -423,7 +423,7 @@ proptest! {
 proptest! {
     /// The fast paths return the same result as the general ones, or `None`.
     #[test]
-    fn short_ways_agree(
+    fn fast_paths_agree(
         digests in any::<(bool, bool)>(),
         alignment in prop_oneof![Just(0u8), 0u8..32],
         head in any::<[u8; 8]>(),

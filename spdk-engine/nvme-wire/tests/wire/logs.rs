@@ -42,7 +42,7 @@ fn effects_follow_the_optional_commands() {
 }
 
 #[test]
-fn too_many_changed_namespaces_are_told_by_one_entry() {
+fn too_many_changed_namespaces_are_reported_by_one_entry() {
     let few = changed_namespaces(&[1, 5]);
     assert_eq!(parse_namespace_list(&few).collect::<Vec<_>>(), [1, 5]);
     let many: Vec<u32> = (1..=1025).collect();

@@ -34,7 +34,7 @@ fn lengths_are_limited() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn errors_describe_the_violation() {
     for (text, expected) in [
         ("nqm.2016-06.io.spdk:a", "must start with `nqn.yyyy-mm.`"),
         ("nqn.201-06.io.spdk:aa", "must start with `nqn.yyyy-mm.`"),

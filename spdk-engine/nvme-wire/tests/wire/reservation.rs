@@ -15,7 +15,7 @@ fn six_types_and_no_more() {
 fn what_each_type_lets_through() {
     let of = |raw| {
         let kind = ReservationType::from_raw(raw).unwrap();
-        (kind.lets_all_read(), kind.lets_registrants_in(), kind.is_all_registrants())
+        (kind.allows_all_reads(), kind.allows_registrants(), kind.is_all_registrants())
     };
     assert_eq!(of(1), (true, false, false));
     assert_eq!(of(2), (false, false, false));

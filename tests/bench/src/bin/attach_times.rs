@@ -58,7 +58,8 @@ fn main() -> Result<()> {
         + &row("from a volume's declaration (goal 1 s)", declared)
         + &row("from the loss of its node, on another one (bound 25 s)", lost);
     println!("{text}");
-    let folder = PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
-    std::fs::create_dir_all(&folder)?;
-    Ok(std::fs::write(folder.join("attach.md"), text)?)
+    let directory =
+        PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
+    std::fs::create_dir_all(&directory)?;
+    Ok(std::fs::write(directory.join("attach.md"), text)?)
 }

@@ -13,8 +13,9 @@ fn main() -> Result<()> {
     let outcome = e2e::node_loss::measure(volumes)?;
     let text = e2e::node_loss::report(&outcome);
     println!("{text}");
-    let folder = PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("node-loss.md"), text)?;
+    let directory =
+        PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
+    std::fs::create_dir_all(&directory)?;
+    std::fs::write(directory.join("node-loss.md"), text)?;
     e2e::node_loss::judge(&outcome)
 }

@@ -20,8 +20,9 @@ fn main() -> Result<()> {
     };
     let text = e2e::pauses::report(&figures);
     println!("{text}");
-    let folder = PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("pauses.md"), text)?;
+    let directory =
+        PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
+    std::fs::create_dir_all(&directory)?;
+    std::fs::write(directory.join("pauses.md"), text)?;
     Ok(())
 }

@@ -12,8 +12,9 @@ fn main() -> Result<()> {
     };
     let text = e2e::rebuilds::report(&e2e::rebuilds::measure(runs)?);
     println!("{text}");
-    let folder = PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
-    std::fs::create_dir_all(&folder)?;
-    std::fs::write(folder.join("rebuilds.md"), text)?;
+    let directory =
+        PathBuf::from(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into())).join("bench");
+    std::fs::create_dir_all(&directory)?;
+    std::fs::write(directory.join("rebuilds.md"), text)?;
     Ok(())
 }

@@ -6,13 +6,13 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::json;
 use tonic::Status;
 
-use super::{Agent, Answer, address};
+use super::{Agent, RpcResult, address};
 
 fn unavailable(error: kube::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
-fn put_out(config: &mut VolumeConfig, replica: &str) {
+fn eject(config: &mut VolumeConfig, replica: &str) {
     config.rebuilding.retain(|name| name != replica);
     if config.in_sync.len() > config.min_in_sync as usize {
         config.in_sync.retain(|name| name != replica);
@@ -22,7 +22,12 @@ fn put_out(config: &mut VolumeConfig, replica: &str) {
 impl Agent {
     /// Updates a membership record by compare-and-swap, like the real client. If `epoch` is set, fails unless the
     /// record is at that epoch.
-    async fn swap(&self, volume: &str, epoch: Option<u64>, change: impl Fn(&mut VolumeConfig)) -> Answer<VolumeConfig> {
+    async fn swap(
+        &self,
+        volume: &str,
+        epoch: Option<u64>,
+        change: impl Fn(&mut VolumeConfig),
+    ) -> RpcResult<VolumeConfig> {
         loop {
             let mut object = self.fleet.volumes.get(volume).await.map_err(unavailable)?;
             let config = object
@@ -46,7 +51,7 @@ impl Agent {
         }
     }
 
-    fn engine(&self, volume: &str, change: impl FnOnce(&mut pb::Engine)) -> Answer<pb::Engine> {
+    fn engine(&self, volume: &str, change: impl FnOnce(&mut pb::Engine)) -> RpcResult<pb::Engine> {
         self.change(|machine| {
             let engine = machine.engines.get_mut(volume).ok_or_else(|| Status::not_found("no such engine"))?;
             change(engine);
@@ -55,7 +60,7 @@ impl Agent {
     }
 
     /// Updates the membership record as the volume's engine, and publishes the resulting replica modes.
-    async fn record(&self, volume: &str, change: impl Fn(&mut VolumeConfig)) -> Answer<VolumeConfig> {
+    async fn record(&self, volume: &str, change: impl Fn(&mut VolumeConfig)) -> RpcResult<VolumeConfig> {
         let engine = self.engine(volume, |_| {})?;
         let config = self.swap(volume, Some(engine.epoch), change).await?;
         let replicas = self.modes(engine.replicas.into_iter().map(|member| member.replica), &config);
@@ -102,7 +107,7 @@ impl Agent {
                 };
                 let done = match (member.mode(), self.fleet.reaches(name)) {
                     (pb::Mode::InSync | pb::Mode::Rebuilding, false) => {
-                        self.record(&volume, |config| put_out(config, name)).await
+                        self.record(&volume, |config| eject(config, name)).await
                     }
                     (pb::Mode::Rebuilding, true) if !is_slow => self.record(&volume, join).await,
                     (pb::Mode::Lost, true) => self.record(&volume, |_| {}).await,
@@ -115,7 +120,7 @@ impl Agent {
         }
     }
 
-    pub(super) async fn start_engine(self, request: pb::StartEngineRequest) -> Answer<pb::Engine> {
+    pub(super) async fn start_engine(self, request: pb::StartEngineRequest) -> RpcResult<pb::Engine> {
         let volume = request.volume;
         let known = self.engine(&volume, |_| {}).ok().filter(|engine| engine.state() == pb::State::Running);
         let before = known.as_ref().and_then(|engine| engine.image_state.clone());
@@ -151,14 +156,14 @@ impl Agent {
     pub(super) async fn stop_engine(
         self,
         pb::StopEngineRequest { volume }: pb::StopEngineRequest,
-    ) -> Answer<pb::Engine> {
+    ) -> RpcResult<pb::Engine> {
         // An absent or superseded engine does not update the record.
         let _ = self.record(&volume, |config| config.clean = true).await;
         self.change(|machine| machine.engines.remove(&volume));
         Ok(pb::Engine { volume, state: pb::State::Stopped.into(), ..pb::Engine::default() })
     }
 
-    pub(super) async fn add_replica(self, request: pb::AddReplicaRequest) -> Answer<pb::Engine> {
+    pub(super) async fn add_replica(self, request: pb::AddReplicaRequest) -> RpcResult<pb::Engine> {
         let name = request.replica.unwrap_or_default().replica;
         if !self.fleet.reaches(&name) {
             return Err(Status::unavailable("the replica cannot be reached"));
@@ -171,14 +176,14 @@ impl Agent {
     pub(super) async fn remove_replica(
         self,
         pb::RemoveReplicaRequest { volume, replica }: pb::RemoveReplicaRequest,
-    ) -> Answer<pb::Engine> {
-        if self.record(&volume, |config| put_out(config, &replica)).await?.names(&replica) {
+    ) -> RpcResult<pb::Engine> {
+        if self.record(&volume, |config| eject(config, &replica)).await?.names(&replica) {
             return Err(Status::failed_precondition("the in-sync set may not shrink"));
         }
         self.engine(&volume, |engine| engine.replicas.retain(|member| member.replica != replica))
     }
 
-    pub(super) async fn set_allowed_hosts(self, request: pb::SetAllowedHostsRequest) -> Answer<pb::Engine> {
+    pub(super) async fn set_allowed_hosts(self, request: pb::SetAllowedHostsRequest) -> RpcResult<pb::Engine> {
         self.engine(&request.volume, |engine| {
             (engine.allowed_hosts, engine.access_policy) = (request.allowed_hosts, request.access_policy)
         })
@@ -187,10 +192,10 @@ impl Agent {
     pub(super) async fn create_snapshot(
         self,
         pb::CreateSnapshotRequest { volume, snapshot }: pb::CreateSnapshotRequest,
-    ) -> Answer<pb::Snapshot> {
+    ) -> RpcResult<pb::Snapshot> {
         let take = |config: &mut VolumeConfig| {
             if config.snapshots.last != snapshot {
-                config.in_sync.iter().for_each(|replica| self.give_snapshot(replica, &snapshot, false));
+                config.in_sync.iter().for_each(|replica| self.add_snapshot(replica, &snapshot, false));
                 config.snapshots.version += 1;
                 (config.snapshots.last, config.snapshots.replicas) = (snapshot.clone(), config.in_sync.clone());
             }
@@ -202,7 +207,7 @@ impl Agent {
     pub(super) async fn revert_snapshot(
         self,
         pb::RevertSnapshotRequest { volume, snapshot, head, .. }: pb::RevertSnapshotRequest,
-    ) -> Answer<pb::RevertedVolume> {
+    ) -> RpcResult<pb::RevertedVolume> {
         if !self.engine(&volume, |_| {})?.allowed_hosts.is_empty() {
             return Err(Status::failed_precondition("hosts are allowed"));
         }
@@ -221,7 +226,7 @@ impl Agent {
     pub(super) async fn expand_volume(
         self,
         pb::ExpandVolumeRequest { volume, size_bytes }: pb::ExpandVolumeRequest,
-    ) -> Answer<pb::ExpandedVolume> {
+    ) -> RpcResult<pb::ExpandedVolume> {
         let mut has_room = true;
         for name in self.record(&volume, |_| {}).await?.in_sync {
             self.fleet.change_replica(&name, |replica| has_room &= replica.size_bytes >= size_bytes);
@@ -233,7 +238,7 @@ impl Agent {
         Ok(pb::ExpandedVolume { volume, size_bytes })
     }
 
-    pub(super) async fn verify_volume(self, request: pb::VerifyVolumeRequest) -> Answer<pb::Engine> {
+    pub(super) async fn verify_volume(self, request: pb::VerifyVolumeRequest) -> RpcResult<pb::Engine> {
         let found = pb::Integrity {
             scrub_id: request.id,
             finished: true,
@@ -242,7 +247,7 @@ impl Agent {
         self.engine(&request.volume, |engine| engine.integrity = Some(found))
     }
 
-    pub(super) async fn trim_volume(self, request: pb::TrimVolumeRequest) -> Answer<pb::Engine> {
+    pub(super) async fn trim_volume(self, request: pb::TrimVolumeRequest) -> RpcResult<pb::Engine> {
         let done =
             pb::Trim { id: request.id, finished: true, ..self.fleet.look(&self.node, |machine| machine.trim.clone()) };
         self.engine(&request.volume, |engine| engine.trim = Some(done))
@@ -251,14 +256,17 @@ impl Agent {
     pub(super) async fn set_rebuild_limit(
         self,
         request: pb::SetRebuildLimitRequest,
-    ) -> Answer<pb::SetRebuildLimitResponse> {
+    ) -> RpcResult<pb::SetRebuildLimitResponse> {
         self.change(|machine| machine.info.rebuild_limit = request.bytes_per_second);
         Ok(pb::SetRebuildLimitResponse {})
     }
 
     /// Simulates only a forced open: the named replica becomes the only in-sync replica, and the request ID becomes the
     /// new lineage.
-    pub(super) async fn recover_volume(self, request: pb::RecoverVolumeRequest) -> Answer<pb::RecoverVolumeResponse> {
+    pub(super) async fn recover_volume(
+        self,
+        request: pb::RecoverVolumeRequest,
+    ) -> RpcResult<pb::RecoverVolumeResponse> {
         let pb::RecoverVolumeRequest { volume, id, replica, replicas, requested_by, .. } = request;
         let (config, now) = (self.swap(&volume, None, |_| {}).await?, jiff::Timestamp::now());
         let others: Vec<String> =

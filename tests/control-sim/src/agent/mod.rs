@@ -155,4 +155,4 @@ pub fn address(nqn: String) -> Option<pb::Address> {
     Some(pb::Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn })
 }
 
-type Answer<T> = Result<T, tonic::Status>;
+type RpcResult<T> = Result<T, tonic::Status>;

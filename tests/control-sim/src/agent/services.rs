@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status};
 
-use super::{Agent, Answer, Machine};
+use super::{Agent, Machine, RpcResult};
 
 pub(super) fn serve(agent: Agent, listener: TcpListener, tls: &TlsFiles) -> anyhow::Result<()> {
     let server = tonic::transport::Server::builder()
@@ -31,8 +31,8 @@ impl Agent {
     async fn call<T: Send + 'static>(
         &self,
         method: &'static str,
-        work: impl Future<Output = Answer<T>> + Send + 'static,
-    ) -> Answer<Response<T>> {
+        work: impl Future<Output = RpcResult<T>> + Send + 'static,
+    ) -> RpcResult<Response<T>> {
         let refused = self.change(|machine| {
             machine.calls.push(method);
             machine.refused.get(method).copied().or(machine.silent.then_some(Code::Unavailable))
@@ -51,10 +51,10 @@ macro_rules! service {
         not modelled { $($other:ident($other_request:ident) -> $other_answer:ident;)* }) => {
         #[tonic::async_trait]
         impl $service for Agent {
-            $(async fn $method(&self, request: Request<pb::$request>) -> Answer<Response<pb::$answer>> {
+            $(async fn $method(&self, request: Request<pb::$request>) -> RpcResult<Response<pb::$answer>> {
                 self.call(stringify!($method), self.clone().$method(request.into_inner())).await
             })*
-            $(async fn $other(&self, _: Request<pb::$other_request>) -> Answer<Response<pb::$other_answer>> {
+            $(async fn $other(&self, _: Request<pb::$other_request>) -> RpcResult<Response<pb::$other_answer>> {
                 Err(Status::unimplemented("no controller asks for it"))
             })*
         }
@@ -124,33 +124,33 @@ service! {
 }
 
 /// Returns the events that describe the differences between two tables, and updates `told` to match `now`.
-fn news<T: Clone + PartialEq>(
+fn diff_events<T: Clone + PartialEq>(
     told: &mut BTreeMap<String, T>,
     now: &BTreeMap<String, T>,
     is: fn(T) -> Object,
     gone: fn(String) -> Object,
 ) -> Vec<Object> {
-    let mut news: Vec<Object> =
+    let mut diff_events: Vec<Object> =
         told.extract_if(.., |name, _| !now.contains_key(name)).map(|(name, _)| gone(name)).collect();
     for (name, object) in now {
         if told.get(name) != Some(object) {
             told.insert(name.clone(), object.clone());
-            news.push(is(object.clone()));
+            diff_events.push(is(object.clone()));
         }
     }
-    news
+    diff_events
 }
 
-async fn feed(agent: Agent, watcher: mpsc::Sender<Answer<pb::Event>>) -> Option<()> {
+async fn feed(agent: Agent, watcher: mpsc::Sender<RpcResult<pb::Event>>) -> Option<()> {
     let (mut changed, mut told, mut synced) =
         (agent.fleet.changed.subscribe(), Machine::default(), Some(Object::Synced(true)));
     loop {
         let objects = agent.fleet.look(&agent.node, |now| {
             let info = (std::mem::replace(&mut told.info, now.info.clone()) != now.info)
                 .then(|| Object::Info(now.info.clone()));
-            let disks = news(&mut told.disks, &now.disks, Object::Disk, Object::DiskRemoved);
-            let replicas = news(&mut told.replicas, &now.replicas, Object::Replica, Object::ReplicaRemoved);
-            let engines = news(&mut told.engines, &now.engines, Object::Engine, Object::EngineRemoved);
+            let disks = diff_events(&mut told.disks, &now.disks, Object::Disk, Object::DiskRemoved);
+            let replicas = diff_events(&mut told.replicas, &now.replicas, Object::Replica, Object::ReplicaRemoved);
+            let engines = diff_events(&mut told.engines, &now.engines, Object::Engine, Object::EngineRemoved);
             (!now.silent).then(|| info.into_iter().chain(disks).chain(replicas).chain(engines))
         })?;
         for object in objects.chain(synced.take()) {
@@ -162,15 +162,15 @@ async fn feed(agent: Agent, watcher: mpsc::Sender<Answer<pb::Event>>) -> Option<
 
 #[tonic::async_trait]
 impl pb::events_server::Events for Agent {
-    type WatchStream = ReceiverStream<Answer<pb::Event>>;
+    type WatchStream = ReceiverStream<RpcResult<pb::Event>>;
 
-    async fn watch(&self, _: Request<pb::WatchRequest>) -> Answer<Response<Self::WatchStream>> {
+    async fn watch(&self, _: Request<pb::WatchRequest>) -> RpcResult<Response<Self::WatchStream>> {
         let (watcher, events) = mpsc::channel(64);
         tokio::spawn(feed(self.clone(), watcher));
         Ok(Response::new(ReceiverStream::new(events)))
     }
 
-    async fn get_info(&self, _: Request<pb::GetInfoRequest>) -> Answer<Response<pb::Info>> {
+    async fn get_info(&self, _: Request<pb::GetInfoRequest>) -> RpcResult<Response<pb::Info>> {
         Ok(Response::new(self.fleet.look(&self.node, |machine| machine.info.clone())))
     }
 }

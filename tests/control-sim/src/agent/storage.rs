@@ -5,10 +5,10 @@ use addax_api::volume::VolumeState;
 use addax_proto::engine_v1 as pb;
 use tonic::Status;
 
-use super::{Agent, Answer, address};
+use super::{Agent, RpcResult, address};
 
 impl Agent {
-    pub(super) async fn put_disk(self, wish: pb::PutDiskRequest) -> Answer<pb::Disk> {
+    pub(super) async fn put_disk(self, wish: pb::PutDiskRequest) -> RpcResult<pb::Disk> {
         let new = pb::Disk {
             name: wish.name.clone(),
             uuid: format!("{}-{}", self.node, wish.name),
@@ -25,7 +25,7 @@ impl Agent {
         })
     }
 
-    pub(super) async fn remove_disk(self, request: pb::RemoveDiskRequest) -> Answer<pb::RemoveDiskResponse> {
+    pub(super) async fn remove_disk(self, request: pb::RemoveDiskRequest) -> RpcResult<pb::RemoveDiskResponse> {
         self.change(|machine| {
             if request.release {
                 machine.replicas.retain(|_, replica| replica.disk != request.name);
@@ -37,7 +37,7 @@ impl Agent {
         })
     }
 
-    pub(super) async fn start_replica(self, request: pb::StartReplicaRequest) -> Answer<pb::Replica> {
+    pub(super) async fn start_replica(self, request: pb::StartReplicaRequest) -> RpcResult<pb::Replica> {
         let pb::StartReplicaRequest { name, volume, disk, size_bytes, create, source, .. } = request;
         self.change(|machine| {
             if machine.disks.get(&disk).is_none_or(|disk| !disk.reason.is_empty()) {
@@ -66,7 +66,7 @@ impl Agent {
     pub(super) async fn set_replica_description(
         self,
         request: pb::SetReplicaDescriptionRequest,
-    ) -> Answer<pb::Replica> {
+    ) -> RpcResult<pb::Replica> {
         self.change(|machine| {
             let replica =
                 machine.replicas.get_mut(&request.name).ok_or_else(|| Status::not_found("no such replica"))?;
@@ -75,12 +75,15 @@ impl Agent {
         })
     }
 
-    pub(super) async fn stop_replica(self, request: pb::StopReplicaRequest) -> Answer<pb::StopReplicaResponse> {
+    pub(super) async fn stop_replica(self, request: pb::StopReplicaRequest) -> RpcResult<pb::StopReplicaResponse> {
         self.fleet.change_replica(&request.name, |replica| replica.set_state(pb::State::Stopped));
         Ok(pb::StopReplicaResponse {})
     }
 
-    pub(super) async fn delete_replica(self, request: pb::DeleteReplicaRequest) -> Answer<pb::DeleteReplicaResponse> {
+    pub(super) async fn delete_replica(
+        self,
+        request: pb::DeleteReplicaRequest,
+    ) -> RpcResult<pb::DeleteReplicaResponse> {
         if let Some(gone) = self.change(|machine| machine.replicas.remove(&request.name)) {
             let status =
                 self.fleet.volumes.get(&gone.volume).await.ok().and_then(|volume| volume.status).unwrap_or_default();
@@ -93,7 +96,7 @@ impl Agent {
         Ok(pb::DeleteReplicaResponse {})
     }
 
-    pub(super) fn give_snapshot(&self, replica: &str, snapshot: &str, copied: bool) {
+    pub(super) fn add_snapshot(&self, replica: &str, snapshot: &str, copied: bool) {
         self.fleet.change_replica(replica, |replica| {
             let all = &mut replica.snapshots.get_or_insert_default().snapshots;
             all.retain(|found| found.snapshot != snapshot);
@@ -101,22 +104,22 @@ impl Agent {
         });
     }
 
-    pub(super) async fn copy_snapshot(self, request: pb::CopySnapshotRequest) -> Answer<pb::CopySnapshotResponse> {
-        self.give_snapshot(&request.name, &request.snapshot, true);
+    pub(super) async fn copy_snapshot(self, request: pb::CopySnapshotRequest) -> RpcResult<pb::CopySnapshotResponse> {
+        self.add_snapshot(&request.name, &request.snapshot, true);
         Ok(pb::CopySnapshotResponse {})
     }
 
     pub(super) async fn delete_replica_snapshot(
         self,
         request: pb::DeleteReplicaSnapshotRequest,
-    ) -> Answer<pb::DeleteReplicaSnapshotResponse> {
+    ) -> RpcResult<pb::DeleteReplicaSnapshotResponse> {
         self.fleet.change_replica(&request.name, |replica| {
             replica.snapshots.get_or_insert_default().snapshots.retain(|found| found.snapshot != request.snapshot);
         });
         Ok(pb::DeleteReplicaSnapshotResponse {})
     }
 
-    pub(super) async fn put_image(self, request: pb::PutImageRequest) -> Answer<pb::ImageResponse> {
+    pub(super) async fn put_image(self, request: pb::PutImageRequest) -> RpcResult<pb::ImageResponse> {
         self.change(|machine| {
             machine.info.images.retain(|image| image.name != request.name);
             machine.info.images.push(pb::Image {
@@ -128,19 +131,19 @@ impl Agent {
         Ok(pb::ImageResponse {})
     }
 
-    pub(super) async fn remove_image(self, request: pb::ImageRequest) -> Answer<pb::ImageResponse> {
+    pub(super) async fn remove_image(self, request: pb::ImageRequest) -> RpcResult<pb::ImageResponse> {
         self.change(|machine| machine.info.images.retain(|image| image.name != request.name));
         Ok(pb::ImageResponse {})
     }
 
-    pub(super) async fn use_image(self, request: pb::ImageRequest) -> Answer<pb::ImageResponse> {
+    pub(super) async fn use_image(self, request: pb::ImageRequest) -> RpcResult<pb::ImageResponse> {
         self.change(|machine| {
             machine.info.image_state = Some(machine.replace(machine.info.image_state.clone(), request.name))
         });
         Ok(pb::ImageResponse {})
     }
 
-    pub(super) async fn diagnose(self, _: pb::DiagnoseRequest) -> Answer<pb::DiagnoseResponse> {
+    pub(super) async fn diagnose(self, _: pb::DiagnoseRequest) -> RpcResult<pb::DiagnoseResponse> {
         Ok(pb::DiagnoseResponse { archive: self.node.into_bytes() })
     }
 }

@@ -16,7 +16,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::script::Kind;
-use crate::cluster::{LocalCluster, PATIENCE, arguments};
+use crate::cluster::{LocalCluster, WAIT_TIMEOUT, arguments};
 
 /// Duty cycle of a slow data plane: time stopped, and time running.
 const SLOW: (Duration, Duration) = (Duration::from_millis(40), Duration::from_millis(10));
@@ -178,7 +178,7 @@ fn fill(cluster: &LocalCluster, node: &str) -> Result<u64> {
 
 /// Frees the space that was allocated to fill the disk, if any.
 fn empty(cluster: &LocalCluster, node: &str) -> Result<()> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         // The data plane may be restarting.
         let done = store(cluster, node).and_then(|store| {

@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use super::faults::{node, send};
-use super::{HEALING, NODES, Soak};
+use super::{NODES, RECOVERY_TIMEOUT, Soak};
 use crate::cluster::{LocalCluster, Random};
 use crate::disks::{Tmpfs, run, show, until};
 
@@ -72,7 +72,7 @@ pub(super) fn mount_small_file_system(cluster: &LocalCluster) -> Result<Tmpfs> {
 
 impl Soak<'_> {
     /// Applies a mishap and repairs it. After a rollback or the loss of state, the volumes may still be recovering on return.
-    pub(super) fn suffer(&mut self, mishap: Mishap, random: &mut Random) -> Result<()> {
+    pub(super) fn apply_mishap(&mut self, mishap: Mishap, random: &mut Random) -> Result<()> {
         let mut nodes: Vec<String> = (1..=NODES).map(node).collect();
         random.shuffle(&mut nodes);
         *self.outcome.faults.entry(mishap.name()).or_default() += 1;
@@ -88,7 +88,7 @@ impl Soak<'_> {
     fn roll_back(&mut self, nodes: &[String], whole_node: bool) -> Result<()> {
         let (cluster, images) = (self.cluster, tempfile::tempdir()?);
         let parts = if whole_node { &["disks", "agent"][..] } else { &["disks"] };
-        self.tell(&format!("restore {parts:?} of {nodes:?} to an earlier image"));
+        self.log_step(&format!("restore {parts:?} of {nodes:?} to an earlier image"));
         let paths = |node: &str, part: &str| {
             (node_directory(cluster, node).join(part), images.path().join(format!("{node}-{part}")))
         };
@@ -114,12 +114,12 @@ impl Soak<'_> {
             fs::remove_dir_all(&live)?;
             copy(&image, &live);
         }
-        self.tell("the images are restored");
+        self.log_step("the images are restored");
         nodes.iter().try_for_each(|node| cluster.start_node(node))
     }
 
     fn unlink(&mut self, node: &str) -> Result<()> {
-        self.tell(&format!("delete the disk file of {node}"));
+        self.log_step(&format!("delete the disk file of {node}"));
         let (cluster, file) = (self.cluster, self.cluster.disk_file(node));
         let (spare, size) = (file.with_file_name("spare"), fs::metadata(&file)?.len().to_string());
         fs::remove_file(&file)?;
@@ -132,7 +132,7 @@ impl Soak<'_> {
         self.healthy()?;
         cluster.cli(&["disk", "remove", node, DISK])?;
 
-        self.tell("give the new disk the name and path of the old one");
+        self.log_step("give the new disk the name and path of the old one");
         cluster.cli(&["disk", "release", node, "spare"])?;
         fs::rename(&spare, &file)?;
         cluster.cli(&["disk", "import", node, DISK, "--file", text(&file)?])?;
@@ -140,7 +140,7 @@ impl Soak<'_> {
     }
 
     fn rename(&mut self, node: &str) -> Result<()> {
-        self.tell(&format!("rename the disk file of {node}"));
+        self.log_step(&format!("rename the disk file of {node}"));
         let (cluster, file) = (self.cluster, self.cluster.disk_file(node));
         let renamed = file.with_file_name("renamed");
         fs::rename(&file, &renamed)?;
@@ -157,7 +157,7 @@ impl Soak<'_> {
     }
 
     fn fill_file_system(&mut self) -> Result<()> {
-        self.tell(&format!("fill the file system of {SMALL_NODE}"));
+        self.log_step(&format!("fill the file system of {SMALL_NODE}"));
         let (cluster, volume) = (self.cluster, self.volumes[0].target.volume.clone());
         self.small.fill();
         // Every block is allocated, so writes need new space only after a snapshot.
@@ -166,7 +166,7 @@ impl Soak<'_> {
             soak.small.fill();
             Ok(cluster.volume(&volume)?["status"]["robustness"] == "degraded")
         })?;
-        self.tell("a replica has run out of space");
+        self.log_step("a replica has run out of space");
         cluster.cli(&["snapshot", "delete", "while-full", "--yes"])?;
         self.small.free();
         self.healthy()
@@ -174,7 +174,7 @@ impl Soak<'_> {
 
     fn lose_agent_state(&mut self, node: &str, whole_node: bool) -> Result<()> {
         let stopped = if whole_node { "node" } else { "agent" };
-        self.tell(&format!("delete the agent's state on {node} while the {stopped} is down"));
+        self.log_step(&format!("delete the agent's state on {node} while the {stopped} is down"));
         if whole_node {
             self.cluster.kill_node(node)?;
         } else {
@@ -187,9 +187,9 @@ impl Soak<'_> {
 
     /// Waits for a condition, and fails as soon as a host does.
     pub(super) fn wait(&mut self, what: &str, mut holds: impl FnMut(&Self) -> Result<bool>) -> Result<()> {
-        let deadline = Instant::now() + HEALING;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while !holds(self)? {
-            self.hosts_run()?;
+            self.ensure_hosts_running()?;
             ensure!(Instant::now() < deadline, "timed out waiting for {what}: {:#?}", self.volume_objects()?.first());
             std::thread::sleep(Duration::from_millis(250));
         }

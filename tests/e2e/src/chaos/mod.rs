@@ -29,15 +29,15 @@ use serde_json::{Value, json};
 use self::faults::{Faults, node};
 use self::mishaps::{Mishap, mount_small_file_system};
 use self::script::{Fault, script};
-use crate::cluster::{Load, LocalCluster, PATIENCE, Random, Target, program_name};
+use crate::cluster::{Load, LocalCluster, Random, Target, WAIT_TIMEOUT, program_name};
 use crate::disks::Tmpfs;
 
 const NODES: u32 = 3;
-const COPIES: usize = 3;
+const REPLICAS: usize = 3;
 /// Block size for comparing replicas.
 const BLOCK: usize = 4096;
 /// How long the volumes may take to become healthy after a round.
-const HEALING: Duration = Duration::from_secs(240);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Total memory growth that is allowed in addition to 25% of the use after the first round.
 const MEMORY_SLACK: u64 = 64 << 20;
 
@@ -72,7 +72,7 @@ pub struct Outcome {
     /// The longest time, in seconds, in which a host had outstanding I/O and no completion.
     pub longest_pause_s: f64,
     /// The longest time from the end of a script until all volumes were healthy.
-    pub longest_healing: Duration,
+    pub longest_recovery: Duration,
     /// Memory of all processes after each round, in bytes.
     pub memory: Vec<u64>,
 }
@@ -89,7 +89,7 @@ impl Outcome {
             self.ios,
             self.reconnects,
             self.longest_pause_s,
-            self.longest_healing.as_secs_f64(),
+            self.longest_recovery.as_secs_f64(),
             mib(self.memory.first()),
             mib(self.memory.last()),
         );
@@ -152,7 +152,10 @@ impl<'a> Soak<'a> {
                 [&["volume", "create", &name, "--size", &size], choices[volumes.len() % choices.len()]].concat();
             // Newly started nodes take a moment to report that they and their disks are ready.
             while let Err(error) = cluster.cli(&create) {
-                ensure!(error.to_string().contains("cannot be scheduled") && began.elapsed() < PATIENCE, "{error:#}");
+                ensure!(
+                    error.to_string().contains("cannot be scheduled") && began.elapsed() < WAIT_TIMEOUT,
+                    "{error:#}"
+                );
                 std::thread::sleep(Duration::from_millis(100));
             }
             let node = node(1 + number % NODES);
@@ -182,11 +185,11 @@ impl<'a> Soak<'a> {
             };
             soak.volumes.iter().try_fold(true, |all, volume| reads(volume).map(|has_read| all && has_read))
         })?;
-        soak.tell("all volumes are written once and healthy");
+        soak.log_step("all volumes are written once and healthy");
         Ok(soak)
     }
 
-    fn tell(&self, what: &str) {
+    fn log_step(&self, what: &str) {
         println!("{:8.1} s  {what}", self.began.elapsed().as_secs_f64());
     }
 
@@ -196,10 +199,10 @@ impl<'a> Soak<'a> {
         while self.outcome.rounds < 2 || began.elapsed() < self.config.time {
             let round = self.outcome.rounds;
             let mut random = Random::new(self.config.seed.wrapping_add(u64::from(round) << 32));
-            self.tell(&format!("round {round}"));
+            self.log_step(&format!("round {round}"));
             let turn = self.config.seed.wrapping_add(u64::from(round)) % Mishap::ALL.len() as u64;
             let mishap = Mishap::ALL[usize::try_from(turn)?];
-            self.suffer(mishap, &mut random).context(mishap.name())?;
+            self.apply_mishap(mishap, &mut random).context(mishap.name())?;
             self.act(&script(&mut random, NODES, self.config.round))?;
             self.outcome.rounds += 1;
         }
@@ -218,25 +221,25 @@ impl<'a> Soak<'a> {
             while began.elapsed() < at {
                 std::thread::sleep((at - began.elapsed()).min(Duration::from_millis(100)));
             }
-            self.tell(&format!("{}: {}", if begins { "begin" } else { "end" }, fault.kind));
+            self.log_step(&format!("{}: {}", if begins { "begin" } else { "end" }, fault.kind));
             if begins {
                 *self.outcome.faults.entry(fault.kind.name()).or_default() += 1;
                 self.faults.begin(fault.kind).with_context(|| fault.kind.to_string())?;
             } else {
                 self.faults.end(fault.kind).with_context(|| format!("end of: {}", fault.kind))?;
             }
-            self.hosts_run()?;
+            self.ensure_hosts_running()?;
         }
         self.faults.end_all()?;
         let ended = Instant::now();
         self.healthy()?;
-        self.outcome.longest_healing = self.outcome.longest_healing.max(ended.elapsed());
-        self.remember_memory();
+        self.outcome.longest_recovery = self.outcome.longest_recovery.max(ended.elapsed());
+        self.record_memory();
         Ok(())
     }
 
     /// Fails if a host has exited, which happens only on an error.
-    fn hosts_run(&mut self) -> Result<()> {
+    fn ensure_hosts_running(&mut self) -> Result<()> {
         for volume in &mut self.volumes {
             let Some(load) = &mut volume.load else { continue };
             if !load.is_running() {
@@ -252,18 +255,18 @@ impl<'a> Soak<'a> {
     }
 
     fn healthy(&mut self) -> Result<()> {
-        let until = Instant::now() + HEALING;
+        let until = Instant::now() + RECOVERY_TIMEOUT;
         let is_healthy = |volume: &Value| {
             let status = &volume["status"];
             let in_sync = status["config"]["inSync"].as_array().map_or(0, Vec::len);
-            status["state"] == "attached" && status["robustness"] == "healthy" && in_sync == COPIES
+            status["state"] == "attached" && status["robustness"] == "healthy" && in_sync == REPLICAS
         };
         loop {
-            self.hosts_run()?;
+            self.ensure_hosts_running()?;
             let all = self.volume_objects()?;
             let sick: Vec<&Value> = all.iter().filter(|volume| !is_healthy(volume)).collect();
             if sick.is_empty() {
-                self.tell("all volumes are healthy");
+                self.log_step("all volumes are healthy");
                 return Ok(());
             }
             ensure!(Instant::now() < until, "{} volumes do not become healthy: {:#}", sick.len(), sick[0]);
@@ -273,7 +276,7 @@ impl<'a> Soak<'a> {
 
     /// Waits until no dirty region needs a resync.
     fn equal(&self, volume: &Volume) -> Result<()> {
-        let (until, name) = (Instant::now() + HEALING, json!({"name": format!("v.{}", volume.target.volume)}));
+        let (until, name) = (Instant::now() + RECOVERY_TIMEOUT, json!({"name": format!("v.{}", volume.target.volume)}));
         loop {
             let mirror = self.cluster.rpc(&volume.node, "addax_mirror_get", name.clone())?[0].take();
             if mirror["inherited_regions"] == 0 {
@@ -284,7 +287,7 @@ impl<'a> Soak<'a> {
         }
     }
 
-    fn remember_memory(&mut self) {
+    fn record_memory(&mut self) {
         let of = |pid: nix::unistd::Pid| u32::try_from(pid.as_raw()).ok().and_then(procfs::rss_bytes).unwrap_or(0);
         let mut all: Vec<(u64, String)> =
             self.cluster.processes().into_iter().map(|pid| (of(pid), program_name(pid))).collect();
@@ -292,7 +295,7 @@ impl<'a> Soak<'a> {
         let total: u64 = all.iter().map(|(bytes, _)| bytes).sum();
         let largest = all.iter().rev().take(4).map(|(bytes, name)| format!("{name} {} MiB", bytes >> 20));
         let largest = largest.collect::<Vec<_>>().join(", ");
-        self.tell(&format!("memory: {} MiB in {} processes; {largest}", total >> 20, all.len()));
+        self.log_step(&format!("memory: {} MiB in {} processes; {largest}", total >> 20, all.len()));
         self.outcome.memory.push(total);
     }
 
@@ -312,17 +315,17 @@ impl<'a> Soak<'a> {
                 self.outcome.longest_pause_s = self.outcome.longest_pause_s.max(length);
             }
         }
-        self.tell("the hosts have ended, without an error");
+        self.log_step("the hosts have ended, without an error");
         for volume in &self.volumes {
             let Volume { target, log, .. } = volume;
             target.check(log, &[])?;
             self.equal(volume)?;
             self.cluster.cli(&["volume", "detach", &target.volume])?;
         }
-        self.tell("all is read back");
+        self.log_step("all is read back");
         for Volume { target, .. } in &self.volumes {
             let images = self.cluster.images(&target.volume, &[])?;
-            ensure!(images.len() == COPIES, "{}: {} copies", target.volume, images.len());
+            ensure!(images.len() == REPLICAS, "{}: {} copies", target.volume, images.len());
             let first = &images[0].1;
             for (name, image) in &images[1..] {
                 let differ = |(number, pair): (usize, (&[u8], &[u8]))| (pair.0 != pair.1).then_some(number);
@@ -332,7 +335,7 @@ impl<'a> Soak<'a> {
                 ensure!(blocks.is_empty(), "{} blocks of {name} and {} differ: {some:?} …", blocks.len(), images[0].0);
             }
         }
-        self.tell("the copies are equal");
+        self.log_step("the copies are equal");
         let (first, last) = (self.outcome.memory.first(), self.outcome.memory.last());
         let (first, last) = (first.copied().unwrap_or(0), last.copied().unwrap_or(0));
         ensure!(last <= first + first / 4 + MEMORY_SLACK, "memory grows: {:?} bytes", self.outcome.memory);

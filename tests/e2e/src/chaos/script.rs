@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::cluster::Random;
 
 /// Maximum number of concurrent faults.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT: usize = 2;
 /// Minimum and maximum time between the starts of two faults, in milliseconds.
 const GAP_MS: (u64, u64) = (200, 4000);
 /// Number of attempts to find a fault that is compatible with the active ones.
@@ -161,7 +161,7 @@ pub fn script(random: &mut Random, nodes: u32, length: Duration) -> Vec<Fault> {
             return faults;
         }
         let now: Vec<Kind> = faults.iter().filter(|fault| fault.end > begin).map(|fault| fault.kind).collect();
-        if now.len() >= AT_ONCE {
+        if now.len() >= MAX_CONCURRENT {
             continue;
         }
         let fits = |kind: &Kind| now.iter().all(|other| kind.fits(*other));
@@ -212,7 +212,7 @@ mod tests {
                 seen.insert(fault.kind.name());
                 assert!(fault.begin < fault.end && fault.end <= LENGTH, "seed {seed}: {fault:?}");
                 let before: Vec<_> = faults[..index].iter().filter(|other| other.end > fault.begin).collect();
-                assert!(before.len() < AT_ONCE, "seed {seed}: {fault:?} beside {before:?}");
+                assert!(before.len() < MAX_CONCURRENT, "seed {seed}: {fault:?} beside {before:?}");
                 assert!(before.iter().all(|other| fault.kind.fits(other.kind)), "seed {seed}: {fault:?}, {before:?}");
                 let nodes: BTreeSet<_> = fault.kind.nodes().into_iter().flatten().collect();
                 assert!(nodes.iter().all(|node| (1..=3).contains(node)));

@@ -20,7 +20,7 @@ pub const FILES: usize = 3200;
 /// Name of the list of digests, at the archive's root.
 pub const SUMS: &str = "SHA256SUMS";
 
-const FOLDERS: usize = 40;
+const DIRECTORIES: usize = 40;
 const BLOCK: usize = 512;
 
 /// Builds the archive unless it is cached, and returns its path. Its length is about 60 MiB and a multiple of 512
@@ -39,11 +39,11 @@ fn write(path: &Path) -> io::Result<()> {
     let mut out = BufWriter::new(File::create(path)?);
     let mut noise = Noise::new(0x5eed);
     let mut sums = String::new();
-    for index in 0..FOLDERS {
-        out.write_all(&header(&folder_name(index), 0, b'5'))?;
+    for index in 0..DIRECTORIES {
+        out.write_all(&header(&directory_name(index), 0, b'5'))?;
     }
     for index in 0..FILES {
-        let name = format!("{}file-{index:05}", folder_name(index % FOLDERS));
+        let name = format!("{}file-{index:05}", directory_name(index % DIRECTORIES));
         let content = content(index, &mut noise);
         sums.push_str(&format!("{}  {name}\n", hex(&Sha256::digest(&content))));
         member(&mut out, &name, &content)?;
@@ -53,7 +53,7 @@ fn write(path: &Path) -> io::Result<()> {
     out.flush()
 }
 
-fn folder_name(index: usize) -> String {
+fn directory_name(index: usize) -> String {
     format!("folder-{index:02}/")
 }
 

@@ -53,7 +53,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn break_off(&self, why: &str) {
+    fn mark_broken(&self, why: &str) {
         self.lock().broken.get_or_insert_with(|| why.to_owned());
         self.changed.notify_all();
     }
@@ -75,7 +75,7 @@ impl Channel {
         let filing = Arc::clone(&shared);
         std::thread::Builder::new().name("guest-control".into()).spawn(move || {
             let why = read_control(reader, &filing);
-            filing.break_off(&why);
+            filing.mark_broken(&why);
         })?;
         Ok(Self { control: Mutex::new(control), data: Mutex::new(data), shared })
     }
@@ -119,7 +119,7 @@ impl Channel {
                 Ok((out, err))
             }
             Err(error) => {
-                self.shared.break_off("a transfer of output was cut short");
+                self.shared.mark_broken("a transfer of output was cut short");
                 Err(error)
             }
         }

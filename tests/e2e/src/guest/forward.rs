@@ -2,7 +2,7 @@
 //! them.
 //!
 //! Two threads relay each connection until either side closes. [`Forwarder::cut`] simulates a network failure by
-//! closing all connections and rejecting new ones. [`Forwarder::mend`] accepts connections again. Dropping the
+//! closing all connections and rejecting new ones. [`Forwarder::restore`] accepts connections again. Dropping the
 //! forwarder closes everything.
 
 use std::io;
@@ -49,7 +49,7 @@ impl Forwarder {
         self.address.port()
     }
 
-    /// Closes all connections, and closes new ones immediately until [`Forwarder::mend`].
+    /// Closes all connections, and closes new ones immediately until [`Forwarder::restore`].
     pub fn cut(&self) {
         let mut state = lock(&self.state);
         state.cut = true;
@@ -57,7 +57,7 @@ impl Forwarder {
     }
 
     /// Relays new connections again.
-    pub fn mend(&self) {
+    pub fn restore(&self) {
         lock(&self.state).cut = false;
     }
 }
@@ -154,7 +154,7 @@ mod tests {
         assert!(echoes(&mut first));
         forwarder.cut();
         assert!(!echoes(&mut first));
-        forwarder.mend();
+        forwarder.restore();
         assert!(echoes(&mut connect()));
     }
 }

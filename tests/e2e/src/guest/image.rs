@@ -43,7 +43,7 @@ const MODULES: &[&str] = &[
 const TOOLS: &[&str] = &["nvme", "mke2fs", "e2fsck"];
 
 /// Directories searched for host binaries. An unprivileged user's `PATH` lacks the `sbin` directories.
-const TOOL_FOLDERS: &[&str] = &["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+const TOOL_DIRECTORIES: &[&str] = &["/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 const INIT: &str = include_str!("rootfs/init");
 const JOB: &str = include_str!("rootfs/job");
@@ -140,9 +140,9 @@ fn find_tools(extra: &[String]) -> Result<Vec<PathBuf>> {
         .into_iter()
         .chain(names)
         .map(|name| {
-            TOOL_FOLDERS
+            TOOL_DIRECTORIES
                 .iter()
-                .map(|folder| Path::new(folder).join(name))
+                .map(|directory| Path::new(directory).join(name))
                 .find(|path| path.is_file())
                 .with_context(|| format!("`{name}` is not installed; run tests/setup.sh"))
         })
@@ -164,7 +164,7 @@ fn image_key(release: &str, tools: &[PathBuf]) -> Result<u64> {
 
 fn write_initrd(package: &Path, release: &str, tools: &[PathBuf], out: impl Write) -> Result<()> {
     let mut image = cpio::Writer::new(out);
-    for folder in [
+    for directory in [
         "bin",
         "dev",
         "etc",
@@ -183,7 +183,7 @@ fn write_initrd(package: &Path, release: &str, tools: &[PathBuf], out: impl Writ
         "usr/lib",
         "usr/share",
     ] {
-        image.directory(folder)?;
+        image.directory(directory)?;
     }
     // The kernel opens this before the first process runs.
     image.character_device("dev/console", 5, 1)?;
@@ -224,9 +224,9 @@ fn add_tools<W: Write>(image: &mut cpio::Writer<W>, tools: &[PathBuf]) -> Result
             image.symlink(&format!("bin/{applet}"), "busybox")?;
         }
     }
-    let mut folders = BTreeSet::new();
+    let mut directories = BTreeSet::new();
     for library in &libraries {
-        add_parents(image, &mut folders, library)?;
+        add_parents(image, &mut directories, library)?;
         image.file(library.trim_start_matches('/'), 0o755, &fs::read(library)?)?;
     }
     Ok(())
@@ -236,9 +236,9 @@ fn add_tools<W: Write>(image: &mut cpio::Writer<W>, tools: &[PathBuf]) -> Result
 fn add_parents<W: Write>(image: &mut cpio::Writer<W>, known: &mut BTreeSet<String>, path: &str) -> Result<()> {
     let parts: Vec<&str> = path.split('/').collect();
     for depth in 3..parts.len() {
-        let folder = parts[1..depth].join("/");
-        if folder != "usr/lib" && known.insert(folder.clone()) {
-            image.directory(&folder)?;
+        let directory = parts[1..depth].join("/");
+        if directory != "usr/lib" && known.insert(directory.clone()) {
+            image.directory(&directory)?;
         }
     }
     Ok(())
@@ -273,9 +273,9 @@ fn add_modules<W: Write>(image: &mut cpio::Writer<W>, package: &Path, release: &
     }
     output(Command::new("busybox").args(["depmod", "-b"]).arg(staging.path()).arg(release))?;
     image.directory(&root)?;
-    let mut folders = BTreeSet::from([root.clone(), "lib/modules".to_owned()]);
+    let mut directories = BTreeSet::from([root.clone(), "lib/modules".to_owned()]);
     for module in &chosen {
-        add_parents(image, &mut folders, &format!("/{root}/{module}"))?;
+        add_parents(image, &mut directories, &format!("/{root}/{module}"))?;
         image.file(&format!("{root}/{module}"), 0o644, &fs::read(staged.join(module))?)?;
     }
     for entry in fs::read_dir(&staged)? {

@@ -132,7 +132,7 @@ impl Guest {
         let connected = machine.connect(deadline).and_then(|channel| channel.wait_ready(deadline).map(|()| channel));
         match connected {
             Ok(channel) => Ok(Self { channel, machine, release: image.release }),
-            Err(error) => Err(error.context(machine.last_words())),
+            Err(error) => Err(error.context(machine.console_tail())),
         }
     }
 
@@ -176,7 +176,7 @@ impl Guest {
 
     /// Adds the console's end to an error of the channel.
     fn explain<T>(&self, result: Result<T>) -> Result<T> {
-        result.map_err(|error| error.context(self.machine.last_words()))
+        result.map_err(|error| error.context(self.machine.console_tail()))
     }
 }
 
@@ -208,7 +208,7 @@ impl Job<'_> {
         let Some(ended) = self.guest.explain(channel.wait(self.id, deadline))? else {
             let partial = self.guest.explain(channel.kill(self.id));
             return Err(anyhow!("not done after {timeout:?}: {}", self.script).context(match partial {
-                Ok(()) => self.guest.machine.last_words(),
+                Ok(()) => self.guest.machine.console_tail(),
                 Err(error) => format!("{error:#}"),
             }));
         };
@@ -235,26 +235,26 @@ struct Machine {
     qemu: Child,
     control: UnixListener,
     data: UnixListener,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Machine {
     fn start(config: &GuestConfig, image: &Image) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
+        let directory = tempfile::tempdir()?;
         // The listeners exist before QEMU does, so its connections cannot come too early.
-        let control = UnixListener::bind(folder.path().join("control"))?;
-        let data = UnixListener::bind(folder.path().join("data"))?;
+        let control = UnixListener::bind(directory.path().join("control"))?;
+        let data = UnixListener::bind(directory.path().join("data"))?;
         control.set_nonblocking(true)?;
         data.set_nonblocking(true)?;
-        let errors = File::create(folder.path().join("qemu.log"))?;
+        let errors = File::create(directory.path().join("qemu.log"))?;
         let qemu = Command::new("qemu-system-x86_64")
-            .args(arguments(config, image, folder.path()))
+            .args(arguments(config, image, directory.path()))
             .stdin(Stdio::null())
             .stdout(errors.try_clone()?)
             .stderr(errors)
             .spawn()
             .context("cannot start qemu-system-x86_64; run tests/setup.sh")?;
-        Ok(Self { qemu, control, data, folder })
+        Ok(Self { qemu, control, data, directory })
     }
 
     fn connect(&mut self, deadline: Instant) -> Result<Channel> {
@@ -264,16 +264,16 @@ impl Machine {
     }
 
     fn console(&self) -> Result<String> {
-        let bytes = fs::read(self.folder.path().join("console.log"))?;
+        let bytes = fs::read(self.directory.path().join("console.log"))?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// The end of the console and of QEMU's own messages, for an error.
-    fn last_words(&self) -> String {
+    fn console_tail(&self) -> String {
         let console = self.console().unwrap_or_default();
         let lines: Vec<&str> = console.lines().collect();
         let shown = &lines[lines.len().saturating_sub(CONSOLE_LINES_SHOWN)..];
-        let messages = fs::read_to_string(self.folder.path().join("qemu.log")).unwrap_or_default();
+        let messages = fs::read_to_string(self.directory.path().join("qemu.log")).unwrap_or_default();
         format!("the guest's console ends with:\n{}\n{}", shown.join("\n"), messages.trim_end())
     }
 }
@@ -306,10 +306,10 @@ fn accept(listener: &UnixListener, qemu: &mut Child, deadline: Instant) -> Resul
     }
 }
 
-fn arguments(config: &GuestConfig, image: &Image, folder: &Path) -> Vec<String> {
+fn arguments(config: &GuestConfig, image: &Image, directory: &Path) -> Vec<String> {
     // Software emulation by default, so that the tests run the same with and without nested virtualisation.
     let accelerator = std::env::var("ADDAX_GUEST_ACCEL").unwrap_or_else(|_| "tcg".into());
-    let file = |name: &str| option_path(&folder.join(name));
+    let file = |name: &str| option_path(&directory.join(name));
     let mut arguments: Vec<String> =
         ["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none", "-machine", "q35", "-cpu", "max,la57=off"]
             .map(str::to_owned)

@@ -27,22 +27,22 @@ const PROGRAMS: [(&str, &str); 2] = [("ktls-utils", "tlshd"), ("nvme-cli", "nvme
 /// The packages are unavailable.
 pub fn archive() -> Result<PathBuf> {
     cached(&format!("{SUITE}-{}.tar", PROGRAMS.map(|(_, program)| program).join("-")), |target| {
-        let folder = tempfile::tempdir()?;
-        let (root, staged) = (folder.path().join("root"), folder.path().join("newer"));
-        for package in download(folder.path(), &[SUITE], &PROGRAMS.map(|(package, _)| package))? {
+        let directory = tempfile::tempdir()?;
+        let (root, staged) = (directory.path().join("root"), directory.path().join("newer"));
+        for package in download(directory.path(), &[SUITE], &PROGRAMS.map(|(package, _)| package))? {
             output(Command::new("dpkg-deb").arg("-x").args([&package, &root]))?;
         }
         for (_, program) in PROGRAMS {
             stage(&root, program, &staged)?;
         }
-        output(Command::new("tar").arg("-cf").arg(target).arg("-C").arg(folder.path()).arg("newer")).map(drop)
+        output(Command::new("tar").arg("-cf").arg(target).arg("-C").arg(directory.path()).arg("newer")).map(drop)
     })
 }
 
 /// Unpacks the latest kernel of the suite's backports.
 pub(super) fn unpack_latest_kernel(target: &Path) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    for package in download(folder.path(), &[SUITE, BACKPORTS], &["-t", BACKPORTS, "linux-image-amd64"])? {
+    let directory = tempfile::tempdir()?;
+    for package in download(directory.path(), &[SUITE, BACKPORTS], &["-t", BACKPORTS, "linux-image-amd64"])? {
         if package.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"linux-")) {
             output(Command::new("dpkg-deb").arg("-x").args([&package, target]))?;
         }
@@ -51,19 +51,19 @@ pub(super) fn unpack_latest_kernel(target: &Path) -> Result<()> {
 }
 
 /// Downloads the packages and all their dependencies, and returns the files.
-fn download(folder: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<PathBuf>> {
+fn download(directory: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<PathBuf>> {
     let own = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Label: Debian"];
     let mirrors = output(Command::new("apt-get").args(own))?;
     let mirror = mirrors.lines().next().context("no mirror of Debian is known; run `apt-get update`")?;
     // The downloader drops its privileges.
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
     for partial in ["lists/partial", "archives/partial"] {
-        fs::create_dir_all(folder.join(partial))?;
+        fs::create_dir_all(directory.join(partial))?;
     }
     let sources = suites.iter().map(|suite| format!("deb [arch=amd64 signed-by={KEYRING}] {mirror} {suite} main\n"));
-    fs::write(folder.join("sources.list"), sources.collect::<String>())?;
-    fs::write(folder.join("status"), "")?;
-    let at = folder.display();
+    fs::write(directory.join("sources.list"), sources.collect::<String>())?;
+    fs::write(directory.join("status"), "")?;
+    let at = directory.display();
     let settings = format!(
         r#"Dir::Etc::SourceList "{at}/sources.list"; Dir::Etc::SourceParts "-"; Dir::State::Lists "{at}/lists";
         Dir::State::Status "{at}/status"; Dir::State::Extended_States "{at}/states"; Dir::Cache "{at}"; Dir::Log "{at}";
@@ -72,12 +72,12 @@ fn download(folder: &Path, suites: &[&str], packages: &[&str]) -> Result<Vec<Pat
 #clear APT::Update::Post-Invoke-Success;
 "#
     );
-    fs::write(folder.join("apt.conf"), settings)?;
+    fs::write(directory.join("apt.conf"), settings)?;
     let apt =
-        |args: &[&str]| output(Command::new("apt-get").arg("-qq").arg("-c").arg(folder.join("apt.conf")).args(args));
+        |args: &[&str]| output(Command::new("apt-get").arg("-qq").arg("-c").arg(directory.join("apt.conf")).args(args));
     apt(&["update"])?;
     apt(&[&["install", "--download-only"], packages].concat())?;
-    let files = fs::read_dir(folder.join("archives"))?.filter_map(|entry| Some(entry.ok()?.path()));
+    let files = fs::read_dir(directory.join("archives"))?.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(files.filter(|path| path.extension().is_some_and(|suffix| suffix == "deb")).collect())
 }
 

@@ -118,7 +118,7 @@ pub fn scenario_outages(guest: &Guest, first: &Target, outages: &mut [Outage<'_>
     let mut pauses = Vec::new();
     for outage in outages {
         let happen = outage.then.take().with_context(|| format!("{} has happened already", outage.name))?;
-        writer.forget_times()?;
+        writer.reset_times()?;
         if let Some(moved) = happen().with_context(|| outage.name.to_owned())? {
             let old: Vec<_> = connection.controllers()?.into_iter().map(|path| path.name).collect();
             nvme::connect(guest, &moved, &ConnectOptions::default())?;
@@ -256,13 +256,13 @@ impl<'guest> Writer<'guest> {
     }
 
     /// Restarts the pause measurement from the last write.
-    fn forget_times(&self) -> Result<()> {
+    fn reset_times(&self) -> Result<()> {
         // Renamed, not emptied: the writer opens it for every line.
         let script = "cd /tmp/writer && mv times old && tail -n 1 old >first";
         self.guest.check(script, STEP_TIMEOUT).map(drop)
     }
 
-    /// The longest time between two acknowledged writes since [`Self::forget_times`].
+    /// The longest time between two acknowledged writes since [`Self::reset_times`].
     fn longest_pause(&self) -> Result<Duration> {
         let text = self.guest.check("cat /tmp/writer/first /tmp/writer/times", STEP_TIMEOUT)?;
         let times: Vec<f64> = text.lines().map(str::parse).collect::<Result<_, _>>().context("times of writes")?;

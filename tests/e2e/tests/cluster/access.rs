@@ -26,9 +26,9 @@ struct Host {
 impl Host {
     /// Adds the current keys of the Secret `s` to its keyring as `<generation>.<entry>`, and returns them.
     fn fetch(&self, cluster: &LocalCluster, generation: &str) -> Vec<String> {
-        let folder = self.engine.folder().join(generation);
-        std::fs::create_dir(&folder).unwrap();
-        let files = cluster.json(&["host-secret", "export", "s", "--to", folder.to_str().unwrap()]).unwrap();
+        let directory = self.engine.directory().join(generation);
+        std::fs::create_dir(&directory).unwrap();
+        let files = cluster.json(&["host-secret", "export", "s", "--to", directory.to_str().unwrap()]).unwrap();
         let add = |path: &Value| {
             let file = Path::new(path.as_str().unwrap());
             let name = format!("{generation}.{}", file.extension().unwrap().display());
@@ -96,7 +96,7 @@ fn a_host_needs_the_keys_of_its_secret_through_rotation_and_crashes() {
     LocalCluster::signal(&manager, Signal::SIGCONT).unwrap();
     host.leave("d");
 
-    let bundle = host.engine.folder().join("bundle.tar.gz");
+    let bundle = host.engine.directory().join("bundle.tar.gz");
     cluster.cli(&["support-bundle", "--file", bundle.to_str().unwrap()]).unwrap();
     let bundle = Command::new("gzip").arg("-dc").arg(bundle).output().unwrap().stdout;
     let config = cluster.rpc("node-1", "framework_get_config", json!({"name": "nvmf"})).unwrap();

@@ -22,7 +22,7 @@ use serde_json::Value;
 const VOLUME: &str = "data";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn write(target: &Target, log: &Path, time: &str) {
     let done = target.verify(log, &[&WRITE[..], &["--time", time]].concat()).unwrap().finish().unwrap();
@@ -46,7 +46,7 @@ fn take(cluster: &LocalCluster, name: &str) -> usize {
 
 /// Waits until every snapshot is on all in-sync replicas.
 fn wait_complete(cluster: &LocalCluster) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let in_sync = cluster.volume(VOLUME).unwrap()["status"]["config"]["inSync"].as_array().unwrap().clone();
         let found = snapshots(cluster);
@@ -173,7 +173,7 @@ fn a_full_clone_is_a_volume_of_its_own() {
         cluster.cli(&["snapshot", "delete", name, "--yes"]).unwrap();
     }
     cluster.cli(&["volume", "clone", VOLUME, "whole", "--full"]).unwrap();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !snapshots(&cluster).is_empty() {
         assert!(Instant::now() < until, "{:#?}", snapshots(&cluster));
         std::thread::sleep(Duration::from_millis(100));

@@ -22,7 +22,7 @@ use serde_json::Value;
 const VOLUME: &str = "data";
 const CLONE: &str = "copy";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M"];
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Writes for a while, continuing the existing log.
 fn write(target: &Target, log: &Path, time: &str) {
@@ -60,7 +60,7 @@ fn snapshots(cluster: &LocalCluster) -> Vec<Value> {
 }
 
 fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !holds() {
         assert!(Instant::now() < until, "never {what}");
         std::thread::sleep(Duration::from_millis(100));

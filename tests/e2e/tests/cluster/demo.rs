@@ -32,17 +32,20 @@ fn the_demo_passes_and_says_so() {
 /// The same volume lifecycle with upstream SPDK under one replica, whose disk file gets no flushes (rule 28).
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn the_demo_passes_with_a_stock_node_for_a_replica() {
+fn the_demo_passes_with_a_upstream_node_for_a_replica() {
     let tree = spdk::tree();
     let choice = format!("node-3={}", tree.join("build/bin/spdk_tgt").display());
     let text = demo(&["--size", "256MiB", "--write", "256MiB", "--data-plane", &choice]);
-    assert!(text.contains("node-3 runs upstream SPDK as its data plane") && text.contains("does not pass flushes"), "{text}");
+    assert!(
+        text.contains("node-3 runs upstream SPDK as its data plane") && text.contains("does not pass flushes"),
+        "{text}"
+    );
 }
 
 /// With upstream SPDK on all nodes, the volume's status reports which features are unavailable.
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn the_demo_passes_with_stock_data_planes_on_all_nodes() {
+fn the_demo_passes_with_upstream_data_planes_on_all_nodes() {
     let tree = spdk::tree();
     let choice = tree.join("build/bin/spdk_tgt").display().to_string();
     let text = demo(&["--size", "128MiB", "--write", "128MiB", "--data-plane", &choice]);

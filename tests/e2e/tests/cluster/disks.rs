@@ -45,8 +45,8 @@ fn replicas(disk: &Value) -> usize {
 #[test]
 fn a_disk_from_its_creation_to_its_removal() {
     let cluster = LocalCluster::up(2).unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name);
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
     let spare = path("spare").to_str().unwrap().to_owned();
 
     // The disk is created, formatted and listed.
@@ -196,13 +196,13 @@ fn rule_26_mishaps_with_a_disk_file_are_noticed() {
 }
 
 /// Images that SPDK wrote, as files.
-pub fn golden(folder: &Path, block_size: u32) -> (&'static Case, PathBuf) {
+pub fn golden(directory: &Path, block_size: u32) -> (&'static Case, PathBuf) {
     let fits = |case: &&Case| {
         let lvols = case.lvols.as_ref().map_or(0, Vec::len);
         case.class == Class::Clean && case.block_size == block_size && case.external.is_none() && lvols >= 2
     };
     let case = blobstore_golden::cases().iter().find(fits).unwrap();
-    let (image, path) = (case.image(), folder.join(&case.name));
+    let (image, path) = (case.image(), directory.join(&case.name));
     let file = File::create(&path).unwrap();
     file.set_len(image.size()).unwrap();
     let (mut at, mut piece) = (0, vec![0; 1 << 20]);

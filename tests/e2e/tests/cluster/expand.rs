@@ -33,7 +33,7 @@ fn is_held(found: &Value, reason: &str) -> bool {
 }
 
 /// Sets the desired size directly, bypassing the CLI's validation.
-fn want(cluster: &LocalCluster, size: u64) {
+fn set_spec_size(cluster: &LocalCluster, size: u64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let config = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).unwrap();
@@ -84,7 +84,7 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
         assert!(refused.contains(said), "{refused}");
     }
     assert_eq!(cluster.volume(VOLUME).unwrap()["spec"]["size"], 48 << 20);
-    want(&cluster, 60 << 20); // 60 TiB
+    set_spec_size(&cluster, 60 << 20); // 60 TiB
     let held = cluster.wait(VOLUME, "refused for lack of room", |found| is_held(found, "InsufficientSpace")).unwrap();
     assert_eq!(mib(&held), 48);
     use_the_end(&cluster, &target, 48);

@@ -14,7 +14,7 @@ const PERIOD: Duration = Duration::from_secs(10);
 const BOUND_PERCENT: f64 = 12.0;
 
 #[test]
-fn an_idle_cluster_with_an_attached_volume_hardly_uses_a_processor() {
+fn an_idle_cluster_with_an_attached_volume_hardly_uses_a_cpu() {
     let cluster = LocalCluster::up(3).unwrap();
     cluster.create("idle", 64).unwrap();
     cluster.attach("idle", "node-1", 60).unwrap();

@@ -15,7 +15,7 @@ const VOLUME: &str = "data";
 const BLOCK: u64 = 4096;
 /// Blocks that are written: two regions.
 const BLOCKS: u64 = 512;
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A replica: its name and its node.
 struct Copy {
@@ -55,7 +55,7 @@ impl Bench {
     }
 
     fn connect(&self) -> Namespace {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             match Namespace::connect(self.port, &self.nqn, 1) {
                 Ok(host) => return host,
@@ -66,7 +66,7 @@ impl Bench {
     }
 
     /// Flips one bit of a replica's block on its disk.
-    fn rot(&self, copy: &Copy, number: u64) {
+    fn corrupt_block(&self, copy: &Copy, number: u64) {
         let path = self.cluster.disk_file(&copy.node);
         let at = disk_image::place(&path, &copy.name, number * BLOCK + 77).unwrap().unwrap();
         let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
@@ -84,7 +84,7 @@ impl Bench {
     }
 
     fn wait_held(&self, copy: &Copy, number: u64) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         while !self.holds(copy, number) {
             assert!(Instant::now() < until, "block {number} of {} is not repaired", copy.name);
             std::thread::sleep(Duration::from_millis(100));
@@ -122,14 +122,14 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
 
     // While the region is active, reads detect the corruption. One replica is always local to the engine.
     let near = bench.copies.iter().find(|copy| copy.node == "node-1").unwrap_or(&bench.copies[0]);
-    bench.rot(near, 5);
+    bench.corrupt_block(near, 5);
     read_each_way(&mut host, 5);
     bench.wait_held(near, 5);
     bench.wait_damage(near, 5, "repaired");
 
     // In blocks that no host reads, verification detects it on any replica.
     for (copy, number) in bench.copies.iter().zip([100, 200, 300]) {
-        bench.rot(copy, number);
+        bench.corrupt_block(copy, number);
     }
     let outcome = bench.cluster.json(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap()[0].clone();
     assert_eq!((&outcome["phase"], &outcome["repaired"]), (&"verified".into(), &(3 * BLOCK).into()), "{outcome:#}");
@@ -144,12 +144,12 @@ fn rot_under_one_copy_is_repaired_and_told_and_under_all_copies_it_is_a_media_er
     let args = ["volume", "attach", VOLUME, "--node", "node-1", "--host-nqn", HOST_NQN, "--no-auth"];
     bench.cluster.cli(&args).unwrap();
     let mut host = bench.connect();
-    bench.rot(near, 6);
+    bench.corrupt_block(near, 6);
     read_each_way(&mut host, 6);
     bench.wait_held(near, 6);
 
     // If all replicas are corrupt, the read fails instead of returning wrong data.
-    bench.copies.iter().for_each(|copy| bench.rot(copy, 400));
+    bench.copies.iter().for_each(|copy| bench.corrupt_block(copy, 400));
     for _ in 0..3 {
         let error = host.read(400, 1).unwrap_err();
         let Refused(status) = error.downcast_ref::<Refused>().copied().unwrap();
@@ -176,7 +176,7 @@ fn without_checksums_copies_that_differ_are_told_and_nothing_is_voted() {
     host.write(0, &(0..BLOCKS).flat_map(block).collect::<Vec<u8>>()).unwrap();
     bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap();
     let copy = &bench.copies[1];
-    bench.rot(copy, 100);
+    bench.corrupt_block(copy, 100);
     let refused = bench.cluster.cli(&["volume", "verify", VOLUME, "--timeout", "120"]).unwrap_err().to_string();
     assert!(refused.contains("differ"), "{refused}");
     bench.wait_damage(copy, 100, "undecided");

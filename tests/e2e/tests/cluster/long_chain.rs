@@ -12,8 +12,8 @@ use serde_json::Value;
 const VOLUME: &str = "data";
 const WRITE: [&str; 10] = ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "4", "--range", "16M"];
 /// The default of the setting `snapshot-max-count`.
-const MOST: usize = 250;
-const PATIENCE: Duration = Duration::from_secs(900);
+const MAX_SNAPSHOTS: usize = 250;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 
 fn chain() -> usize {
     std::env::var("ADDAX_SNAPSHOT_CHAIN").ok().and_then(|text| text.parse().ok()).unwrap_or(40)
@@ -24,7 +24,7 @@ fn snapshots(cluster: &LocalCluster) -> Vec<Value> {
 }
 
 fn wait_taken(cluster: &LocalCluster, count: usize) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let taken = snapshots(cluster).iter().filter(|one| one["status"]["ready"] == true).count();
         if taken == count {
@@ -74,7 +74,7 @@ fn a_volume_has_many_snapshots_and_goes_back_to_one_in_the_middle() {
         assert_eq!(done.code, Some(0), "{done:#?}");
     }
     println!("{count} snapshots in {:.0} s", began.elapsed().as_secs_f64());
-    if count == MOST {
+    if count == MAX_SNAPSHOTS {
         let more = ["snapshot", "create", VOLUME, "--name", "more", "--timeout", "3"];
         let refused = cluster.cli(&more).unwrap_err().to_string();
         assert!(refused.contains("250 are allowed"), "{refused}");
@@ -86,7 +86,7 @@ fn a_volume_has_many_snapshots_and_goes_back_to_one_in_the_middle() {
     for number in &gone {
         cluster.cli(&["snapshot", "delete", &name(*number), "--yes", "--no-wait"]).unwrap();
     }
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while snapshots(&cluster).len() > count - gone.len() {
         assert!(Instant::now() < until, "{} snapshots are left", snapshots(&cluster).len());
         std::thread::sleep(Duration::from_millis(500));

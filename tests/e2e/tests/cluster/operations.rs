@@ -9,7 +9,7 @@ use e2e::kubectl::Kubectl;
 use e2e::objects::{Objects, wait};
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The `/metrics` output of a node's manager.
 fn metrics(cluster: &LocalCluster, node: u8) -> String {
@@ -17,7 +17,7 @@ fn metrics(cluster: &LocalCluster, node: u8) -> String {
     let layout: Value = serde_json::from_str(&layout).unwrap();
     let port = u16::try_from(layout["metricsPort"].as_u64().unwrap()).unwrap();
     let mut stream = TcpStream::connect((Ipv4Addr::new(127, 0, 0, node), port)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
@@ -27,7 +27,7 @@ fn metrics(cluster: &LocalCluster, node: u8) -> String {
 
 /// Waits for a reason among the events of the volume.
 fn wait_event(cluster: &LocalCluster, reason: &str) -> Value {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let events = cluster.json(&["volume", "events", "data"]).unwrap();
         if let Some(event) = events.as_array().unwrap().iter().find(|event| event["reason"] == reason) {

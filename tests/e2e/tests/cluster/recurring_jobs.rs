@@ -7,7 +7,7 @@ use e2e::cluster::LocalCluster;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn list(cluster: &LocalCluster, volume: &str) -> Vec<Value> {
     cluster.json(&["snapshot", "list", volume]).unwrap().as_array().unwrap().clone()
@@ -20,7 +20,7 @@ fn run(cluster: &LocalCluster, job: &str) -> u64 {
 }
 
 fn wait_run(cluster: &LocalCluster, job: &str, number: u64) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while run(cluster, job) < number {
         assert!(Instant::now() < until, "no run {number}: {}", cluster.cli(&["recurring-job", "show", job]).unwrap());
         std::thread::sleep(Duration::from_millis(200));
@@ -81,7 +81,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     }
     cluster.cli(&["recurring-job", "suspend", "often"]).unwrap();
     // Wait for the current run to finish.
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !["one", "two"].iter().all(|volume| is_over(&cluster, "often", volume)) {
         assert!(Instant::now() < until, "{}", cluster.cli(&["recurring-job", "show", "often"]).unwrap());
         std::thread::sleep(Duration::from_millis(200));
@@ -109,7 +109,7 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     let cleanup = ["--task", "snapshot-cleanup", "--schedule", "@weekly", "--group", "default"];
     cluster.cli(&[&["recurring-job", "create", "tidy"][..], &cleanup].concat()).unwrap();
     cluster.cli(&["recurring-job", "run-now", "tidy"]).unwrap();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while !list(&cluster, "two").is_empty() {
         assert!(Instant::now() < until, "{:#?}", list(&cluster, "two"));
         std::thread::sleep(Duration::from_millis(200));

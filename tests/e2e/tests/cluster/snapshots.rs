@@ -16,7 +16,7 @@ const VOLUME: &str = "data";
 /// The background load, which is stopped by a signal.
 const LOAD: [&str; 12] =
     ["--phase", "write", "--rw", "randrw", "--bs", "16k", "--qd", "8", "--range", "16M", "--time", "1h"];
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn list(cluster: &LocalCluster) -> Vec<Value> {
     cluster.json(&["snapshot", "list", VOLUME]).unwrap().as_array().unwrap().clone()
@@ -29,7 +29,7 @@ fn named(cluster: &LocalCluster, name: &str) -> Value {
 
 /// Waits until the snapshot was taken.
 fn wait_ready(cluster: &LocalCluster, name: &str) -> Value {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let found = named(cluster, name);
         if found["status"]["ready"] == true {
@@ -84,7 +84,7 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
 
     cluster.cli(&["snapshot", "delete", "second", "--yes"]).unwrap();
     assert_eq!(list(&cluster).len(), 2);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while named(&cluster, "third")["status"]["parent"] != "first" {
         assert!(Instant::now() < until, "{:#}", named(&cluster, "third"));
         std::thread::sleep(Duration::from_millis(50));

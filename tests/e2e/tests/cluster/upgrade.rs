@@ -53,9 +53,7 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
         .map(|(name, how)| serve(&cluster, name, how));
     let loads = volumes.each_ref().map(|(target, log)| target.keep_busy(log).unwrap());
 
-    assert!(
-        add_image(&cluster, "other", b"#!/bin/sh\n").unwrap_err().contains("does not identify it as addax-engine")
-    );
+    assert!(add_image(&cluster, "other", b"#!/bin/sh\n").unwrap_err().contains("does not identify it as addax-engine"));
     let forged = format!(
         "engine-image add forged --sha256 {} --binary {}/addax-engine-other",
         "0".repeat(64),
@@ -70,7 +68,9 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
     add_image(&cluster, "broken", b"#!/bin/sh\necho addax-engine 9.0.0\n").unwrap();
     let untouched = cluster.engine("node-2").unwrap();
     assert!(
-        cli(&cluster, "engine-image use broken --timeout 120").unwrap_err().contains("node-1 rolled back to its previous image")
+        cli(&cluster, "engine-image use broken --timeout 120")
+            .unwrap_err()
+            .contains("node-1 rolled back to its previous image")
     );
     cli(&cluster, "engine-image use new --timeout 120").unwrap();
     cli(&cluster, "engine-image remove broken").unwrap();

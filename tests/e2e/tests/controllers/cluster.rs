@@ -12,7 +12,7 @@ use addax_apiserver::{Server, ServerConfig};
 use addax_manager::{ManagerConfig, TlsFiles};
 pub use addax_proto::engine_v1 as pb;
 use control_sim::agent::{Fleet, Machine};
-use control_sim::link::{Link, Weather};
+use control_sim::link::{FaultMode, Link};
 use control_sim::manager::RunningManager;
 use e2e::kube::{RealApi, install_definitions};
 pub use e2e::objects::wait;
@@ -296,7 +296,7 @@ impl Cluster {
     /// Returns the cluster to its initial state through the controllers. Every scenario thereby also checks that its
     /// objects can be deleted, that no data remains, and that no agent received a forbidden request.
     pub fn tidy(&mut self) {
-        self.link.set(Weather::Fine);
+        self.link.set(FaultMode::Fine);
         for node in NODES {
             self.fleet.change(node, |machine| {
                 let Machine { info, mut disks, replicas, engines, violations, .. } = std::mem::take(machine);

@@ -1,7 +1,7 @@
 //! Object ownership; managers that exit, crash or stall; API server failures.
 
 use crate::cluster::*;
-use control_sim::link::Weather;
+use control_sim::link::FaultMode;
 
 fn short_leases(c: &Cluster) {
     c.set("node-lease-duration-seconds", "5");
@@ -9,13 +9,13 @@ fn short_leases(c: &Cluster) {
 }
 
 /// Checks that creating, attaching and snapshotting a volume each happen exactly once.
-fn all_is_done_once(c: &Cluster, weather: Weather) {
+fn check_each_step_runs_once(c: &Cluster, weather: FaultMode) {
     c.link.take_faults();
     c.link.set(weather);
     c.declare("v", json!({}));
     c.attach("v", "n2");
     c.snapshot("s");
-    c.link.set(Weather::Fine);
+    c.link.set(FaultMode::Fine);
     assert!(c.link.take_faults() > 3);
     c.stays(V, json!({"status": {"robustness": "healthy", "config": {"epoch": 1, "snapshots": {"version": 1}}}}));
     c.count("replicas", json!({}), 3);
@@ -134,32 +134,32 @@ fn at_rest_nothing_is_written_but_leases(c: &mut Cluster) {
 }
 
 fn a_storm_of_conflicts_costs_time_only(c: &mut Cluster) {
-    all_is_done_once(c, Weather::Refused(409));
+    check_each_step_runs_once(c, FaultMode::Refused(409));
 }
 
 fn a_storm_of_too_many_requests_costs_time_only(c: &mut Cluster) {
-    all_is_done_once(c, Weather::Refused(429));
+    check_each_step_runs_once(c, FaultMode::Refused(429));
 }
 
 fn a_storm_of_server_errors_costs_time_only(c: &mut Cluster) {
-    all_is_done_once(c, Weather::Refused(500));
+    check_each_step_runs_once(c, FaultMode::Refused(500));
 }
 
 fn lost_answers_do_nothing_twice(c: &mut Cluster) {
-    all_is_done_once(c, Weather::LostAnswers);
+    check_each_step_runs_once(c, FaultMode::LostResponses);
 }
 
 fn cut_watches_miss_nothing(c: &mut Cluster) {
-    all_is_done_once(c, Weather::CutWatches);
+    check_each_step_runs_once(c, FaultMode::CutWatches);
 }
 
 fn an_api_server_that_was_away_for_longer_than_a_lease_changes_nothing(c: &mut Cluster) {
     short_leases(c);
     c.serve("123");
-    c.link.set(Weather::Away);
+    c.link.set(FaultMode::Away);
     c.edit(V, json!({"size": 2 * GIB}));
     std::thread::sleep(std::time::Duration::from_secs(6));
-    c.link.set(Weather::Fine);
+    c.link.set(FaultMode::Fine);
     c.status(V, json!({"ownerID": "n1", "robustness": "healthy", "config": {"size": 2 * GIB, "epoch": 1}}));
     assert_eq!(c.calls("stop_engine") + c.calls("delete_replica"), 0);
 }

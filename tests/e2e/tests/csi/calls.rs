@@ -65,7 +65,7 @@ pub struct Claim {
 pub struct Orchestrator {
     pub runtime: Runtime,
     pub objects: Objects,
-    pub folder: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
     process: Child,
     channel: Channel,
     pub cluster: LocalCluster,
@@ -81,15 +81,15 @@ impl Drop for Orchestrator {
 
 impl Orchestrator {
     pub fn start() -> Self {
-        let (cluster, folder) =
+        let (cluster, directory) =
             (LocalCluster::up_with(3, &["--disk-size", "4GiB"]).unwrap(), tempfile::tempdir().unwrap());
-        let endpoint = format!("unix://{}/controller", folder.path().display());
+        let endpoint = format!("unix://{}/controller", directory.path().display());
         let log = std::fs::File::create(cluster.dir().join("log/csi-controller.log")).unwrap();
         let process =
             cluster.command(&["csi", "controller", "--endpoint", &endpoint]).unwrap().stderr(log).spawn().unwrap();
         let (runtime, objects) = (Runtime::new().unwrap(), Objects::of(&cluster.dir().join("kubeconfig")).unwrap());
         let channel = connect(&runtime, &endpoint);
-        Self { runtime, objects, folder, process, channel, cluster }
+        Self { runtime, objects, directory, process, channel, cluster }
     }
 
     pub fn answer<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
@@ -195,12 +195,12 @@ impl Orchestrator {
         }
     }
 
-    /// The plugin of a node at an endpoint, once it has registered. It stages and publishes in `folder`.
-    pub fn kubelet(&self, endpoint: &str, folder: &Path) -> Kubelet<'_> {
+    /// The plugin of a node at an endpoint, once it has registered. It stages and publishes in `directory`.
+    pub fn kubelet(&self, endpoint: &str, directory: &Path) -> Kubelet<'_> {
         let client = NodeClient::new(connect(&self.runtime, endpoint));
         let info = || self.answer(client.clone().node_get_info(pb::NodeGetInfoRequest::default()));
         let node = wait(info, Result::is_ok).unwrap().node_id;
-        Kubelet { of: self, client, folder: folder.display().to_string(), node }
+        Kubelet { of: self, client, directory: directory.display().to_string(), node }
     }
 }
 
@@ -212,17 +212,17 @@ fn connect(runtime: &Runtime, endpoint: &str) -> Channel {
 pub struct Kubelet<'a> {
     of: &'a Orchestrator,
     pub client: NodeClient<Channel>,
-    folder: String,
+    directory: String,
     pub node: String,
 }
 
 impl Kubelet<'_> {
     pub fn staging(&self, claim: &Claim) -> String {
-        format!("{}/{}-staging", self.folder, claim.id)
+        format!("{}/{}-staging", self.directory, claim.id)
     }
 
     pub fn target(&self, claim: &Claim) -> String {
-        format!("{}/{}", self.folder, claim.id)
+        format!("{}/{}", self.directory, claim.id)
     }
 
     pub fn stage(&self, claim: &Claim) -> Result<(), Status> {

@@ -45,7 +45,7 @@ impl Drop for Linux<'_> {
 
 impl<'a> Linux<'a> {
     fn boot(of: &'a Orchestrator) -> Self {
-        let (folder, addax) = (of.folder.path(), e2e::programs::program("addax").unwrap());
+        let (directory, addax) = (of.directory.path(), e2e::programs::program("addax").unwrap());
         let pack = format!(
             "mkdir -p root/sbin root/csi && strip -o root/sbin/addax {0} && strip -o root/sbin/addax-engine {0}-engine &&
             cp {1} root/sbin/csi-sanity && cp {2}/kubeconfig root/csi &&
@@ -54,7 +54,7 @@ impl<'a> Linux<'a> {
             sanity::program().display(),
             of.cluster.dir().display()
         );
-        assert!(Command::new("sh").args(["-c", &pack]).current_dir(folder).status().unwrap().success());
+        assert!(Command::new("sh").args(["-c", &pack]).current_dir(directory).status().unwrap().success());
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let ports = listeners.map(|listener| listener.local_addr().unwrap().port());
         let inward = ports
@@ -68,7 +68,7 @@ impl<'a> Linux<'a> {
             qemu_options: ["-netdev", &network, "-device", "virtio-net-pci,netdev=csi"].map(str::to_owned).into(),
             ..GuestConfig::default()
         };
-        let guest = Guest::boot(config.drive(folder.join("root.tar"))).unwrap();
+        let guest = Guest::boot(config.drive(directory.join("root.tar"))).unwrap();
         let layout: Value =
             serde_json::from_slice(&std::fs::read(of.cluster.dir().join("cluster.json")).unwrap()).unwrap();
         let places = (1..=3).map(|node| format!("127.0.0.{node}:{}", layout["dataPort"]));
@@ -141,7 +141,12 @@ fn sanity_passes() {
         ));
         assert_eq!(linux.run("cat /sys/module/nvme_core/parameters/multipath"), multipath);
         linux.plugin(1, "", &format!("--max-volumes {}", sanity::MAX_VOLUMES));
-        sanity::judge(&linux.run(&sanity::script(Path::new("csi-sanity"), Path::new("/csi"), access, encrypted)));
+        sanity::check_report(&linux.run(&sanity::script(
+            Path::new("csi-sanity"),
+            Path::new("/csi"),
+            access,
+            encrypted,
+        )));
         assert_eq!(linux.left(), "");
         of.nothing_is_left();
     }

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use crate::calls::{MIB, Orchestrator};
 
 /// The capacity, and the ranges of each message, in bytes.
-type Told = (i64, Vec<Vec<(i64, i64)>>);
+type ReportedRanges = (i64, Vec<Vec<(i64, i64)>>);
 
 fn ask(
     of: &Orchestrator,
@@ -17,7 +17,7 @@ fn ask(
     target: &str,
     starting_offset: i64,
     max_results: i32,
-) -> Result<Told, Status> {
+) -> Result<ReportedRanges, Status> {
     let (mut client, secrets) = (of.metadata(), crate::calls::map(&[]));
     let all: Vec<(i64, Vec<pb::BlockMetadata>)> = of.runtime.block_on(async {
         if let Some(base) = base {
@@ -43,7 +43,7 @@ fn ask(
     Ok((all[0].0, all.iter().map(ranges).collect()))
 }
 
-fn told(capacity: i64, messages: &[&[(i64, i64)]]) -> Told {
+fn told(capacity: i64, messages: &[&[(i64, i64)]]) -> ReportedRanges {
     let bytes = |ranges: &&[(i64, i64)]| ranges.iter().map(|(at, size)| (at * MIB, size * MIB)).collect();
     (capacity * MIB, messages.iter().map(bytes).collect())
 }

@@ -34,10 +34,10 @@ pub fn program() -> PathBuf {
 
 /// A script that runs `csi-sanity` on the sockets `node` and `controller` in a directory and prints its report. Its log
 /// goes to stderr.
-pub fn script(program: &Path, folder: &Path, access: &str, encrypted: bool) -> String {
-    let (program, folder) = (program.display(), folder.display());
+pub fn script(program: &Path, directory: &Path, access: &str, encrypted: bool) -> String {
+    let (program, directory) = (program.display(), directory.display());
     format!(
-        "cd {folder}
+        "cd {directory}
         echo '{{encrypted: \"{encrypted}\"}}' >class; echo '{{iops: \"5000\"}}' >attributes
         echo '{{NodeStageVolumeSecret: {{passphrase: sanity}}}}' >secrets
         {program} --csi.endpoint unix://$PWD/node --csi.controllerendpoint unix://$PWD/controller \
@@ -49,7 +49,7 @@ pub fn script(program: &Path, folder: &Path, access: &str, encrypted: bool) -> S
 }
 
 /// Asserts that nothing failed, and that only the one feature that the driver does not advertise was skipped.
-pub fn judge(report: &str) {
+pub fn check_report(report: &str) {
     let report: Value = serde_json::from_str(report).unwrap();
     let specs = report[0]["SpecReports"].as_array().unwrap().iter().filter(|spec| spec["LeafNodeType"] == "It");
     let (passed, others): (Vec<_>, Vec<_>) = specs.partition(|spec| spec["State"] == "passed");

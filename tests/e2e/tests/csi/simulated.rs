@@ -21,7 +21,7 @@ use crate::sanity;
 
 /// Starts a node's plugin, at the socket of this name.
 fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, Arc<Machine>) {
-    let (kubeconfig, socket) = (of.cluster.dir().join("kubeconfig"), of.folder.path().join(socket));
+    let (kubeconfig, socket) = (of.cluster.dir().join("kubeconfig"), of.directory.path().join(socket));
     // Leaked, because its runtime must not be dropped inside another runtime.
     let objects: &Objects = Box::leak(Box::new(Objects::of(&kubeconfig).unwrap()));
     let machine = Arc::new(Machine::new(move |nqn| {
@@ -29,7 +29,7 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
         (volume["metadata"]["uid"].as_str().unwrap().to_owned(), volume["status"]["config"]["size"].as_u64().unwrap())
     }));
     let can = Abilities { frontend: Frontend::Nvmf, multipath: true, keys: true, max_volumes: sanity::MAX_VOLUMES };
-    let state = of.folder.path().join(format!("{node}-state"));
+    let state = of.directory.path().join(format!("{node}-state"));
     let options =
         node::Options { node: node.to_owned(), state: state.clone(), can, ephemeral_max_size: Some(64 * MIB) };
     let (host, endpoint) = (machine.clone(), format!("unix://{}", socket.display()));
@@ -48,10 +48,13 @@ fn plugin<'a>(of: &'a Orchestrator, node: &str, socket: &str) -> (Kubelet<'a>, A
 fn sanity_passes() {
     let (program, of) = (sanity::program(), Orchestrator::start());
     plugin(&of, "node-1", "node");
-    let run =
-        Command::new("sh").arg("-c").arg(sanity::script(&program, of.folder.path(), "mount", false)).output().unwrap();
+    let run = Command::new("sh")
+        .arg("-c")
+        .arg(sanity::script(&program, of.directory.path(), "mount", false))
+        .output()
+        .unwrap();
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
-    sanity::judge(&String::from_utf8_lossy(&run.stdout));
+    sanity::check_report(&String::from_utf8_lossy(&run.stdout));
     of.nothing_is_left();
 }
 

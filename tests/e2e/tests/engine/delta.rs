@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 const BLOCK: u64 = 4096;
 /// Blocks of a region of these sizes: 1 MiB.
 const REGION: u64 = (1 << 20) / BLOCK;
-const PATIENCE: Duration = Duration::from_secs(90);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 const SIZE: u64 = 96 << 20;
 
@@ -62,7 +62,7 @@ impl Bench {
     }
 
     fn wait(&self, what: &str, holds: impl Fn(&Value) -> bool) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         while !holds(&self.mirror()) {
             assert!(Instant::now() < until, "the mirror is never {what}: {:#}", self.mirror());
             std::thread::sleep(Duration::from_millis(20));

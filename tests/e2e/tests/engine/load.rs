@@ -28,7 +28,7 @@ const ATTEMPTS: usize = 5;
 /// Duration of each measurement.
 const COUNT_TIME: &str = "1500ms";
 /// Timeout for anything that a test waits for.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Memory limit of the engine with hosts that do not read responses or a device that does not respond: its buffer pool,
 /// and the same amount again for everything else.
 const DISTURBED_RSS: u64 = 96 * MIB;
@@ -42,7 +42,7 @@ fn names(volume: &str, host: &str) -> Names {
 }
 
 /// Prints a result, bypassing the test harness's output capture.
-fn say(text: &str) {
+fn print_result(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
 
@@ -103,7 +103,10 @@ fn keeps_its_share<D>(what: &str, engine: &Engine, count: impl Fn() -> u64, dist
         (all_shares, all_disturbed) = (all_shares + share, all_disturbed + disturbed);
         let part = |disturbed: u64, share: u64| disturbed as f64 / share.max(1) as f64;
         let found = part(disturbed, share).max(part(all_disturbed, all_shares));
-        say(&format!("{what}: {disturbed} I/Os, {alone} alone, {others} of the other: {:.2}", part(disturbed, share)));
+        print_result(&format!(
+            "{what}: {disturbed} I/Os, {alone} alone, {others} of the other: {:.2}",
+            part(disturbed, share)
+        ));
         if alone > 0 && found >= FAIR_SHARE {
             return;
         }
@@ -127,7 +130,7 @@ fn slow_readers(target: SocketAddr, volume: &str, connections: u16, reads: u16) 
 
 /// Checks workloads alongside hosts that do not read. Each of eight connections requests 127 reads of 128 KiB, which in
 /// total exceeds the engine's buffers.
-fn beside_slow_readers(kinds: &[(&str, &str)]) {
+fn with_slow_readers(kinds: &[(&str, &str)]) {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let port = free_port().unwrap();
     let slow = null_volume(&engine, "slow", port);
@@ -145,17 +148,17 @@ fn beside_slow_readers(kinds: &[(&str, &str)]) {
             scope.spawn(|| (0..127).for_each(|_| assert!(queue.wait().unwrap().status().is_success())));
         }
     });
-    say(&format!("slow reader: {} MiB resident", rss(&engine) / MIB));
+    print_result(&format!("slow reader: {} MiB resident", rss(&engine) / MIB));
 }
 
 #[test]
 fn a_host_that_does_not_read_its_answers_holds_nobody_up() {
-    beside_slow_readers(&[("4k", "randread"), ("4k", "randwrite")]);
+    with_slow_readers(&[("4k", "randread"), ("4k", "randwrite")]);
 }
 
 #[test]
 fn a_host_that_does_not_read_its_answers_holds_no_large_io_up() {
-    beside_slow_readers(&[("128k", "randread"), ("128k", "randwrite")]);
+    with_slow_readers(&[("128k", "randread"), ("128k", "randwrite")]);
 }
 
 /// A host that keeps its queues full with little CPU use, because its threads block in the kernel.
@@ -197,7 +200,7 @@ impl Drop for FullQueues {
 }
 
 /// Checks one workload alongside a device that takes a second per I/O and has four full queues of the usual depth.
-fn beside_a_slow_device(block: &str, rw: &str) {
+fn with_a_slow_device(block: &str, rw: &str) {
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let port = free_port().unwrap();
     let slow = slow_volume(&engine, "slow", port, 1_000_000);
@@ -213,7 +216,7 @@ fn beside_a_slow_device(block: &str, rw: &str) {
         full
     };
     keeps_its_share(&what, &engine, || count(other, "other", block, rw), disturb);
-    say(&format!("{what}: {} MiB resident", rss(&engine) / MIB));
+    print_result(&format!("{what}: {} MiB resident", rss(&engine) / MIB));
     assert!(rss(&engine) < DISTURBED_RSS, "{what}: {} MiB are resident", rss(&engine) / MIB);
     // The slow device eventually completes its I/O. Use a new host, because the previous one's I/O may still be in
     // flight.
@@ -226,18 +229,18 @@ fn beside_a_slow_device(block: &str, rw: &str) {
 
 #[test]
 fn a_slow_device_holds_nobody_up() {
-    beside_a_slow_device("4k", "randread");
-    beside_a_slow_device("4k", "randwrite");
+    with_a_slow_device("4k", "randread");
+    with_a_slow_device("4k", "randwrite");
 }
 
 #[test]
 fn a_slow_device_holds_no_large_io_up() {
-    beside_a_slow_device("128k", "randwrite");
-    beside_a_slow_device("128k", "randread");
+    with_a_slow_device("128k", "randwrite");
+    with_a_slow_device("128k", "randread");
 }
 
 /// Connects and disconnects in one of several ways.
-fn come_and_go(target: SocketAddr, turn: usize) {
+fn connect_and_disconnect(target: SocketAddr, turn: usize) {
     // Use a new host each time: a host that reconnects while its I/O is still in flight must wait.
     let names = names("busy", &format!("storm-{turn}"));
     match turn % 4 {
@@ -274,23 +277,23 @@ fn a_thousand_connects_and_disconnects_leave_nothing() {
     let target = null_volume(&engine, "busy", free_port().unwrap());
     let args = ["--rw", "randrw", "--bs", "16k", "--qd", "16", "--time", "1h"];
     let mut load = Load::start(target, &nqn("busy"), &args).unwrap();
-    (0..WARM).for_each(|turn| come_and_go(target, turn));
+    (0..WARM).for_each(|turn| connect_and_disconnect(target, turn));
     let before = rss(&engine);
     let full = std::env::var("LOAD_TESTS").is_ok_and(|value| value == "full");
     let pause = if full { FULL_TIME / STORM as u32 } else { Duration::ZERO };
     for turn in WARM..WARM + STORM {
-        come_and_go(target, turn);
+        connect_and_disconnect(target, turn);
         thread::sleep(pause);
     }
     let connections = || engine.rpc("nvmf_subsystem_get_qpairs", json!({"nqn": nqn("busy")})).unwrap();
     // Only the load's admin queue and I/O queue remain.
     let began = Instant::now();
     while connections().as_array().unwrap().len() > 2 {
-        assert!(began.elapsed() < PATIENCE, "connections are left: {}", connections());
+        assert!(began.elapsed() < WAIT_TIMEOUT, "connections are left: {}", connections());
         thread::sleep(Duration::from_millis(20));
     }
     let after = rss(&engine);
-    say(&format!("connection storm: {} KiB before, {} KiB after", before >> 10, after >> 10));
+    print_result(&format!("connection storm: {} KiB before, {} KiB after", before >> 10, after >> 10));
     assert!(load.is_running() && engine.is_running());
     let done = load.stop().unwrap();
     assert_eq!((done.errors, done.reconnects), (0, 0), "{}", done.report);
@@ -299,7 +302,7 @@ fn a_thousand_connects_and_disconnects_leave_nothing() {
 }
 
 #[test]
-fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_processor() {
+fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_cpu() {
     const VOLUMES: usize = 100;
     const PERIOD: Duration = Duration::from_secs(10);
     const CPU_PERCENT: f64 = 1.0;
@@ -322,7 +325,7 @@ fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_processor() {
         }
     }
     let further = (rss(&engine) - one) / (VOLUMES as u64 - 1);
-    say(&format!("memory: {} MiB with one volume, {} KiB for each further one", one / MIB, further >> 10));
+    print_result(&format!("memory: {} MiB with one volume, {} KiB for each further one", one / MIB, further >> 10));
     assert!(one < ONE_RSS, "{} MiB are resident with one volume", one / MIB);
     assert!(further < 2 * MIB, "{} KiB are resident for each further volume", further >> 10);
 
@@ -336,7 +339,7 @@ fn a_hundred_idle_volumes_cost_little_memory_and_hardly_a_processor() {
     }
     let used = (ticks() - before) as f64 / procfs::ticks_per_second() as f64;
     let percent = used / began.elapsed().as_secs_f64() * 100.0;
-    say(&format!("idle: {percent:.2} % of a processor with {VOLUMES} connected volumes"));
+    print_result(&format!("idle: {percent:.2} % of a processor with {VOLUMES} connected volumes"));
     assert!(percent < CPU_PERCENT, "{percent:.2} % of a processor, at most {CPU_PERCENT} % are allowed");
     for (_, queue) in &mut hosts {
         queue.read(0, 1, 4096).unwrap();

@@ -12,29 +12,29 @@ use serde_json::{Value, json};
 
 const SCRIPT: &str = include_str!("lvol_rpc.py");
 
-fn disks(folder: &Path) {
+fn disks(directory: &Path) {
     for (name, mib) in [("disk", 256u64), ("external", 8), ("target", 64)] {
-        File::create(folder.join(name)).unwrap().set_len(mib << 20).unwrap();
+        File::create(directory.join(name)).unwrap().set_len(mib << 20).unwrap();
     }
 }
 
 /// Runs a part of the script and returns the responses that it printed.
-fn run(part: &str, socket: &Path, folder: &Path) -> Value {
-    let printed = python::run(SCRIPT, &[part, socket.to_str().unwrap(), folder.to_str().unwrap()]).unwrap();
+fn run(part: &str, socket: &Path, directory: &Path) -> Value {
+    let printed = python::run(SCRIPT, &[part, socket.to_str().unwrap(), directory.to_str().unwrap()]).unwrap();
     serde_json::from_str(&printed).unwrap_or_else(|e| panic!("{e}: {printed}"))
 }
 
 /// The engine's responses on new disks, and after it has reopened them.
 fn engine_responses() -> [Value; 2] {
     let mut engine = Engine::start(&["-m", "0x3"]).unwrap();
-    disks(engine.folder());
-    let calls = run("calls", &engine.socket(), engine.folder());
+    disks(engine.directory());
+    let calls = run("calls", &engine.socket(), engine.directory());
     assert!(engine.terminate().unwrap(), "{}", engine.log());
     engine.restart().unwrap();
-    let reopened = run("reopened", &engine.socket(), engine.folder());
+    let reopened = run("reopened", &engine.socket(), engine.directory());
     // A kill is a crash: the next start recovers.
     engine.restart().unwrap();
-    assert_eq!(run("reopened", &engine.socket(), engine.folder()), reopened);
+    assert_eq!(run("reopened", &engine.socket(), engine.directory()), reopened);
     [calls, reopened]
 }
 
@@ -47,23 +47,23 @@ fn the_lvol_family_responds_the_same_after_a_restart_and_a_crash() {
 #[ignore = "needs SPDK_DIR"]
 fn the_lvol_family_answers_as_spdk_does() {
     let (tree, ours) = (spdk::tree(), engine_responses());
-    let folder = tempfile::tempdir().unwrap();
-    disks(folder.path());
-    let mut target = Target::start(&tree, folder.path());
-    let calls = run("calls", &target.socket, folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    disks(directory.path());
+    let mut target = Target::start(&tree, directory.path());
+    let calls = run("calls", &target.socket, directory.path());
     target.stop();
-    target = Target::start(&tree, folder.path());
-    let theirs = [calls, run("reopened", &target.socket, folder.path())];
+    target = Target::start(&tree, directory.path());
+    let theirs = [calls, run("reopened", &target.socket, directory.path())];
     for (ours, theirs) in ours.iter().zip(&theirs) {
         compare(ours, theirs);
     }
     target.stop();
     // Each data plane opens the disks that the other created.
     let mut engine = Engine::start(&["-m", "0x3"]).unwrap();
-    compare(&run("reopened", &engine.socket(), folder.path()), &theirs[1]);
+    compare(&run("reopened", &engine.socket(), directory.path()), &theirs[1]);
     assert!(engine.terminate().unwrap(), "{}", engine.log());
-    let target = Target::start(&tree, folder.path());
-    compare(&run("reopened", &target.socket, folder.path()), &theirs[1]);
+    let target = Target::start(&tree, directory.path());
+    compare(&run("reopened", &target.socket, directory.path()), &theirs[1]);
 }
 
 fn compare(ours: &Value, theirs: &Value) {
@@ -81,15 +81,15 @@ struct Target {
 }
 
 impl Target {
-    fn start(tree: &Path, folder: &Path) -> Self {
-        let socket = folder.join("spdk.sock");
-        let config = folder.join("spdk.json");
+    fn start(tree: &Path, directory: &Path) -> Self {
+        let socket = directory.join("spdk.sock");
+        let config = directory.join("spdk.json");
         // iSCSI is unused, but its default pools exceed the configured memory.
         let iscsi = json!({"subsystem": "iscsi", "config": [{"method": "iscsi_set_options", "params": {
             "max_sessions": 2, "max_connections_per_session": 2, "pdu_pool_size": 64,
             "immediate_data_pool_size": 32, "data_out_pool_size": 32 }}]});
         fs::write(&config, json!({ "subsystems": [iscsi] }).to_string()).unwrap();
-        let log = File::create(folder.join("spdk.log")).unwrap();
+        let log = File::create(directory.join("spdk.log")).unwrap();
         let mut process = Command::new(tree.join("build/bin/spdk_tgt"))
             .args(["--no-huge", "-m", "0x1", "-s", "512", "-r"])
             .arg(&socket)
@@ -102,7 +102,7 @@ impl Target {
             .unwrap();
         let deadline = Instant::now() + Duration::from_secs(60);
         while rpc_at(&socket, "framework_wait_init", Value::Null).is_err() {
-            let log = || fs::read_to_string(folder.join("spdk.log")).unwrap();
+            let log = || fs::read_to_string(directory.join("spdk.log")).unwrap();
             assert!(process.try_wait().unwrap().is_none() && Instant::now() < deadline, "{}", log());
             std::thread::sleep(Duration::from_millis(50));
         }

@@ -25,7 +25,7 @@ fn served() -> (Engine, String) {
 
 fn shell(engine: &Engine, script: &str) -> String {
     let done =
-        Command::new("timeout").args(["300", "sh", "-exc", script]).current_dir(engine.folder()).output().unwrap();
+        Command::new("timeout").args(["300", "sh", "-exc", script]).current_dir(engine.directory()).output().unwrap();
     assert!(done.status.success(), "{done:?}\n{}", engine.log());
     String::from_utf8(done.stdout).unwrap()
 }
@@ -52,7 +52,7 @@ fn an_image_moves_in_as_the_guide_says() {
 fn images_come_back_equal_and_holes_are_told() {
     let (engine, address) = served();
     let view =
-        json!({"address": engine.folder().join("socket"), "name": "view", "bdev_name": "s/v", "read_only": true});
+        json!({"address": engine.directory().join("socket"), "name": "view", "bdev_name": "s/v", "read_only": true});
     engine.rpc("addax_nbd_add_export", view).unwrap();
     let script = format!(
         "uri=nbd://{address} view='nbd+unix:///view?socket=socket'
@@ -75,7 +75,7 @@ fn images_come_back_equal_and_holes_are_told() {
     assert_eq!(engine.rpc("framework_get_config", json!({"name": "nbd"})).unwrap().as_array().unwrap().len(), 2);
     engine.rpc("bdev_lvol_delete", json!({"name": "s/v"})).unwrap();
     assert_eq!(engine.rpc("addax_nbd_get_exports", Value::Null).unwrap(), json!([]));
-    assert!(!engine.folder().join("socket").exists() && TcpStream::connect(address).is_err());
+    assert!(!engine.directory().join("socket").exists() && TcpStream::connect(address).is_err());
 }
 
 /// A minimal legacy client: it selects the export by name and uses simple replies.
@@ -226,7 +226,7 @@ fn tls_by_keys_and_certificates_with_libnbd_and_qemu() {
         ("ca", "good/ca-cert.pem"),
         ("odd", "good/ca-key.pem"),
     ] {
-        engine.rpc("keyring_file_add_key", json!({"name": name, "path": engine.folder().join(file)})).unwrap();
+        engine.rpc("keyring_file_add_key", json!({"name": name, "path": engine.directory().join(file)})).unwrap();
     }
     let port = free_port().unwrap();
     let address = format!("127.0.0.1:{port}");

@@ -22,15 +22,15 @@ const DISK_BYTES: u64 = 48 << 20;
 /// Where the data of a member begins.
 const DATA_OFFSET: u64 = 1 << 20;
 
-fn disks(folder: &Path) {
+fn disks(directory: &Path) {
     for name in ["d0", "d1", "d2", "d3"] {
-        File::create(folder.join(name)).unwrap().set_len(DISK_BYTES).unwrap();
+        File::create(directory.join(name)).unwrap().set_len(DISK_BYTES).unwrap();
     }
 }
 
 /// Runs a part of the script and returns the responses that it printed.
-fn run(part: &str, socket: &Path, folder: &Path, order: &str) -> Vec<Value> {
-    let args = [part, socket.to_str().unwrap(), folder.to_str().unwrap(), order];
+fn run(part: &str, socket: &Path, directory: &Path, order: &str) -> Vec<Value> {
+    let args = [part, socket.to_str().unwrap(), directory.to_str().unwrap(), order];
     let printed = python::run(SCRIPT, &args).unwrap();
     serde_json::from_str(&printed).unwrap_or_else(|e| panic!("{e}: {printed}"))
 }
@@ -49,25 +49,25 @@ fn the_families_answer_as_spdk_does_and_arrays_are_found_by_either() {
 /// Runs the script against the engine and, if `tree` is given, compares the responses with those of upstream SPDK.
 fn run_all_parts(tree: Option<PathBuf>) {
     let mut engine = Engine::start(&["-m", "0x1"]).unwrap();
-    let ours = engine.folder().to_owned();
+    let ours = engine.directory().to_owned();
     disks(&ours);
-    let stock = tree.map(|tree| (tree, tempfile::tempdir().unwrap()));
+    let upstream = tree.map(|tree| (tree, tempfile::tempdir().unwrap()));
     let mut compare = |part: &str, order: &str, swapped: bool| {
-        let theirs = stock.as_ref().map_or(&*ours, |(_, folder)| folder.path());
+        let theirs = upstream.as_ref().map_or(&*ours, |(_, directory)| directory.path());
         let (our_disks, their_disks) = if swapped { (theirs, &*ours) } else { (&*ours, theirs) };
         engine.restart().unwrap();
         let answers = run(part, &engine.socket(), our_disks, order);
         assert!(engine.terminate().unwrap(), "{}", engine.log());
-        let Some((tree, _)) = &stock else { return };
-        let target = Stock::start(tree);
+        let Some((tree, _)) = &upstream else { return };
+        let target = Upstream::start(tree);
         let expected = run(part, &target.socket(), their_disks, order);
         for (index, (ours, theirs)) in answers.iter().zip(&expected).enumerate() {
             assert_eq!(ours, theirs, "{part}, answer {index}: ours on the left, SPDK's on the right");
         }
         assert!(answers.len() == expected.len() || !target.has("bdev_crypto_create"), "{part}");
     };
-    if let Some((_, folder)) = &stock {
-        disks(folder.path());
+    if let Some((_, directory)) = &upstream {
+        disks(directory.path());
     }
     compare("calls", "d0,d1,d2,d3", false);
     compare("found", "d2,d1,d0,d3", false);
@@ -79,18 +79,18 @@ fn run_all_parts(tree: Option<PathBuf>) {
 #[ignore = "needs SPDK_DIR"]
 fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
     let tree = spdk::tree();
-    let folder = tempfile::tempdir().unwrap();
-    disks(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    disks(directory.path());
     let make = json!({"name": "R", "raid_level": "raid1", "base_bdevs": ["d0", "d1"], "superblock": true});
 
-    let plane = Plane::stock(&tree, folder.path());
+    let plane = Plane::upstream(&tree, directory.path());
     plane.disks(&["d0", "d1"]);
     plane.rpc("bdev_raid_create", make);
     plane.export("R");
     plane.verify("write", "first.wlog");
     plane.end();
 
-    let plane = Plane::ours(folder.path());
+    let plane = Plane::ours(directory.path());
     plane.disks(&["d1", "d0"]);
     plane.export("R");
     plane.verify("check", "first.wlog");
@@ -103,9 +103,9 @@ fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
     load.wait();
     plane.verify("check", "first.wlog");
     plane.end();
-    assert_same_data(folder.path(), "d1", "d2");
+    assert_same_data(directory.path(), "d1", "d2");
 
-    let plane = Plane::stock(&tree, folder.path());
+    let plane = Plane::upstream(&tree, directory.path());
     plane.disks(&["d0", "d2", "d1"]);
     plane.export("R");
     plane.verify("check", "first.wlog");
@@ -114,7 +114,7 @@ fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
     plane.end();
 
     // Writes made without d1 are only on d2, and d1 is rebuilt from it, whichever disk is found first.
-    let plane = Plane::ours(folder.path());
+    let plane = Plane::ours(directory.path());
     plane.disks(&["d1", "d2"]);
     plane.export("R");
     plane.verify("check", "first.wlog");
@@ -123,18 +123,18 @@ fn a_mirrored_volume_moves_between_spdk_and_the_engine() {
     let raids = plane.rpc("bdev_raid_get_bdevs", json!({"category": "online"}));
     assert_eq!(raids[0]["num_base_bdevs_discovered"], 2, "{raids}");
     plane.end();
-    assert_same_data(folder.path(), "d1", "d2");
+    assert_same_data(directory.path(), "d1", "d2");
 }
 
 #[test]
 #[ignore = "needs SPDK_DIR with crypto"]
 fn an_encrypted_disk_is_read_by_spdk_and_the_engine_alike() {
     let tree = spdk::tree();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let keys =
         [("00112233445566778899aabbccddeeff", "ffeeddccbbaa99887766554433221100", 1), ("0f1e2d3c", "a5b4c3d2", 8)];
     for (key, key2, times) in keys {
-        disks(folder.path());
+        disks(directory.path());
         let open = |plane: Plane| {
             plane.disks(&["d0"]);
             assert!(plane.has("bdev_crypto_create"), "this test needs an SPDK that was configured with --with-crypto");
@@ -145,24 +145,24 @@ fn an_encrypted_disk_is_read_by_spdk_and_the_engine_alike() {
             plane.export("C");
             plane
         };
-        let plane = open(Plane::stock(&tree, folder.path()));
+        let plane = open(Plane::upstream(&tree, directory.path()));
         plane.verify("write", "crypto.wlog");
         plane.end();
-        let plane = open(Plane::ours(folder.path()));
+        let plane = open(Plane::ours(directory.path()));
         plane.verify("check", "crypto.wlog");
         plane.verify("write", "crypto.wlog");
         plane.end();
-        let plane = open(Plane::stock(&tree, folder.path()));
+        let plane = open(Plane::upstream(&tree, directory.path()));
         plane.verify("check", "crypto.wlog");
         plane.end();
-        fs::remove_file(folder.path().join("crypto.wlog")).unwrap();
+        fs::remove_file(directory.path().join("crypto.wlog")).unwrap();
     }
 }
 
-fn assert_same_data(folder: &Path, one: &str, other: &str) {
+fn assert_same_data(directory: &Path, one: &str, other: &str) {
     let data = |name: &str| {
         let mut bytes = vec![0; (DISK_BYTES - DATA_OFFSET) as usize];
-        File::open(folder.join(name)).unwrap().read_exact_at(&mut bytes, DATA_OFFSET).unwrap();
+        File::open(directory.join(name)).unwrap().read_exact_at(&mut bytes, DATA_OFFSET).unwrap();
         bytes
     };
     assert!(data(one) == data(other), "{one} and {other} differ");
@@ -185,31 +185,31 @@ fn call(socket: &Path, method: &str, params: Value) -> Result<Value, String> {
 
 enum Process {
     Ours(Engine),
-    Stock(Stock),
+    Upstream(Upstream),
 }
 
 /// A data plane with disks in a directory and one exported device.
 struct Plane {
     process: Process,
-    folder: PathBuf,
+    directory: PathBuf,
     port: u16,
 }
 
 impl Plane {
-    fn ours(folder: &Path) -> Self {
+    fn ours(directory: &Path) -> Self {
         let process = Process::Ours(Engine::start(&["-m", "0x1"]).unwrap());
-        Self { process, folder: folder.to_owned(), port: spdk::free_port().unwrap() }
+        Self { process, directory: directory.to_owned(), port: spdk::free_port().unwrap() }
     }
 
-    fn stock(tree: &Path, folder: &Path) -> Self {
-        let process = Process::Stock(Stock::start(tree));
-        Self { process, folder: folder.to_owned(), port: spdk::free_port().unwrap() }
+    fn upstream(tree: &Path, directory: &Path) -> Self {
+        let process = Process::Upstream(Upstream::start(tree));
+        Self { process, directory: directory.to_owned(), port: spdk::free_port().unwrap() }
     }
 
     fn socket(&self) -> PathBuf {
         match &self.process {
             Process::Ours(engine) => engine.socket(),
-            Process::Stock(target) => target.socket(),
+            Process::Upstream(target) => target.socket(),
         }
     }
 
@@ -220,7 +220,7 @@ impl Plane {
     fn log(&self) -> String {
         match &self.process {
             Process::Ours(engine) => engine.log(),
-            Process::Stock(target) => target.log(),
+            Process::Upstream(target) => target.log(),
         }
     }
 
@@ -232,7 +232,7 @@ impl Plane {
     fn disks(&self, names: &[&str]) {
         for name in names {
             let uuid = format!("6a0d1c5e-0000-4000-8000-00000000000{}", &name[1..]);
-            let file = self.folder.join(name);
+            let file = self.directory.join(name);
             self.rpc("bdev_aio_create", json!({"name": name, "filename": file, "block_size": 4096, "uuid": uuid}));
             self.rpc("bdev_wait_for_examine", Value::Null);
         }
@@ -251,7 +251,7 @@ impl Plane {
         let child = Command::new(program("addax-perf").unwrap())
             .args(["verify", "--target", &format!("127.0.0.1:{}", self.port), "--nqn", NQN, "--size", "24M"])
             .args(["--mix", "0", "--phase", phase, "--settle", "0s", "--unwritten", "any", "--log"])
-            .arg(self.folder.join(log))
+            .arg(self.directory.join(log))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -278,7 +278,7 @@ impl Plane {
     fn end(self) {
         match self.process {
             Process::Ours(mut engine) => assert!(engine.terminate().unwrap(), "{}", engine.log()),
-            Process::Stock(target) => target.end(),
+            Process::Upstream(target) => target.end(),
         }
     }
 }
@@ -305,32 +305,32 @@ impl Drop for Load {
 }
 
 /// An upstream `spdk_tgt` without devices. It is killed when dropped.
-struct Stock {
+struct Upstream {
     process: Child,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
-impl Stock {
+impl Upstream {
     fn start(tree: &Path) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         // iSCSI is unused, but its default pools exceed the configured memory.
         let iscsi = json!({"subsystem": "iscsi", "config": [{"method": "iscsi_set_options", "params": {
             "max_sessions": 2, "max_connections_per_session": 2, "pdu_pool_size": 64,
             "immediate_data_pool_size": 32, "data_out_pool_size": 32 }}]});
-        fs::write(folder.path().join("config.json"), json!({ "subsystems": [iscsi] }).to_string()).unwrap();
-        let log = File::create(folder.path().join("log")).unwrap();
+        fs::write(directory.path().join("config.json"), json!({ "subsystems": [iscsi] }).to_string()).unwrap();
+        let log = File::create(directory.path().join("log")).unwrap();
         let process = Command::new(tree.join("build/bin/spdk_tgt"))
             // Other targets may run concurrently.
             .args(["--no-huge", "--disable-cpumask-locks", "-m", "0x1", "-s", "512", "-r"])
-            .arg(folder.path().join("rpc.sock"))
+            .arg(directory.path().join("rpc.sock"))
             .arg("-c")
-            .arg(folder.path().join("config.json"))
+            .arg(directory.path().join("config.json"))
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut target = Self { process, folder };
+        let mut target = Self { process, directory };
         let deadline = Instant::now() + TIMEOUT;
         while call(&target.socket(), "framework_wait_init", Value::Null).is_err() {
             let ended = target.process.try_wait().unwrap();
@@ -341,11 +341,11 @@ impl Stock {
     }
 
     fn socket(&self) -> PathBuf {
-        self.folder.path().join("rpc.sock")
+        self.directory.path().join("rpc.sock")
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
     fn has(&self, method: &str) -> bool {
@@ -360,7 +360,7 @@ impl Stock {
     }
 }
 
-impl Drop for Stock {
+impl Drop for Upstream {
     fn drop(&mut self) {
         // Fails only for a process that has ended already.
         let _ = self.process.kill();

@@ -72,7 +72,7 @@ fn the_unmodified_client_drives_the_engine_and_its_saved_configuration_comes_bac
     let saved = python::run(SCRIPT, &[socket.to_str().unwrap(), &port]).unwrap();
     assert!(engine.terminate().unwrap(), "{}", engine.log());
 
-    let file = engine.folder().join("config.json");
+    let file = engine.directory().join("config.json");
     std::fs::write(&file, &saved).unwrap();
     let again = Engine::start(&["-m", "0x1", "-c", file.to_str().unwrap()]).unwrap();
     let names = |engine: &Engine| -> Vec<String> {
@@ -113,8 +113,8 @@ fn malformed_requests_are_answered_and_change_nothing() {
 
 #[test]
 fn a_bad_configuration_file_ends_the_start_with_its_place() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("bad.json");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("bad.json");
     for (text, expected) in [
         ("{", "EOF"),
         (r#"{"subsystems":[{"subsystem":"bdev","config":[{"method":"bdev_nonsense"}]}]}"#, "bdev_nonsense"),

@@ -24,7 +24,7 @@ const REGION_BYTES: u64 = 1 << 20;
 const META_MIB: u64 = 16;
 /// Blocks per write within a contiguous range.
 const PIECE: u64 = 32;
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const TARGET: &str = "nqn.2026-11.io.addax:replica:b";
 
 /// Bytes of the volume.
@@ -54,7 +54,7 @@ impl Node {
         let args = [&["-m", "0x1", "-s", "256"], more].concat();
         let node = Self { engine: Engine::start(&args).unwrap(), name };
         let room = size() * 3 / 2 + (512 << 20);
-        File::create(node.engine.folder().join("disk")).unwrap().set_len(room).unwrap();
+        File::create(node.engine.directory().join("disk")).unwrap().set_len(room).unwrap();
         node.open_disk();
         let store = json!({"bdev_name": "D", "lvs_name": name, "cluster_sz": 1 << 20, "clear_method": "none"});
         node.engine.rpc("bdev_lvol_create_lvstore", store).unwrap();
@@ -66,7 +66,7 @@ impl Node {
     }
 
     fn open_disk(&self) {
-        let file = self.engine.folder().join("disk");
+        let file = self.engine.directory().join("disk");
         let disk = json!({"name": "D", "filename": file, "block_size": BLOCK});
         self.engine.rpc("bdev_uring_create", disk).unwrap();
     }
@@ -170,7 +170,7 @@ impl Bench {
 
     /// Commits every membership update until the condition is true.
     fn until(&mut self, what: &str, holds: impl Fn(&Value) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + WAIT_TIMEOUT;
         loop {
             let mirror = self.mirror();
             if holds(&mirror) {

@@ -27,7 +27,7 @@ fn in_sync(volume: &Value) -> usize {
 struct Timeline(Instant);
 
 impl Timeline {
-    fn tell(&self, what: &str) {
+    fn log_step(&self, what: &str) {
         println!("{:6.2} s  {what}", self.0.elapsed().as_secs_f64());
     }
 }
@@ -52,7 +52,7 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     cluster.kill_node("node-2").unwrap();
     write(&target, &log, "32M", &[]);
     let before = cluster.wait("away", "without node-2's copy", |found| in_sync(found) == 2).unwrap();
-    timeline.tell("written without node-2");
+    timeline.log_step("written without node-2");
     cluster.kill_all(|_| {}).unwrap();
 
     cluster.start("apiserver", None).unwrap();
@@ -60,7 +60,7 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     cluster.start("manager", Some("node-2")).unwrap();
     cluster.wait_api().unwrap();
     cluster.cli(&["volume", "detach", "away", "--timeout", "60"]).unwrap();
-    timeline.tell("node-2 is alone; detached from the dead node");
+    timeline.log_step("node-2 is alone; detached from the dead node");
     let refused = cluster.attach("away", "node-2", 15).unwrap_err().to_string();
     assert!(refused.contains("not attached within"), "{refused}");
     let alone = cluster.volume("away").unwrap();
@@ -73,19 +73,19 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     let there = Target { address: target.address.replace("127.0.0.1", "127.0.0.2"), ..target };
     let done = there.verify(&log, &["--phase", "check", "--written-only", "--bs", "64k"]).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(3), "the volume is served: {done:#?}");
-    timeline.tell("refused");
+    timeline.log_step("refused");
 
     cluster.up_again().unwrap();
     let served = cluster.attach("away", "node-2", 60).unwrap();
     assert_eq!(served.address, there.address);
     served.check(&log, &[]).unwrap();
-    timeline.tell("all are up; attached to node-2 and read back");
+    timeline.log_step("all are up; attached to node-2 and read back");
     cluster.wait_healthy("away", 3).unwrap();
-    timeline.tell("healthy");
+    timeline.log_step("healthy");
     served.check(&log, &[]).unwrap();
     cluster.cli(&["volume", "detach", "away"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
-    timeline.tell("read back, detached, and all copies are equal");
+    timeline.log_step("read back, detached, and all copies are equal");
 }
 
 /// Queue depth of the host that stays with the old engine.
@@ -95,9 +95,9 @@ const DEPTH: u64 = 16;
 fn write_on(target: &Target, log: &Path, region: [&str; 2]) -> Load {
     let depth = DEPTH.to_string();
     let load = ["--phase", "write", "--rw", "randwrite", "--bs", "4k", "--time", "10m", "--qd", &depth];
-    let patience = ["--io-timeout", "10m", "--keep-alive", "0", "--ctrl-loss-timeout", "5s"];
+    let timeout = ["--io-timeout", "10m", "--keep-alive", "0", "--ctrl-loss-timeout", "5s"];
     let region = ["--offset", region[0], "--range", region[1]];
-    target.verify(log, &[&load[..], &patience, &region].concat()).unwrap()
+    target.verify(log, &[&load[..], &timeout, &region].concat()).unwrap()
 }
 
 /// Three hosts: A writes through the old engine throughout, B through the new one, and C to the old one after it
@@ -121,20 +121,20 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     LocalCluster::signal(&[engine], Signal::SIGSTOP).unwrap();
     LocalCluster::signal(&others, Signal::SIGSTOP).unwrap();
     cluster.cli(&["volume", "detach", "asleep", "--timeout", "60"]).unwrap();
-    timeline.tell("node-1 is asleep; detached from it");
+    timeline.log_step("node-1 is asleep; detached from it");
     let written = length();
     assert!(written > 4096, "nothing was written before");
     let new = cluster.attach("asleep", "node-2", 60).unwrap();
     assert_ne!(new.address, old.address);
     let taken = cluster.volume("asleep").unwrap();
     assert!(record(&taken)["epoch"].as_u64() > record(&before)["epoch"].as_u64(), "{taken:#}");
-    timeline.tell("attached to node-2");
+    timeline.log_step("attached to node-2");
     write(&new, &log_b, "48M", &["--offset", "16M", "--range", "48M"]);
     assert!(a.is_running(), "the host of the old engine has ended too early: {:#?}", a.finish());
     assert_eq!(length(), written, "a stopped engine has answered");
 
     LocalCluster::signal(&[engine], Signal::SIGCONT).unwrap();
-    timeline.tell("written through node-2; the old engine wakes");
+    timeline.log_step("written through node-2; the old engine wakes");
     let short = ["--io-timeout", "2s", "--ctrl-loss-timeout", "3s", "--max-errors", "1"];
     let writes = ["--phase", "write", "--rw", "randwrite", "--time", "5s", "--offset", "48M", "--range", "16M"];
     let c = old.verify(&log_c, &[&writes[..], &short].concat()).unwrap().finish().unwrap();
@@ -153,9 +153,9 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
     std::thread::sleep(Duration::from_secs(2));
     assert_eq!(length(), woken, "the old engine has acknowledged something after it woke");
     LocalCluster::signal(&others, Signal::SIGCONT).unwrap();
-    timeline.tell("its agent and manager wake");
+    timeline.log_step("its agent and manager wake");
     let a = a.finish().unwrap();
-    timeline.tell("its host has ended");
+    timeline.log_step("its host has ended");
     println!("the host of the old engine: {:?} {}{}", a.code, a.errors, a.report["write"]["write"]);
     assert_eq!(a.code, Some(3), "{a:#?}");
     assert_eq!(a.report["mismatches_total"], 0, "{a:#?}");
@@ -165,14 +165,14 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
         new.check(&log_b, &["--offset", "16M", "--range", "48M"]).unwrap();
     };
     check();
-    timeline.tell("read back");
+    timeline.log_step("read back");
     cluster.wait_healthy("asleep", 3).unwrap();
-    timeline.tell("healthy");
+    timeline.log_step("healthy");
     check();
     let end = cluster.volume("asleep").unwrap();
     assert_eq!(end["status"]["currentNodeID"], "node-2", "{end:#}");
     assert_eq!(record(&end)["engineIncarnation"], record(&taken)["engineIncarnation"], "{end:#}");
     cluster.cli(&["volume", "detach", "asleep"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
-    timeline.tell("read back, detached, and all copies are equal");
+    timeline.log_step("read back, detached, and all copies are equal");
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 struct Timeline(Instant);
 
 impl Timeline {
-    fn tell(&self, what: &str) {
+    fn log_step(&self, what: &str) {
         println!("{:6.2} s  {what}", self.0.elapsed().as_secs_f64());
     }
 }
@@ -89,7 +89,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     cluster.kill_node("node-3").unwrap();
     write(&target, &missed, "16M");
     let before = cluster.wait("forced", "without node-3's copy", |found| in_sync(found).len() == 2).unwrap();
-    timeline.tell("written without node-3");
+    timeline.log_step("written without node-3");
     cluster.kill_node("node-1").unwrap();
     cluster.kill_node("node-2").unwrap();
     cluster.start("agent", Some("node-3")).unwrap();
@@ -98,7 +98,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     let why = cluster.attach("forced", "node-3", 15).unwrap_err().to_string();
     assert!(why.contains("not attached within"), "{why}");
     assert_eq!(cluster.volume("forced").unwrap()["status"]["robustness"], "faulted");
-    timeline.tell("node-3 is alone, and refused");
+    timeline.log_step("node-3 is alone, and refused");
 
     // The volume name must be typed or passed as an argument. No other confirmation is accepted.
     let force = ["volume", "force-open", "forced", "--replica"];
@@ -107,8 +107,8 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     assert!(unconfirmed.contains(&first) && unconfirmed.contains(&second), "{unconfirmed}");
     let wrong = refused(&cluster, &[&force[..], &[&stale, "--yes-i-lose-writes", "yes"]].concat());
     assert!(wrong.contains("nothing was done"), "{wrong}");
-    let stranger = refused(&cluster, &[&force[..], &["forced-r-x", "--yes-i-lose-writes", "forced"]].concat());
-    assert!(stranger.contains("forced-r-x") && stranger.contains(&stale), "{stranger}");
+    let unauthenticated = refused(&cluster, &[&force[..], &["forced-r-x", "--yes-i-lose-writes", "forced"]].concat());
+    assert!(unauthenticated.contains("forced-r-x") && unauthenticated.contains(&stale), "{unauthenticated}");
     let gone = refused(&cluster, &[&force[..], &[&first, "--yes-i-lose-writes", "forced"]].concat());
     assert!(gone.contains("cannot be reached"), "{gone}");
     assert_eq!(in_sync(&cluster.volume("forced").unwrap()), in_sync(&before));
@@ -118,7 +118,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     assert_eq!(account["from"]["lineage"], record(&before)["lineage"], "{account:#}");
     assert_eq!(account["to"]["inSync"], serde_json::json!([stale]), "{account:#}");
     assert!(!account["requestedBy"].as_str().unwrap().is_empty(), "{account:#}");
-    timeline.tell("forced");
+    timeline.log_step("forced");
     let served = Target { address: target.address.replace("127.0.0.1", "127.0.0.3"), ..target };
     let forced = cluster.wait("forced", "attached", |found| found["status"]["state"] == "attached").unwrap();
     assert_ne!(record(&forced)["lineage"], record(&before)["lineage"]);
@@ -132,11 +132,11 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
         served.verify(&missed, &["--phase", "check", "--written-only", "--bs", "64k"]).unwrap().finish().unwrap();
     assert_ne!(lost.code, Some(0), "what the stale copy missed is there: {lost:#?}");
     write(&served, &new, "32M");
-    timeline.tell("the older data is served, and written on");
+    timeline.log_step("the older data is served, and written on");
 
     cluster.up_again().unwrap();
     let healthy = cluster.wait_healthy("forced", 3).unwrap();
-    timeline.tell("node-1 and node-2 are back; healthy with new copies");
+    timeline.log_step("node-1 and node-2 are back; healthy with new copies");
     for kept in [&first, &second] {
         assert!(!in_sync(&healthy).contains(kept), "{healthy:#}");
     }
@@ -157,7 +157,7 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     wait("the purged copy's data is gone", || !lvols(&cluster, "node-1").contains(&first));
     cluster.wait("forced", "rid of it", |found| discarded(found) == [second.clone()]).unwrap();
     assert!(lvols(&cluster, "node-2").contains(&second), "the other one went too");
-    timeline.tell("one was purged, the other one is kept");
+    timeline.log_step("one was purged, the other one is kept");
     check(&served, &old, "0");
     cluster.cli(&["volume", "detach", "forced"]).unwrap();
 }
@@ -175,7 +175,7 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     write(&target, &log, "0");
     cluster.cli(&["volume", "detach", "bare"]).unwrap();
     let before = cluster.volume("bare").unwrap();
-    timeline.tell("written and detached");
+    timeline.log_step("written and detached");
 
     // While no manager runs, the Volume is deleted without its dependents and recreated from its spec.
     let is_manager = |args: &[String]| args.iter().any(|arg| arg == "manager");
@@ -204,7 +204,7 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     run(&["create", "-f", "-"], manifest);
     assert!(cluster.volume("bare").unwrap()["status"]["config"].is_null());
     cluster.up_again().unwrap();
-    timeline.tell("made again without its record");
+    timeline.log_step("made again without its record");
 
     let held = cluster.wait("bare", "on hold", |found| hold(found).is_some()).unwrap();
     let why = hold(&held).unwrap();
@@ -217,20 +217,20 @@ fn a_volume_without_its_record_is_held_and_recovered_from_its_copies() {
     cluster.kill_node("node-3").unwrap();
     let unread = refused(&cluster, &["volume", "recover", "bare"]);
     assert!(unread.contains("cannot be reached") && unread.contains("declared lost"), "{unread}");
-    timeline.tell("held; not recovered while node-3 is away");
+    timeline.log_step("held; not recovered while node-3 is away");
     cluster.up_again().unwrap();
     wait("recovered", || cluster.cli(&["volume", "recover", "bare"]).is_ok());
     let recovered = cluster.volume("bare").unwrap();
     assert_ne!(record(&recovered)["lineage"], record(&before)["lineage"]);
     assert_eq!(in_sync(&recovered).len(), 3, "{recovered:#}");
-    timeline.tell("recovered");
+    timeline.log_step("recovered");
     let served = cluster.attach("bare", "node-2", 60).unwrap();
     check(&served, &log, "0");
     cluster.wait_healthy("bare", 3).unwrap();
     check(&served, &log, "0");
     cluster.cli(&["volume", "detach", "bare"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
-    timeline.tell("read back, and all copies are equal");
+    timeline.log_step("read back, and all copies are equal");
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     let (objects, backup) = (cluster.dir().join("api/objects.log"), logs.path().join("backup"));
     std::fs::copy(&objects, &backup).unwrap();
     cluster.up_again().unwrap();
-    timeline.tell("backed up");
+    timeline.log_step("backed up");
 
     let target = cluster.attach("restored", "node-1", 60).unwrap();
     cluster.wait_healthy("restored", 3).unwrap();
@@ -258,7 +258,7 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     cluster.cli(&["volume", "detach", "restored"]).unwrap();
     cluster.cli(&["down"]).unwrap();
     cluster.restore_store(&backup).unwrap();
-    timeline.tell("written without node-3, and restored");
+    timeline.log_step("written without node-3, and restored");
 
     // Only the replica that missed the writes is available.
     cluster.start("apiserver", None).unwrap();
@@ -275,19 +275,19 @@ fn a_cluster_restored_from_a_backup_is_held_until_every_copy_was_read() {
     let held = cluster.wait("restored", "on hold", |found| hold(found).is_some()).unwrap();
     assert_eq!(hold(&held).unwrap()["reason"], "ClusterRestored");
     assert_eq!(in_sync(&held).len(), 3, "the record that was restored: {held:#}");
-    timeline.tell("held while only a stale copy is there");
+    timeline.log_step("held while only a stale copy is there");
 
     cluster.up_again().unwrap();
     let served = cluster.attach("restored", "node-3", 90).unwrap();
     let recovered = cluster.volume("restored").unwrap();
     assert!(hold(&recovered).is_none(), "{recovered:#}");
     assert!(record(&recovered)["configNumber"].as_u64() > record(&last)["configNumber"].as_u64(), "{recovered:#}");
-    timeline.tell("all copies were read; attached");
+    timeline.log_step("all copies were read; attached");
     check(&served, &old, "0");
     check(&served, &new, "16M");
     cluster.wait_healthy("restored", 3).unwrap();
     check(&served, &new, "16M");
     cluster.cli(&["volume", "detach", "restored"]).unwrap();
     assert!(cluster.equal_images(3).unwrap(), "the copies differ");
-    timeline.tell("read back, and all copies are equal");
+    timeline.log_step("read back, and all copies are equal");
 }

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use addax_manager::{ManagerConfig, TlsFiles};
-use control_sim::link::{Link, Weather};
+use control_sim::link::{FaultMode, Link};
 use control_sim::manager::RunningManager;
 use e2e::cluster::{LocalCluster, arguments};
 use e2e::objects::{Objects, wait};
@@ -110,7 +110,7 @@ fn nothing_is_done_twice_nothing_is_lost_and_no_host_notices() {
     NODES.iter().for_each(|node| end_manager(&cluster, node, Signal::SIGTERM));
     let link = Link::default();
     let _managers = NODES.map(|node| manager_behind(&link, &cluster, &objects, node));
-    for weather in [Weather::Refused(409), Weather::Refused(429), Weather::LostAnswers, Weather::CutWatches] {
+    for weather in [FaultMode::Refused(409), FaultMode::Refused(429), FaultMode::LostResponses, FaultMode::CutWatches] {
         link.set(weather);
         ask();
         recovers(&format!("{weather:?}"));

@@ -15,7 +15,7 @@ const UUID: &str = "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c01";
 const OUTAGE: Duration = Duration::from_secs(3);
 
 fn export_file(engine: &Engine, port: u16) {
-    let disk = engine.folder().join("disk");
+    let disk = engine.directory().join("disk");
     if !disk.exists() {
         std::fs::File::create(&disk).unwrap().set_len(scenario::VOLUME_MIB_MIN << 20).unwrap();
     }

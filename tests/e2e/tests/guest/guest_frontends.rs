@@ -21,8 +21,8 @@ fn config() -> GuestConfig {
     GuestConfig { extra_tools: ["fallocate", "fio", "socat"].map(String::from).into(), ..GuestConfig::default() }
 }
 
-fn shell(folder: &Path, script: &str) {
-    let done = Command::new("timeout").args(["300", "sh", "-exc", script]).current_dir(folder).output().unwrap();
+fn shell(directory: &Path, script: &str) {
+    let done = Command::new("timeout").args(["300", "sh", "-exc", script]).current_dir(directory).output().unwrap();
     assert!(done.status.success(), "{done:?}");
 }
 
@@ -145,7 +145,7 @@ struct Vhost(RefCell<Engine>);
 
 impl Vhost {
     fn path(&self, name: &str) -> String {
-        self.0.borrow().folder().join(name).display().to_string()
+        self.0.borrow().directory().join(name).display().to_string()
     }
 }
 
@@ -190,8 +190,8 @@ impl Served for Vhost {
 #[test]
 fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() {
     let served = Vhost(Engine::start(&["-m", "0x1"]).unwrap().into());
-    let folder = served.0.borrow().folder().to_owned();
-    shell(&folder, "truncate -s 1G disk");
+    let directory = served.0.borrow().directory().to_owned();
+    shell(&directory, "truncate -s 1G disk");
     served.make_devices();
     make_store(&served, &[("root", 256), ("data", 64)]);
     let export = json!({"address": served.path("nbd"), "bdev_name": "s/root"});
@@ -203,7 +203,7 @@ fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() 
         qemu-img convert -n --target-is-zero -f raw -O raw image '{uri}'; rm -r tree image",
         files.display()
     );
-    shell(&folder, &install);
+    shell(&directory, &install);
     let boot = |options: String| {
         let qemu_options = options.split_whitespace().map(String::from).collect();
         let guest = Guest::boot(GuestConfig { qemu_options, root: Some("/dev/vda".into()), ..config() }).unwrap();
@@ -258,8 +258,8 @@ fn linux_boots_from_a_volume_by_nbd_and_by_vhost_user_and_outlives_the_engine() 
 
 #[test]
 fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = Engine::start(&["-m", "0x1", "-S", folder.path().to_str().unwrap()]).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let engine = Engine::start(&["-m", "0x1", "-S", directory.path().to_str().unwrap()]).unwrap();
     for name in ["a", "b"] {
         engine.rpc("bdev_malloc_create", json!({"name": name, "num_blocks": 64, "block_size": 512})).unwrap();
     }
@@ -281,7 +281,7 @@ fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
     engine.rpc("vhost_create_blk_controller", json!({"ctrlr": "two", "dev_name": "b"})).unwrap();
 
     let send = |words: &[u32]| {
-        let mut peer = UnixStream::connect(folder.path().join("one")).unwrap();
+        let mut peer = UnixStream::connect(directory.path().join("one")).unwrap();
         peer.set_read_timeout(Some(STEP)).unwrap();
         peer.write_all(&words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<_>>()).unwrap();
         peer
@@ -299,7 +299,7 @@ fn controllers_are_saved_refuse_what_is_wrong_and_outlive_hostile_peers() {
     for was_there in [true, false] {
         assert_eq!(engine.rpc("addax_vhost_detach_controller", json!({"ctrlr": "one"})).unwrap(), was_there);
     }
-    assert!(honest.read(&mut [0]).unwrap() == 0 && !folder.path().join("one").exists());
+    assert!(honest.read(&mut [0]).unwrap() == 0 && !directory.path().join("one").exists());
     engine.rpc("vhost_delete_controller", json!({"ctrlr": "two"})).unwrap();
     assert_eq!(engine.rpc("vhost_get_controllers", Value::Null).unwrap(), json!([]));
 }
@@ -364,12 +364,12 @@ impl Served for Ublk<'_> {
 
 #[test]
 fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     shell(
-        folder.path(),
+        directory.path(),
         &format!("strip -o engine {}; truncate -s %512 engine", program("addax-engine").unwrap().display()),
     );
-    let guest = Guest::boot(config().drive(folder.path().join("engine"))).unwrap();
+    let guest = Guest::boot(config().drive(directory.path().join("engine"))).unwrap();
     guest.check("cat /dev/vda >/tmp/engine && chmod +x /tmp/engine && truncate -s 256M /tmp/disk", STEP).unwrap();
     let served = Ublk(&guest);
     served.start("first");
@@ -445,11 +445,11 @@ fn ublk_disks_outlive_their_engine_and_are_never_taken_for_others() {
 #[test]
 #[ignore = "needs the latest kernel"]
 fn a_volume_is_a_ublk_disk_that_grows_and_outlives_its_engine() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let strip = ["addax", "addax-engine"].map(|name| format!("strip -o {name} {}", program(name).unwrap().display()));
-    shell(folder.path(), &format!("{}; tar -cf programs addax addax-engine", strip.join("; ")));
+    shell(directory.path(), &format!("{}; tar -cf programs addax addax-engine", strip.join("; ")));
     let guest =
-        Guest::boot(GuestConfig { memory_mib: 2048, ..config() }.drive(folder.path().join("programs"))).unwrap();
+        Guest::boot(GuestConfig { memory_mib: 2048, ..config() }.drive(directory.path().join("programs"))).unwrap();
     let script = "set -ex; tar -xf /dev/vda -C /sbin; modprobe ublk_drv; export HOME=/root
         addax up --nodes 1 --disk-size 512MiB >&2
         addax volume create v --size 32MiB --replicas 1 >&2; addax volume set v --frontend ublk >&2

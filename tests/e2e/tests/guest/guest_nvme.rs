@@ -96,7 +96,7 @@ fn dhchap_with_right_wrong_and_rotated_keys_in_every_group() {
         engine.rpc("bdev_malloc_create", json!({"name": "M", "num_blocks": 256, "block_size": 4096})).unwrap();
         engine.export("M", NQN, host.port).unwrap();
         for (name, key) in ["k0", "k1", "k2", "k3"].into_iter().zip(keys.lines()) {
-            let path = engine.folder().join(name);
+            let path = engine.directory().join(name);
             std::fs::write(&path, key)
                 .and_then(|()| std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)))
                 .unwrap();

@@ -10,7 +10,7 @@ use e2e::spdk::free_port;
 use serde_json::{Value, json};
 
 const NQN: &str = "nqn.2026-11.io.addax:volume:guest";
-const PATIENCE: Duration = Duration::from_secs(900);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
 /// Diagnostics for a stalled host.
 const HOST_STATE: &str = "grep . /sys/class/nvme/*/state /sys/block/nvme*/ana_state /sys/block/nvme*/inflight
     for pid in $(pidof fio); do cat /proc/$pid/stack; done; cat /tmp/fio.log; dmesg | tail -n 30";
@@ -56,7 +56,12 @@ impl Side {
     fn until(&self, guest: &Guest, done: impl Fn() -> bool) {
         let began = Instant::now();
         while !done() {
-            assert!(began.elapsed() < PATIENCE / 4, "{}\n{:#?}", self.engine.log(), guest.check(HOST_STATE, PATIENCE));
+            assert!(
+                began.elapsed() < WAIT_TIMEOUT / 4,
+                "{}\n{:#?}",
+                self.engine.log(),
+                guest.check(HOST_STATE, WAIT_TIMEOUT)
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -84,7 +89,7 @@ fn discovery_failover_both_ways_and_a_hundred_connects() {
     one.rpc("nvmf_discovery_add_referral", json!({"address": other.address()}));
     let guest =
         Guest::boot(GuestConfig { cpus: 1, extra_tools: vec!["fio".into()], ..GuestConfig::default() }).unwrap();
-    let run = |lines: &str| guest.check(&script(lines), PATIENCE).unwrap();
+    let run = |lines: &str| guest.check(&script(lines), WAIT_TIMEOUT).unwrap();
     let at = format!("-t tcp -a 127.0.0.1 -s {}", one.port);
     // Discovery reports the engines at 127.0.0.1, so the guest routes that address to this machine.
     run(&format!(
@@ -111,7 +116,7 @@ fn discovery_failover_both_ways_and_a_hundred_connects() {
     one.becomes("optimized");
     one.serves(&guest);
     run("touch stop");
-    let reports = fio.wait(PATIENCE).unwrap().success().unwrap();
+    let reports = fio.wait(WAIT_TIMEOUT).unwrap().success().unwrap();
     let mut longest_ns = 0;
     for report in serde_json::Deserializer::from_str(&reports).into_iter::<Value>() {
         let job = &report.unwrap()["jobs"][0];

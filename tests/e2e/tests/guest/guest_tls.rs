@@ -49,7 +49,7 @@ fn right_wrong_and_rotated_keys_with_both_identities() {
     for (name, key) in ["first", "second", "unbound", "chap"].into_iter().zip(keys.lines()) {
         engine.add_key(name, key).unwrap();
     }
-    let disk = engine.folder().join("disk");
+    let disk = engine.directory().join("disk");
     std::fs::File::create(&disk).unwrap().set_len(8 << 20).unwrap();
     engine.rpc("bdev_uring_create", json!({"name": "disk", "filename": disk, "block_size": 4096})).unwrap();
     engine.export("disk", NQN, port).unwrap();

@@ -23,7 +23,7 @@ use nix::sched::{CloneFlags, unshare};
 const API: &str = "10.0.0.1:443";
 const NETWORK: &str = "ip link set lo up; ip address add 10.0.0.1 dev lo
     ip tuntap add tap0 mode tap; ip address add 192.0.2.1/24 dev tap0; ip link set tap0 up; ip route add 10.88.0.0/24 via 192.0.2.2";
-const PATIENCE: Duration = Duration::from_secs(300);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn shell(script: &str, variables: &[(&str, &Path)]) -> bool {
     let mut command = Command::new("bash");
@@ -39,9 +39,9 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
         std::env::var_os("CSI_PROGRAMS").is_some(),
         "this test needs CSI_PROGRAMS to name a directory with external-attacher and external-snapshot-metadata"
     );
-    let (cache, folder) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
+    let (cache, directory) = (image::cache_dir().unwrap(), tempfile::tempdir().unwrap());
     let (initrd, sidecars) = (image::build(&[]).unwrap().initrd, cache.join("sidecars"));
-    let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", folder.path())];
+    let places = [("CACHE", cache.as_path()), ("SIDECARS", &sidecars), ("INITRD", &initrd), ("WORK", directory.path())];
     assert!(shell("tests/kubelet/disk.sh", &places));
     kube::programs().unwrap();
 
@@ -51,7 +51,7 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut api = runtime.block_on(RealApi::start_strict(Some(API.parse().unwrap()))).unwrap();
     let kubeconfig = api.kubeconfig();
-    let variables = [("KUBECONFIG", kubeconfig.as_path()), ("SIDECARS", &sidecars), ("WORK", folder.path())];
+    let variables = [("KUBECONFIG", kubeconfig.as_path()), ("SIDECARS", &sidecars), ("WORK", directory.path())];
     assert!(shell(
         "kubectl apply --server-side -k $SIDECARS/crd; kubectl config view --flatten >$WORK/kubeconfig",
         &variables
@@ -65,7 +65,7 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     let options = format!(
         "-drive file={}/disk,format=raw,if=virtio,cache=unsafe -netdev tap,id=tap,ifname=tap0,script=no,downscript=no \
          -device virtio-net-pci,netdev=tap",
-        folder.path().display()
+        directory.path().display()
     );
     // These options follow the default ones and override them. Go binaries read the clock constantly, which is cheap
     // only with the TSC, and the TSC is reliable only with one CPU. Wide vector instructions are slow to emulate, and a
@@ -80,12 +80,12 @@ fn the_chart_serves_pods_on_a_real_kubelet() {
     let qemu_options = options.split(' ').chain(faster).map(str::to_owned).collect();
     let config = GuestConfig { memory_mib: 4096, qemu_options, cpus: 1, ..GuestConfig::default() };
     let guest = Guest::boot(config).unwrap();
-    let text = std::fs::read_to_string(folder.path().join("kubeconfig")).unwrap();
-    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/node"), PATIENCE).unwrap();
+    let text = std::fs::read_to_string(directory.path().join("kubeconfig")).unwrap();
+    guest.check(&format!("echo '{text}' >/etc/kubeconfig && /sbin/node"), WAIT_TIMEOUT).unwrap();
 
     let passes = |script: &str| {
         let passed = shell(script, &variables);
-        assert!(passed, "{}", guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", PATIENCE).unwrap());
+        assert!(passed, "{}", guest.check("tail -n 40 /var/log/*.log; dmesg | tail -n 40", WAIT_TIMEOUT).unwrap());
     };
     passes("kubectl wait --for=create --timeout=10m node/node-1 && ${ADDAX_KUBELET_RUN:-tests/kubelet/flow.sh}");
     // Check before the uninstall, during which pods outlive their permissions.

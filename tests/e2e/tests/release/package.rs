@@ -22,10 +22,10 @@ while read -r line; do eval "$line --help" >/dev/null; done <lines
 
 #[test]
 fn the_package_has_what_its_units_start() {
-    let (folder, programs) =
+    let (directory, programs) =
         (tempfile::tempdir().unwrap(), e2e::programs::program("addax").unwrap().with_file_name(""));
     let output =
-        Command::new("sh").args(["-exc", CHECK, "-"]).arg(programs).arg(folder.path()).current_dir(ROOT).output();
+        Command::new("sh").args(["-exc", CHECK, "-"]).arg(programs).arg(directory.path()).current_dir(ROOT).output();
     let output = output.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -210,9 +210,9 @@ fn programs_go_on_on_the_other_data_plane_and_back() {
         if let Err(error) = run.program(&ops) {
             let log = run.plane.as_ref().map(Plane::log).unwrap_or_default();
             let tail: String = log.lines().rev().take(15).collect::<Vec<_>>().join("\n");
-            let folder = run.disk.keep();
+            let directory = run.disk.keep();
             let calls = run.calls.join("\n");
-            panic!("LVOL_SEEDS={seed}: {error:#}\n{calls}\nfiles in {}\n{tail}", folder.display());
+            panic!("LVOL_SEEDS={seed}: {error:#}\n{calls}\nfiles in {}\n{tail}", directory.display());
         }
         println!("seed {seed}: {} calls, {} lvols at the end", run.calls.len(), run.model.volumes.len());
     }

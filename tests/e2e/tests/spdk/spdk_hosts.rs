@@ -121,7 +121,7 @@ impl Target<'_> {
     }
 
     fn start(&self, name: &str, args: &[&str]) -> Tool {
-        let places = ["build/bin", "build/examples"].map(|folder| self.tree.join(folder).join(name));
+        let places = ["build/bin", "build/examples"].map(|directory| self.tree.join(directory).join(name));
         let mut command = Command::new("stdbuf");
         command.arg("-oL").arg(places.iter().find(|place| place.exists()).unwrap_or(&places[0]));
         let log = NamedTempFile::new().unwrap();
@@ -219,8 +219,8 @@ impl Target<'_> {
 
     /// Runs verified I/O over two paths while their states change and one is removed. Returns which paths were current.
     fn bdevperf(&self) -> Vec<String> {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("rpc.sock");
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("rpc.sock");
         let args = "--no-huge -s 512 --disable-cpumask-locks -m 0x2 -z -q 32 -o 4096 -w verify -t 600 -r";
         let tool = self.start("bdevperf", &args.split(' ').chain(socket.to_str()).collect::<Vec<_>>());
         until("bdevperf answers", || rpc_at(&socket, "framework_wait_init", Value::Null).is_ok());
@@ -303,9 +303,9 @@ fn compare(run_tools: fn(&Target) -> Reports) {
     };
     let engine = Engine::start(&["-m", "0x1"]).unwrap();
     let ours = reports(engine.socket());
-    let stock = BareTarget::start(&tree).unwrap();
+    let upstream = BareTarget::start(&tree).unwrap();
     let mut differences = Vec::new();
-    for (tool, theirs) in reports(stock.socket()) {
+    for (tool, theirs) in reports(upstream.socket()) {
         println!("{tool}: {} lines compared", theirs.len());
         for (whose, one, other) in [("Addax", &ours[tool], &theirs), ("SPDK", &theirs, &ours[tool])] {
             differences

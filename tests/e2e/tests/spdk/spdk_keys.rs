@@ -81,7 +81,7 @@ impl Pair {
         let script = "head -c 2M /dev/urandom >data; uri='nbd+unix:///?socket=nbd'
             nbdcopy --flush data $uri; cmp data disk; nbdcopy $uri back; cmp data back";
         let done =
-            Command::new("timeout").args(["120", "sh", "-ec", script]).current_dir(self.engine.folder()).output();
+            Command::new("timeout").args(["120", "sh", "-ec", script]).current_dir(self.engine.directory()).output();
         assert!(done.as_ref().unwrap().status.success(), "{done:?}\n{}\n{}", self.engine.log(), self.spdk.log());
     }
 
@@ -94,7 +94,7 @@ impl Pair {
         self.ok(
             End::Engine,
             "addax_nbd_add_export",
-            json!({"address": self.engine.folder().join("nbd"), "bdev_name": "Nn1"}),
+            json!({"address": self.engine.directory().join("nbd"), "bdev_name": "Nn1"}),
         );
         self.verify();
         change();
@@ -117,7 +117,7 @@ fn every_key_hash_and_group_works_both_ways_and_wrong_keys_do_not() {
         let path = pair.engine.add_key(name, key).unwrap();
         pair.ok(End::Spdk, "keyring_file_add_key", json!({"name": name, "path": path}));
     }
-    let disk = pair.engine.folder().join("disk");
+    let disk = pair.engine.directory().join("disk");
     std::fs::File::create(&disk).unwrap().set_len(2 << 20).unwrap();
     pair.ok(End::Engine, "bdev_uring_create", json!({"name": "disk", "filename": disk, "block_size": 4096}));
     let both = |method, params: Value| [End::Engine, End::Spdk].map(|end| pair.ok(end, method, params.clone()));

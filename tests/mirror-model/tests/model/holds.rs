@@ -38,6 +38,6 @@ scenarios! {
     strict_mode_with_a_leave: "strict mode, three members, one leaves, a takeover",
     strict_mode_with_a_rebuild: "strict mode, two members, one rebuilt, a takeover, connections break",
     write_intent_bits: "bits, three members, a takeover",
-    write_intent_bits_with_a_joiner: "bits, one member, a joiner, a takeover",
+    write_intent_bits_with_a_rebuild_target: "bits, one member, a joiner, a takeover",
     two_takeovers: "two members, two takeovers",
 }

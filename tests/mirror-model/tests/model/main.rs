@@ -2,6 +2,6 @@
 #![allow(clippy::unwrap_used)]
 
 mod holds;
-mod planted;
+mod injected;
 mod product;
 mod rollback;

@@ -1,5 +1,5 @@
 //! Runs of the simulator: seeds that must pass, and injected bugs that it must find.
 #![allow(clippy::unwrap_used)]
 
-mod planted;
+mod injected;
 mod seeds;

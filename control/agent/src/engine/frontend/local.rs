@@ -10,17 +10,17 @@ use addax_api::nqn::LOCAL_HOST;
 
 use crate::engine::build::{mirror_name, mirror_uuid};
 use crate::error::AgentError;
-use crate::state::EngineWish;
+use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
-fn socket(plane: &Plane, wish: &EngineWish) -> String {
+fn socket(plane: &Plane, wish: &DesiredEngine) -> String {
     let own = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone());
     let kind = if wish.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
     own.with_extension(format!("{}.{kind}", wish.volume)).display().to_string()
 }
 
 /// Creates the frontend if the local host is allowed, and removes it otherwise. Returns its path.
-pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, AgentError> {
+pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<String, AgentError> {
     if !wish.admitted_hosts().contains_key(LOCAL_HOST) {
         return withdraw(Some(plane), wish).await.map(|()| String::new());
     }
@@ -43,13 +43,13 @@ pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, Ag
 }
 
 /// Removes the volume's node-local frontend, if any. `plane` is `None` while the data plane is down.
-pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, wish: &EngineWish) -> Result<(), AgentError> {
+pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, wish: &DesiredEngine) -> Result<(), AgentError> {
     match (wish.frontend, plane) {
         // The kernel keeps the device and its cache. A later attachment would reuse the cache and miss writes made
         // since.
-        (Frontend::Ublk, None) => {
-            Err(AgentError::Unavailable("the volume's ublk device cannot be removed until the data plane is back".to_owned()))
-        }
+        (Frontend::Ublk, None) => Err(AgentError::Unavailable(
+            "the volume's ublk device cannot be removed until the data plane is back".to_owned(),
+        )),
         (_, None) | (Frontend::Nvmf | Frontend::None, _) => Ok(()),
         (_, Some(plane)) if !plane.is_own() => Ok(()),
         (Frontend::Nbd, Some(plane)) => Ok(plane.client.addax_nbd_remove_export(&socket(plane, wish)).await?),

@@ -15,13 +15,13 @@ use std::net::SocketAddr;
 use super::EngineContext;
 use super::build::mirror_name;
 use crate::error::AgentError;
-use crate::state::EngineWish;
+use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
 /// Creates the frontend of an open mirror. Returns the path of a node-local frontend, or an empty string.
 pub(super) async fn export(
     plane: &Plane,
-    wish: &EngineWish,
+    wish: &DesiredEngine,
     epoch: u64,
     context: &EngineContext,
 ) -> Result<String, AgentError> {
@@ -33,7 +33,7 @@ pub(super) async fn export(
 }
 
 /// Applies the allow-list and access policy to an existing frontend. Returns the same as [`export`].
-pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, AgentError> {
+pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<String, AgentError> {
     limit(plane, wish).await?;
     match wish.frontend.is_local() {
         true => local::admit(plane, wish).await,
@@ -42,7 +42,7 @@ pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<String, Ag
 }
 
 /// Makes hosts queue their commands before a mirror is closed, because the volume may reappear on another node.
-pub(super) async fn leave(plane: &Plane, wish: &EngineWish, address: SocketAddr) {
+pub(super) async fn leave(plane: &Plane, wish: &DesiredEngine, address: SocketAddr) {
     if !wish.frontend.is_local() {
         nvmf::leave(&plane.client, &wish.volume, address).await;
     }
@@ -51,12 +51,13 @@ pub(super) async fn leave(plane: &Plane, wish: &EngineWish, address: SocketAddr)
 pub(super) use local::withdraw;
 
 /// Describes the parts of the access policy that this data plane cannot enforce.
-pub(super) fn problems(plane: &Plane, wish: &EngineWish) -> Vec<String> {
-    let refused = |(host, keys)| Some(format!("{}; host {host} is denied", plane.check_can_demand(&keys).err()?));
+pub(super) fn problems(plane: &Plane, wish: &DesiredEngine) -> Vec<String> {
+    let refused = |(host, keys)| Some(format!("{}; host {host} is denied", plane.check_can_enforce(&keys).err()?));
     let mut problems: Vec<String> = wish.admitted_hosts().into_iter().filter_map(refused).collect();
     let limits = &wish.access_policy.limits;
     if !plane.is_own() && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
-        problems.push(format!("the data plane ({}) does not enforce readIops, writeIops and burstSeconds", plane.version));
+        problems
+            .push(format!("the data plane ({}) does not enforce readIops, writeIops and burstSeconds", plane.version));
     }
     if !plane.is_own() && wish.reservations {
         problems.push(format!("the data plane ({}) loses reservations when the engine moves", plane.version));
@@ -64,7 +65,7 @@ pub(super) fn problems(plane: &Plane, wish: &EngineWish) -> Vec<String> {
     problems
 }
 
-async fn limit(plane: &Plane, wish: &EngineWish) -> Result<(), AgentError> {
+async fn limit(plane: &Plane, wish: &DesiredEngine) -> Result<(), AgentError> {
     let (client, device, limits) = (&plane.client, mirror_name(&wish.volume), &wish.access_policy.limits);
     match plane.is_own() {
         true => Ok(client.addax_set_qos(&device, limits).await?),

@@ -18,19 +18,19 @@ use crate::engine::build::mirror_name;
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::{DRAIN_DEADLINE, serial};
-use crate::rpc::{Client, Listener, NewSubsystem, PathUse, Subsystem};
-use crate::state::EngineWish;
+use crate::rpc::{AnaState, Client, Listener, NewSubsystem, Subsystem};
+use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
 /// Maximum number of controllers in one engine's subsystem.
 const CONTROLLERS_MAX: u16 = 1024;
 /// Number of consecutive engines whose controller ID ranges are disjoint.
-const ENGINES_APART: u64 = 63;
+const CONTROLLER_ID_RANGES: u64 = 63;
 
 /// Returns the controller ID range of the engine with this epoch.
 fn controller_numbers(epoch: u64) -> RangeInclusive<u16> {
-    // The remainder is less than `ENGINES_APART`, so it fits.
-    let turn = u16::try_from(epoch % ENGINES_APART).unwrap_or(0);
+    // The remainder is less than `CONTROLLER_ID_RANGES`, so it fits.
+    let turn = u16::try_from(epoch % CONTROLLER_ID_RANGES).unwrap_or(0);
     let first = 1 + turn * CONTROLLERS_MAX;
     first..=first + CONTROLLERS_MAX - 1
 }
@@ -38,7 +38,7 @@ fn controller_numbers(epoch: u64) -> RangeInclusive<u16> {
 /// Exports the mirror to the allowed hosts as an optimized path.
 pub(super) async fn export(
     plane: &Plane,
-    wish: &EngineWish,
+    wish: &DesiredEngine,
     epoch: u64,
     context: &EngineContext,
 ) -> Result<(), AgentError> {
@@ -53,17 +53,19 @@ pub(super) async fn export(
         found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))?;
     if found.namespaces.is_empty() {
         let kept = match wish.reservations && plane.is_own() {
-            true => Some(context.arbiter.reservations(&wish.volume).await),
+            true => Some(context.membership_store.reservations(&wish.volume).await),
             false => None,
         };
-        let kept = kept.transpose().map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))?;
+        let kept = kept
+            .transpose()
+            .map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))?;
         client.add_namespace(&nqn, 1, &mirror_name(&wish.volume), wish.uuid, kept).await?;
     }
     set_hosts(plane, &found, wish.admitted_hosts()).await?;
     let listener = Listener::tcp(context.data_address);
     if found.listens(&listener) {
         // A failed close may have left the path inaccessible.
-        client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Optimized).await?;
+        client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Optimized).await?;
     } else {
         client.nvmf_subsystem_add_listener(&nqn, &listener).await?;
     }
@@ -74,13 +76,13 @@ pub(super) async fn export(
 /// instead.
 pub(super) async fn leave(client: &Client, volume: &str, address: SocketAddr) {
     let (nqn, listener) = (volume_nqn(volume), Listener::tcp(address));
-    if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, PathUse::Inaccessible).await {
+    if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Inaccessible).await {
         tracing::warn!(volume, %error, "cannot mark the path as inaccessible");
     }
 }
 
 /// Reconciles the volume's allow-list. Sessions of removed hosts are closed and drained.
-pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<(), AgentError> {
+pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<(), AgentError> {
     let found = plane.client.find_subsystem(&volume_nqn(&wish.volume)).await?;
     let found =
         found.ok_or_else(|| AgentError::Unavailable(format!("volume '{}' is not exported now", wish.volume)))?;
@@ -89,7 +91,7 @@ pub(super) async fn admit(plane: &Plane, wish: &EngineWish) -> Result<(), AgentE
 
 async fn set_hosts(plane: &Plane, subsystem: &Subsystem, mut wanted: BTreeMap<&str, Keys>) -> Result<(), AgentError> {
     let (nqn, has) = (&subsystem.nqn, subsystem.hosts());
-    wanted.retain(|_, keys| plane.check_can_demand(keys).is_ok());
+    wanted.retain(|_, keys| plane.check_can_enforce(keys).is_ok());
     for host in has.iter().filter(|host| !wanted.contains_key(host.as_str())) {
         plane.client.nvmf_subsystem_remove_host(nqn, host, DRAIN_DEADLINE).await?;
     }
@@ -108,13 +110,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn engines_in_a_row_number_their_controllers_apart() {
-        let all: Vec<_> = (7..7 + ENGINES_APART).map(controller_numbers).collect();
+    fn consecutive_engines_use_disjoint_controller_ids() {
+        let all: Vec<_> = (7..7 + CONTROLLER_ID_RANGES).map(controller_numbers).collect();
         for (index, one) in all.iter().enumerate() {
             assert!(*one.start() >= 1 && *one.end() <= 0xFFEF, "{one:?}");
             assert!(all[..index].iter().all(|other| other.end() < one.start() || one.end() < other.start()), "{one:?}");
         }
-        assert_eq!(controller_numbers(0), controller_numbers(ENGINES_APART));
+        assert_eq!(controller_numbers(0), controller_numbers(CONTROLLER_ID_RANGES));
         assert_eq!(controller_numbers(u64::MAX).count(), usize::from(CONTROLLERS_MAX));
     }
 }

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use addax_api::nqn::volume_nqn;
 
-use crate::arbiter::{Arbiter, Concluded};
 use crate::engine::Signals;
 use crate::engine::build::Identity;
 use crate::error::AgentError;
+use crate::membership_store::{MembershipStore, WriteOutcome};
 use crate::rpc::Client;
 
 /// Pause after a failure.
@@ -28,17 +28,19 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Runs until it is dropped, or another engine has the volume.
 pub(in crate::engine) async fn keep(
     client: Client,
-    arbiter: Arc<dyn Arbiter>,
+    membership_store: Arc<dyn MembershipStore>,
     identity: Identity,
     signals: Arc<Signals>,
 ) {
     let (volume, nqn) = (&identity.volume, volume_nqn(&identity.volume));
     let settle = async || {
         let Some(next) = client.proposed_reservations(&nqn).await? else { return Ok(()) };
-        match arbiter.put_reservations(volume, &identity.instance, &next).await {
-            Concluded::Done => Ok(client.addax_nvmf_confirm_reservations(&nqn, &next).await?),
-            Concluded::Refused => Err(AgentError::Superseded("the membership record names another engine".to_owned())),
-            Concluded::Unknown => Err(AgentError::Unavailable("the API server does not respond".to_owned())),
+        match membership_store.put_reservations(volume, &identity.instance, &next).await {
+            WriteOutcome::Done => Ok(client.addax_nvmf_confirm_reservations(&nqn, &next).await?),
+            WriteOutcome::Refused => {
+                Err(AgentError::Superseded("the membership record names another engine".to_owned()))
+            }
+            WriteOutcome::Unknown => Err(AgentError::Unavailable("the API server does not respond".to_owned())),
         }
     };
     while !client.is_closed() {

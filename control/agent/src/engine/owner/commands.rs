@@ -20,7 +20,7 @@ use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
 use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;
 use crate::rpc::MirrorState;
-use crate::state::{AccessPolicy, EngineWish, MemberWish};
+use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 
 impl Owner {
     pub(super) async fn apply(&mut self, command: Command) {
@@ -42,7 +42,7 @@ impl Owner {
                 let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::SetReplicaCount { count, reply } => {
-                let result = self.keep(EngineWish { replica_count: count, ..self.wish.clone() }).await;
+                let result = self.keep(DesiredEngine { replica_count: count, ..self.wish.clone() }).await;
                 self.settle_replica_count().await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
@@ -68,21 +68,21 @@ impl Owner {
     }
 
     /// Persists a new desired state and passes it to an open in progress.
-    async fn keep(&mut self, wish: EngineWish) -> Result<(), AgentError> {
+    async fn keep(&mut self, wish: DesiredEngine) -> Result<(), AgentError> {
         self.wishes.put(&wish).await?;
         self.wish = wish;
         self.published.send_replace(self.wish.clone());
         Ok(())
     }
 
-    async fn start(&mut self, asked: EngineWish) -> Result<(), AgentError> {
+    async fn start(&mut self, asked: DesiredEngine) -> Result<(), AgentError> {
         if asked.uuid != self.wish.uuid {
             let text = format!("volume '{}' has the UUID {}, not {}", asked.volume, self.wish.uuid, asked.uuid);
             return Err(AgentError::Exists(text));
         }
-        let EngineWish { instances, served, must_detach, own_port, .. } = self.wish.clone();
+        let DesiredEngine { instances, served, must_detach, own_port, .. } = self.wish.clone();
         let access_policy = asked.access_policy.clone().after(&self.wish.access_policy);
-        let mut wish = EngineWish { instances, served, must_detach, own_port, access_policy, ..asked };
+        let mut wish = DesiredEngine { instances, served, must_detach, own_port, access_policy, ..asked };
         if matches!(self.phase, Phase::Lost(_)) {
             // The volume has been served elsewhere, so a client waiting at the old frontend must not resume with its
             // stale cache.
@@ -132,7 +132,7 @@ impl Owner {
     }
 
     async fn set_hosts(&mut self, hosts: Vec<String>, access_policy: AccessPolicy) -> Result<(), AgentError> {
-        let mut wish = EngineWish {
+        let mut wish = DesiredEngine {
             allowed_hosts: hosts,
             access_policy: access_policy.after(&self.wish.access_policy),
             ..self.wish.clone()
@@ -152,32 +152,32 @@ impl Owner {
             Err(error) => {
                 // The status reports the desired hosts, so no manager would repeat the request. Retry here instead.
                 open.unexported.get_or_insert_with(|| error.to_string());
-                self.mend_soon();
+                self.schedule_repair();
                 return Err(error);
             }
         }
         Ok(())
     }
 
-    async fn add_replica(&mut self, member: MemberWish) -> Result<(), AgentError> {
+    async fn add_replica(&mut self, member: DesiredMember) -> Result<(), AgentError> {
         let mut wish = self.wish.clone();
         wish.members.insert(member.replica.clone(), member.clone());
         if wish != self.wish {
             self.keep(wish).await?;
         }
-        self.look(true).await;
+        self.refresh(true).await;
         if let Phase::Open(open) = &self.phase
             && open.legs.iter().any(|leg| leg.replica == member.replica && leg.state != "out")
         {
             return Ok(());
         }
         self.connect_leg(&member).await?;
-        self.look(true).await;
+        self.refresh(true).await;
         Ok(())
     }
 
     async fn remove_replica(&mut self, replica: &str) -> Result<(), AgentError> {
-        self.look(true).await;
+        self.refresh(true).await;
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
@@ -187,7 +187,7 @@ impl Owner {
         let rebuilt = open.plane.has_mirror() && open.config.rebuilding.iter().any(|name| name == replica);
         if has_leg || rebuilt {
             open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
-            self.wait_out(replica).await?;
+            self.wait_until_removed(replica).await?;
         } else if is_named(&open.config, replica) {
             return Err(AgentError::Unavailable(format!(
                 "replica '{replica}' is in the record but not connected; it leaves when its rebuild is abandoned"
@@ -214,15 +214,15 @@ impl Owner {
             let (position, limit) = (request.position, request.bytes_per_second);
             client.addax_mirror_scrub_begin(mirror, &request.id, position, limit).await?;
         }
-        self.look(true).await;
+        self.refresh(true).await;
         Ok(())
     }
 
     /// Waits until the replica has left the membership record. A separate task performs the update.
-    async fn wait_out(&mut self, replica: &str) -> Result<(), AgentError> {
+    async fn wait_until_removed(&mut self, replica: &str) -> Result<(), AgentError> {
         let end = Instant::now() + REMOVE_DEADLINE;
         loop {
-            self.look(true).await;
+            self.refresh(true).await;
             let Phase::Open(open) = &self.phase else {
                 return Err(AgentError::Unavailable(format!("volume '{}' is not open any more", self.wish.volume)));
             };
@@ -274,12 +274,12 @@ impl Owner {
                 {
                     // The export may be gone and the final membership update in progress, so reread the device's state.
                     open.unexported = Some(format!("the volume could not be closed: {error}"));
-                    self.look(true).await;
-                    self.mend_soon();
+                    self.refresh(true).await;
+                    self.schedule_repair();
                     return Err(error);
                 }
                 // A close that leaves dirty regions makes no membership update, which would carry its checkpoint.
-                checkpoints::record(&self.wish.volume, &open.device, &*self.context.arbiter).await;
+                checkpoints::record(&self.wish.volume, &open.device, &*self.context.membership_store).await;
                 open.release();
                 self.phase = closed();
             }

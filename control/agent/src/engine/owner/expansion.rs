@@ -19,7 +19,7 @@ use super::{Open, Owner, Phase};
 use crate::engine::build::{leg_bdev, meta_bdev};
 use crate::error::AgentError;
 use crate::rpc::Client;
-use crate::state::{BLOCK_SIZE, MemberWish, MetaArea};
+use crate::state::{BLOCK_SIZE, DesiredMember, MetaArea};
 
 /// Maximum time for which host I/O is paused before the membership update starts. It is well below the hosts' command
 /// timeout.
@@ -36,7 +36,7 @@ impl Owner {
         if let Some(has) = self.recorded_size().await?.filter(|has| *has >= size) {
             return Ok(has);
         }
-        self.look(true).await;
+        self.refresh(true).await;
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
@@ -46,17 +46,18 @@ impl Owner {
         };
         let members = open.config.in_sync.clone();
         self.require_grown(&members, size).await?;
-        notice(client, open, &members, size).await?;
+        wait_for_resize(client, open, &members, size).await?;
         client.addax_mirror_expand(mirror, size, &members, HOLD, COMMIT_DEADLINE).await.map_err(none)?;
         tracing::info!(volume = %self.wish.volume, size, "larger");
-        self.look(true).await;
+        self.refresh(true).await;
         let recorded = self.recorded_size().await?.filter(|has| *has >= size);
-        recorded.ok_or_else(|| AgentError::Unavailable("another engine has taken over the membership record".to_owned()))
+        recorded
+            .ok_or_else(|| AgentError::Unavailable("another engine has taken over the membership record".to_owned()))
     }
 
     /// Returns the size in the membership record, or `None` if there is no record yet.
     async fn recorded_size(&self) -> Result<Option<u64>, AgentError> {
-        match self.context.arbiter.read(&self.wish.volume).await {
+        match self.context.membership_store.read(&self.wish.volume).await {
             Ok(record) => Ok(Some(record.size_blocks.saturating_mul(u64::from(BLOCK_SIZE)))),
             Err(mirror_core::RecordError::NotFound) => Ok(None),
             Err(error) => Err(AgentError::Unavailable(format!("cannot read the membership record: {error}"))),
@@ -67,7 +68,7 @@ impl Owner {
     async fn require_grown(&self, members: &[String], size: u64) -> Result<(), AgentError> {
         let known = |name: &String| self.wish.members.get(name).cloned();
         let asked = members.iter().map(|name| async move {
-            let member: Option<MemberWish> = known(name);
+            let member: Option<DesiredMember> = known(name);
             let found = match &member {
                 Some(member) => self.context.peers.replica(member).await.ok().flatten(),
                 None => None,
@@ -85,7 +86,7 @@ impl Owner {
 }
 
 /// Waits until this data plane's devices for the replicas show the new size. The resize notification is asynchronous.
-async fn notice(client: &Client, open: &Open, members: &[String], size: u64) -> Result<(), AgentError> {
+async fn wait_for_resize(client: &Client, open: &Open, members: &[String], size: u64) -> Result<(), AgentError> {
     let meta = MetaArea::bytes_for(size).map_err(|error| AgentError::Internal(error.to_string()))?;
     let end = Instant::now() + NOTICE_DEADLINE;
     loop {

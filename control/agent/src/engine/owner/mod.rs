@@ -24,7 +24,7 @@
 //!
 //! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
 //! within the mirror's grace period. A replica in `R` without a leg is reconnected. Both are retried with a backoff
-//! from [`MEND`] to [`MEND_MAX`].
+//! from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`].
 
 mod commands;
 mod expansion;
@@ -49,12 +49,12 @@ use uuid::Uuid;
 
 use super::build::Identity;
 use super::device::Device;
-use super::open::{InVain, OpenFailure, Opened, Progress};
-use super::{EngineContext, Left, RevertRequest, Signals, Wishes};
+use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
+use super::{DesiredStore, EngineContext, FailedDeletions, RevertRequest, Signals};
 use crate::error::AgentError;
-use crate::replica::HeadWish;
+use crate::replica::DesiredHead;
 use crate::rpc::{Departure, MirrorConfig, MirrorIntegrity, MirrorLeg};
-use crate::state::{AccessPolicy, EngineWish, MemberWish};
+use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
 
@@ -66,23 +66,23 @@ const REMOVE_DEADLINE: Duration = Duration::from_secs(20);
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Backoff for reconnecting lost legs and replicas in `R` without a leg.
-const MEND: Duration = Duration::from_millis(250);
-const MEND_MAX: Duration = Duration::from_secs(5);
+const REPAIR_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 
 /// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
-    Start { wish: Box<EngineWish>, reply: Reply<pb::Engine> },
+    Start { wish: Box<DesiredEngine>, reply: Reply<pb::Engine> },
     Stop { reply: Reply<u64> },
-    AddReplica { member: MemberWish, reply: Reply<pb::Engine> },
+    AddReplica { member: DesiredMember, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
     SetHosts { hosts: Vec<String>, access_policy: AccessPolicy, reply: Reply<pb::Engine> },
     SetReplicaCount { count: u32, reply: Reply<pb::Engine> },
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
-    DeleteSnapshot { snapshot: Uuid, reply: Reply<Left> },
+    DeleteSnapshot { snapshot: Uuid, reply: Reply<FailedDeletions> },
     Expand { size: u64, reply: Reply<u64> },
     Verify { request: pb::VerifyVolumeRequest, reply: Reply<pb::Engine> },
 }
@@ -134,27 +134,27 @@ struct Open {
 impl Open {
     /// Returns the head that a replica must serve, according to the mirror's record. A mirror stops when its head
     /// changes.
-    fn head_wish(&self, replica: &str) -> HeadWish {
+    fn head_desired(&self, replica: &str) -> DesiredHead {
         let (head, of) = (self.config.snapshots.head.clone(), self.config.snapshots.head_parent.clone());
-        HeadWish { head, of, member: self.config.in_sync.iter().any(|name| name == replica) }
+        DesiredHead { head, of, member: self.config.in_sync.iter().any(|name| name == replica) }
     }
 
     /// Stops the background tasks. The device itself keeps running.
     fn release(&self) {
         self.stop_swaps.cancel();
-        self.device.let_go();
+        self.device.stop_tasks();
     }
 }
 
 pub(super) struct Owner {
-    wish: EngineWish,
+    wish: DesiredEngine,
     /// The desired state, as seen by an open in progress.
-    published: watch::Sender<EngineWish>,
+    published: watch::Sender<DesiredEngine>,
     /// Whether a manager has requested an open and no epoch has been raised since.
     asked: bool,
     phase: Phase,
     pause: Duration,
-    in_vain: InVain,
+    unserved: FailedAttempts,
     /// Whether the last open found a replica that is newer than the record (stale record, rule 21).
     stale_record: bool,
     /// The latest rollback that an opening or a mirror has found on each replica (rule 24).
@@ -163,11 +163,11 @@ pub(super) struct Owner {
     previous: Option<Config>,
     /// The process in which `wish.served` ran, if this agent has seen it run.
     served_by: Option<ProcessId>,
-    mend_at: Option<Instant>,
-    mend_pause: Duration,
+    repair_at: Option<Instant>,
+    repair_backoff: Duration,
     stopping: bool,
     context: EngineContext,
-    wishes: Wishes,
+    wishes: DesiredStore,
     signals: Arc<Signals>,
     /// The desired engine image, watched by the supervisor of a dedicated process.
     image: watch::Sender<String>,
@@ -187,10 +187,10 @@ enum Wake {
 
 impl Owner {
     pub(super) fn new(
-        wish: EngineWish,
+        wish: DesiredEngine,
         asked: bool,
         context: EngineContext,
-        wishes: Wishes,
+        wishes: DesiredStore,
         signals: Arc<Signals>,
         image: watch::Sender<String>,
     ) -> Self {
@@ -202,13 +202,13 @@ impl Owner {
             asked,
             phase,
             pause: PAUSE_MIN,
-            in_vain: InVain::default(),
+            unserved: FailedAttempts::default(),
             stale_record: false,
             rollbacks: BTreeMap::new(),
             previous: None,
             served_by: None,
-            mend_at: None,
-            mend_pause: MEND,
+            repair_at: None,
+            repair_backoff: REPAIR_BACKOFF_MIN,
             stopping: false,
             context,
             wishes,
@@ -234,11 +234,11 @@ impl Owner {
                 }
                 Wake::Command(Some(command)) => self.apply(command).await,
                 Wake::Command(None) | Wake::Shutdown | Wake::Plane(false) => {
-                    self.let_go();
+                    self.stop_tasks();
                     return false;
                 }
                 Wake::Plane(true) => self.plane_changed(),
-                Wake::Changes => self.look(false).await,
+                Wake::Changes => self.refresh(false).await,
                 Wake::Opened(result) => self.opened(*result).await,
                 Wake::Progress | Wake::Timer => {}
             }
@@ -250,7 +250,7 @@ impl Owner {
         let shutdown = self.context.shutdown.clone();
         let timer = match &self.phase {
             Phase::Waiting { until, .. } if self.context.plane.borrow().plane.is_some() => Some(*until),
-            Phase::Open(_) => self.mend_at,
+            Phase::Open(_) => self.repair_at,
             _ => None,
         };
         let opening = async {
@@ -285,12 +285,12 @@ impl Owner {
     async fn advance(&mut self) {
         match &self.phase {
             Phase::Waiting { until, .. } if *until <= Instant::now() => self.begin().await,
-            Phase::Open(_) if self.mend_at.is_some_and(|at| at <= Instant::now()) => {
-                let pause = self.mend_pause;
-                self.look(true).await;
+            Phase::Open(_) if self.repair_at.is_some_and(|at| at <= Instant::now()) => {
+                let pause = self.repair_backoff;
+                self.refresh(true).await;
                 // Keep the backoff, which the refresh resets even if the problem is not new.
-                self.mend_pause = pause;
-                self.mend().await;
+                self.repair_backoff = pause;
+                self.repair().await;
             }
             _ => {}
         }

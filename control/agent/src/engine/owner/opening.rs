@@ -19,15 +19,15 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::{MEND, Open, Opening, Owner, PAUSE_MAX, PAUSE_MIN, Phase};
-use crate::arbiter::{config_to_mirror, mirror_to_config};
+use super::{Open, Opening, Owner, PAUSE_MAX, PAUSE_MIN, Phase, REPAIR_BACKOFF_MIN};
 use crate::engine::build::Identity;
 use crate::engine::device::Device;
-use crate::engine::membership::SwapServer;
+use crate::engine::membership::MembershipUpdater;
 use crate::engine::open::{Attempt, OpenFailure, Opened, Progress, open};
 use crate::engine::{checkpoints, frontend};
 use crate::error::AgentError;
-use crate::state::{EngineWish, Served};
+use crate::membership_store::{config_to_mirror, mirror_to_config};
+use crate::state::{DesiredEngine, Served};
 use crate::supervise::Plane;
 use crate::supervise::process::ProcessId;
 
@@ -43,7 +43,7 @@ impl Owner {
             _ => false,
         };
         if lost {
-            self.let_go();
+            self.stop_tasks();
         }
         if let Phase::Waiting { until, .. } = &mut self.phase {
             *until = Instant::now();
@@ -52,7 +52,7 @@ impl Owner {
     }
 
     /// Drops the mirror or the open in progress without changing the data plane.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn stop_tasks(&mut self) {
         match &self.phase {
             Phase::Open(open) => open.release(),
             Phase::Opening(opening) => opening.task.abort(),
@@ -61,10 +61,10 @@ impl Owner {
         if !matches!(self.phase, Phase::Lost(_)) {
             self.phase = Phase::Waiting { reason: "the data plane is down".to_owned(), until: Instant::now() };
         }
-        self.mend_at = None;
+        self.repair_at = None;
     }
 
-    pub(super) fn wait_again(&mut self, reason: String) {
+    pub(super) fn retry_open_later(&mut self, reason: String) {
         tracing::warn!(volume = %self.wish.volume, %reason, "the volume is not open");
         self.phase = Phase::Waiting { reason, until: Instant::now() + self.pause };
         self.pause = (self.pause * 2).min(PAUSE_MAX);
@@ -89,7 +89,7 @@ impl Owner {
         match self.adopt(&plane).await {
             Ok(true) => return,
             Ok(false) => {}
-            Err(error) => return self.wait_again(error.to_string()),
+            Err(error) => return self.retry_open_later(error.to_string()),
         }
         if !self.asked {
             match self.is_record_ours().await {
@@ -98,7 +98,7 @@ impl Owner {
                     self.phase = Phase::Lost("another engine has opened the volume since".to_owned());
                     return;
                 }
-                Err(error) => return self.wait_again(format!("cannot read the membership record: {error}")),
+                Err(error) => return self.retry_open_later(format!("cannot read the membership record: {error}")),
             }
         }
         let instance = Uuid::new_v4().to_string();
@@ -107,18 +107,18 @@ impl Owner {
         self.wish.remember(&instance);
         self.published.send_replace(self.wish.clone());
         if let Err(error) = self.wishes.put(&self.wish).await {
-            return self.wait_again(error.to_string());
+            return self.retry_open_later(error.to_string());
         }
         let ended = self.ended_engine(&plane);
         let attempt = Attempt {
             plane,
             ended,
-            arbiter: self.context.arbiter.clone(),
+            membership_store: self.context.membership_store.clone(),
             peers: self.context.peers.clone(),
             wish: self.published.subscribe(),
             instance,
             signals: self.signals.clone(),
-            in_vain: self.in_vain.clone(),
+            unserved: self.unserved.clone(),
             previous: self.previous.clone(),
         };
         let (tell, progress) = watch::channel(Progress::default());
@@ -141,7 +141,7 @@ impl Owner {
         self.served_by = Some(process).filter(ProcessId::is_alive);
         let (instance, machine) = (opened.identity.instance.clone(), &self.context.machine);
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
-        let mut wish = EngineWish { served: Some(served), ..self.wish.clone() };
+        let mut wish = DesiredEngine { served: Some(served), ..self.wish.clone() };
         // An adopted mirror keeps its list of hosts that must detach.
         let goes_on = self.wish.served == wish.served && !wish.must_detach.is_empty();
         match (opened.hosts_must_detach, goes_on) {
@@ -172,19 +172,19 @@ impl Owner {
             Ok(()) => open.hosts_must_detach = false,
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, %error, "cannot notify the mirror that all hosts have detached");
-                self.mend_soon();
+                self.schedule_repair();
             }
         }
     }
 
     async fn is_record_ours(&self) -> Result<bool, RecordError> {
-        let record = self.context.arbiter.read(&self.wish.volume).await?;
+        let record = self.context.membership_store.read(&self.wish.volume).await?;
         Ok(self.wish.instances.iter().any(|instance| instance == record.engine_incarnation.as_str()))
     }
 
     /// Adopts a running mirror that this agent created before it restarted.
     async fn adopt(&mut self, plane: &Arc<Plane>) -> Result<bool, AgentError> {
-        let found = Device::find(plane, &self.wish, &*self.context.arbiter, self.signals.clone()).await?;
+        let found = Device::find(plane, &self.wish, &*self.context.membership_store, self.signals.clone()).await?;
         let Some((device, mirror)) = found else { return Ok(false) };
         let Ok(config) = mirror_to_config(&mirror.config) else { return Ok(false) };
         let identity = Identity {
@@ -221,7 +221,7 @@ impl Owner {
             Err(failure) => {
                 let again = self.context.plane.borrow().plane.is_some();
                 let volume = &self.wish.volume;
-                self.wait_again(match failure {
+                self.retry_open_later(match failure {
                     OpenFailure::Rule(OpenError::RolledBack(_)) => format!(
                         "{failure}; bring a current replica back, or detach the volume and run \
                          `addax volume force-open {volume} --replica REPLICA` to accept the older data"
@@ -240,28 +240,30 @@ impl Owner {
     async fn hold(&mut self, opened: Opened) {
         self.note_served(&opened).await;
         let stop_swaps = self.context.shutdown.child_token();
-        let server = SwapServer {
+        let server = MembershipUpdater {
             client: opened.plane.client.clone(),
             device: opened.device.clone(),
-            arbiter: self.context.arbiter.clone(),
+            membership_store: self.context.membership_store.clone(),
             identity: opened.identity.clone(),
             signals: self.signals.clone(),
             stop: stop_swaps.clone(),
         };
         if self.wish.reservations && opened.plane.is_own() {
-            let (client, arbiter) = (server.client.clone(), server.arbiter.clone());
-            let keep = frontend::reservations::keep(client, arbiter, opened.identity.clone(), self.signals.clone());
+            let (client, membership_store) = (server.client.clone(), server.membership_store.clone());
+            let keep =
+                frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
         if opened.device.mirror().is_some() {
             let (volume, device) = (self.wish.volume.clone(), opened.device.clone());
-            let keep = checkpoints::keep_recorded(volume, device, server.arbiter.clone(), self.signals.clone());
+            let keep =
+                checkpoints::keep_recorded(volume, device, server.membership_store.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
         // Serve membership updates before exporting, because host writes may have to wait for one.
         tokio::spawn(server.run());
         self.pause = PAUSE_MIN;
-        self.mend_pause = MEND;
+        self.repair_backoff = REPAIR_BACKOFF_MIN;
         let replica_count = opened.plane.has("addax_mirror_set_replica_count").then_some(0);
         self.phase = Phase::Open(Box::new(Open {
             plane: opened.plane,
@@ -296,7 +298,7 @@ impl Owner {
         open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());
         if let Some(reason) = &open.unexported {
             tracing::warn!(volume = %self.wish.volume, %reason, "cannot export the volume yet");
-            self.mend_soon();
+            self.schedule_repair();
         }
     }
 }

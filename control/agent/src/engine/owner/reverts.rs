@@ -22,12 +22,12 @@ use futures::future::join_all;
 use mirror_core::Config;
 use uuid::Uuid;
 
-use super::snapshots::{Answer, judge, none};
+use super::snapshots::{Answer, check_responses, none};
 use super::{Owner, Phase};
 use crate::engine::RevertRequest;
 use crate::error::AgentError;
 use crate::replica::HeadRequest;
-use crate::state::MemberWish;
+use crate::state::DesiredMember;
 
 /// Maximum time until the membership update must start.
 const WITHIN: Duration = Duration::from_secs(15);
@@ -39,8 +39,9 @@ const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 impl Owner {
     pub(super) async fn revert(&mut self, request: &RevertRequest) -> Result<pb::RevertedVolume, AgentError> {
         let volume = self.wish.volume.clone();
-        let record = self.context.arbiter.read(&volume).await;
-        let record = record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
+        let record = self.context.membership_store.read(&volume).await;
+        let record =
+            record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
         if let Some(found) = reverted(&volume, &record, request) {
             return Ok(found);
         }
@@ -62,8 +63,8 @@ impl Owner {
         let holders: Vec<String> = members.into_iter().filter(|member| request.holders.contains(member)).collect();
         let answers = self.prepare_on(&holders, request).await;
         let lost =
-            if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_now().await };
-        let prepared = match judge(answers, &lost) {
+            if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_replicas().await };
+        let prepared = match check_responses(answers, &lost) {
             Ok(prepared) => prepared,
             Err(reason) => {
                 if let Err(error) = client.addax_mirror_revert_abort(&mirror, &id).await {
@@ -84,10 +85,12 @@ impl Owner {
             }
         }
         // The mirror has stopped. Refreshing its state reopens the volume.
-        self.look(true).await;
-        let record = self.context.arbiter.read(&volume).await;
+        self.refresh(true).await;
+        let record = self.context.membership_store.read(&volume).await;
         let found = record.ok().and_then(|record| reverted(&volume, &record, request));
-        found.ok_or_else(|| AgentError::Unavailable("the revert was committed, but the membership record cannot be read now".to_owned()))
+        found.ok_or_else(|| {
+            AgentError::Unavailable("the revert was committed, but the membership record cannot be read now".to_owned())
+        })
     }
 
     /// Prepares the head concurrently on all replicas that have the snapshot.
@@ -112,7 +115,8 @@ impl Owner {
 
     /// Deletes a prepared head. An unreachable replica deletes it itself in the next epoch.
     async fn discard_on(&self, members: &[String], head: Uuid) {
-        let members: Vec<MemberWish> = members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
+        let members: Vec<DesiredMember> =
+            members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
         let discards = members.iter().map(|member| self.context.peers.discard_head(member, head));
         for (member, discarded) in members.iter().zip(join_all(discards).await) {
             if let Err(error) = discarded {
@@ -123,9 +127,9 @@ impl Owner {
 
     /// Deletes a snapshot on every known replica. Returns the replicas that may still have it, with their errors.
     pub(super) async fn delete_snapshot(&self, snapshot: Uuid) -> Vec<(String, AgentError)> {
-        let members: Vec<&MemberWish> = self.wish.members.values().collect();
+        let members: Vec<&DesiredMember> = self.wish.members.values().collect();
         let deletions = members.iter().map(|member| self.context.peers.delete_snapshot(member, snapshot));
-        let named = |(member, deleted): (&&MemberWish, Result<(), AgentError>)| match deleted {
+        let named = |(member, deleted): (&&DesiredMember, Result<(), AgentError>)| match deleted {
             Ok(()) => None,
             Err(error) => Some((member.replica.clone(), error)),
         };

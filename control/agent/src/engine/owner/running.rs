@@ -9,7 +9,7 @@
 //! - A leg that the mirror has dropped is detached, so that it cannot reconnect.
 //! - A stopped mirror is deleted before the volume is reopened.
 //!
-//! *Failures.* Failed repairs are retried with a backoff from [`MEND`] to [`MEND_MAX`]. If a replica reports a newer
+//! *Failures.* Failed repairs are retried with a backoff from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`]. If a replica reports a newer
 //! epoch, the owner checks the membership record, which is authoritative.
 
 use std::collections::BTreeSet;
@@ -18,18 +18,18 @@ use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use tokio::time::Instant;
 
-use super::{MEND, MEND_MAX, Owner, Phase};
-use crate::arbiter::mirror_to_config;
+use super::{Owner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
-use crate::engine::open::power_instance;
+use crate::engine::open::boot_id_of;
 use crate::error::AgentError;
+use crate::membership_store::mirror_to_config;
 use crate::replica::Promotion;
 use crate::rpc::{LegParams, MirrorState};
-use crate::state::MemberWish;
+use crate::state::DesiredMember;
 
 impl Owner {
     /// Applies pending events, and reads the mirror if anything other than progress changed or `anyway` is set.
-    pub(super) async fn look(&mut self, anyway: bool) {
+    pub(super) async fn refresh(&mut self, anyway: bool) {
         let (stale, progress) = self.signals.take();
         let Phase::Open(open) = &mut self.phase else { return };
         for (replica, (copied, total)) in progress {
@@ -45,7 +45,7 @@ impl Owner {
             Ok(None) => self.end("the mirror no longer exists in the data plane").await,
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, %error, "cannot read the mirror");
-                self.mend_soon();
+                self.schedule_repair();
             }
         }
     }
@@ -68,7 +68,9 @@ impl Owner {
             }
         }
         match mirror.state.as_str() {
-            "stopped" => return self.end("the mirror stopped: the membership store or a replica rejected this engine").await,
+            "stopped" => {
+                return self.end("the mirror stopped: the membership store or a replica rejected this engine").await;
+            }
             "closed" => return self.end("the mirror was closed, but the engine was not stopped").await,
             "closing" => {
                 open.closing = true;
@@ -88,19 +90,19 @@ impl Owner {
         if let Err(error) = build::detach_others(&open.plane.client, &open.identity.volume, wanted).await {
             tracing::warn!(volume = %self.wish.volume, %error, "cannot detach the legs that the mirror has dropped");
         }
-        if self.needs_mending() {
-            self.mend_pause = MEND;
-            self.mend_soon();
+        if self.needs_repair() {
+            self.repair_backoff = REPAIR_BACKOFF_MIN;
+            self.schedule_repair();
         } else {
-            self.mend_at = None;
+            self.repair_at = None;
         }
     }
 
-    pub(super) fn mend_soon(&mut self) {
-        self.mend_at.get_or_insert(Instant::now() + self.mend_pause);
+    pub(super) fn schedule_repair(&mut self) {
+        self.repair_at.get_or_insert(Instant::now() + self.repair_backoff);
     }
 
-    fn needs_mending(&self) -> bool {
+    fn needs_repair(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
         let undetached = open.hosts_must_detach && self.wish.must_detach.is_empty();
         open.unexported.is_some()
@@ -124,19 +126,19 @@ impl Owner {
             Ok(()) => open.replica_count = Some(count),
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, %error, "cannot set the mirror's replica count yet");
-                self.mend_soon();
+                self.schedule_repair();
             }
         }
     }
 
-    fn lost_legs(&self) -> Vec<MemberWish> {
+    fn lost_legs(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let lost = open.legs.iter().filter(|leg| leg.state == "lost");
         lost.filter_map(|leg| self.wish.members.get(&leg.replica).cloned()).collect()
     }
 
     /// Replicas of `R` that have no leg.
-    fn orphans(&self) -> Vec<MemberWish> {
+    fn orphans(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let has_leg = |replica: &String| open.legs.iter().any(|leg| leg.replica == *replica);
         let orphans = open.config.rebuilding.iter().filter(|replica| !has_leg(replica));
@@ -152,19 +154,19 @@ impl Owner {
         if let Err(error) = build::sweep(&open.plane, &self.wish.volume).await {
             tracing::warn!(volume = %self.wish.volume, %error, "cannot remove the stopped mirror");
         }
-        self.mend_at = None;
-        self.wait_again(reason.to_owned());
+        self.repair_at = None;
+        self.retry_open_later(reason.to_owned());
     }
 
-    pub(super) async fn mend(&mut self) {
-        self.mend_at = None;
+    pub(super) async fn repair(&mut self) {
+        self.repair_at = None;
         if matches!(&self.phase, Phase::Open(open) if open.unexported.is_some()) {
             self.export().await;
         }
         self.settle_hosts().await;
         self.settle_replica_count().await;
         for member in self.lost_legs() {
-            self.revive(&member).await;
+            self.reconnect_leg(&member).await;
         }
         for member in self.orphans() {
             if let Err(error) = self.connect_leg(&member).await {
@@ -175,9 +177,9 @@ impl Owner {
                 }
             }
         }
-        if self.needs_mending() {
-            self.mend_pause = (self.mend_pause * 2).min(MEND_MAX);
-            self.mend_soon();
+        if self.needs_repair() {
+            self.repair_backoff = (self.repair_backoff * 2).min(REPAIR_BACKOFF_MAX);
+            self.schedule_repair();
         }
     }
 
@@ -187,24 +189,24 @@ impl Owner {
     /// the controller reconnects automatically, and fencing would only disconnect it again. Upstream SPDK is always
     /// fenced, which drains the lost session before a new one starts. The replica's machine may have lost power (rule
     /// 1), so the mirror learns the boot ID before the leg can connect.
-    async fn revive(&mut self, member: &MemberWish) {
+    async fn reconnect_leg(&mut self, member: &DesiredMember) {
         let Phase::Open(open) = &mut self.phase else { return };
         let Ok(Some(found)) = self.context.peers.replica(member).await else { return };
         if found.activated_epoch > open.identity.epoch {
             return self.check_superseded().await;
         }
         let running = found.state() == pb::State::Running;
-        let stock = build::is_stock(&found.data_plane_incarnation);
+        let upstream = build::is_stock(&found.data_plane_incarnation);
         let same = open.planes.get(&member.replica) == Some(&found.data_plane_incarnation);
-        if !running || (same && !stock) {
+        if !running || (same && !upstream) {
             return;
         }
-        let instance = power_instance(&found);
+        let instance = boot_id_of(&found);
         if let Err(error) = open.device.set_instance(&member.replica, &instance).await {
             tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot pass the replica's boot ID to the mirror");
             return;
         }
-        let head = Some(open.head_wish(&member.replica));
+        let head = Some(open.head_desired(&member.replica));
         let promotion = Promotion { expected: Some(found.boot_id), head, ..open.identity.promotion() };
         match self.context.peers.promote(member, promotion).await {
             Ok(promoted) => {
@@ -235,7 +237,7 @@ impl Owner {
     /// cannot be read.
     pub(super) async fn is_superseded(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
-        match self.context.arbiter.read(&self.wish.volume).await {
+        match self.context.membership_store.read(&self.wish.volume).await {
             Ok(record) => record.epoch.0 > open.identity.epoch,
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, %error, "cannot read the epoch from the membership record");
@@ -245,18 +247,18 @@ impl Owner {
     }
 
     /// Fences and connects a replica, and adds it to the mirror as a rebuild target.
-    pub(super) async fn connect_leg(&mut self, member: &MemberWish) -> Result<(), AgentError> {
+    pub(super) async fn connect_leg(&mut self, member: &DesiredMember) -> Result<(), AgentError> {
         let Phase::Open(open) = &mut self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
-        let promotion = Promotion { head: Some(open.head_wish(&member.replica)), ..open.identity.promotion() };
+        let promotion = Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion() };
         let promoted = self.context.peers.promote(member, promotion).await;
         let promoted = promoted.map_err(|error| {
             let text = format!("replica '{}' cannot be fenced: {error}", member.replica);
             if error == PromoteError::Newer { AgentError::Superseded(text) } else { AgentError::Unavailable(text) }
         })?;
         let client = &open.plane.client;
-        let power = power_instance(&promoted);
+        let power = boot_id_of(&promoted);
         let instance = promoted.data_plane_incarnation;
         let has_meta = build::attach(&open.plane, &open.identity, member, &instance, &self.context.peers).await?;
         let leg = LegParams {

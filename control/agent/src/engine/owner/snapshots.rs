@@ -26,7 +26,7 @@ use super::{Owner, Phase};
 use crate::error::AgentError;
 use crate::replica::SnapshotRequest;
 use crate::rpc::RpcError;
-use crate::state::MemberWish;
+use crate::state::DesiredMember;
 
 /// Maximum time for which host I/O is paused. It is well below the hosts' command timeout.
 const HOLD: Duration = Duration::from_secs(8);
@@ -43,8 +43,9 @@ impl Owner {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
         };
-        let record = self.context.arbiter.read(&self.wish.volume).await;
-        let record = record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
+        let record = self.context.membership_store.read(&self.wish.volume).await;
+        let record =
+            record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
         if let Some(found) = recorded(&self.wish.volume, &record, snapshot) {
             return Ok(found);
         }
@@ -60,11 +61,11 @@ impl Owner {
         let mine = |(_, answer): &&Answer| !matches!(answer, Err(AgentError::Exists(_)));
         let mine: Vec<String> = answers.iter().filter(mine).map(|(name, _)| name.clone()).collect();
         let lost =
-            if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_now().await };
+            if answers.iter().all(|(_, answer)| answer.is_ok()) { BTreeSet::new() } else { self.lost_replicas().await };
         let no_space = answers
             .iter()
             .find_map(|(_, answer)| answer.clone().err().filter(|why| matches!(why, AgentError::NoSpace(_))));
-        let taken = match judge(answers, &lost) {
+        let taken = match check_responses(answers, &lost) {
             Ok(taken) => taken,
             Err(reason) => {
                 if let Err(error) = client.addax_mirror_snapshot_abort(&mirror, &id).await {
@@ -84,10 +85,14 @@ impl Owner {
                 return Err(error);
             }
         }
-        self.look(true).await;
-        let record = self.context.arbiter.read(&self.wish.volume).await;
+        self.refresh(true).await;
+        let record = self.context.membership_store.read(&self.wish.volume).await;
         let found = record.ok().and_then(|record| recorded(&self.wish.volume, &record, snapshot));
-        found.ok_or_else(|| AgentError::Unavailable("the snapshot was committed, but the membership record cannot be read now".to_owned()))
+        found.ok_or_else(|| {
+            AgentError::Unavailable(
+                "the snapshot was committed, but the membership record cannot be read now".to_owned(),
+            )
+        })
     }
 
     /// Takes the snapshot concurrently on all in-sync replicas.
@@ -110,15 +115,16 @@ impl Owner {
     }
 
     /// Returns the replicas whose legs are not currently in sync.
-    pub(super) async fn lost_now(&mut self) -> BTreeSet<String> {
-        self.look(true).await;
+    pub(super) async fn lost_replicas(&mut self) -> BTreeSet<String> {
+        self.refresh(true).await;
         let Phase::Open(open) = &self.phase else { return BTreeSet::new() };
         open.legs.iter().filter(|leg| leg.state != "in_sync").map(|leg| leg.replica.clone()).collect()
     }
 
     /// Deletes a failed snapshot. An unreachable replica keeps it, and its agent reports it in the snapshot list.
     async fn delete_on(&self, members: &[String], snapshot: Uuid) {
-        let members: Vec<MemberWish> = members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
+        let members: Vec<DesiredMember> =
+            members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
         let deletions = members.iter().map(|member| self.context.peers.delete_snapshot(member, snapshot));
         for (member, deleted) in members.iter().zip(join_all(deletions).await) {
             if let Err(error) = deleted {
@@ -149,7 +155,7 @@ fn recorded(volume: &str, record: &Config, snapshot: Uuid) -> Option<pb::Snapsho
 }
 
 /// Returns the replicas that succeeded, or the reason to abort. Replicas whose connection is lost may be left behind.
-pub(super) fn judge(answers: Vec<Answer>, lost: &BTreeSet<String>) -> Result<Vec<String>, String> {
+pub(super) fn check_responses(answers: Vec<Answer>, lost: &BTreeSet<String>) -> Result<Vec<String>, String> {
     let mut taken = Vec::new();
     for (replica, answer) in answers {
         match answer {
@@ -173,13 +179,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_serves_is_not_left_behind_and_one_that_is_lost_is() {
+    fn only_disconnected_replicas_are_left_behind() {
         let lost = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
         let all = || vec![answer("a", true), answer("b", false)];
-        assert_eq!(judge(vec![answer("a", true), answer("b", true)], &lost(&[])).unwrap(), ["a", "b"]);
-        assert_eq!(judge(all(), &lost(&["b"])).unwrap(), ["a"]);
-        let refused = judge(all(), &lost(&["a"])).unwrap_err();
+        assert_eq!(check_responses(vec![answer("a", true), answer("b", true)], &lost(&[])).unwrap(), ["a", "b"]);
+        assert_eq!(check_responses(all(), &lost(&["b"])).unwrap(), ["a"]);
+        let refused = check_responses(all(), &lost(&["a"])).unwrap_err();
         assert!(refused.contains("'b'") && refused.contains("away"), "{refused}");
-        assert!(judge(vec![answer("b", false)], &lost(&["b"])).is_err());
+        assert!(check_responses(vec![answer("b", false)], &lost(&["b"])).is_err());
     }
 }

@@ -14,18 +14,17 @@ use addax_proto::engine_v1 as pb;
 use pb::event::Object;
 
 use super::{Open, Owner, Phase};
-use crate::arbiter::describe_rollback;
 use crate::engine::build;
 use crate::engine::frontend;
 use crate::hub::Key;
-use crate::rpc::{MirrorConfig, MirrorIntegrity, MirrorPlace};
-use crate::state::{BLOCK_SIZE, EngineWish};
+use crate::membership_store::describe_rollback;
+use crate::rpc::{CorruptedRange, MirrorConfig, MirrorIntegrity};
+use crate::state::{BLOCK_SIZE, DesiredEngine};
 
 /// Maximum number of access problems in one report.
 const PROBLEMS_MAX: usize = 3;
 const FROZEN: &str = "writes wait: the in-sync set may not shrink further";
-const LEASE_WAIT: &str =
-    "a replica cannot be reached: waiting for the read lease of an older engine to expire";
+const LEASE_WAIT: &str = "a replica cannot be reached: waiting for the read lease of an older engine to expire";
 const EQUALISING: &str = "the in-sync replicas are being resynchronized; writes wait until that is complete";
 
 impl Owner {
@@ -124,7 +123,7 @@ impl Owner {
 }
 
 /// Returns the message that lists the denied hosts and the reason (acknowledgement, rule 1).
-fn must_detach(wish: &EngineWish) -> String {
+fn must_detach(wish: &DesiredEngine) -> String {
     let hosts: Vec<&str> = wish.must_detach.iter().map(String::as_str).collect();
     format!(
         "all replicas lost power with acknowledged writes that were not flushed; hosts that were attached \
@@ -134,13 +133,13 @@ fn must_detach(wish: &EngineWish) -> String {
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
-    let outcome = |place: &MirrorPlace| match place.outcome.as_str() {
+    let outcome = |place: &CorruptedRange| match place.outcome.as_str() {
         "repaired" => pb::CorruptionOutcome::Repaired,
         "lost" => pb::CorruptionOutcome::Lost,
         "undecided" => pb::CorruptionOutcome::Undecided,
         _ => pb::CorruptionOutcome::Unspecified,
     };
-    let place = |place: &MirrorPlace| pb::Corruption {
+    let place = |place: &CorruptedRange| pb::Corruption {
         replica: place.replica.clone(),
         offset: place.offset,
         length: place.length,

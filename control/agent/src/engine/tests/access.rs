@@ -29,12 +29,12 @@ async fn a_ublk_device_outlives_its_data_plane_and_not_its_attachment() {
 }
 
 #[tokio::test]
-async fn reservations_hold_only_once_they_are_kept_and_an_engine_of_before_keeps_none() {
+async fn reservations_apply_once_persisted_and_an_old_engine_cannot_persist_them() {
     let cluster = cluster(1).await;
     let node = &cluster.nodes[0];
     node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
     let instance = node.running().await.engine_incarnation;
-    cluster.arbiter.set_away(true);
+    cluster.membership_store.set_unreachable(true);
     {
         let mut state = node.plane.state.lock().unwrap();
         state.proposed_reservations = json!({"generation": 1, "persists": false, "type": 0});
@@ -44,9 +44,9 @@ async fn reservations_hold_only_once_they_are_kept_and_an_engine_of_before_keeps
     node.plane.changed.notify_waiters();
     node.plane.wait_until("tried again", |state| state.called("get_reservations").len() > 1).await;
     assert_eq!(node.plane.state.lock().unwrap().called("confirm"), [] as [&str; 0]);
-    cluster.arbiter.set_away(false);
+    cluster.membership_store.set_unreachable(false);
     node.plane.wait_until("confirmed", |state| state.proposed_reservations.is_null()).await;
-    assert_eq!(cluster.arbiter.reservations("v").await.unwrap().generation, 1);
+    assert_eq!(cluster.membership_store.reservations("v").await.unwrap().generation, 1);
 
     node.services.engines.stop("v").await.unwrap();
     node.services.engines.start(pb::StartEngineRequest { reservations: true, ..cluster.request() }).await.unwrap();
@@ -54,7 +54,7 @@ async fn reservations_hold_only_once_they_are_kept_and_an_engine_of_before_keeps
     let namespace = node.plane.state.lock().unwrap().subsystems["nqn.2026-11.io.addax:volume:v"].namespaces[0].clone();
     assert_eq!(namespace["addax_reservations"]["generation"], 1);
     assert_eq!(
-        cluster.arbiter.put_reservations("v", &instance, &Default::default()).await,
-        crate::arbiter::Concluded::Refused
+        cluster.membership_store.put_reservations("v", &instance, &Default::default()).await,
+        crate::membership_store::WriteOutcome::Refused
     );
 }

@@ -18,12 +18,12 @@ impl Cluster {
     }
 
     fn recorded(&self) -> u64 {
-        self.arbiter.get("v").unwrap().size_blocks * 4096
+        self.membership_store.get("v").unwrap().size_blocks * 4096
     }
 }
 
 #[tokio::test]
-async fn rule_20_a_volume_grows_only_when_all_replicas_in_sync_have_the_room() {
+async fn rule_20_expansion_requires_all_in_sync_replicas_to_be_resized() {
     let cluster = cluster(3).await;
     let engines = cluster.nodes[0].services.engines.clone();
     assert!(matches!(engines.expand("v", LARGE).await, Err(AgentError::NotFound { .. })));
@@ -53,14 +53,14 @@ async fn rule_20_a_volume_grows_only_when_all_replicas_in_sync_have_the_room() {
 }
 
 #[tokio::test]
-async fn rule_20_the_record_tells_how_large_it_is_whoever_dies_meanwhile() {
+async fn rule_20_the_recorded_size_is_authoritative_across_crashes() {
     let mut cluster = cluster(3).await;
     cluster.open(0).await;
     for node in 0..3 {
         cluster.grow(node, 2 * LARGE).await;
     }
     // The update commits but its response is lost. The outcome is settled and reported correctly.
-    cluster.arbiter.fault(Fault::CommittedSilently);
+    cluster.membership_store.fault(Fault::CommittedSilently);
     let engines = cluster.nodes[0].services.engines.clone();
     assert_eq!(engines.expand("v", LARGE).await.unwrap(), LARGE);
     assert_eq!(cluster.recorded(), LARGE);
@@ -78,8 +78,8 @@ async fn rule_20_the_record_tells_how_large_it_is_whoever_dies_meanwhile() {
     assert_eq!(cluster.recorded(), LARGE);
     cluster.nodes[0].plane.state.lock().unwrap().failing.clear();
     // A restarted agent on the same data plane continues the expansion.
-    let arbiter = cluster.arbiter.clone();
-    cluster.nodes[0].restart_agent(&arbiter).await;
+    let membership_store = cluster.membership_store.clone();
+    cluster.nodes[0].restart_agent(&membership_store).await;
     cluster.nodes[0].running().await;
     assert_eq!(cluster.nodes[0].services.engines.expand("v", 2 * LARGE).await.unwrap(), 2 * LARGE);
 }

@@ -1,13 +1,13 @@
 #![allow(clippy::unwrap_used)]
 use super::*;
-use crate::arbiter::record_to_config;
 use crate::disk::{DiskContext, Disks};
+use crate::membership_store::record_to_config;
 use crate::replica::{ReplicaContext, Replicas};
 use crate::server::Services;
 use crate::state::DiskStore;
 use crate::supervise;
-use crate::testing::arbiter::{Fault, MemoryArbiter};
 use crate::testing::data_plane::{Fabric, FakePlane, ready_disk};
+use crate::testing::membership_store::{Fault, MemoryStore};
 use addax_api::VolumeConfig;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -36,20 +36,20 @@ struct Node {
 }
 
 async fn up(plane: &FakePlane) -> PlaneStatus {
-    let plane = supervise::tests::greet(&plane.socket).await;
+    let plane = supervise::tests::initialize(&plane.socket).await;
     PlaneStatus { plane: Some(Arc::new(plane)), ..PlaneStatus::default() }
 }
 
 impl Node {
-    async fn new(number: u8, stock: bool, fabric: &Fabric, arbiter: &MemoryArbiter) -> Self {
+    async fn new(number: u8, upstream: bool, fabric: &Fabric, membership_store: &MemoryStore) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let data: SocketAddr = format!("127.0.0.{number}:4420").parse().unwrap();
-        let plane = FakePlane::serve(dir.path(), stock, fabric.clone());
+        let plane = FakePlane::serve(dir.path(), upstream, fabric.clone());
         plane.listen_at(&data.ip().to_string(), data.port());
         let (status, receiver) = watch::channel(up(&plane).await);
         let shutdown = CancellationToken::new();
         let machine = Machine::named(&format!("m{number}"), "b1");
-        let services = parts(dir.path(), data, receiver, (arbiter, &machine), &shutdown).await;
+        let services = parts(dir.path(), data, receiver, (membership_store, &machine), &shutdown).await;
         let (agent, server) = serve("127.0.0.1:0", &services, &shutdown).await;
         Self { dir, plane, status, services, agent, server, data, fabric: fabric.clone(), machine, shutdown }
     }
@@ -74,11 +74,12 @@ impl Node {
     }
 
     /// Kills the agent and starts a new one on the same data plane.
-    async fn restart_agent(&mut self, arbiter: &MemoryArbiter) {
+    async fn restart_agent(&mut self, membership_store: &MemoryStore) {
         self.shutdown.cancel();
         self.shutdown = CancellationToken::new();
         let status = self.status.subscribe();
-        self.services = parts(self.dir.path(), self.data, status, (arbiter, &self.machine), &self.shutdown).await;
+        self.services =
+            parts(self.dir.path(), self.data, status, (membership_store, &self.machine), &self.shutdown).await;
         (&mut self.server).await.unwrap();
         (self.agent, self.server) = serve(&self.agent, &self.services, &self.shutdown).await;
     }
@@ -90,12 +91,12 @@ impl Node {
     }
 
     /// Boots the machine with the given boot ID.
-    async fn boot(&mut self, boot: &str, arbiter: &MemoryArbiter) {
+    async fn boot(&mut self, boot: &str, membership_store: &MemoryStore) {
         self.machine = Machine::named(self.machine.identity(), boot);
         self.plane = FakePlane::serve(self.dir.path(), false, self.fabric.clone());
         self.plane.listen_at(&self.data.ip().to_string(), self.data.port());
         self.status.send_replace(up(&self.plane).await);
-        self.restart_agent(arbiter).await;
+        self.restart_agent(membership_store).await;
         // Wait until its disk is exported again.
         let wait = async {
             while self.services.replicas.list().iter().any(|replica| replica.state() != pb::State::Running) {
@@ -181,7 +182,7 @@ async fn parts(
     dir: &std::path::Path,
     data_address: SocketAddr,
     plane: watch::Receiver<PlaneStatus>,
-    (arbiter, machine): (&MemoryArbiter, &Machine),
+    (membership_store, machine): (&MemoryStore, &Machine),
     shutdown: &CancellationToken,
 ) -> Services {
     let hub = Hub::default();
@@ -190,8 +191,8 @@ async fn parts(
     let disks = Disks::open(DiskStore::open(dir), context);
     let context = ReplicaContext {
         node: "n".to_owned(),
-        arbiter: Arc::new(arbiter.clone()),
-        folder: dir.join("replicas"),
+        membership_store: Arc::new(membership_store.clone()),
+        directory: dir.join("replicas"),
         plane: plane.clone(),
         hub: hub.clone(),
         data_address,
@@ -205,7 +206,7 @@ async fn parts(
         plane,
         hub: hub.clone(),
         data_address,
-        arbiter: Arc::new(arbiter.clone()),
+        membership_store: Arc::new(membership_store.clone()),
         peers: Peers::new(replicas.clone(), None),
         machine: machine.clone(),
         shutdown: shutdown.clone(),
@@ -218,7 +219,7 @@ async fn parts(
         hub,
         rebuild_limit: watch::Sender::new(0),
         images: crate::supervise::images::Images::open(dir.join("images")),
-        whereabouts: Default::default(),
+        data_plane_location: Default::default(),
         declarations: None,
         shutdown: shutdown.clone(),
     }
@@ -243,7 +244,7 @@ fn record(in_sync: &[&str]) -> mirror_core::Config {
 
 struct Cluster {
     nodes: Vec<Node>,
-    arbiter: MemoryArbiter,
+    membership_store: MemoryStore,
 }
 
 const NAMES: [&str; 3] = ["v-r-0", "v-r-1", "v-r-2"];
@@ -254,16 +255,16 @@ async fn cluster(nodes: u8) -> Cluster {
 }
 
 /// Like [`cluster`], with upstream SPDK on some nodes.
-async fn cluster_with(nodes: u8, stock: fn(u8) -> bool) -> Cluster {
-    let (fabric, arbiter) = (Fabric::default(), MemoryArbiter::default());
+async fn cluster_with(nodes: u8, upstream: fn(u8) -> bool) -> Cluster {
+    let (fabric, membership_store) = (Fabric::default(), MemoryStore::default());
     let mut made = Vec::new();
     for number in 0..nodes {
-        let node = Node::new(number + 1, stock(number), &fabric, &arbiter).await;
+        let node = Node::new(number + 1, upstream(number), &fabric, &membership_store).await;
         node.add_replica(NAMES[usize::from(number)]).await;
         made.push(node);
     }
-    arbiter.put("v", record(&NAMES[..usize::from(nodes)]));
-    Cluster { nodes: made, arbiter }
+    membership_store.put("v", record(&NAMES[..usize::from(nodes)]));
+    Cluster { nodes: made, membership_store }
 }
 
 impl Cluster {
@@ -289,8 +290,8 @@ fn modes(engine: &pb::Engine) -> Vec<(&str, pb::Mode)> {
     engine.replicas.iter().map(|replica| (replica.replica.as_str(), replica.mode())).collect()
 }
 
-fn in_sync(arbiter: &MemoryArbiter) -> Vec<String> {
-    arbiter.get("v").unwrap().in_sync.iter().map(|replica| replica.as_str().to_owned()).collect()
+fn in_sync(membership_store: &MemoryStore) -> Vec<String> {
+    membership_store.get("v").unwrap().in_sync.iter().map(|replica| replica.as_str().to_owned()).collect()
 }
 
 fn allow(allowed_hosts: Vec<String>) -> pb::SetAllowedHostsRequest {
@@ -303,7 +304,7 @@ async fn a_volume_opens_with_all_members_promoted_and_is_closed_cleanly() {
     let engine = cluster.open(0).await;
     assert_eq!(engine.epoch, 1);
     assert!(engine.replicas.iter().all(|replica| replica.mode() == pb::Mode::InSync));
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.epoch.0, record.in_sync.len(), record.clean), (1, 3, false));
     for (node, name) in cluster.nodes.iter().zip(NAMES) {
         let replica = node.services.hub.replica(name).unwrap();
@@ -321,7 +322,7 @@ async fn a_volume_opens_with_all_members_promoted_and_is_closed_cleanly() {
     assert_eq!(cluster.nodes[0].services.engines.start(cluster.request()).await.unwrap().epoch, 1);
     let stopped = cluster.nodes[0].services.engines.stop("v").await.unwrap();
     assert_eq!(stopped.state(), pb::State::Stopped);
-    assert!(cluster.arbiter.get("v").unwrap().clean);
+    assert!(cluster.membership_store.get("v").unwrap().clean);
     {
         let state = cluster.nodes[0].plane.state.lock().unwrap();
         let steps = ["addax_mirror_close", "nvmf_subsystem_listener_set_ana_state", "addax_mirror_delete"];
@@ -341,25 +342,25 @@ async fn a_member_that_cannot_be_promoted_leaves_before_the_volume_serves() {
     let cluster = cluster(3).await;
     cluster.nodes[2].kill_plane();
     let engine = cluster.open(0).await;
-    assert_eq!(in_sync(&cluster.arbiter), ["v-r-0", "v-r-1"]);
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-0", "v-r-1"]);
     assert!(modes(&engine).contains(&("v-r-2", pb::Mode::Out)));
 }
 
 #[tokio::test]
-async fn swaps_are_carried_out_and_unknown_outcomes_settled() {
+async fn membership_updates_are_committed_and_unknown_outcomes_settled() {
     let cluster = cluster(2).await;
     cluster.open(0).await;
-    cluster.arbiter.fault(Fault::Held);
-    cluster.arbiter.fault(Fault::CommittedSilently);
-    cluster.nodes[0].plane.ask_swap("v.v", |next| {
+    cluster.membership_store.fault(Fault::Held);
+    cluster.membership_store.fault(Fault::CommittedSilently);
+    cluster.nodes[0].plane.request_membership_update("v.v", |next| {
         next["in_sync"] = json!(["v-r-0"]);
         next["config_number"] = json!(2);
     });
     let node = &cluster.nodes[0];
     node.plane.wait_until("settled", |state| state.mirrors["v.v"].pending.is_none()).await;
     assert_eq!(node.plane.state.lock().unwrap().mirrors["v.v"].state, "open");
-    assert_eq!(in_sync(&cluster.arbiter), ["v-r-0"]);
-    assert_eq!(cluster.arbiter.release(), 0, "a queued request was committed after the matter was settled");
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-0"]);
+    assert_eq!(cluster.membership_store.release(), 0, "a queued request was committed after the matter was settled");
     let engine = node.wait_engine("told", |engine| engine.config_number == 2).await;
     assert!(modes(&engine).contains(&("v-r-1", pb::Mode::Out)));
 }
@@ -371,24 +372,24 @@ async fn a_swap_against_a_newer_epoch_ends_the_engine_and_it_stays_ended() {
     // Another node takes the volume over.
     let engine = cluster.open(1).await;
     assert_eq!(engine.epoch, 2);
-    cluster.nodes[0].plane.ask_swap("v.v", |next| {
+    cluster.nodes[0].plane.request_membership_update("v.v", |next| {
         next["in_sync"] = json!(["v-r-0"]);
         next["config_number"] = json!(9);
     });
     let lost = cluster.nodes[0].wait_engine("lost", |engine| engine.state() == pb::State::Error).await;
     assert!(lost.message.contains("another engine"), "{}", lost.message);
     assert!(cluster.nodes[0].plane.state.lock().unwrap().mirrors.is_empty());
-    assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 2);
+    assert_eq!(cluster.membership_store.get("v").unwrap().epoch.0, 2);
     // A restart of its data plane or its agent does not bring it back either.
     let mut cluster = cluster;
     cluster.nodes[0].restart_plane().await;
-    let arbiter = cluster.arbiter.clone();
-    cluster.nodes[0].restart_agent(&arbiter).await;
+    let membership_store = cluster.membership_store.clone();
+    cluster.nodes[0].restart_agent(&membership_store).await;
     cluster.nodes[0].wait_engine("lost", |engine| engine.state() == pb::State::Error).await;
-    assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 2);
+    assert_eq!(cluster.membership_store.get("v").unwrap().epoch.0, 2);
     // A manager's request does reopen it.
     cluster.open(0).await;
-    assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 3);
+    assert_eq!(cluster.membership_store.get("v").unwrap().epoch.0, 3);
 }
 
 #[tokio::test]
@@ -398,7 +399,7 @@ async fn an_engine_that_was_superseded_is_stopped_without_a_drain_that_cannot_en
     cluster.open(1).await;
     let stopped = cluster.nodes[0].services.engines.stop("v").await.unwrap();
     assert_eq!(stopped.state(), pb::State::Stopped);
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.epoch.0, record.clean), (2, false));
     let state = cluster.nodes[0].plane.state.lock().unwrap();
     assert!(state.called("mirror_close").is_empty());
@@ -414,7 +415,7 @@ async fn a_restarted_data_plane_reopens_by_itself_with_a_new_epoch() {
     assert_ne!(first.engine_incarnation, second.engine_incarnation);
     // After an unclean shutdown, all replicas stay in sync. The last engine wrote no metadata, so every region may
     // differ.
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.in_sync.len(), record.rebuilding.len()), (3, 0));
     let created = cluster.nodes[0].created();
     let regions = RegionBits::full(u32::try_from(SIZE.div_ceil(1 << 20)).unwrap());
@@ -436,7 +437,7 @@ async fn members_without_a_meta_area_are_copied_from_one_that_has_one() {
     // The new data plane exports the local replica with its metadata area, as recorded.
     cluster.nodes[0].restart_plane().await;
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.in_sync.len(), record.rebuilding.len()), (1, 2));
     assert!(record.in_sync.iter().any(|replica| replica.as_str() == "v-r-0"));
 }
@@ -450,14 +451,14 @@ async fn rule_01_a_replica_whose_machine_lost_power_is_copied_from_one_that_did_
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
     assert_eq!(cluster.nodes[0].created()["legs"][1]["boot_id"], "b1");
-    let arbiter = cluster.arbiter.clone();
+    let membership_store = cluster.membership_store.clone();
     cluster.nodes[0].kill_plane();
     cluster.nodes[1].lose_power();
-    cluster.nodes[1].boot("b2", &arbiter).await;
+    cluster.nodes[1].boot("b2", &membership_store).await;
     cluster.nodes[0].restart_plane().await;
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
-    let record = arbiter.get("v").unwrap();
-    assert_eq!(in_sync(&arbiter), ["v-r-0"], "{record:?}");
+    let record = membership_store.get("v").unwrap();
+    assert_eq!(in_sync(&membership_store), ["v-r-0"], "{record:?}");
     assert_eq!(record.rebuilding.len(), 1);
     let created = cluster.nodes[0].created();
     assert_eq!((&created["hosts_must_detach"], &created["flushed"]), (&json!(false), &json!(false)));
@@ -470,10 +471,10 @@ async fn rule_01_a_replica_whose_machine_lost_power_is_copied_from_one_that_did_
 async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_detached() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
-    let arbiter = cluster.arbiter.clone();
+    let membership_store = cluster.membership_store.clone();
     cluster.nodes.iter().for_each(Node::lose_power);
     for node in &mut cluster.nodes {
-        node.boot("b2", &arbiter).await;
+        node.boot("b2", &membership_store).await;
     }
     let served = |e: &pb::Engine| e.epoch == 2 && e.state() == pb::State::Running;
     let engine = cluster.nodes[0].wait_engine("epoch 2", served).await;
@@ -481,7 +482,7 @@ async fn rule_01_when_all_machines_lost_power_hosts_are_refused_until_they_have_
     assert!(engine.message.contains("denied") && engine.message.contains(HOST), "{}", engine.message);
     assert!(cluster.nodes[0].admitted().is_empty());
     // The denial survives an agent restart.
-    cluster.nodes[0].restart_agent(&arbiter).await;
+    cluster.nodes[0].restart_agent(&membership_store).await;
     cluster.nodes[0].wait_engine("adopted", |e| served(e) && e.message.contains(HOST)).await;
     // A host that stays on the allow-list has not detached. The other host was never attached.
     let other = "nqn.2014-08.org.example:host-2";
@@ -506,7 +507,7 @@ async fn rule_01_hosts_of_a_volume_that_writes_through_are_served_after_all_mach
     cluster.nodes[0].wait_engine("open", |e| e.state() == pb::State::Running).await;
     cluster.nodes.iter().for_each(Node::lose_power);
     for node in &mut cluster.nodes {
-        node.boot("b2", &cluster.arbiter).await;
+        node.boot("b2", &cluster.membership_store).await;
     }
     cluster.nodes[0].wait_engine("epoch 2", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
     assert_eq!(cluster.nodes[0].created()["options"]["write_through"], json!(true));
@@ -532,7 +533,7 @@ async fn rule_01_a_superblock_that_could_not_be_read_at_first_is_read_over_a_new
 async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_again() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
-    let arbiter = cluster.arbiter.clone();
+    let membership_store = cluster.membership_store.clone();
     cluster.nodes[1].lose_power();
     {
         let mut state = cluster.nodes[0].plane.state.lock().unwrap();
@@ -542,7 +543,7 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
         state.event(json!({"type": "leg", "name": "v.v", "replica": "v-r-1", "state": "lost"}));
     }
     cluster.nodes[0].plane.changed.notify_waiters();
-    cluster.nodes[1].boot("b2", &arbiter).await;
+    cluster.nodes[1].boot("b2", &membership_store).await;
     let asked = |state: &crate::testing::data_plane::FakeState| !state.called("set_instance").is_empty();
     cluster.nodes[0].plane.wait_until("told", asked).await;
     let promoted = || !cluster.nodes[1].plane.state.lock().unwrap().called("add_host").is_empty();
@@ -562,10 +563,10 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
 async fn rule_15_an_idle_engine_that_was_replaced_learns_it_from_the_replica_it_cannot_rebuild() {
     let cluster = cluster(2).await;
     cluster.open(0).await;
-    let mut record = cluster.arbiter.get("v").unwrap();
+    let mut record = cluster.membership_store.get("v").unwrap();
     record.epoch = mirror_core::Epoch(2);
     record.engine_incarnation = mirror_core::EngineIncarnation::new("dead-opener").unwrap();
-    cluster.arbiter.put("v", record);
+    cluster.membership_store.put("v", record);
     let promotion = crate::replica::Promotion {
         volume: "v".to_owned(),
         epoch: 2,
@@ -624,21 +625,21 @@ async fn rule_16_a_node_does_not_wait_for_the_lease_of_its_own_dead_engine() {
     cluster.nodes[1].kill_plane();
     cluster.nodes[0].restart_plane().await;
     assert!(!waits_for_lease(&cluster.nodes[0], 2).await);
-    assert_eq!(in_sync(&cluster.arbiter), ["v-r-0"]);
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-0"]);
 }
 
 #[tokio::test]
-async fn rule_16_a_machine_that_was_started_again_runs_no_engine_of_before() {
+async fn rule_16_a_reboot_proves_the_previous_engine_dead() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
-    let arbiter = cluster.arbiter.clone();
+    let membership_store = cluster.membership_store.clone();
     cluster.nodes.iter().for_each(Node::lose_power);
-    cluster.nodes[0].boot("b2", &arbiter).await;
+    cluster.nodes[0].boot("b2", &membership_store).await;
     assert!(!waits_for_lease(&cluster.nodes[0], 2).await);
 }
 
 #[tokio::test]
-async fn rule_16_another_nodes_engine_may_live_whatever_became_of_ones_own() {
+async fn rule_16_another_nodes_engine_is_never_presumed_dead() {
     let mut cluster = cluster(3).await;
     cluster.open(0).await;
     // Node 1 takes over without node 0 noticing, and node 2 is unavailable when node 0 takes the volume back.
@@ -651,7 +652,7 @@ async fn rule_16_another_nodes_engine_may_live_whatever_became_of_ones_own() {
 }
 
 #[tokio::test]
-async fn rule_16_an_attempt_that_failed_on_top_of_ones_own_dead_engine_changes_nothing_about_that() {
+async fn rule_16_a_failed_attempt_after_a_dead_engine_needs_no_lease_wait() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
     cluster.nodes[0].kill_plane();
@@ -673,7 +674,7 @@ async fn rule_16_an_attempt_that_failed_on_top_of_ones_own_dead_engine_changes_n
 
 /// On upstream SPDK, no new session starts before the old one is drained.
 #[tokio::test]
-async fn a_lost_leg_of_a_stock_data_plane_gets_a_promote_and_then_a_session() {
+async fn a_lost_leg_of_a_upstream_data_plane_gets_a_promote_and_then_a_session() {
     let cluster = cluster_with(2, |number| number == 1).await;
     cluster.open(0).await;
     let attached = cluster.nodes[0].plane.state.lock().unwrap().controllers["m.v.v-r-1.1"].clone();
@@ -697,18 +698,18 @@ async fn a_lost_leg_of_a_stock_data_plane_gets_a_promote_and_then_a_session() {
 async fn a_new_agent_adopts_the_mirror_that_runs() {
     let mut cluster = cluster(2).await;
     let engine = cluster.open(0).await;
-    let arbiter = cluster.arbiter.clone();
-    cluster.nodes[0].restart_agent(&arbiter).await;
+    let membership_store = cluster.membership_store.clone();
+    cluster.nodes[0].restart_agent(&membership_store).await;
     let adopted = cluster.nodes[0].running().await;
     assert_eq!((adopted.epoch, adopted.engine_incarnation), (engine.epoch, engine.engine_incarnation));
     assert_eq!(cluster.nodes[0].plane.state.lock().unwrap().called("mirror_create").len(), 1);
     // The new agent also serves the mirror's membership updates.
-    cluster.nodes[0].plane.ask_swap("v.v", |next| {
+    cluster.nodes[0].plane.request_membership_update("v.v", |next| {
         next["in_sync"] = json!(["v-r-0"]);
         next["config_number"] = json!(2);
     });
     cluster.nodes[0].plane.wait_until("settled", |state| state.mirrors["v.v"].pending.is_none()).await;
-    assert_eq!(in_sync(&cluster.arbiter), ["v-r-0"]);
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-0"]);
 }
 
 #[tokio::test]
@@ -716,18 +717,18 @@ async fn a_swap_that_was_pending_when_the_agent_died_is_served_by_the_next() {
     let mut cluster = cluster(2).await;
     cluster.open(0).await;
     cluster.nodes[0].shutdown.cancel();
-    cluster.nodes[0].plane.ask_swap("v.v", |next| {
+    cluster.nodes[0].plane.request_membership_update("v.v", |next| {
         next["in_sync"] = json!(["v-r-0"]);
         next["config_number"] = json!(2);
     });
-    let arbiter = cluster.arbiter.clone();
-    cluster.nodes[0].restart_agent(&arbiter).await;
+    let membership_store = cluster.membership_store.clone();
+    cluster.nodes[0].restart_agent(&membership_store).await;
     cluster.nodes[0].plane.wait_until("settled", |state| state.mirrors["v.v"].pending.is_none()).await;
-    assert_eq!(in_sync(&cluster.arbiter), ["v-r-0"]);
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-0"]);
 }
 
 #[tokio::test]
-async fn a_volume_that_could_not_be_closed_is_served_again_or_opened_anew() {
+async fn volume_is_served_again_or_reopened_after_a_failed_close() {
     const NQN: &str = "nqn.2026-11.io.addax:volume:v";
     let cluster = cluster(2).await;
     cluster.open(0).await;
@@ -755,7 +756,7 @@ async fn a_volume_that_could_not_be_closed_is_served_again_or_opened_anew() {
     assert!(told.message.contains("being closed"), "{}", told.message);
     set("closed");
     let again = node.wait_engine("open anew", |engine| engine.epoch == 2 && engine.state() == pb::State::Running).await;
-    assert_eq!(in_sync(&cluster.arbiter).len(), 2, "{again:?}");
+    assert_eq!(in_sync(&cluster.membership_store).len(), 2, "{again:?}");
     // The remaining export must become usable again.
     node.services.engines.stop("v").await.unwrap_err();
     let last_state = |state: &crate::testing::data_plane::FakeState| {
@@ -769,9 +770,9 @@ async fn a_volume_that_could_not_be_closed_is_served_again_or_opened_anew() {
 }
 
 #[tokio::test]
-async fn replicas_are_added_and_removed_and_let_go() {
+async fn replicas_are_added_removed_and_detached() {
     let cluster = cluster(3).await;
-    cluster.arbiter.put("v", record(&NAMES[..2]));
+    cluster.membership_store.put("v", record(&NAMES[..2]));
     cluster.open(0).await;
     let engines = &cluster.nodes[0].services.engines;
     let member = Some(cluster.nodes[2].member(NAMES[2]));
@@ -788,17 +789,17 @@ async fn replicas_are_added_and_removed_and_let_go() {
 }
 
 #[tokio::test]
-async fn a_replica_that_is_being_rebuilt_and_is_away_can_be_removed() {
+async fn unavailable_rebuild_target_can_be_removed() {
     let cluster = cluster(3).await;
     let mut config = record(&NAMES[..2]);
     config.rebuilding = [mirror_core::ReplicaId::new(NAMES[2]).unwrap()].into();
-    cluster.arbiter.put("v", config);
+    cluster.membership_store.put("v", config);
     cluster.nodes[2].kill_plane();
     cluster.open(0).await;
-    let number = cluster.arbiter.get("v").unwrap().config_number.0;
+    let number = cluster.membership_store.get("v").unwrap().config_number.0;
     let engine = cluster.nodes[0].services.engines.remove_replica("v", NAMES[2]).await.unwrap();
     assert_eq!(engine.replicas.len(), 2);
-    let config = cluster.arbiter.get("v").unwrap();
+    let config = cluster.membership_store.get("v").unwrap();
     assert_eq!((config.rebuilding.len(), config.config_number.0), (0, number + 1));
 }
 
@@ -823,19 +824,19 @@ async fn a_member_whose_disk_was_emptied_is_no_source() {
     cluster.nodes[0].services.replicas.delete(NAMES[0], "d").await.unwrap();
     cluster.nodes[0].add_replica(NAMES[0]).await;
     let engine = cluster.open(0).await;
-    assert_eq!(in_sync(&cluster.arbiter), [NAMES[1]]);
+    assert_eq!(in_sync(&cluster.membership_store), [NAMES[1]]);
     assert!(modes(&engine).contains(&(NAMES[0], pb::Mode::Out)));
 }
 
 #[tokio::test]
-async fn no_arbiter_and_no_record_open_nothing() {
+async fn no_membership_store_and_no_record_open_nothing() {
     let cluster = cluster(1).await;
-    cluster.arbiter.set_away(true);
+    cluster.membership_store.set_unreachable(true);
     let engines = &cluster.nodes[0].services.engines;
     engines.start(cluster.request()).await.unwrap();
     cluster.nodes[0].wait_engine("opening", |engine| engine.message == "opening").await;
     assert!(cluster.nodes[0].plane.state.lock().unwrap().mirrors.is_empty());
-    cluster.arbiter.set_away(false);
+    cluster.membership_store.set_unreachable(false);
     assert_eq!(cluster.nodes[0].running().await.epoch, 1);
     let mut other = cluster.request();
     other.volume = "w".to_owned();
@@ -871,5 +872,5 @@ async fn bad_requests_are_refused_and_change_nothing() {
         assert!(matches!(&error, AgentError::Invalid { field: f, .. } if *f == field), "{field}: {error}");
     }
     assert!(engines.list().is_empty());
-    assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 0);
+    assert_eq!(cluster.membership_store.get("v").unwrap().epoch.0, 0);
 }

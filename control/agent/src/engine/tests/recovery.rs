@@ -4,7 +4,7 @@ use mirror_core::format::{ReplicaState, Superblock};
 use mirror_core::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId, VolumeId};
 
 use super::*;
-use crate::arbiter::Arbiter;
+use crate::membership_store::MembershipStore;
 
 fn ids(names: &[&str]) -> std::collections::BTreeSet<ReplicaId> {
     names.iter().map(|name| ReplicaId::new(name).unwrap()).collect()
@@ -80,22 +80,22 @@ impl Cluster {
 }
 
 #[tokio::test]
-async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_set_aside() {
+async fn forced_open_fences_the_stale_replica_and_quarantines_the_lost_ones() {
     let cluster = Cluster::used(3).await;
-    let mut old = cluster.arbiter.get("v").unwrap();
+    let mut old = cluster.membership_store.get("v").unwrap();
     old.in_sync = ids(&["v-r-0", "v-r-1"]);
     old.config_number = ConfigNumber(4);
-    cluster.arbiter.put("v", old.clone());
+    cluster.membership_store.put("v", old.clone());
     cluster.remember(&superblock("v-r-2", 2, &NAMES, ReplicaState::Member));
     cluster.nodes[0].kill_plane();
     cluster.nodes[1].kill_plane();
     let message = cluster.ask(2, cluster.force("f1", "v-r-2")).await.unwrap();
     assert!(message.contains("recovered from replica v-r-2") && message.contains("configuration 2"), "{message}");
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.in_sync.clone(), record.config_number), (ids(&["v-r-2"]), ConfigNumber(5)));
     assert!(record.lineage != old.lineage && record.epoch > old.epoch && !record.clean);
     assert_eq!(cluster.promoted(2), record.epoch.0, "fenced at the epoch of the record");
-    let history = cluster.arbiter.read_history("v").await.unwrap();
+    let history = cluster.membership_store.read_history("v").await.unwrap();
     let account = &history.accounts[0];
     assert_eq!(
         (account.id.as_str(), account.outcome, account.requested_by.as_str()),
@@ -108,7 +108,7 @@ async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_
     assert!(cluster.nodes[2].plane.state.lock().unwrap().controllers.is_empty(), "a connection is left");
     // A repeated request is not executed again.
     assert_eq!(cluster.ask(2, cluster.force("f1", "v-r-2")).await.unwrap(), message);
-    assert_eq!(cluster.arbiter.get("v").unwrap(), record);
+    assert_eq!(cluster.membership_store.get("v").unwrap(), record);
     let only = pb::StartEngineRequest { replicas: vec![cluster.nodes[2].member("v-r-2")], ..cluster.request() };
     cluster.nodes[2].services.engines.start(only).await.unwrap();
     assert_eq!(modes(&cluster.nodes[2].running().await), [("v-r-2", pb::Mode::InSync)]);
@@ -120,8 +120,8 @@ async fn a_stale_replica_is_fenced_and_becomes_the_volume_and_the_lost_ones_are_
 #[tokio::test]
 async fn rule_16_a_forced_record_stands_only_when_the_lease_of_an_old_engine_is_over() {
     let cluster = Cluster::used(2).await;
-    let old = Config { min_in_sync: 2, clean: false, ..cluster.arbiter.get("v").unwrap() };
-    cluster.arbiter.put("v", old.clone());
+    let old = Config { min_in_sync: 2, clean: false, ..cluster.membership_store.get("v").unwrap() };
+    cluster.membership_store.put("v", old.clone());
     cluster.nodes[0].kill_plane();
     let began = std::time::Instant::now();
     let engines = cluster.nodes[1].services.engines.clone();
@@ -133,20 +133,20 @@ async fn rule_16_a_forced_record_stands_only_when_the_lease_of_an_old_engine_is_
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let during = cluster.arbiter.get("v").unwrap();
+    let during = cluster.membership_store.get("v").unwrap();
     assert_eq!((during.in_sync, during.lineage), (old.in_sync, old.lineage), "fenced, but not in place yet");
     asked.await.unwrap().unwrap();
     let lease = mirror_core::Options::default().lease_ns;
     assert!(began.elapsed() > Duration::from_nanos(lease), "after {:?}", began.elapsed());
-    assert_eq!(cluster.arbiter.get("v").unwrap().in_sync, ids(&["v-r-1"]));
+    assert_eq!(cluster.membership_store.get("v").unwrap().in_sync, ids(&["v-r-1"]));
 }
 
 #[tokio::test]
-async fn what_force_is_refused_for_changes_nothing() {
+async fn rejected_forced_open_changes_nothing() {
     let cluster = Cluster::used(3).await;
-    let mut record = cluster.arbiter.get("v").unwrap();
+    let mut record = cluster.membership_store.get("v").unwrap();
     record.in_sync = ids(&["v-r-0"]);
-    cluster.arbiter.put("v", record.clone());
+    cluster.membership_store.put("v", record.clone());
     let mut refuse = Vec::new();
     // An in-sync replica is reachable from another node.
     refuse.push((cluster.force("a", "v-r-2"), "replica v-r-0 is in sync and can be reached: no force is needed"));
@@ -157,16 +157,16 @@ async fn what_force_is_refused_for_changes_nothing() {
         assert!(matches!(error, AgentError::Forbidden(_)) && error.to_string().contains(why), "{error}");
     }
     cluster.nodes[0].kill_plane();
-    let mut stranger = cluster.force("c", "v-r-9");
-    assert!(cluster.ask(2, stranger.clone()).await.unwrap_err().to_string().contains("v-r-0, v-r-1, v-r-2"));
-    stranger.lost = vec!["v-r-9".to_owned()];
-    assert!(matches!(cluster.ask(2, stranger).await, Err(AgentError::Invalid { field: "lost", .. })));
-    assert_eq!(cluster.arbiter.get("v").unwrap(), record, "a refusal changed the record");
+    let mut unauthenticated = cluster.force("c", "v-r-9");
+    assert!(cluster.ask(2, unauthenticated.clone()).await.unwrap_err().to_string().contains("v-r-0, v-r-1, v-r-2"));
+    unauthenticated.lost = vec!["v-r-9".to_owned()];
+    assert!(matches!(cluster.ask(2, unauthenticated).await, Err(AgentError::Invalid { field: "lost", .. })));
+    assert_eq!(cluster.membership_store.get("v").unwrap(), record, "a refusal changed the record");
     // An incomplete rebuild is detected only once the superblock is read.
     cluster.remember(&superblock("v-r-2", 1, &NAMES[..2], ReplicaState::Rebuilding));
     let mixed = cluster.ask(2, cluster.force("d", "v-r-2")).await.unwrap_err();
     assert!(mixed.to_string().contains("holds a mixture"), "{mixed}");
-    assert_eq!(cluster.arbiter.get("v").unwrap().in_sync, record.in_sync);
+    assert_eq!(cluster.membership_store.get("v").unwrap().in_sync, record.in_sync);
     // The node that receives the request runs an engine.
     cluster.nodes[1].services.engines.start(cluster.request()).await.unwrap();
     let busy = cluster.ask(1, cluster.force("e", "v-r-2")).await.unwrap_err();
@@ -176,17 +176,17 @@ async fn what_force_is_refused_for_changes_nothing() {
 #[tokio::test]
 async fn a_record_that_is_gone_is_rebuilt_from_what_all_replicas_know() {
     let cluster = Cluster::used(3).await;
-    cluster.arbiter.lose("v");
+    cluster.membership_store.lose("v");
     cluster.remember(&superblock("v-r-0", 4, &NAMES[..2], ReplicaState::ClosedClean));
     cluster.remember(&superblock("v-r-1", 4, &NAMES[..2], ReplicaState::ClosedClean));
     // The third replica has no superblock, so it counts as unread.
     let unread = cluster.ask(0, cluster.recovery("r1", pb::RecoverAction::Recover)).await.unwrap_err();
     assert!(unread.to_string().contains("v-r-2: it has no superblock"), "{unread}");
-    assert_eq!(cluster.arbiter.get("v"), None);
+    assert_eq!(cluster.membership_store.get("v"), None);
     cluster.remember(&superblock("v-r-2", 2, &NAMES, ReplicaState::Member));
     let message = cluster.ask(0, cluster.recovery("r2", pb::RecoverAction::Recover)).await.unwrap();
     assert!(message.contains("in sync v-r-0, v-r-1, configuration 5"), "{message}");
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.in_sync.clone(), record.config_number.0, record.clean), (ids(&NAMES[..2]), 5, false));
     for node in 0..3 {
         assert_eq!(cluster.promoted(node), record.epoch.0, "all were fenced before they were read");
@@ -196,9 +196,9 @@ async fn a_record_that_is_gone_is_rebuilt_from_what_all_replicas_know() {
 }
 
 #[tokio::test]
-async fn a_replica_that_is_away_is_waited_for_or_named_as_lost() {
+async fn unavailable_replica_blocks_recovery_unless_declared_lost() {
     let cluster = Cluster::used(3).await;
-    cluster.arbiter.lose("v");
+    cluster.membership_store.lose("v");
     cluster.remember(&superblock("v-r-0", 4, &NAMES[..2], ReplicaState::Member));
     cluster.remember(&superblock("v-r-2", 2, &NAMES, ReplicaState::Member));
     cluster.nodes[1].kill_plane();
@@ -209,20 +209,20 @@ async fn a_replica_that_is_away_is_waited_for_or_named_as_lost() {
     assert_eq!(cluster.promoted(0), before, "nothing is fenced for nothing");
     let lost = pb::RecoverVolumeRequest { lost: vec!["v-r-1".to_owned()], id: "r2".to_owned(), ..request };
     cluster.ask(0, lost).await.unwrap();
-    assert_eq!(in_sync(&cluster.arbiter), ["v-r-0"]);
-    assert_eq!(cluster.arbiter.read_history("v").await.unwrap().quarantined[0].replica, "v-r-1");
+    assert_eq!(in_sync(&cluster.membership_store), ["v-r-0"]);
+    assert_eq!(cluster.membership_store.read_history("v").await.unwrap().quarantined[0].replica, "v-r-1");
 }
 
 #[tokio::test]
 async fn an_old_record_is_replaced_and_a_right_one_stays() {
     let cluster = Cluster::used(3).await;
-    let right = cluster.arbiter.get("v").unwrap();
+    let right = cluster.membership_store.get("v").unwrap();
     for name in NAMES {
         cluster.remember(&superblock(name, 1, &NAMES, ReplicaState::ClosedClean));
     }
     let message = cluster.ask(0, cluster.recovery("r1", pb::RecoverAction::Recover)).await.unwrap();
     assert!(message.contains("the record is right"), "{message}");
-    let kept = cluster.arbiter.get("v").unwrap();
+    let kept = cluster.membership_store.get("v").unwrap();
     assert_eq!(
         (kept.lineage.clone(), kept.config_number, kept.in_sync.clone()),
         (right.lineage, right.config_number, right.in_sync)
@@ -233,33 +233,36 @@ async fn an_old_record_is_replaced_and_a_right_one_stays() {
         cluster.remember(&superblock(name, 7, &NAMES[..2], ReplicaState::Member));
     }
     cluster.ask(0, cluster.recovery("r2", pb::RecoverAction::Recover)).await.unwrap();
-    let rebuilt = cluster.arbiter.get("v").unwrap();
+    let rebuilt = cluster.membership_store.get("v").unwrap();
     assert_eq!((rebuilt.in_sync.clone(), rebuilt.config_number.0), (ids(&NAMES[..2]), 8));
     assert!(rebuilt.lineage != kept.lineage && !rebuilt.clean);
     // Nothing has been written since, so all superblocks are older than the record.
     let message = cluster.ask(0, cluster.recovery("r3", pb::RecoverAction::Recover)).await.unwrap();
     assert!(message.contains("no replica that was read contradicts it"), "{message}");
-    assert_eq!(cluster.arbiter.get("v").unwrap().in_sync, rebuilt.in_sync);
+    assert_eq!(cluster.membership_store.get("v").unwrap().in_sync, rebuilt.in_sync);
 }
 
 /// Upstream SPDK engines, and versions that predate metadata areas, leave replicas without superblocks.
 #[tokio::test]
-async fn copies_without_superblocks_keep_their_record_when_an_operator_does_without_their_word() {
+async fn record_is_kept_when_replicas_without_superblocks_are_excluded() {
     let cluster = Cluster::used(2).await;
     cluster.nodes[0].fabric.forget_superblocks();
-    let before = cluster.arbiter.get("v").unwrap();
+    let before = cluster.membership_store.get("v").unwrap();
     let request = cluster.recovery("r1", pb::RecoverAction::Recover);
     let unread = cluster.ask(0, request.clone()).await.unwrap_err();
     assert!(unread.to_string().contains("v-r-0: it has no superblock"), "{unread}");
     let lost = NAMES[..2].iter().map(|name| (*name).to_owned()).collect();
     cluster.ask(0, pb::RecoverVolumeRequest { id: "r2".to_owned(), lost, ..request }).await.unwrap();
-    let kept = cluster.arbiter.get("v").unwrap();
+    let kept = cluster.membership_store.get("v").unwrap();
     assert_eq!(
         (&kept.lineage, &kept.in_sync, kept.config_number),
         (&before.lineage, &before.in_sync, before.config_number)
     );
     assert!(!kept.clean, "nobody has said that they were closed in order");
-    assert!(cluster.arbiter.read_history("v").await.unwrap().quarantined.is_empty(), "members are not set aside");
+    assert!(
+        cluster.membership_store.read_history("v").await.unwrap().quarantined.is_empty(),
+        "members are not set aside"
+    );
 }
 
 #[tokio::test]
@@ -268,13 +271,13 @@ async fn a_volume_that_was_never_opened_has_nothing_to_contradict_its_record() {
     let message = cluster.ask(0, cluster.recovery("r1", pb::RecoverAction::Recover)).await.unwrap();
     assert!(message.contains("no replica was ever used"), "{message}");
     assert_eq!(cluster.promoted(0), 0, "what is fresh stays fresh");
-    assert_eq!(cluster.arbiter.get("v").unwrap(), record(&NAMES[..2]));
+    assert_eq!(cluster.membership_store.get("v").unwrap(), record(&NAMES[..2]));
 }
 
 #[tokio::test]
 async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
     let cluster = Cluster::used(2).await;
-    let mut old = cluster.arbiter.get("v").unwrap();
+    let mut old = cluster.membership_store.get("v").unwrap();
     for node in &cluster.nodes {
         let (name, lineage) = (node.services.replicas.list()[0].name.clone(), "l".to_owned());
         let promotion = crate::replica::Promotion {
@@ -289,7 +292,7 @@ async fn a_replica_that_has_outrun_the_record_shows_that_the_record_is_old() {
         node.services.replicas.promote(&name, promotion).await.unwrap();
     }
     old.clean = false;
-    cluster.arbiter.put("v", old);
+    cluster.membership_store.put("v", old);
     cluster.nodes[0].services.engines.start(cluster.request()).await.unwrap();
     let engine = cluster.nodes[0].wait_engine("refused", |engine| engine.state() == pb::State::Error).await;
     assert!(engine.stale_record, "{engine:#?}");

@@ -26,7 +26,7 @@ fn asked(node: &Node, method: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn a_replica_begins_as_the_snapshot_of_another_one_once_and_is_one_like_any() {
+async fn replica_is_cloned_once_and_then_behaves_normally() {
     let node = holder().await;
     let larger = pb::StartReplicaRequest { size_bytes: 3 << 20, ..clone_of(SNAPSHOT) };
     let made = node.replicas.start(larger.clone()).await.unwrap();
@@ -55,7 +55,7 @@ async fn a_replica_begins_as_the_snapshot_of_another_one_once_and_is_one_like_an
 }
 
 #[tokio::test]
-async fn without_the_snapshot_nothing_is_made_least_of_all_an_empty_replica() {
+async fn missing_source_snapshot_never_yields_an_empty_replica() {
     let node = holder().await;
     let before = node.lvols();
     let refused = node.replicas.start(clone_of(Uuid::from_u128(9))).await.unwrap_err();
@@ -84,7 +84,7 @@ async fn without_the_snapshot_nothing_is_made_least_of_all_an_empty_replica() {
 }
 
 #[tokio::test]
-async fn what_a_call_that_did_not_end_has_left_is_made_again() {
+async fn lvol_of_an_interrupted_clone_is_recreated() {
     let node = holder().await;
     let failure = (-32602, "Invalid parameters".to_owned());
     node.plane.state.lock().unwrap().failing.insert("bdev_lvol_clone".to_owned(), failure);

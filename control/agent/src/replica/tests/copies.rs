@@ -72,7 +72,7 @@ async fn rule_19_a_snapshot_that_was_missed_is_copied_beside_what_is_served_and_
 }
 
 #[tokio::test]
-async fn what_a_crash_interrupts_is_ended_or_goes_with_the_snapshot() {
+async fn interrupted_copy_is_finished_or_deleted_with_the_snapshot() {
     let node = pair().await;
     let name = snapshot_lvol_name("v-r-2", &SNAPSHOT);
     // The copy is complete but has not been renamed.
@@ -83,8 +83,8 @@ async fn what_a_crash_interrupts_is_ended_or_goes_with_the_snapshot() {
         .wait_until("whole", |state| state.calls.iter().filter(|(m, _)| m == "bdev_lvol_snapshot").count() > 1)
         .await;
     assert!(!node.lvols().contains(&name));
-    let folder = node.dir.path().join("replicas");
-    let part = || cached_replica(&folder, "v-r-2").unwrap().part;
+    let directory = node.dir.path().join("replicas");
+    let part = || cached_replica(&directory, "v-r-2").unwrap().part;
     assert!(part().is_some_and(|part| part.whole), "{:?}", part());
 
     // The restarted agent finishes the copy without a request.

@@ -16,8 +16,8 @@ fn sizes(node: &Node) -> Vec<(String, u64)> {
 
 #[tokio::test]
 async fn rule_20_a_replica_grows_under_its_engine_and_never_shrinks() {
-    for stock in [false, true] {
-        let node = node(stock).await;
+    for upstream in [false, true] {
+        let node = node(upstream).await;
         node.replicas.start(request(true)).await.unwrap();
         node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
         let host = host_nqn("v", 1, "e1");

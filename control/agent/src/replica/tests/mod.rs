@@ -3,8 +3,8 @@ use super::*;
 use crate::disk::{DiskContext, DiskState};
 use crate::state::DiskStore;
 use crate::supervise::{self, Plane};
-use crate::testing::arbiter::MemoryArbiter;
 use crate::testing::data_plane::{Fabric, FakeLvol, FakePlane, FakeStore, ready_disk};
+use crate::testing::membership_store::MemoryStore;
 use addax_api::reason::DiskReason;
 use mirror_core::format::{ReplicaState, Superblock};
 use mirror_core::{
@@ -31,13 +31,13 @@ struct Node {
 }
 
 async fn connect(plane: &FakePlane) -> PlaneStatus {
-    let plane: Plane = supervise::tests::greet(&plane.socket).await;
+    let plane: Plane = supervise::tests::initialize(&plane.socket).await;
     PlaneStatus { plane: Some(Arc::new(plane)), ..PlaneStatus::default() }
 }
 
-async fn node(stock: bool) -> Node {
+async fn node(upstream: bool) -> Node {
     let (dir, fabric) = (tempfile::tempdir().unwrap(), Fabric::default());
-    let plane = FakePlane::serve(dir.path(), stock, fabric.clone());
+    let plane = FakePlane::serve(dir.path(), upstream, fabric.clone());
     let (status, receiver) = watch::channel(connect(&plane).await);
     let hub = Hub::default();
     let shutdown = CancellationToken::new();
@@ -52,7 +52,7 @@ async fn open(
     hub: &Hub,
     shutdown: &CancellationToken,
 ) -> (Disks, Replicas) {
-    open_with(dir, plane, hub, shutdown, &MemoryArbiter::default()).await
+    open_with(dir, plane, hub, shutdown, &MemoryStore::default()).await
 }
 
 async fn open_with(
@@ -60,15 +60,15 @@ async fn open_with(
     plane: watch::Receiver<PlaneStatus>,
     hub: &Hub,
     shutdown: &CancellationToken,
-    arbiter: &MemoryArbiter,
+    membership_store: &MemoryStore,
 ) -> (Disks, Replicas) {
     let context =
         DiskContext { node: "n".to_owned(), plane: plane.clone(), hub: hub.clone(), shutdown: shutdown.clone() };
     let disks = Disks::open(DiskStore::open(dir), context);
     let context = ReplicaContext {
         node: "n".to_owned(),
-        arbiter: Arc::new(arbiter.clone()),
-        folder: dir.join("replicas"),
+        membership_store: Arc::new(membership_store.clone()),
+        directory: dir.join("replicas"),
         plane,
         hub: hub.clone(),
         data_address: "127.0.0.1:4420".parse().unwrap(),
@@ -150,7 +150,7 @@ fn hosts(plane: &FakePlane) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_new_replica_lets_nobody_in_until_a_promote() {
+async fn new_replica_admits_no_host_until_it_is_fenced() {
     let node = node(false).await;
     let replica = node.replicas.start(request(true)).await.unwrap();
     assert_eq!(replica.state(), pb::State::Running);
@@ -182,8 +182,8 @@ async fn an_older_or_another_engine_of_the_epoch_is_refused() {
 
 #[tokio::test]
 async fn a_promote_waits_for_old_sessions_to_drain_before_it_is_durable() {
-    for stock in [false, true] {
-        let node = node(stock).await;
+    for upstream in [false, true] {
+        let node = node(upstream).await;
         node.replicas.start(request(true)).await.unwrap();
         node.replicas.promote("v-r-1", promotion(1, "e1")).await.unwrap();
         assert!(node.plane.connect(NQN, &host_nqn("v", 1, "e1")));
@@ -214,7 +214,7 @@ async fn the_same_promote_again_ends_the_session_that_is_there() {
 }
 
 #[tokio::test]
-async fn a_new_data_plane_gets_the_export_again_with_nobody_in() {
+async fn new_data_plane_gets_the_export_with_an_empty_allow_list() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
@@ -250,7 +250,7 @@ async fn a_new_agent_keeps_the_session_of_the_promoted_engine_and_ends_others() 
 }
 
 #[tokio::test]
-async fn rule_22_data_stays_that_knows_as_much_as_the_record_by_which_it_is_to_go() {
+async fn rule_22_replica_as_recent_as_the_record_is_not_deleted() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
@@ -352,7 +352,7 @@ async fn an_lvol_without_a_record_is_neither_used_nor_deleted() {
 }
 
 #[tokio::test]
-async fn a_lost_or_exchanged_lvol_is_damage_and_not_made_anew() {
+async fn missing_or_replaced_lvol_is_reported_and_not_recreated() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     for lost in [true, false] {
@@ -387,7 +387,7 @@ async fn a_crash_between_record_and_lvol_is_finished() {
 }
 
 #[tokio::test]
-async fn what_was_deleted_while_its_disk_was_away_goes_when_it_is_back() {
+async fn deletion_completes_when_the_disk_returns() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     let (path, away) = (node.dir.path().join("disk"), node.dir.path().join("pulled"));
@@ -400,7 +400,8 @@ async fn what_was_deleted_while_its_disk_was_away_goes_when_it_is_back() {
     let second = FakePlane::serve(node.dir.path(), false, node.fabric.clone());
     node.status.send_replace(connect(&second).await);
     let mut state = node.disks.state("d");
-    let gone = |state: &DiskState| matches!(state, DiskState::Away(away) if away.reason == DiskReason::DeviceMissing);
+    let gone =
+        |state: &DiskState| matches!(state, DiskState::NotReady(away) if away.reason == DiskReason::DeviceMissing);
     tokio::time::timeout(Duration::from_secs(30), state.wait_for(gone)).await.unwrap().unwrap();
     assert!(matches!(node.disks.remove("d").await, Err(AgentError::Forbidden(_))));
     node.replicas.delete("v-r-1", "d").await.unwrap();
@@ -440,7 +441,7 @@ async fn a_start_that_made_nothing_leaves_no_owner_although_its_caller_is_gone()
 }
 
 #[tokio::test]
-async fn a_device_that_was_away_comes_back_with_nobody_in() {
+async fn returning_device_is_exported_with_an_empty_allow_list() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     node.replicas.promote("v-r-1", promotion(3, "e3")).await.unwrap();
@@ -464,7 +465,7 @@ async fn a_device_that_was_away_comes_back_with_nobody_in() {
 }
 
 #[tokio::test]
-async fn an_export_that_cannot_be_reached_is_not_said_to_be_gone() {
+async fn unreachable_export_is_not_reported_as_removed() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     let up = node.status.borrow().clone();
@@ -525,8 +526,8 @@ fn record_of(node: &Node) -> state::ReplicaRecord {
 
 #[tokio::test]
 async fn the_meta_area_is_exported_beside_the_data_by_any_data_plane() {
-    for stock in [false, true] {
-        let node = node(stock).await;
+    for upstream in [false, true] {
+        let node = node(upstream).await;
         node.replicas.start(request(true)).await.unwrap();
         assert_eq!(exported(&node), both());
         let uuid = node.with_store(|store| store.lvols["v-r-1-meta"].uuid.clone());
@@ -574,13 +575,13 @@ async fn a_lost_meta_area_is_replaced_by_an_empty_one_and_a_foreign_one_is_not_u
 }
 
 #[tokio::test]
-async fn a_replica_from_before_there_were_meta_areas_goes_on_without() {
+async fn legacy_replica_runs_without_a_metadata_area() {
     let node = node(false).await;
     node.replicas.start(request(true)).await.unwrap();
     node.shutdown.cancel();
     node.replicas.stop("v-r-1").await.ok();
-    let folder = node.dir.path().join("replicas");
-    state::cache_replica(&folder, &state::ReplicaRecord { meta: None, running: true, ..record_of(&node) }).unwrap();
+    let directory = node.dir.path().join("replicas");
+    state::cache_replica(&directory, &state::ReplicaRecord { meta: None, running: true, ..record_of(&node) }).unwrap();
     node.with_store(|store| store.lvols.remove("v-r-1-meta").unwrap());
     node.plane.state.lock().unwrap().subsystems.clear();
     let shutdown = CancellationToken::new();
@@ -592,7 +593,7 @@ async fn a_replica_from_before_there_were_meta_areas_goes_on_without() {
 }
 
 #[tokio::test]
-async fn names_of_meta_areas_are_no_names_of_replicas() {
+async fn metadata_area_names_are_rejected_as_replica_names() {
     let node = node(false).await;
     let request = pb::StartReplicaRequest { name: "v-r-1-meta".to_owned(), ..request(true) };
     let error = node.replicas.start(request).await.unwrap_err();
@@ -672,7 +673,7 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
 
     let wish = |head: &str, member| {
         let of = if head.is_empty() { String::new() } else { snapshot.to_string() };
-        Some(HeadWish { head: head.to_owned(), of, member })
+        Some(DesiredHead { head: head.to_owned(), of, member })
     };
     let named = |epoch: u64, head: &str, member| Promotion {
         head: wish(head, member),

@@ -11,23 +11,24 @@ const R: &str = "v-r-1";
 
 impl Node {
     /// Replaces the agent after `change` was applied to its state directory, and declares the disk as a manager would.
-    async fn restart(&mut self, arbiter: &MemoryArbiter, change: impl FnOnce(&Path)) {
+    async fn restart(&mut self, membership_store: &MemoryStore, change: impl FnOnce(&Path)) {
         let uuid = self.hub.disk("d").unwrap().uuid;
         self.shutdown.cancel();
         tokio::task::yield_now().await;
         change(self.dir.path());
         (self.hub, self.shutdown) = (Hub::default(), CancellationToken::new());
         let plane = self.status.subscribe();
-        (self.disks, self.replicas) = open_with(self.dir.path(), plane, &self.hub, &self.shutdown, arbiter).await;
+        (self.disks, self.replicas) =
+            open_with(self.dir.path(), plane, &self.hub, &self.shutdown, membership_store).await;
         self.declare("d", "disk", &uuid).await.unwrap();
     }
 
     /// Replaces the data plane, as a reboot does.
     async fn reboot(&mut self) {
-        let stock = self.plane.state.lock().unwrap().stock;
+        let upstream = self.plane.state.lock().unwrap().upstream;
         self.shutdown.cancel();
         self.plane.kill();
-        self.plane = FakePlane::serve(self.dir.path(), stock, self.fabric.clone());
+        self.plane = FakePlane::serve(self.dir.path(), upstream, self.fabric.clone());
         self.status = watch::channel(connect(&self.plane).await).0;
     }
 
@@ -47,8 +48,8 @@ impl Node {
     }
 
     /// A replica that was promoted to epoch 3, was written to, and has one snapshot.
-    async fn used(stock: bool) -> (Self, Uuid) {
-        let node = node(stock).await;
+    async fn used(upstream: bool) -> (Self, Uuid) {
+        let node = node(upstream).await;
         node.replicas.start(request(true)).await.unwrap();
         node.use_replica().await;
         (node, Uuid::from_u128(7))
@@ -82,7 +83,7 @@ fn lose_state(dir: &Path) {
 }
 
 fn at_head(epoch: u64, head: Uuid, of: Uuid) -> Promotion {
-    let head = Some(HeadWish { head: head.to_string(), of: of.to_string(), member: true });
+    let head = Some(DesiredHead { head: head.to_string(), of: of.to_string(), member: true });
     Promotion { head, ..promotion(epoch, &format!("e{epoch}")) }
 }
 
@@ -100,7 +101,7 @@ async fn rule_25_a_replica_is_restored_from_its_label_whatever_happens_to_the_st
         node.replicas.set_description(R, r#"{"snapshots":{"00000000-0000-0000-0000-000000000007":{}}}"#.into()).await;
     assert!(node.plane.connect(NQN, &host_nqn("v", 3, "e3")));
     for damage in damages {
-        node.restart(&MemoryArbiter::default(), |dir| state_files(dir).iter().for_each(|file| damage(file))).await;
+        node.restart(&MemoryStore::default(), |dir| state_files(dir).iter().for_each(|file| damage(file))).await;
         let after = pb::Replica { allocated_bytes: 0, ..node.running().await };
         assert_eq!(after, pb::Replica { allocated_bytes: 0, ..before.clone().unwrap() });
         assert_eq!(node.plane.state.lock().unwrap().subsystems[NQN].sessions.len(), 1, "the session was ended");
@@ -115,37 +116,37 @@ async fn an_unused_replica_stays_fresh_although_its_meta_lvol_is_preallocated() 
         store.lvols.iter_mut().for_each(|(name, lvol)| lvol.clusters = name.ends_with("-meta").into())
     });
     for damage in [|_: &Path| {}, lose_state] {
-        node.restart(&MemoryArbiter::default(), damage).await;
+        node.restart(&MemoryStore::default(), damage).await;
         assert!(node.running().await.fresh);
     }
 }
 
 #[tokio::test]
 async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record() {
-    for stock in [false, true] {
-        let (mut node, _) = Node::used(stock).await;
-        let arbiter = MemoryArbiter::default();
+    for upstream in [false, true] {
+        let (mut node, _) = Node::used(upstream).await;
+        let membership_store = MemoryStore::default();
         let record = superblock(R, 1, "l").record;
-        arbiter
+        membership_store
             .put("v", Config { epoch: Epoch(5), engine_incarnation: EngineIncarnation::new("e5").unwrap(), ..record });
         node.reboot().await;
-        node.restart(&arbiter, lose_state).await;
+        node.restart(&membership_store, lose_state).await;
         assert!(!node.running().await.fresh);
         for (epoch, instance) in [(3, "e3"), (4, "e4"), (5, "other")] {
             let error = node.replicas.promote(R, promotion(epoch, instance)).await.unwrap_err();
             assert!(matches!(error, AgentError::Superseded(_)), "{error}");
         }
-        arbiter.set_away(true);
+        membership_store.set_unreachable(true);
         assert!(matches!(node.replicas.promote(R, promotion(5, "e5")).await, Err(AgentError::Unavailable(_))));
-        arbiter.set_away(false);
-        arbiter.place(R, "other-node", "d");
+        membership_store.set_unreachable(false);
+        membership_store.place(R, "other-node", "d");
         let error = node.replicas.promote(R, promotion(5, "e5")).await.unwrap_err();
         assert!(matches!(&error, AgentError::Forbidden(why) if why.contains("holds a duplicate")), "{error}");
         assert!(hosts(&node.plane).is_empty());
-        arbiter.place(R, "n", "d");
+        membership_store.place(R, "n", "d");
         node.replicas.promote(R, promotion(5, "e5")).await.unwrap();
         // From now on the promoted epoch is current, so an engine can reconnect while the API server is down.
-        arbiter.set_away(true);
+        membership_store.set_unreachable(true);
         node.replicas.promote(R, promotion(5, "e5")).await.unwrap();
     }
 }
@@ -153,8 +154,8 @@ async fn rule_25_a_restored_replica_admits_no_engine_below_the_membership_record
 /// The record of a replica that is being created would have its owner recreate the lvols.
 #[tokio::test]
 async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
-    for stock in [false, true] {
-        let mut node = node(stock).await;
+    for upstream in [false, true] {
+        let mut node = node(upstream).await;
         node.replicas.start(request(true)).await.unwrap();
         let fresh = record_of(&node);
         let no_meta = state::ReplicaRecord { meta: Some(Default::default()), labeled: false, ..fresh.clone() };
@@ -171,7 +172,7 @@ async fn rule_25_an_outdated_cache_never_deletes_or_hides_data() {
         let before = uuids(&node);
         for (epoch, outdated) in (5..).zip([unmade, no_meta, fresh, unreverted, prepared]) {
             let roll_back = |dir: &Path| state::cache_replica(&dir.join("replicas"), &outdated).unwrap();
-            node.restart(&MemoryArbiter::default(), roll_back).await;
+            node.restart(&MemoryStore::default(), roll_back).await;
             assert!(!node.running().await.fresh, "{outdated:?}");
             node.replicas.promote(R, at_head(epoch, head, snapshot)).await.unwrap();
             assert_eq!(exported(&node)[0].1, head_lvol_name(R, &head), "{outdated:?}");
@@ -189,7 +190,7 @@ async fn rule_25_a_disk_that_was_restored_keeps_its_own_state_but_not_its_epoch(
     node.replicas.promote(R, at_head(4, head, snapshot)).await.unwrap();
     node.reboot().await;
     node.with_store(|store| *store = image);
-    node.restart(&MemoryArbiter::default(), |_| {}).await;
+    node.restart(&MemoryStore::default(), |_| {}).await;
     let restored = node.running().await;
     assert_eq!((restored.head.as_str(), restored.activated_epoch), ("", 4));
     assert!(matches!(node.replicas.promote(R, at_head(5, head, snapshot)).await, Err(AgentError::Forbidden(_))));
@@ -197,7 +198,7 @@ async fn rule_25_a_disk_that_was_restored_keeps_its_own_state_but_not_its_epoch(
     // An image from before the replica was created does not hold it.
     node.reboot().await;
     node.with_store(|store| store.lvols.clear());
-    node.restart(&MemoryArbiter::default(), |_| {}).await;
+    node.restart(&MemoryStore::default(), |_| {}).await;
     node.plane.wait_until("forgotten", |_| !node.replicas.has(R)).await;
     assert!(matches!(node.replicas.start(request(false)).await, Err(AgentError::NotFound { .. })));
 }
@@ -212,7 +213,7 @@ async fn a_replica_without_a_label_gets_one_and_its_snapshots_are_described() {
             true => lose_state(dir),
             false => state::cache_replica(&dir.join("replicas"), &old).unwrap(),
         };
-        node.restart(&MemoryArbiter::default(), downgrade).await;
+        node.restart(&MemoryStore::default(), downgrade).await;
         let found = node.running().await;
         assert_eq!((found.volume.as_str(), found.size_bytes, found.fresh), ("v", 1 << 20, false));
         assert!(VolumeDescription::parse(found.description()).snapshots.contains_key(&snapshot.to_string()));
@@ -247,7 +248,7 @@ async fn rule_25_replicas_follow_their_disk_to_another_path_and_another_name() {
 
     node.reboot().await;
     node.move_file("disk", "moved");
-    node.restart(&MemoryArbiter::default(), |_| {}).await;
+    node.restart(&MemoryStore::default(), |_| {}).await;
     node.declare("d", "moved", &uuid).await.unwrap();
     assert_eq!(node.running().await.activated_epoch, 3);
 

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_agent::arbiter::{Arbiter, record_to_config};
-use addax_agent::testing::arbiter::MemoryArbiter;
+use addax_agent::membership_store::{MembershipStore, record_to_config};
+use addax_agent::testing::membership_store::MemoryStore;
 use addax_agent::{Agent, AgentConfig, DataPlaneConfig, Machine, stop_data_plane};
 use addax_api::VolumeConfig;
 use addax_api::nqn::{replica_nqn, volume_nqn};
@@ -62,7 +62,7 @@ impl Drop for Node {
 }
 
 impl Node {
-    async fn start(number: usize, engine: PathBuf, arbiter: Arc<dyn Arbiter>) -> Self {
+    async fn start(number: usize, engine: PathBuf, membership_store: Arc<dyn MembershipStore>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ip = format!("127.0.21.{}", number + 1);
         let port = std::net::TcpListener::bind((ip.as_str(), 0)).unwrap().local_addr().unwrap().port();
@@ -70,20 +70,20 @@ impl Node {
         let channel = Channel::from_static("http://127.0.0.1:1").connect_lazy();
         let agent = "127.0.0.1:0".to_owned();
         let mut node = Self { dir, data, number, program: engine, agent, shutdown: CancellationToken::new(), channel };
-        node.run_agent("boot-1", arbiter).await;
+        node.run_agent("boot-1", membership_store).await;
         node
     }
 
     /// Runs an agent with the given boot ID, at the previous agent's address.
-    async fn run_agent(&mut self, boot: &str, arbiter: Arc<dyn Arbiter>) {
-        let stock = is_stock(&self.program);
+    async fn run_agent(&mut self, boot: &str, membership_store: Arc<dyn MembershipStore>) {
+        let upstream = is_stock(&self.program);
         let config = AgentConfig {
             node: format!("n{}", self.number),
             listen: self.agent.parse().unwrap(),
             data_plane: DataPlaneConfig {
-                memory_mib: if stock { 1024 } else { 256 },
+                memory_mib: if upstream { 1024 } else { 256 },
                 // Other tests run spdk_tgt on the same core; addax-engine takes no locks on cores.
-                extra_args: if stock { vec!["--disable-cpumask-locks".to_owned()] } else { Vec::new() },
+                extra_args: if upstream { vec!["--disable-cpumask-locks".to_owned()] } else { Vec::new() },
                 program: Some(self.program.clone()),
                 address: self.data,
                 rpc_socket: self.dir.path().join("rpc.sock"),
@@ -96,7 +96,7 @@ impl Node {
         };
         self.shutdown = CancellationToken::new();
         let machine = Machine::named(&format!("machine-{}", self.number), boot);
-        let agent = Agent::start_on(machine, config, arbiter, &self.shutdown).await.unwrap();
+        let agent = Agent::start_on(machine, config, membership_store, &self.shutdown).await.unwrap();
         self.agent = agent.address().unwrap().to_string();
         self.channel = Channel::from_shared(format!("http://{}", self.agent)).unwrap().connect_lazy();
         tokio::spawn(agent.serve(self.shutdown.clone()));
@@ -269,7 +269,7 @@ fn is_healthy(engine: &pb::Engine) -> bool {
 
 struct Cluster {
     nodes: Vec<Node>,
-    arbiter: MemoryArbiter,
+    membership_store: MemoryStore,
     /// Queue depth. Overlapping writes reach the devices of a raid1 in any order, and leave them permanently different.
     depth: &'static str,
 }
@@ -281,11 +281,11 @@ impl Cluster {
 
     /// Starts a cluster with a separate choice of data plane for each node.
     async fn start_mixed(programs: Vec<PathBuf>) -> Self {
-        let arbiter = MemoryArbiter::default();
+        let membership_store = MemoryStore::default();
         let depth = if is_stock(&programs[0]) { "1" } else { "8" };
         let mut nodes = Vec::new();
         for (number, program) in programs.into_iter().enumerate() {
-            let node = Node::start(number, program, Arc::new(arbiter.clone())).await;
+            let node = Node::start(number, program, Arc::new(membership_store.clone())).await;
             node.wait_up().await;
             node.put_disk().await;
             let request = pb::StartReplicaRequest {
@@ -313,8 +313,8 @@ impl Cluster {
             snapshots: Default::default(),
             checkpoints: Default::default(),
         };
-        arbiter.put("v", record_to_config(&record).unwrap());
-        Self { nodes, arbiter, depth }
+        membership_store.put("v", record_to_config(&record).unwrap());
+        Self { nodes, membership_store, depth }
     }
 
     fn member(&self, number: usize) -> pb::ReplicaEndpoint {
@@ -400,19 +400,19 @@ fn start_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_lives_through_the_death_of_a_replica_and_of_its_engine() {
+async fn volume_survives_crashes_of_a_replica_and_of_its_engine() {
     let _turn = TURN.lock().await;
-    live_through_deaths(Cluster::start(engine()).await, false).await;
+    survive_crashes(Cluster::start(engine()).await, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SPDK_DIR"]
-async fn stock_data_planes_serve_a_volume_as_best_effort() {
+async fn upstream_data_planes_serve_a_volume_as_best_effort() {
     let _turn = TURN.lock().await;
-    live_through_deaths(Cluster::start(spdk_tgt()).await, true).await;
+    survive_crashes(Cluster::start(spdk_tgt()).await, true).await;
 }
 
-async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
+async fn survive_crashes(cluster: Cluster, best_effort: bool) {
     start_log();
     let opened = cluster.open(0).await;
     assert_eq!((opened.epoch, opened.best_effort), (1, best_effort));
@@ -451,7 +451,7 @@ async fn live_through_deaths(cluster: Cluster, best_effort: bool) {
 
     // Another node takes over after a clean close.
     cluster.close(0).await;
-    assert!(cluster.arbiter.get("v").unwrap().clean);
+    assert!(cluster.membership_store.get("v").unwrap().clean);
     cluster.assert_equal_images();
     let moved = cluster.open(2).await;
     assert_eq!(moved.epoch, 3);
@@ -471,7 +471,7 @@ async fn a_volume_taken_over_while_its_old_engine_sleeps_is_not_served_by_that_a
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SPDK_DIR"]
-async fn a_stock_engine_that_slept_through_its_replacement_is_stopped() {
+async fn a_upstream_engine_that_slept_through_its_replacement_is_stopped() {
     let _turn = TURN.lock().await;
     take_over(Cluster::start(spdk_tgt()).await).await;
 }
@@ -491,7 +491,7 @@ async fn take_over(cluster: Cluster) {
     assert!(lost.message.contains("another engine"), "{}", lost.message);
     assert!(!cluster.write(0).await, "the old engine still acknowledges");
     assert!(cluster.write(1).await);
-    assert_eq!(cluster.arbiter.get("v").unwrap().epoch.0, 2);
+    assert_eq!(cluster.membership_store.get("v").unwrap().epoch.0, 2);
     cluster.finish().await;
 }
 
@@ -511,8 +511,8 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
     cluster.nodes[0].kill_data_plane();
     for number in 1..NODES {
         cluster.nodes[number].lose_power().await;
-        let arbiter = Arc::new(cluster.arbiter.clone());
-        cluster.nodes[number].run_agent("boot-2", arbiter).await;
+        let membership_store = Arc::new(cluster.membership_store.clone());
+        cluster.nodes[number].run_agent("boot-2", membership_store).await;
         cluster.nodes[number].wait_replica("exported", |r| r.state() == pb::State::Running).await;
     }
     cluster.nodes[0].wait_engine("open again", |e| e.epoch == 2 && e.state() == pb::State::Running).await;
@@ -528,8 +528,8 @@ async fn rule_01_power_lost_at_all_replicas_keeps_hosts_out_and_at_some_makes_th
         cluster.nodes[number].lose_power().await;
     }
     for number in (0..NODES).rev() {
-        let arbiter = Arc::new(cluster.arbiter.clone());
-        cluster.nodes[number].run_agent("boot-3", arbiter).await;
+        let membership_store = Arc::new(cluster.membership_store.clone());
+        cluster.nodes[number].run_agent("boot-3", membership_store).await;
         cluster.nodes[number].wait_replica("exported", |r| r.state() == pb::State::Running).await;
     }
     let refusing = |e: &pb::Engine| e.epoch >= 3 && e.state() == pb::State::Running && e.message.contains(HOST);
@@ -564,7 +564,7 @@ async fn a_killed_engine_costs_a_copy_of_the_dirty_regions_and_hot_ones_cost_no_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SPDK_DIR"]
-async fn meta_areas_on_stock_data_planes_serve_a_killed_engine_as_well() {
+async fn meta_areas_on_upstream_data_planes_serve_a_killed_engine_as_well() {
     let load = built("addax-perf");
     let _turn = TURN.lock().await;
     cost_the_dirty_regions(Cluster::start_mixed(vec![engine(), spdk_tgt(), spdk_tgt()]).await, load).await;

@@ -49,7 +49,7 @@ fn copy_log(cluster: &Cluster, from: &str, to: &str) {
 }
 
 fn head(cluster: &Cluster) -> Option<String> {
-    cluster.arbiter.get("v").unwrap().tree.head.map(|head| head.id.to_string())
+    cluster.membership_store.get("v").unwrap().tree.head.map(|head| head.id.to_string())
 }
 
 async fn add_back(cluster: &Cluster, number: usize) {
@@ -119,7 +119,7 @@ async fn delete(cluster: &Cluster, snapshot: Uuid) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was_away_gets_everything() {
+async fn rule_19_revert_is_atomic_across_crashes_and_a_missing_replica_is_fully_rebuilt() {
     let load = built("addax-perf");
     let _turn = TURN.lock().await;
     start_log();
@@ -140,7 +140,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     cluster.run_load(&load, "log", &CHECK).await;
 
     // Without failures, the volume matches the snapshot.
-    let epoch = cluster.arbiter.get("v").unwrap().epoch.0;
+    let epoch = cluster.membership_store.get("v").unwrap().epoch.0;
     allow(&cluster, &[]).await;
     let name = Uuid::new_v4();
     let version = revert(&cluster, taken, &holders, name).await.unwrap();
@@ -159,7 +159,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     heal(&cluster).await;
     let request = pb::RemoveReplicaRequest { volume: "v".to_owned(), replica: replica(2) };
     cluster.nodes[0].engines().remove_replica(request).await.unwrap();
-    let epoch = cluster.arbiter.get("v").unwrap().epoch.0;
+    let epoch = cluster.membership_store.get("v").unwrap().epoch.0;
     allow(&cluster, &[]).await;
     revert(&cluster, taken, &holders, Uuid::new_v4()).await.unwrap();
     let open_again = |e: &pb::Engine| e.epoch > epoch && e.state() == pb::State::Running;
@@ -175,7 +175,7 @@ async fn rule_19_a_revert_is_whole_whoever_dies_meanwhile_and_a_replica_that_was
     for (victim, after) in [(0, 0), (0, 5), (0, 20), (0, 60), (1, 0), (1, 10), (1, 40)] {
         change(&cluster, &load).await;
         heal(&cluster).await;
-        let epoch = cluster.arbiter.get("v").unwrap().epoch.0;
+        let epoch = cluster.membership_store.get("v").unwrap().epoch.0;
         allow(&cluster, &[]).await;
         let name = Uuid::new_v4();
         let (_, ()) = tokio::join!(revert(&cluster, taken, &holders, name), async {

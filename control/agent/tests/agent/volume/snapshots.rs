@@ -26,7 +26,7 @@ async fn take(cluster: &Cluster, snapshot: Uuid) -> Result<Vec<String>, Status> 
 }
 
 /// Retries until a snapshot succeeds, with a new ID for each attempt, as a controller does.
-async fn take_in_the_end(cluster: &Cluster, recorded: &mut Recorded) {
+async fn take_with_retries(cluster: &Cluster, recorded: &mut Recorded) {
     let end = tokio::time::Instant::now() + Duration::from_secs(90);
     loop {
         let snapshot = Uuid::new_v4();
@@ -48,7 +48,7 @@ async fn take_in_the_end(cluster: &Cluster, recorded: &mut Recorded) {
 
 /// An attempt whose response was lost may have been committed.
 fn note_recorded(cluster: &Cluster, snapshot: Uuid, recorded: &mut Recorded) {
-    let record = cluster.arbiter.get("v").unwrap();
+    let record = cluster.membership_store.get("v").unwrap();
     if let Some(last) = record.tree.last.filter(|last| last.id.as_str() == snapshot.to_string()) {
         recorded.insert(snapshot, last.replicas.iter().map(ToString::to_string).collect());
     }
@@ -80,7 +80,7 @@ async fn has(cluster: &Cluster, number: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_meanwhile() {
+async fn rule_19_snapshots_under_load_are_identical_on_all_replicas_across_crashes() {
     let load = built("addax-perf");
     let _turn = TURN.lock().await;
     start_log();
@@ -134,12 +134,12 @@ async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_mea
             let _ = cluster.nodes[0].engines().add_replica(request).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        take_in_the_end(&cluster, &mut recorded).await;
+        take_with_retries(&cluster, &mut recorded).await;
     }
 
     // The engine crashes at some step. The record shows the next engine whether the snapshot exists.
     for after in [0, 3, 10, 40] {
-        let (snapshot, epoch) = (Uuid::new_v4(), cluster.arbiter.get("v").unwrap().epoch.0);
+        let (snapshot, epoch) = (Uuid::new_v4(), cluster.membership_store.get("v").unwrap().epoch.0);
         let (taken, ()) = tokio::join!(take(&cluster, snapshot), async {
             tokio::time::sleep(Duration::from_millis(after)).await;
             cluster.nodes[0].kill_data_plane();
@@ -150,7 +150,7 @@ async fn rule_19_snapshots_under_load_are_equal_on_all_replicas_whoever_dies_mea
             Ok(replicas) => drop(recorded.insert(snapshot, replicas)),
             Err(_) => note_recorded(&cluster, snapshot, &mut recorded),
         }
-        take_in_the_end(&cluster, &mut recorded).await;
+        take_with_retries(&cluster, &mut recorded).await;
         cluster.nodes[0].wait_engine("healthy", is_healthy).await;
     }
 

@@ -4,7 +4,7 @@
 //!
 //! *Failures.* If the node rejects a disk, the command fails with the node's reason. The spec entry remains, so that
 //! the node uses the disk as soon as the problem is fixed; `remove` deletes the entry. A rejection that predates the
-//! command counts only if it is still present after [`LOOKED_AGAIN`].
+//! command counts only if it is still present after [`RECHECK_INTERVAL`].
 
 mod moves;
 
@@ -23,11 +23,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::removal::{Confirmation, Removal};
-use super::{api, api_error, because, explained, progress, wait_until};
+use super::{api, api_error, progress, reason_and_message, wait_until, with_reason};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
-pub enum DiskVerb {
+pub enum DiskOpKind {
     /// List the disks of all nodes, or of one.
     #[command(alias = "list", after_help = "Example: addax disk ls --node node-1")]
     Ls {
@@ -51,7 +51,7 @@ pub enum DiskVerb {
         #[command(flatten)]
         disk: DiskName,
         #[command(flatten)]
-        place: Place,
+        place: DiskLocation,
         /// Size of the file to create, such as 100GiB. Applies only to --file.
         #[arg(long, value_parser = output::parse_size)]
         size: Option<i64>,
@@ -62,7 +62,7 @@ pub enum DiskVerb {
         #[arg(long, requires = "force", value_name = "FINGERPRINT")]
         confirm: Option<String>,
         #[command(flatten)]
-        more: More,
+        more: AddOptions,
     },
     /// Add a disk that already has an lvstore from Addax, SPDK, Longhorn v2 or Mayastor. Its contents are preserved.
     ///
@@ -73,9 +73,9 @@ pub enum DiskVerb {
         #[command(flatten)]
         disk: DiskName,
         #[command(flatten)]
-        place: Place,
+        place: DiskLocation,
         #[command(flatten)]
-        more: More,
+        more: AddOptions,
     },
     /// Change the path at which a node finds a disk. If another disk of the node has that path, the two swap their paths.
     #[command(after_help = "Example: addax disk set-path node-1 ssd --block /dev/disk/by-id/nvme-SSD_S1")]
@@ -83,7 +83,7 @@ pub enum DiskVerb {
         #[command(flatten)]
         disk: DiskName,
         #[command(flatten)]
-        place: Place,
+        place: DiskLocation,
         /// Maximum time to wait until the disk is ready, in seconds.
         #[arg(long, default_value_t = 60)]
         timeout: u64,
@@ -154,7 +154,7 @@ pub struct DiskName {
 
 #[derive(Debug, Args)]
 #[group(id = "place", required = true, multiple = false)]
-pub struct Place {
+pub struct DiskLocation {
     /// Absolute path of a file on the node.
     #[arg(long, value_name = "PATH", group = "place")]
     file: Option<String>,
@@ -167,7 +167,7 @@ pub struct Place {
 }
 
 #[derive(Debug, Args)]
-pub struct More {
+pub struct AddOptions {
     /// Tag that a volume's disk selector can match. May be repeated.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
@@ -190,7 +190,7 @@ fn parse_remote(text: &str) -> Result<RemoteNamespace, String> {
     Ok(RemoteNamespace { traddr: address.ip().to_string(), trsvcid: address.port(), nqn: nqn.to_owned(), nsid })
 }
 
-impl Place {
+impl DiskLocation {
     fn spec(self) -> Result<DiskSpec> {
         let local = |type_: DiskType, option: &str, path: String| {
             ensure!(path.starts_with('/'), "--{option} {path}: an absolute path is needed");
@@ -214,11 +214,11 @@ struct Disk {
     status: DiskStatus,
 }
 
-pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, verb: DiskOpKind, format: Format, quiet: bool) -> Result<()> {
     match verb {
-        DiskVerb::Ls { node } => list(client, node, format).await,
-        DiskVerb::Show { disk } => show(&find(client, &disk).await?, format),
-        DiskVerb::Create { disk, place, size, force, confirm, more } => {
+        DiskOpKind::Ls { node } => list(client, node, format).await,
+        DiskOpKind::Show { disk } => show(&find(client, &disk).await?, format),
+        DiskOpKind::Create { disk, place, size, force, confirm, more } => {
             let mut spec = place.spec()?;
             ensure!(size.is_none() || spec.type_ == DiskType::File, "--size can only be used with --file");
             (spec.create, spec.size, spec.tags) = (true, size.unwrap_or(0), more.tags);
@@ -232,7 +232,7 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
                 && !refused.fingerprint.is_empty()
             {
                 let refused = refused.clone();
-                bar.suspend(|| permit(&disk, &refused, confirm))?;
+                bar.suspend(|| confirm_erase(&disk, &refused, confirm))?;
                 patch(client, &disk, json!({ "erase": refused.fingerprint })).await?;
                 ready = wait_ready(client, &disk, Some(&refused), limit).await;
             }
@@ -240,33 +240,33 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
             ready?;
             print_one(client, &disk, format).await
         }
-        DiskVerb::Import { disk, place, more } => {
+        DiskOpKind::Import { disk, place, more } => {
             let spec = DiskSpec { tags: more.tags, ..place.spec()? };
             let bar = progress(quiet, format!("{}/{}: importing", disk.node, disk.name));
             moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
-        DiskVerb::SetPath { disk, place, timeout } => {
+        DiskOpKind::SetPath { disk, place, timeout } => {
             let bar = progress(quiet, format!("{}/{}: opening at the new path", disk.node, disk.name));
             moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
-        DiskVerb::Release { disk, timeout } => {
+        DiskOpKind::Release { disk, timeout } => {
             let bar = progress(quiet, format!("{}/{}: releasing", disk.node, disk.name));
             moves::release(client, &disk, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
-        DiskVerb::Disable { disk } => change(client, &disk, json!({ "allowScheduling": false }), format).await,
-        DiskVerb::Enable { disk } => {
+        DiskOpKind::Disable { disk } => change(client, &disk, json!({ "allowScheduling": false }), format).await,
+        DiskOpKind::Enable { disk } => {
             change(client, &disk, json!({ "allowScheduling": true, "evictionRequested": null }), format).await
         }
-        DiskVerb::Evict { disk, no_wait, timeout } => {
+        DiskOpKind::Evict { disk, no_wait, timeout } => {
             find_declared(client, &disk).await?;
             patch(client, &disk, json!({ "allowScheduling": false, "evictionRequested": true })).await?;
-            wait_shown(client, &disk.node, Some(&disk.name)).await;
+            wait_status_updated(client, &disk.node, Some(&disk.name)).await;
             if !no_wait {
                 let bar = progress(quiet, format!("{}/{}: its replicas are being moved", disk.node, disk.name));
                 wait_empty(client, &disk.node, Some(&disk.name), Duration::from_secs(timeout)).await?;
@@ -274,7 +274,7 @@ pub async fn run(client: &Client, verb: DiskVerb, format: Format, quiet: bool) -
             }
             print_one(client, &disk, format).await
         }
-        DiskVerb::Remove { disk, force, confirmation, timeout } => {
+        DiskOpKind::Remove { disk, force, confirmation, timeout } => {
             let limit = Duration::from_secs(timeout);
             if force {
                 delete_replicas(client, &disk, confirmation, limit, format).await?;
@@ -389,7 +389,9 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
         println!("snapshots: {}", output::bytes(status.storage_snapshots));
     }
     if status.no_overcommit {
-        println!("over-provisioning is disabled because the data plane cannot distinguish a full disk from a failed one");
+        println!(
+            "over-provisioning is disabled because the data plane cannot distinguish a full disk from a failed one"
+        );
     }
     for (replica, size) in &status.scheduled_replicas {
         println!("replica {replica}: {}", output::bytes(*size));
@@ -419,13 +421,13 @@ async fn patch(client: &Client, disk: &DiskName, spec: Value) -> Result<()> {
 async fn change(client: &Client, disk: &DiskName, spec: Value, format: Format) -> Result<()> {
     find_declared(client, disk).await?;
     patch(client, disk, spec).await?;
-    wait_shown(client, &disk.node, Some(&disk.name)).await;
+    wait_status_updated(client, &disk.node, Some(&disk.name)).await;
     print_one(client, disk, format).await
 }
 
 /// Adds a disk to the spec, or resumes an earlier attempt. Returns the rejection that the status already reported, if
 /// any.
-async fn add(client: &Client, disk: &DiskName, spec: &DiskSpec) -> Result<Option<Refused>> {
+async fn add(client: &Client, disk: &DiskName, spec: &DiskSpec) -> Result<Option<Rejection>> {
     name::validate_label("disk name", &disk.name, name::MAX_LABEL)?;
     let node = api::<Node>(client).get_opt(&disk.node).await.map_err(api_error)?;
     let node = node.with_context(|| format!("node {:?} does not exist", disk.node))?;
@@ -442,7 +444,11 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
     };
     let (node, name) = (&disk.node, &disk.name);
     let is_same = (old.type_, old.place()) == (spec.type_, spec.place());
-    ensure!(is_same, "node {node} already has a disk {name:?}, on {}; use `addax disk set-path` to change its path", old.place());
+    ensure!(
+        is_same,
+        "node {node} already has a disk {name:?}, on {}; use `addax disk set-path` to change its path",
+        old.place()
+    );
     // Switching between create and import is safe until the disk's lvstore has been recorded.
     ensure!(
         old.create == spec.create || status.disk_uuid.is_empty(),
@@ -458,14 +464,16 @@ fn addition(there: Option<&Disk>, disk: &DiskName, spec: &DiskSpec) -> Result<Va
 }
 
 /// Checks the fingerprint in `given`, or prompts the user for it.
-fn permit(disk: &DiskName, refused: &Refused, given: Option<String>) -> Result<()> {
+fn confirm_erase(disk: &DiskName, refused: &Rejection, given: Option<String>) -> Result<()> {
     let fingerprint = &refused.fingerprint;
     let typed = match given {
         Some(given) => given,
         None => {
             // Use standard error, because a script may be reading standard output.
             eprintln!("{}/{}: {}", disk.node, disk.name, refused.message);
-            crate::commands::prompt(&format!("All data on the disk will be destroyed. Type {fingerprint} to continue: "))?
+            crate::commands::prompt(&format!(
+                "All data on the disk will be destroyed. Type {fingerprint} to continue: "
+            ))?
         }
     };
     ensure!(
@@ -477,26 +485,26 @@ fn permit(disk: &DiskName, refused: &Refused, given: Option<String>) -> Result<(
 
 /// Reason why a disk cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Refused {
+struct Rejection {
     reason: String,
     message: String,
     fingerprint: String,
 }
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for Rejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.reason, self.message)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for Rejection {}
 
 /// Time within which a node rechecks a disk that it rejected.
-const LOOKED_AGAIN: Duration = Duration::from_secs(15);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Returns why a disk is not ready, unless the reason is transient.
-fn refusal(status: &DiskStatus) -> Option<Refused> {
-    status.failure().map(|ready| Refused {
+fn refusal(status: &DiskStatus) -> Option<Rejection> {
+    status.failure().map(|ready| Rejection {
         reason: ready.reason.clone(),
         message: ready.message.clone(),
         fingerprint: status.fingerprint.clone(),
@@ -505,7 +513,7 @@ fn refusal(status: &DiskStatus) -> Option<Refused> {
 
 /// Returns the result of waiting for a disk, or `None` to keep waiting. `is_fresh` means that the status may still
 /// predate the change.
-fn outcome(status: &DiskStatus, before: Option<&Refused>, is_fresh: bool) -> Option<Result<(), Refused>> {
+fn outcome(status: &DiskStatus, before: Option<&Rejection>, is_fresh: bool) -> Option<Result<(), Rejection>> {
     if condition::is_true(&status.conditions, CONDITION_READY) {
         return Some(Ok(()));
     }
@@ -516,15 +524,15 @@ fn outcome(status: &DiskStatus, before: Option<&Refused>, is_fresh: bool) -> Opt
 async fn wait_ready(
     client: &Client,
     disk: &DiskName,
-    before: Option<&Refused>,
+    before: Option<&Rejection>,
     limit: Duration,
-) -> Result<(), Refused> {
+) -> Result<(), Rejection> {
     let nodes = api::<Node>(client);
     let since = tokio::time::Instant::now();
     let waited = wait_until(&nodes, &disk.node, limit, "ready", |node| {
-        outcome(&disk_of(node?, &disk.name)?.status, before, since.elapsed() < LOOKED_AGAIN)
+        outcome(&disk_of(node?, &disk.name)?.status, before, since.elapsed() < RECHECK_INTERVAL)
     });
-    let late = |error: anyhow::Error| Refused {
+    let late = |error: anyhow::Error| Rejection {
         reason: "Late".to_owned(),
         message: format!("{error:#}"),
         fingerprint: String::new(),
@@ -534,7 +542,7 @@ async fn wait_ready(
 
 /// Waits briefly until the status of the disk or node reflects its scheduling spec, so that the command does not print
 /// stale state. The change takes effect regardless.
-pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) {
+pub(super) async fn wait_status_updated(client: &Client, node: &str, disk: Option<&str>) {
     let is_behind = |node: &Node| {
         let status = node.status.as_ref()?;
         let (allowed, evicts, conditions) = match disk {
@@ -553,7 +561,7 @@ pub(super) async fn wait_shown(client: &Client, node: &str, disk: Option<&str>) 
     };
     let (nodes, shown) =
         (api::<Node>(client), |node: Option<&Node>| (node.and_then(is_behind) != Some(true)).then_some(()));
-    if let Err(error) = wait_until(&nodes, node, LOOKED_AGAIN, "reflected in the status", shown).await {
+    if let Err(error) = wait_until(&nodes, node, RECHECK_INTERVAL, "reflected in the status", shown).await {
         eprintln!("the change was saved; {error:#}");
     }
 }
@@ -581,7 +589,7 @@ const EXPLAINED_MAX: usize = 20;
 async fn why_not_moved(client: &Client, replica: &str) -> String {
     let found = api::<Replica>(client).get_opt(replica).await.ok().flatten();
     let Some(found) = found else { return "being removed".to_owned() };
-    let (_, blocked) = explained(&found.status.unwrap_or_default().conditions, CONDITION_DELETION_BLOCKED);
+    let (_, blocked) = reason_and_message(&found.status.unwrap_or_default().conditions, CONDITION_DELETION_BLOCKED);
     if !blocked.is_empty() {
         return blocked;
     }
@@ -628,11 +636,11 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
     let mut why = String::new();
     let waited = wait_until(&api::<Node>(client), &disk.node, limit, "forgotten", |node| {
         let Some(left) = node?.status.as_ref()?.disk_status.get(&disk.name) else { return Some(()) };
-        why = explained(&left.conditions, CONDITION_READY).1;
+        why = reason_and_message(&left.conditions, CONDITION_READY).1;
         None
     })
     .await;
-    waited.map_err(|error| because(error, Some(&why)))
+    waited.map_err(|error| with_reason(error, Some(&why)))
 }
 
 #[cfg(test)]
@@ -667,7 +675,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_refusal_is_no_answer() {
+    fn an_earlier_rejection_does_not_end_the_wait() {
         let (old, new) = (refused("NotEmpty", "abc"), refused("NotEmpty", "abd"));
         let before = refusal(&old);
         assert_eq!(before.as_ref().map(|refused| refused.fingerprint.as_str()), Some("abc"));
@@ -681,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_yet_can_be_imported_instead_of_made() {
+    fn a_disk_without_a_recorded_lvstore_can_be_imported_instead_of_created() {
         let name = DiskName { node: "n".to_owned(), name: "d".to_owned() };
         let made = DiskSpec { erase: "abc".to_owned(), ..DiskSpec::file("/x", 4096) };
         let import = DiskSpec { path: "/x".to_owned(), ..DiskSpec::of(DiskType::File) };

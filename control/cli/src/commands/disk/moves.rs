@@ -14,7 +14,7 @@ use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::{Value, json};
 
 use super::{Disk, DiskName, add, disk_of, disks_of, find, find_declared, patch, refusal, remove, wait_ready};
-use crate::commands::{api, api_error, explained, wait_until};
+use crate::commands::{api, api_error, reason_and_message, wait_until};
 
 /// Condition reasons that mean that a disk is missing from its location.
 const ABSENT: [DiskReason; 4] =
@@ -139,10 +139,10 @@ pub(super) async fn set_path(client: &Client, disk: &DiskName, place: &DiskSpec,
         nodes.patch(&disk.node, &PatchParams::default(), &patch).await.map_err(api_error)
     };
     assign(place, &old).await?;
-    let before = explained(&found.status.conditions, CONDITION_CHANGE_REJECTED).1;
+    let before = reason_and_message(&found.status.conditions, CONDITION_CHANGE_REJECTED).1;
     let accepted = wait_until(&nodes, &disk.node, limit, "updated by its agent", |node| {
         let status = disk_of(node?, &disk.name)?.status;
-        let message = explained(&status.conditions, CONDITION_CHANGE_REJECTED).1;
+        let message = reason_and_message(&status.conditions, CONDITION_CHANGE_REJECTED).1;
         let is_rejected = message != before && condition::is_true(&status.conditions, CONDITION_CHANGE_REJECTED);
         (status.location == place.place()).then_some(Ok(())).or(is_rejected.then_some(Err(message)))
     });

@@ -10,7 +10,7 @@ use super::*;
 
 /// The clone state on the disks.
 #[derive(Debug, Default)]
-pub(super) struct Grown {
+pub(super) struct Clones {
     /// The snapshot that backs each replica, as its holder and its UUID.
     on: BTreeMap<String, (String, String)>,
     /// Replicas that hold their volume's initial data, because they were cloned or rebuilt.
@@ -21,7 +21,7 @@ pub(super) struct Grown {
     getting: BTreeSet<String>,
 }
 
-impl Grown {
+impl Clones {
     pub(super) fn gets(&self, replica: &str) -> bool {
         self.getting.contains(replica)
     }
@@ -63,7 +63,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn tell_source(&mut self, node: &str, replica: &str) {
+    pub(super) fn report_source(&mut self, node: &str, replica: &str) {
         let began = self.clones.began.get(replica).cloned().unwrap_or_default();
         self.agent(node).replicas.get_mut(replica).unwrap().source = began;
     }
@@ -112,7 +112,7 @@ fn world_with_snapshot() -> World {
 }
 
 #[test]
-fn a_clone_is_there_at_once_on_the_disks_of_its_snapshot_which_stays_as_long_as_it() {
+fn a_linked_clone_uses_the_disks_of_its_snapshot_and_keeps_it() {
     let mut world = world_with_snapshot();
     world.want_clone("c", "s1");
     world.settle();
@@ -168,7 +168,7 @@ fn what_cannot_be_cloned_is_rebuilt_and_the_source_may_go_when_one_clone_is_left
 }
 
 #[test]
-fn a_full_copy_rests_on_nothing_once_it_is_made() {
+fn a_full_clone_is_independent_of_its_source() {
     let mut world = world_with_snapshot();
     world.want_copy("c", "s1");
     world.settle();
@@ -188,7 +188,7 @@ fn a_full_copy_rests_on_nothing_once_it_is_made() {
 
 #[derive(Clone, Debug)]
 enum Step {
-    Usual(Happening),
+    Usual(Operation),
     Clone(usize, usize),
     Copy(usize, usize),
     Want(usize, Option<usize>),
@@ -215,7 +215,7 @@ proptest! {
     /// No replica that lacks the source snapshot's data is read, and no disk is asked to do the impossible (both
     /// checked at every step). In the end each clone is healthy or reports why it is not.
     #[test]
-    fn clones_hold_what_they_began_as(steps in proptest::collection::vec(any_step(), 1..25)) {
+    fn clones_hold_the_data_of_their_source(steps in proptest::collection::vec(any_step(), 1..25)) {
         let mut world = world_with_snapshot();
         for step in &steps {
             match step {

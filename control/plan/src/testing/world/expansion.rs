@@ -48,7 +48,7 @@ impl World {
 }
 
 #[test]
-fn rule_20_a_volume_grows_attached_or_not_and_with_whoever_returns() {
+fn rule_20_expansion_works_attached_or_detached_and_on_returning_replicas() {
     let mut world = world_with_volume();
     world.want_size(2 * GIB);
     world.settle();
@@ -69,7 +69,7 @@ fn rule_20_a_volume_grows_attached_or_not_and_with_whoever_returns() {
 }
 
 #[test]
-fn rule_20_what_was_wanted_too_large_can_be_taken_back() {
+fn rule_20_an_expansion_that_does_not_fit_can_be_canceled() {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     world.settle();

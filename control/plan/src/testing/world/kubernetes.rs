@@ -104,7 +104,7 @@ fn pods_are_deleted_and_the_node_is_tainted_only_after_the_wait() {
 }
 
 #[test]
-fn of_nodes_that_have_left_kubernetes_the_one_with_the_last_copy_stays() {
+fn a_node_that_left_kubernetes_is_kept_while_it_has_the_last_replica() {
     let mut world = in_kubernetes(&["n2"]);
     for node in ["n2", "n3"] {
         world.power_off(node);

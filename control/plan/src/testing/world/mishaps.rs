@@ -201,7 +201,7 @@ impl World {
 
 #[derive(Clone, Debug)]
 enum Mishap {
-    Usual(Happening),
+    Usual(Operation),
     Disk(usize, &'static str),
     Obstruct(usize, bool),
     RemoveNode(usize),
@@ -213,7 +213,7 @@ fn mishap() -> impl Strategy<Value = Mishap> {
     let node = || prop_oneof![0..2_usize, 0..NODES.len()];
     prop_oneof![
         20 => happening().prop_map(Mishap::Usual),
-        4 => (0..4_usize).prop_map(|index| Mishap::Usual(Happening::DeleteReplica(index))),
+        4 => (0..4_usize).prop_map(|index| Mishap::Usual(Operation::DeleteReplica(index))),
         6 => (node(), prop_oneof![3 => Just(DiskReason::DeviceUnlinked.as_str()), 2 => Just(MISSING), 1 => Just("")]).prop_map(|(node, why)| Mishap::Disk(node, why)),
         3 => (node(), any::<bool>()).prop_map(|(node, is)| Mishap::Obstruct(node, is)),
         2 => node().prop_map(Mishap::RemoveNode),
@@ -230,9 +230,9 @@ fn live_through((replicas, mishaps): (u32, Vec<Mishap>)) {
     };
     for mishap in &mishaps {
         match mishap {
-            Mishap::Usual(Happening::Evict(node, _) | Happening::Zone(node, _))
+            Mishap::Usual(Operation::Evict(node, _) | Operation::Zone(node, _))
                 if world.truth.nodes.get(NODES[*node]).is_none() => {}
-            Mishap::Usual(Happening::Locality(_)) if world.truth.volumes.is_empty() => {}
+            Mishap::Usual(Operation::Locality(_)) if world.truth.volumes.is_empty() => {}
             Mishap::Usual(happening) => happen(&mut world, happening),
             Mishap::Disk(node, why) => world.set_disk(NODES[*node], why),
             Mishap::Obstruct(node, true) => _ = world.mishaps.obstructed.insert(NODES[*node].to_owned()),

@@ -63,7 +63,7 @@ struct World {
     /// The snapshots stored on each replica.
     snapshots: snapshots::Stored,
     /// The disks' state of cloned replicas.
-    clones: clones::Grown,
+    clones: clones::Clones,
     /// Failed disks and agents.
     mishaps: mishaps::Mishaps,
     /// Disk space usage.
@@ -86,7 +86,7 @@ impl World {
             lost_records: BTreeMap::new(),
             requests: 0,
             snapshots: snapshots::Stored::default(),
-            clones: clones::Grown::default(),
+            clones: clones::Clones::default(),
             mishaps: mishaps::Mishaps::default(),
             space: space::Space::default(),
         };
@@ -132,7 +132,7 @@ impl World {
         let mut seen = self.seen_by(node);
         for key in related::everything(&seen) {
             let actions = crate::plan(&seen, &key, self.now());
-            _ = actions.iter().all(|action| self.carry_out(action));
+            _ = actions.iter().all(|action| self.execute(action));
             if !actions.is_empty() {
                 seen = self.seen_by(node);
             }
@@ -142,7 +142,7 @@ impl World {
     }
 
     /// Returns whether the action succeeded; a reconcile ends at its first failure.
-    fn carry_out(&mut self, action: &Action) -> bool {
+    fn execute(&mut self, action: &Action) -> bool {
         if let Action::Agent { node, call } = action {
             return self.call(node, call);
         }
@@ -335,8 +335,8 @@ impl World {
         if self.clones.gets(name) || self.has_lost_disk(node) {
             self.agent(node).replicas.get_mut(name).unwrap().state = InstanceState::Starting;
         }
-        self.tell_source(node, name);
-        self.tell_snapshots(node, name);
+        self.report_source(node, name);
+        self.report_snapshots(node, name);
         Ok(())
     }
 
@@ -450,7 +450,7 @@ impl World {
         let config = self.config(volume).unwrap();
         if self.is_current(node, volume) && config.names(replica) {
             assert!(config.in_sync != [replica], "a plan took the last copy out of the record");
-            self.swap(volume, |config| put_out(config, replica));
+            self.swap(volume, |config| eject(config, replica));
         }
         self.agent(node).engines.get_mut(volume).unwrap().replicas.remove(replica);
         Ok(())
@@ -481,16 +481,16 @@ impl World {
             // The last in-sync replica cannot be ejected, so the volume waits for it.
             MemberMode::InSync if !reachable && config.in_sync.len() == 1 => entry.mode = MemberMode::Lost,
             MemberMode::InSync if !reachable => {
-                self.swap(volume, |config| put_out(config, replica));
+                self.swap(volume, |config| eject(config, replica));
                 entry.mode = MemberMode::Out;
             }
             MemberMode::Rebuilding if !reachable => {
-                self.swap(volume, |config| put_out(config, replica));
+                self.swap(volume, |config| eject(config, replica));
                 entry.mode = MemberMode::Out;
             }
             MemberMode::Rebuilding if entry.copied_bytes < entry.total_bytes => entry.copied_bytes += 1,
             MemberMode::Rebuilding if !self.fill_head(volume, replica) => {
-                self.swap(volume, |config| put_out(config, replica));
+                self.swap(volume, |config| eject(config, replica));
                 (entry.mode, entry.cause) = (MemberMode::Out, Some(FailureCause::OutOfSpace));
             }
             MemberMode::Rebuilding => {
@@ -631,7 +631,7 @@ impl World {
     }
 }
 
-fn put_out(config: &mut VolumeConfig, replica: &str) {
+fn eject(config: &mut VolumeConfig, replica: &str) {
     config.in_sync.retain(|name| name != replica);
     config.rebuilding.retain(|name| name != replica);
 }
@@ -645,7 +645,7 @@ fn world_with_volume() -> World {
 }
 
 #[test]
-fn a_volume_lives_its_life() {
+fn a_volume_is_created_attached_moved_and_deleted() {
     let mut world = world_with_volume();
     assert_eq!(world.status("v").state, VolumeState::Detached);
     assert_eq!(world.truth.replicas.len(), 3);
@@ -669,7 +669,7 @@ fn a_volume_lives_its_life() {
 }
 
 #[test]
-fn a_lost_node_is_taken_over_and_its_copy_replaced() {
+fn a_lost_node_is_taken_over_and_its_replica_replaced() {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     world.settle();
@@ -756,7 +756,7 @@ fn a_disk_is_emptied_while_the_volume_is_attached_and_while_it_is_not() {
 }
 
 #[test]
-fn nobody_waits_for_an_eviction_of_a_detached_volume() {
+fn evicting_a_detached_volume_does_not_delay_an_attachment() {
     let mut world = world_with_volume();
     let node = NODES.into_iter().find(|node| !world.data[*node].is_empty()).unwrap();
     world.evict(node, true);
@@ -775,7 +775,7 @@ fn nobody_waits_for_an_eviction_of_a_detached_volume() {
 }
 
 #[derive(Clone, Debug)]
-enum Happening {
+enum Operation {
     PowerOff(usize),
     PowerOn(usize),
     Want(Option<usize>),
@@ -795,61 +795,61 @@ enum Happening {
     Wait(i64),
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn happening() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        2 => (0..NODES.len()).prop_map(Happening::PowerOff),
-        3 => (0..NODES.len()).prop_map(Happening::PowerOn),
-        3 => proptest::option::of(0..NODES.len()).prop_map(Happening::Want),
-        1 => (0..8_usize).prop_map(Happening::DeleteReplica),
-        1 => Just(Happening::DeleteEngine),
-        1 => (1..4_u32).prop_map(Happening::Replicas),
-        2 => (0..NODES.len(), any::<bool>()).prop_map(|(node, evict)| Happening::Evict(node, evict)),
-        2 => (0..NODES.len(), 0..3_u8).prop_map(|(node, zone)| Happening::Zone(node, zone)),
-        1 => any::<bool>().prop_map(Happening::Locality),
-        1 => any::<bool>().prop_map(Happening::Balance),
-        1 => any::<bool>().prop_map(Happening::Offline),
-        2 => Just(Happening::Snapshot),
-        1 => (0..4_usize).prop_map(Happening::DeleteSnapshot),
-        2 => (1..120_i64).prop_map(Happening::Size),
-        2 => snapshots::fate().prop_map(Happening::Fate),
-        5 => (1..12_u32).prop_map(Happening::Ticks),
-        1 => (10..90_i64).prop_map(Happening::Wait),
+        2 => (0..NODES.len()).prop_map(Operation::PowerOff),
+        3 => (0..NODES.len()).prop_map(Operation::PowerOn),
+        3 => proptest::option::of(0..NODES.len()).prop_map(Operation::Want),
+        1 => (0..8_usize).prop_map(Operation::DeleteReplica),
+        1 => Just(Operation::DeleteEngine),
+        1 => (1..4_u32).prop_map(Operation::Replicas),
+        2 => (0..NODES.len(), any::<bool>()).prop_map(|(node, evict)| Operation::Evict(node, evict)),
+        2 => (0..NODES.len(), 0..3_u8).prop_map(|(node, zone)| Operation::Zone(node, zone)),
+        1 => any::<bool>().prop_map(Operation::Locality),
+        1 => any::<bool>().prop_map(Operation::Balance),
+        1 => any::<bool>().prop_map(Operation::Offline),
+        2 => Just(Operation::Snapshot),
+        1 => (0..4_usize).prop_map(Operation::DeleteSnapshot),
+        2 => (1..120_i64).prop_map(Operation::Size),
+        2 => snapshots::fate().prop_map(Operation::Fate),
+        5 => (1..12_u32).prop_map(Operation::Ticks),
+        1 => (10..90_i64).prop_map(Operation::Wait),
     ]
 }
 
-fn happen(world: &mut World, happening: &Happening) {
+fn happen(world: &mut World, happening: &Operation) {
     match happening {
-        Happening::PowerOff(node) => world.power_off(NODES[*node]),
-        Happening::PowerOn(node) => world.power_on(NODES[*node]),
-        Happening::Want(node) => world.want("v", node.map(|node| NODES[node])),
-        Happening::DeleteReplica(index) => {
+        Operation::PowerOff(node) => world.power_off(NODES[*node]),
+        Operation::PowerOn(node) => world.power_on(NODES[*node]),
+        Operation::Want(node) => world.want("v", node.map(|node| NODES[node])),
+        Operation::DeleteReplica(index) => {
             let name = world.truth.replicas.names().nth(*index).map(str::to_owned);
             name.iter().for_each(|name| world.delete(Kind::Replica, name));
         }
-        Happening::DeleteEngine => world.delete(Kind::Engine, "v-e"),
-        Happening::Replicas(count) => world.resize_set("v", *count),
-        Happening::Evict(node, evict) => world.evict(NODES[*node], *evict),
-        Happening::Zone(node, zone) => world.edit_node(NODES[*node], |spec| spec.zone = zone.to_string()),
-        Happening::Locality(on) => world.edit_volume("v", |spec| {
+        Operation::DeleteEngine => world.delete(Kind::Engine, "v-e"),
+        Operation::Replicas(count) => world.resize_set("v", *count),
+        Operation::Evict(node, evict) => world.evict(NODES[*node], *evict),
+        Operation::Zone(node, zone) => world.edit_node(NODES[*node], |spec| spec.zone = zone.to_string()),
+        Operation::Locality(on) => world.edit_volume("v", |spec| {
             spec.data_locality = if *on { DataLocality::BestEffort } else { DataLocality::Disabled };
         }),
-        Happening::Balance(on) => world.choose("replica-auto-balance", if *on { "best-effort" } else { "disabled" }),
-        Happening::Offline(on) => world.choose("offline-replica-rebuilding", &on.to_string()),
-        Happening::Snapshot => world.want_snapshot(),
-        Happening::DeleteSnapshot(index) => {
+        Operation::Balance(on) => world.choose("replica-auto-balance", if *on { "best-effort" } else { "disabled" }),
+        Operation::Offline(on) => world.choose("offline-replica-rebuilding", &on.to_string()),
+        Operation::Snapshot => world.want_snapshot(),
+        Operation::DeleteSnapshot(index) => {
             let name = world.truth.snapshots.names().nth(*index).map(str::to_owned);
             name.iter().for_each(|name| world.delete(Kind::Snapshot, name));
         }
-        Happening::Size(gib) => world.want_size(gib * GIB),
-        Happening::Fate(fate) => world.snapshots.fates.push_back(*fate),
-        Happening::Ticks(count) => world.ticks(*count),
-        Happening::Wait(seconds) => world.second += seconds,
+        Operation::Size(gib) => world.want_size(gib * GIB),
+        Operation::Fate(fate) => world.snapshots.fates.push_back(*fate),
+        Operation::Ticks(count) => world.ticks(*count),
+        Operation::Wait(seconds) => world.second += seconds,
     }
 }
 
 #[test]
-fn a_snapshot_that_is_deleted_during_its_attempt_goes() {
-    use Happening::{DeleteSnapshot, PowerOff, PowerOn, Snapshot, Ticks, Want};
+fn a_snapshot_can_be_deleted_during_its_attempt() {
+    use Operation::{DeleteSnapshot, PowerOff, PowerOn, Snapshot, Ticks, Want};
     let mut world = world_with_volume();
     for happening in
         [PowerOff(3), Ticks(2), Snapshot, Ticks(10), Want(Some(2)), Ticks(5), DeleteSnapshot(0), PowerOn(3)]
@@ -866,7 +866,7 @@ proptest! {
     /// No replica that the record names is ever lost (checked at every step), and once all nodes are up the plans
     /// converge on the desired state.
     #[test]
-    fn plans_come_to_rest_and_lose_nothing(happenings in proptest::collection::vec(happening(), 1..25)) {
+    fn plans_converge_and_lose_no_data(happenings in proptest::collection::vec(happening(), 1..25)) {
         let mut world = world_with_volume();
         for happening in &happenings {
             happen(&mut world, happening);

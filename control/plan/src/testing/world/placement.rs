@@ -90,7 +90,7 @@ pub(super) fn plain() -> World {
 }
 
 #[test]
-fn copies_go_to_different_zones_first() {
+fn replicas_prefer_different_zones() {
     let mut world = World::zoned(["a", "a", "a", "b"]);
     for name in ["v", "w", "x"] {
         world.declare(name, |spec| spec.number_of_replicas = 2);
@@ -110,7 +110,7 @@ fn a_volume_that_shares_no_zone_waits_for_one_more() {
 }
 
 #[test]
-fn a_local_copy_takes_the_place_of_the_one_in_its_zone_and_none_is_missing_meanwhile() {
+fn a_local_replica_replaces_the_one_in_its_zone_without_reducing_redundancy() {
     let mut world = World::zoned(["a", "b", "c", "b"]);
     world.choose("replica-zone-soft-anti-affinity", "false");
     world.declare_on("v", &["n1", "n2", "n3"], |spec| spec.data_locality = DataLocality::BestEffort);
@@ -125,7 +125,7 @@ fn a_local_copy_takes_the_place_of_the_one_in_its_zone_and_none_is_missing_meanw
 }
 
 #[test]
-fn without_room_for_a_local_copy_the_volume_is_served_and_says_why() {
+fn without_space_for_a_local_replica_the_volume_is_served_and_reports_why() {
     let mut world = plain();
     world.declare_on("v", &["n1", "n2"], |spec| spec.data_locality = DataLocality::BestEffort);
     world.edit_node("n4", |spec| spec.allow_scheduling = false);
@@ -135,7 +135,7 @@ fn without_room_for_a_local_copy_the_volume_is_served_and_says_why() {
 }
 
 #[test]
-fn hosts_of_a_strictly_local_volume_wait_until_its_copy_has_come() {
+fn hosts_of_a_strictly_local_volume_wait_for_the_local_replica() {
     let mut world = plain();
     world.declare_on("v", &["n1"], |spec| {
         spec.data_locality = DataLocality::StrictLocal;
@@ -152,7 +152,7 @@ fn hosts_of_a_strictly_local_volume_wait_until_its_copy_has_come() {
 }
 
 #[test]
-fn copies_move_apart_only_when_balance_is_wanted() {
+fn replicas_move_apart_only_with_auto_balance() {
     let mut world = World::zoned(["a", "a", "a", "b"]);
     world.declare_on("v", &["n1", "n1", "n1"], |spec| spec.replica_soft_anti_affinity = true);
     world.attach("v", "n1");
@@ -165,7 +165,7 @@ fn copies_move_apart_only_when_balance_is_wanted() {
 }
 
 #[test]
-fn copies_leave_a_full_disk_one_at_a_time_and_only_for_one_that_is_not() {
+fn replicas_leave_a_full_disk_one_at_a_time_and_only_for_one_with_space() {
     let mut world = plain();
     for name in ["v", "w"] {
         world.declare_on(name, &["n1"], |spec| spec.replica_auto_balance = Some(AutoBalance::BestEffort));
@@ -182,7 +182,7 @@ fn copies_leave_a_full_disk_one_at_a_time_and_only_for_one_that_is_not() {
 }
 
 #[test]
-fn the_only_copy_of_an_evicted_node_takes_its_snapshots_along() {
+fn evicting_the_only_replica_keeps_its_snapshots() {
     let mut world = plain();
     world.declare_on("v", &["n1"], |_| {});
     (0..3).for_each(|_| world.want_snapshot());
@@ -195,7 +195,7 @@ fn the_only_copy_of_an_evicted_node_takes_its_snapshots_along() {
 }
 
 #[test]
-fn a_detached_volume_gets_a_lost_copy_again_when_it_wants_that_and_there_is_a_place() {
+fn offline_rebuilding_replaces_a_lost_replica_when_a_disk_is_eligible() {
     let mut world = plain();
     world.declare_on("v", &["n1", "n2", "n3"], |spec| spec.offline_replica_rebuilding = Some(true));
     world.declare_on("w", &["n1", "n2", "n3"], |_| {});
@@ -212,7 +212,7 @@ fn a_detached_volume_gets_a_lost_copy_again_when_it_wants_that_and_there_is_a_pl
 }
 
 #[test]
-fn all_copies_that_a_volume_lacks_are_rebuilt_together() {
+fn all_missing_replicas_are_rebuilt_together() {
     let mut world = plain();
     world.declare_on("v", &["n1", "n2", "n3"], |_| {});
     world.attach("v", "n1");
@@ -224,7 +224,7 @@ fn all_copies_that_a_volume_lacks_are_rebuilt_together() {
 }
 
 /// Two volumes, served by two nodes, whose replicas on a third node are about to be rebuilt.
-fn two_that_heal(setting: &str, value: &str) -> World {
+fn two_about_to_rebuild(setting: &str, value: &str) -> World {
     let mut world = plain();
     world.choose(setting, value);
     for (name, node) in [("v", "n1"), ("w", "n2")] {
@@ -240,7 +240,7 @@ fn two_that_heal(setting: &str, value: &str) -> World {
 #[test]
 fn a_node_receives_no_more_rebuilds_at_once_than_it_may() {
     for limit in 0..3 {
-        let mut world = two_that_heal("concurrent-replica-rebuild-per-node-limit", &limit.to_string());
+        let mut world = two_about_to_rebuild("concurrent-replica-rebuild-per-node-limit", &limit.to_string());
         assert_eq!(world.watch(World::rebuilding).last(), Some(&limit));
         assert_eq!(world.holders("v").len() + world.holders("w").len(), if limit > 0 { 4 } else { 2 });
     }
@@ -248,7 +248,7 @@ fn a_node_receives_no_more_rebuilds_at_once_than_it_may() {
 
 #[test]
 fn nodes_that_rebuild_share_the_clusters_bandwidth_within_their_own() {
-    let mut world = two_that_heal("rebuild-bandwidth-cluster-limit", "100");
+    let mut world = two_about_to_rebuild("rebuild-bandwidth-cluster-limit", "100");
     world.choose("rebuild-bandwidth-per-node-limit", "80");
     let limits = |world: &World| ["n1", "n2"].map(|node| world.truth.agents[node].rebuild_limit >> 20);
     assert!(world.watch(|world| (world.rebuilding(), limits(world))).contains(&(2, [50, 50])));
@@ -256,7 +256,7 @@ fn nodes_that_rebuild_share_the_clusters_bandwidth_within_their_own() {
 }
 
 #[test]
-fn a_copy_that_is_lost_in_the_middle_of_its_move_is_kept_for_its_snapshots() {
+fn a_replica_that_fails_during_its_move_is_kept_for_its_snapshots() {
     let mut world = plain();
     world.declare_on("v", &["n1"], |_| {});
     (0..3).for_each(|_| world.want_snapshot());

@@ -190,7 +190,7 @@ fn stale_alone() -> (World, String) {
 }
 
 #[test]
-fn a_stale_copy_is_forced_and_the_others_are_kept_until_they_are_purged() {
+fn a_stale_replica_is_forced_and_the_others_are_kept_until_purged() {
     let (mut world, stale) = stale_alone();
     let node = world.node_of(&stale);
     world.want("v", Some(&node));
@@ -236,9 +236,9 @@ fn a_stale_copy_is_forced_and_the_others_are_kept_until_they_are_purged() {
 fn force_is_refused_while_it_is_not_needed_or_the_volume_is_attached_and_stays_refused() {
     let mut world = world_with_volume();
     let any = world.names()[0].clone();
-    let stranger = world.ask(RecoveryAction::ForceOpen, "x", &[]);
+    let unauthenticated = world.ask(RecoveryAction::ForceOpen, "x", &[]);
     world.settle();
-    assert!(world.account(&stranger).message.contains("replica is \"x\""));
+    assert!(world.account(&unauthenticated).message.contains("replica is \"x\""));
     world.want("v", Some("n1"));
     world.settle();
     let attached = world.ask(RecoveryAction::ForceOpen, &any, &[]);
@@ -298,7 +298,7 @@ fn without_its_record_the_volume_is_held_until_an_operator_recovers_it() {
 }
 
 #[test]
-fn a_restored_cluster_holds_every_volume_until_all_copies_were_read() {
+fn a_restored_cluster_holds_every_volume_until_all_replicas_were_read() {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     world.settle();
@@ -330,7 +330,7 @@ fn a_restored_cluster_holds_every_volume_until_all_copies_were_read() {
 
 #[derive(Clone, Debug)]
 enum Trouble {
-    Usual(Happening),
+    Usual(Operation),
     Force(usize),
     Recover(Option<usize>),
     Purge(usize),

@@ -58,7 +58,7 @@ impl World {
     }
 
     /// The agent reports a replica's snapshots.
-    pub(super) fn tell_snapshots(&mut self, node: &str, replica: &str) {
+    pub(super) fn report_snapshots(&mut self, node: &str, replica: &str) {
         let names = self.snapshots.on.get(replica).cloned().unwrap_or_default();
         let sizes = names.iter().map(|name| (name.clone(), self.space.of_snapshot(replica, name).max(1))).collect();
         if let Some(view) = self.agent(node).replicas.get_mut(replica) {
@@ -91,21 +91,21 @@ impl World {
         if self.clones.gets(replica) {
             self.clones.got(replica, snapshot);
             self.agent(node).replicas.get_mut(replica).unwrap().state = InstanceState::Running;
-            self.tell_source(node, replica);
+            self.report_source(node, replica);
             return Ok(());
         }
         assert!(base.is_empty() || self.snapshots.has(replica, base), "{replica} does not have the base {base}");
         self.reserve_copy(node, replica, snapshot)?;
         self.snapshots.on.entry(replica.clone()).or_default().insert(snapshot.clone());
         self.snapshots.copied.insert((replica.clone(), snapshot.clone()));
-        self.tell_snapshots(node, replica);
+        self.report_snapshots(node, replica);
         Ok(())
     }
 
     fn put_snapshot(&mut self, replica: &str, uuid: &str) {
         self.snapshots.on.entry(replica.to_owned()).or_default().insert(uuid.to_owned());
         for node in self.up.clone() {
-            self.tell_snapshots(&node, replica);
+            self.report_snapshots(&node, replica);
         }
     }
 
@@ -188,7 +188,7 @@ impl World {
             names.remove(uuid);
         }
         self.snapshots.copied.remove(&(replica.to_owned(), uuid.to_owned()));
-        self.tell_snapshots(node, replica);
+        self.report_snapshots(node, replica);
     }
 
     /// Checks that replicas hold the ready snapshots that list them, and that each UUID belongs to one snapshot.
@@ -281,7 +281,7 @@ fn a_snapshot_goes_from_a_node_that_was_down_once_it_is_back_and_its_object_wait
 }
 
 #[test]
-fn a_copy_that_is_made_later_gets_all_snapshots_from_the_oldest_on() {
+fn a_new_replica_copies_all_snapshots_oldest_first() {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     (0..3).for_each(|_| world.want_snapshot());

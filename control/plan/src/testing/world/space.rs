@@ -151,7 +151,7 @@ impl World {
             return;
         }
         for replica in full {
-            self.swap(volume, |config| put_out(config, &replica));
+            self.swap(volume, |config| eject(config, &replica));
             let member = self.agent(&node).engines.get_mut(volume).unwrap().replicas.get_mut(&replica).unwrap();
             (member.mode, member.cause) = (MemberMode::Out, Some(FailureCause::OutOfSpace));
             self.space.ejected.insert(replica);
@@ -200,7 +200,7 @@ fn neighbours() -> World {
 
 #[derive(Clone, Debug)]
 enum Use {
-    Usual(Happening),
+    Usual(Operation),
     Write(&'static str),
     WriteAndSnapshot,
     Clone,
@@ -209,10 +209,10 @@ enum Use {
 
 fn history() -> impl Strategy<Value = Vec<Use>> {
     let usual = prop_oneof![
-        4 => (1..10_u32).prop_map(Happening::Ticks),
-        1 => (0..4_usize).prop_map(Happening::DeleteSnapshot),
-        1 => (25..70_i64).prop_map(Happening::Size),
-        1 => (0..NODES.len(), any::<bool>()).prop_map(|(node, evict)| Happening::Evict(node, evict)),
+        4 => (1..10_u32).prop_map(Operation::Ticks),
+        1 => (0..4_usize).prop_map(Operation::DeleteSnapshot),
+        1 => (25..70_i64).prop_map(Operation::Size),
+        1 => (0..NODES.len(), any::<bool>()).prop_map(|(node, evict)| Operation::Evict(node, evict)),
     ];
     let one = prop_oneof![
         6 => usual.prop_map(Use::Usual),

@@ -27,7 +27,7 @@ impl World {
                 {
                     break;
                 }
-                if !self.carry_out(&action) {
+                if !self.execute(&action) {
                     break;
                 }
             }
@@ -71,7 +71,7 @@ proptest! {
 }
 
 #[test]
-fn a_copy_that_has_joined_since_the_cached_record_is_not_deleted() {
+fn a_replica_that_has_joined_since_the_cached_record_is_not_deleted() {
     let mut world = world_with_volume();
     world.want("v", Some("n1"));
     world.settle();
@@ -86,7 +86,7 @@ fn a_copy_that_has_joined_since_the_cached_record_is_not_deleted() {
 }
 
 #[test]
-fn an_owner_of_before_does_nothing_whichever_of_its_caches_is_old() {
+fn a_previous_owner_does_nothing_whichever_cache_is_stale() {
     for old in [Kind::Volume, Kind::Engine] {
         let mut world = world_with_volume();
         world.want("v", Some("n1"));
@@ -103,7 +103,7 @@ fn an_owner_of_before_does_nothing_whichever_of_its_caches_is_old() {
 
 /// Managers do not poll, so a change must trigger a reconcile of every object that it creates work for.
 #[test]
-fn whatever_has_work_to_do_was_woken() {
+fn every_object_with_work_is_queued() {
     let mut world = world_with_volume();
     let mut waiting = BTreeSet::new();
     let mut seen_last: BTreeMap<&str, Observed> = NODES.map(|node| (node, world.seen_by(node))).into();
@@ -131,14 +131,14 @@ fn whatever_has_work_to_do_was_woken() {
             waiting.extend(keys.into_iter().map(|key| (node, key)));
         }
     };
-    use Happening::{DeleteSnapshot, Evict, Replicas, Size, Snapshot, Want};
+    use Operation::{DeleteSnapshot, Evict, Replicas, Size, Snapshot, Want};
     for happening in [Want(Some(0)), Snapshot, Size(2), Replicas(2), Evict(0, true), DeleteSnapshot(0), Want(None)] {
         happen(&mut world, &happening);
         loop {
             wake(&world, &mut waiting);
             let Some((node, key)) = waiting.pop_first() else { if world.move_mirrors() { continue } else { break } };
             for action in crate::plan(&world.seen_by(node), &key, world.now()) {
-                world.carry_out(&action);
+                world.execute(&action);
             }
         }
         for seen in NODES.map(|node| world.seen_by(node)) {

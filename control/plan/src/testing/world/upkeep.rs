@@ -56,7 +56,7 @@ fn failed(checks: Vec<upgrade::Check>) -> Vec<String> {
 }
 
 #[test]
-fn a_node_with_a_copy_changes_over_only_while_the_volume_is_whole() {
+fn a_node_with_a_replica_switches_image_only_while_the_volume_is_complete() {
     let mut world = with_images();
     world.choose("default-engine-image", "new");
     for (before, node) in NODES.into_iter().enumerate() {
@@ -94,7 +94,7 @@ fn an_image_that_does_not_start_or_is_not_there_goes_no_further() {
 }
 
 #[test]
-fn a_release_goes_on_a_sound_cluster_one_minor_version_at_a_time() {
+fn an_upgrade_needs_a_healthy_cluster_and_one_minor_version_step() {
     let mut world = with_images();
     assert!(failed(upgrade::after(&world.truth, env!("CARGO_PKG_VERSION"))).is_empty());
     assert_eq!(failed(upgrade::after(&world.truth, "99.0.0")).len(), 1);
@@ -128,7 +128,7 @@ fn a_volume_gets_its_own_process_when_it_is_attached_and_its_image_at_once() {
 }
 
 #[test]
-fn only_an_orphan_that_a_complete_volume_does_without_goes_by_itself() {
+fn only_an_orphan_of_a_complete_volume_is_deleted_automatically() {
     let mut world = world_with_volume();
     let member = world.config("v").unwrap().in_sync.remove(0);
     ["v-r-old", "w-r-old"].iter().for_each(|name| world.start_replica("n1", name, (true, 1 << 20), None).unwrap());
@@ -168,12 +168,14 @@ fn a_job_trims_a_volume_while_it_is_attached() {
 }
 
 #[test]
-fn a_bundle_does_not_wait_for_ever_for_a_silent_agent_and_goes_in_time() {
+fn a_bundle_times_out_on_an_unresponsive_agent_and_expires() {
     let mut world = world_with_volume();
     world.agent("n3").connected = false;
     let spec = SupportBundleSpec { description: String::new(), ttl_seconds: 100 };
     world.truth.support_bundles.put(Arc::new(SupportBundle { metadata: meta("b"), spec, status: None }));
-    for (seconds, says) in [(0, "Collecting: collecting data from the nodes"), (45, "Partial: no data was received from n3"), (100, "")] {
+    for (seconds, says) in
+        [(0, "Collecting: collecting data from the nodes"), (45, "Partial: no data was received from n3"), (100, "")]
+    {
         world.second += seconds;
         world.ticks(3);
         assert_eq!(world.says(Kind::SupportBundle, "b", "Ready"), says);

@@ -43,7 +43,7 @@ pub(crate) fn needs_engine(pass: &Pass<'_>) -> bool {
 }
 
 /// Why the volume does not have the requested size: a condition reason and message.
-struct Held(&'static str, String);
+struct Pending(&'static str, String);
 
 pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if pass.old.is_deleting() {
@@ -57,9 +57,12 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
         condition::remove(&mut pass.status().conditions, CONDITION_EXPANDED);
         return;
     }
-    let Held(reason, message) = if wanted < config.size {
+    let Pending(reason, message) = if wanted < config.size {
         let has = bytes(config.size);
-        Held(CANNOT_SHRINK, format!("the volume has {has} and cannot shrink; spec.size must be at least {}", config.size))
+        Pending(
+            CANNOT_SHRINK,
+            format!("the volume has {has} and cannot shrink; spec.size must be at least {}", config.size),
+        )
     } else {
         grow(pass, config, wanted)
     };
@@ -74,7 +77,7 @@ fn want(pass: &mut Pass<'_>, size: i64, names: &[String]) {
 }
 
 /// Performs the next step of the expansion, and returns what it is waiting for.
-fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
+fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     let volume = pass.name;
     let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
     let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
@@ -83,53 +86,59 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     if let Err(why) = refused {
         let cancel = format!("addax volume expand {volume} {}", config.size);
         let message = format!("{why}; free space on that disk, or cancel the expansion with `{cancel}`");
-        return Held(if why.is_lasting() { INSUFFICIENT_SPACE } else { "Waiting" }, message);
+        return Pending(if why.is_lasting() { INSUFFICIENT_SPACE } else { "Waiting" }, message);
     }
     if readable.is_empty() {
-        return Held("Waiting", super::report::no_source(pass, config));
+        return Pending("Waiting", super::report::no_source(pass, config));
     }
     let readable: Vec<String> = readable.into_iter().map(ResourceExt::name_any).collect();
     want(pass, wanted, &readable);
     if !members::serving(pass) {
         let tickets = pass.observed.attachments.get(volume).and_then(|found| found.status.as_ref());
         let why = crate::attachment::obstacle(tickets).or(attachment_obstacle(&pass.new));
-        return Held("Waiting", format!("waiting for the volume's engine: {}", why.unwrap_or("it is being started")));
+        return Pending(
+            "Waiting",
+            format!("waiting for the volume's engine: {}", why.unwrap_or("it is being started")),
+        );
     }
     if !config.rebuilding.is_empty() {
         let targets = config.rebuilding.join(", ");
-        return Held("Waiting", format!("waiting for the rebuild of {targets}; `addax volume show {volume}` shows it"));
+        return Pending(
+            "Waiting",
+            format!("waiting for the rebuild of {targets}; `addax volume show {volume}` shows it"),
+        );
     }
     let is_small = |replica: &&Replica| replica.status.as_ref().is_none_or(|status| status.size < wanted);
     let blocking = |replica: &&Replica| is_small(replica) || !pass.is_readable(replica);
     let held = pass.in_sync(config).filter(blocking).map(|replica| {
         match (pass.fault(replica), health::agent_message(replica)) {
-            (Some(fault), _) if !fault.is_readable() => Held("Waiting", fault.with_remedy()),
-            (_, "") => Held("Expanding", format!("{} is being expanded", named(replica))),
+            (Some(fault), _) if !fault.is_readable() => Pending("Waiting", fault.with_remedy()),
+            (_, "") => Pending("Expanding", format!("{} is being expanded", named(replica))),
             (_, error) => {
                 let remedy = health::fix_on_node(&replica.spec.node_id);
-                Held("Waiting", format!("{} cannot be expanded ({error}); {remedy}", named(replica)))
+                Pending("Waiting", format!("{} cannot be expanded ({error}); {remedy}", named(replica)))
             }
         }
     });
-    let held = held.min_by_key(|Held(reason, _)| *reason == "Expanding");
+    let held = held.min_by_key(|Pending(reason, _)| *reason == "Expanding");
     held.unwrap_or_else(|| ask(pass, config, wanted))
 }
 
 /// Requests the expansion from the engine.
-fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
+fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     let to = bytes(wanted);
     if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
         let command = format!("addax volume move {} --node NODE", pass.name);
         let text =
             format!("upstream SPDK cannot expand a volume; `{command}` moves it to a node that runs addax-engine");
-        return Held("NotSupported", text);
+        return Pending("NotSupported", text);
     }
     if revert::is_under_way(pass) {
-        return Held("Waiting", "the volume is being reverted to a snapshot".to_owned());
+        return Pending("Waiting", "the volume is being reverted to a snapshot".to_owned());
     }
     let Some((node, agent)) = revert::engine_agent(pass) else {
         let node = &pass.new.spec.node_id;
-        return Held("Waiting", format!("the agent of node {node} does not respond; {}", health::revive_node(node)));
+        return Pending("Waiting", format!("the agent of node {node} does not respond; {}", health::revive_node(node)));
     };
     let target = CallTarget::Expansion(pass.name.to_owned(), wanted);
     let failure = agent.failures.get(&target);
@@ -144,9 +153,9 @@ fn ask(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Held {
     match failure {
         Some(failure) => {
             let remedy = health::fix_on_node(&node);
-            Held("Expanding", format!("the expansion from {from} to {to} failed ({}); {remedy}", failure.message))
+            Pending("Expanding", format!("the expansion from {from} to {to} failed ({}); {remedy}", failure.message))
         }
-        None => Held("Expanding", format!("expanding online from {from} to {to}")),
+        None => Pending("Expanding", format!("expanding online from {from} to {to}")),
     }
 }
 

@@ -58,7 +58,7 @@ fn call(mib: i64) -> AgentCall {
 }
 
 #[test]
-fn rule_20_copies_grow_first_then_the_volume_and_then_there_is_no_condition() {
+fn rule_20_replicas_are_expanded_before_the_volume() {
     let (seen, none) = step(&wanted(4), 0);
     assert_eq!((sizes(&seen), none, held(&seen).0.as_str()), (vec![4, 4], vec![], "Expanding"));
     let (seen, none) = step(&grown(seen, "a"), 1);
@@ -84,13 +84,15 @@ fn rule_20_copies_grow_first_then_the_volume_and_then_there_is_no_condition() {
 }
 
 #[test]
-fn rule_20_without_room_for_all_no_copy_grows_and_the_numbers_are_told() {
+fn rule_20_without_space_for_all_no_replica_is_expanded() {
     let seen = wanted(60).with(node("n2").disk("d", 100 * MIB).available("d", 50 * MIB));
     let (seen, none) = step(&seen, 0);
     assert_eq!((sizes(&seen), none), (vec![1, 1], vec![]));
     let (reason, message) = held(&seen);
     assert_eq!(reason, "InsufficientSpace");
-    assert!(message.contains("replica b") && message.contains("59 MiB more on n2/d") && message.contains("50 MiB free"));
+    assert!(
+        message.contains("replica b") && message.contains("59 MiB more on n2/d") && message.contains("50 MiB free")
+    );
     // Two replicas on one disk share its free space.
     let shared = wanted(60).with(replica("b", "v").on("n1", "d").running().was_healthy(0));
     assert_eq!(held(&step(&shared, 0).0).0, "InsufficientSpace");
@@ -128,7 +130,7 @@ fn rule_20_nothing_shrinks() {
 }
 
 #[test]
-fn rule_10_a_copy_that_is_smaller_than_the_record_is_not_rebuilt_before_it_has_grown() {
+fn rule_10_a_small_replica_is_expanded_before_it_is_rebuilt() {
     let object = volume("v").replicas(3).in_sync(&["a", "b"]).attached_to("n1");
     let seen = wanted(1).with(object).with(node("n3").disk("d", 100 * MIB));
     let mut seen = seen.with(replica("c", "v").on("n3", "d").running().failed(0));
@@ -144,7 +146,7 @@ fn rule_10_a_copy_that_is_smaller_than_the_record_is_not_rebuilt_before_it_has_g
 }
 
 #[test]
-fn a_size_that_was_changed_while_the_copies_were_made_is_reached_afterwards() {
+fn a_size_change_during_creation_is_applied_afterwards() {
     let seen = observed().with(node("n1").disk("d", 100 * MIB)).with(volume("v").replicas(1)).with(attachment("v"));
     let seen = want(seen.with(replica("a", "v").on("n1", "d").running().fresh(true)), 4);
     let (seen, _) = step(&seen, 0);

@@ -12,7 +12,7 @@
 
 use addax_api::Time;
 use addax_api::Volume;
-use addax_api::integrity::{Corruption, IntegrityStatus, PLACES_MAX, VerifyPhase, VerifyStatus};
+use addax_api::integrity::{Corruption, DAMAGED_RANGES_MAX, IntegrityStatus, VerifyPhase, VerifyStatus};
 use addax_api::volume::{CONDITION_INTACT, VolumeConfig, VolumeStatus};
 use jiff::{SignedDuration, Timestamp};
 
@@ -38,7 +38,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
     begin(pass, &mut status);
     if let Some(verify) = status.verify.as_mut().filter(|verify| verify.is_under_way()) {
-        go_on(pass, config, verify, seen.as_ref());
+        resume(pass, config, verify, seen.as_ref());
     }
     judge(pass, &status, seen.as_ref());
     if before.is_some() || status != IntegrityStatus::default() {
@@ -56,7 +56,7 @@ fn seen(pass: &Pass<'_>) -> Option<AgentIntegrity> {
 fn remember(known: &mut Vec<Corruption>, found: &[Corruption]) {
     known.retain(|place| !found.contains(place));
     known.extend_from_slice(found);
-    let surplus = known.len().saturating_sub(PLACES_MAX);
+    let surplus = known.len().saturating_sub(DAMAGED_RANGES_MAX);
     known.drain(..surplus);
 }
 
@@ -104,7 +104,7 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<Strin
     Some(if name.len() > 64 { format!("s{}", pass.now.as_second()) } else { name })
 }
 
-fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
+fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {
     if pass.new.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
         verify.phase = VerifyPhase::Rejected;
         verify.ended_at = Some(Time(pass.now));
@@ -155,7 +155,8 @@ fn judge(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentInteg
     match &status.verify {
         Some(verify) if verify.lost + verify.undecided > 0 => {
             let (lost, undecided) = (verify.lost, verify.undecided);
-            let text = format!("{lost} bytes are corrupted on all replicas, and the replicas differ in {undecided} bytes");
+            let text =
+                format!("{lost} bytes are corrupted on all replicas, and the replicas differ in {undecided} bytes");
             pass.set_condition(CONDITION_INTACT, false, "Corrupted", &text);
         }
         _ if damaged => {

@@ -52,7 +52,7 @@ fn call(position: i64) -> AgentCall {
 }
 
 #[test]
-fn a_request_is_carried_out_once_and_goes_on_where_another_engine_was() {
+fn a_verification_runs_once_and_resumes_on_another_engine() {
     let mut seen = attached();
     tell(&mut seen, AgentIntegrity { checksums: true, ..AgentIntegrity::default() });
     change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".to_owned(), bytes_per_second: 7 }));
@@ -103,9 +103,9 @@ fn attached_volumes_are_verified_when_the_interval_is_over() {
 }
 
 #[test]
-fn places_are_remembered_once_and_the_oldest_go() {
+fn corrupted_ranges_are_deduplicated_and_the_oldest_are_dropped() {
     let place = |offset| Corruption { offset, ..Corruption::default() };
     let mut known: Vec<Corruption> = (0..31).map(place).collect();
     remember(&mut known, &[place(3), place(40), place(41)]);
-    assert_eq!((known.len(), known[0].offset, known[31].offset), (PLACES_MAX, 1, 41));
+    assert_eq!((known.len(), known[0].offset, known[31].offset), (DAMAGED_RANGES_MAX, 1, 41));
 }

@@ -129,9 +129,7 @@ fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
         return Err(format!("snapshot {name} is being deleted"));
     }
     let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready);
-    status.ok_or_else(|| {
-        format!("snapshot {name} is not ready: it must have been taken, and a replica must hold it")
-    })
+    status.ok_or_else(|| format!("snapshot {name} is not ready: it must have been taken, and a replica must hold it"))
 }
 
 /// Checks that no host is allowed, either now or once the volume is attached for its tickets.
@@ -156,20 +154,27 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     }
     let told = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.allowed_hosts.join(", "));
     match told.filter(|hosts| !hosts.is_empty()) {
-        Some(hosts) => Err(format!("the volume is still being detached from the hosts {hosts}; retry when it is detached")),
+        Some(hosts) => {
+            Err(format!("the volume is still being detached from the hosts {hosts}; retry when it is detached"))
+        }
         None => Ok(()),
     }
 }
 
 /// Advances the revert in progress, and updates the ticket that it needs.
-pub(super) fn go_on(pass: &mut Pass<'_>, config: &VolumeConfig) {
+pub(super) fn resume(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let revert = pass.new.status.as_ref().and_then(|status| status.revert.clone());
     if let Some(old) = revert {
         let mut revert = old.clone();
         let ask = match revert.phase {
             RevertPhase::Reverting => advance(pass, config, &mut revert),
             RevertPhase::Failed if names(config, &revert) => {
-                end(pass, &mut revert, RevertPhase::Reverted, "the membership record shows that the revert succeeded after the timeout");
+                end(
+                    pass,
+                    &mut revert,
+                    RevertPhase::Reverted,
+                    "the membership record shows that the revert succeeded after the timeout",
+                );
                 None
             }
             _ => None,

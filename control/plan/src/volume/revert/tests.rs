@@ -132,7 +132,7 @@ fn rule_19_no_host_is_allowed_meanwhile_and_those_of_tickets_that_come_are_after
 }
 
 #[test]
-fn what_speaks_against_it_refuses_it_for_good_and_says_what_is_allowed() {
+fn an_invalid_request_is_rejected_permanently_with_the_reason() {
     let cli = || attachment("v").ticket_for("cli", TicketType::Api, "n1", &["nqn.h"]);
     let cases = [
         (asked().with(cli()), "ticket cli allows the hosts nqn.h"),

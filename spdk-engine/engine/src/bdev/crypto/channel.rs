@@ -65,14 +65,14 @@ impl Channel for CryptoChannel {
             IoOp::WriteZeroes | IoOp::Compare => core.complete(io, Status::INVALID_OPCODE.with_dnr()),
             _ => {
                 let bufs = io.bufs.clone();
-                self.0.hand_on(core, io, bufs);
+                self.0.submit_to_base(core, io, bufs);
             }
         }
     }
 
     fn close(&self, core: &Core) {
         self.0.closing.set(true);
-        self.0.close_if_over(core);
+        self.0.close_if_drained(core);
     }
 }
 
@@ -82,7 +82,7 @@ impl Inner {
             return self.waiting.borrow_mut().push_back(io);
         }
         match self.encrypted(core, &io) {
-            Some(bufs) => self.hand_on(core, io, bufs),
+            Some(bufs) => self.submit_to_base(core, io, bufs),
             None => {
                 self.waiting.borrow_mut().push_back(io);
                 self.retry_later(core);
@@ -90,7 +90,7 @@ impl Inner {
         }
     }
 
-    fn hand_on(self: &Rc<Self>, core: &Core, io: Io, bufs: Bufs) {
+    fn submit_to_base(self: &Rc<Self>, core: &Core, io: Io, bufs: Bufs) {
         let (op, lba, blocks) = (io.op, io.lba, io.blocks);
         let tag = self.running.borrow_mut().insert(io) as u64;
         self.base.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
@@ -165,16 +165,16 @@ impl Inner {
     fn retry(self: &Rc<Self>, core: &Core) {
         loop {
             let next = self.waiting.borrow_mut().pop_front();
-            let Some(io) = next else { return self.close_if_over(core) };
+            let Some(io) = next else { return self.close_if_drained(core) };
             let Some(bufs) = self.encrypted(core, &io) else {
                 self.waiting.borrow_mut().push_front(io);
                 return self.retry_later(core);
             };
-            self.hand_on(core, io, bufs);
+            self.submit_to_base(core, io, bufs);
         }
     }
 
-    fn close_if_over(&self, core: &Core) {
+    fn close_if_drained(&self, core: &Core) {
         if self.closing.get() && self.waiting.borrow().is_empty() {
             self.closing.set(false);
             self.base.close(core);

@@ -27,18 +27,18 @@ const HEX_MAX: usize = 256;
 pub struct Key {
     pub name: String,
     pub xts: Xts,
-    shown: Option<Shown>,
+    shown: Option<ReportedKey>,
 }
 
 /// Key material reported by `accel_crypto_keys_get`.
-struct Shown {
+struct ReportedKey {
     key: Zeroizing<String>,
     key2: Zeroizing<String>,
     /// Whether a tweak mode was specified, in which case it is reported too.
     with_mode: bool,
 }
 
-impl std::fmt::Debug for Shown {
+impl std::fmt::Debug for ReportedKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("(secret)")
     }
@@ -127,7 +127,7 @@ pub fn make(
         return Err(libc::EEXIST);
     }
     let (key, key2) = (Zeroizing::new(key.to_owned()), Zeroizing::new(key2.to_owned()));
-    let shown = Some(Shown { key, key2, with_mode: mode.is_some() });
+    let shown = Some(ReportedKey { key, key2, with_mode: mode.is_some() });
     let made = Arc::new(Key { name: name.to_owned(), xts, shown });
     keys.0.borrow_mut().push(Arc::clone(&made));
     Ok(made)

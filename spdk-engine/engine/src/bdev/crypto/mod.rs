@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
-use super::over::{self, Over};
+use super::over::{self, VirtualBdevSpec};
 use super::registry::Entry;
 use super::{Bdev, BdevError, BdevInfo, Channel, IoTypes};
 use crate::app::App;
@@ -77,7 +77,7 @@ fn create(app: &App, params: Option<Value>) -> RpcResult {
         json!({ "base_bdev_name": request.base_bdev_name, "name": request.name, "key_name": key_name.clone() });
     let created = over::create(
         app,
-        Over {
+        VirtualBdevSpec {
             name: request.name.clone(),
             base: request.base_bdev_name,
             module: MODULE,

@@ -61,7 +61,7 @@ fn pieces(len: usize, cuts: &[usize]) -> (Vec<u8>, Bufs) {
 }
 
 #[test]
-fn the_base_holds_what_the_key_makes_of_it_however_buffers_are_cut() {
+fn base_holds_the_ciphertext_however_buffers_are_split() {
     for cuts in [&[][..], &[4096], &[100, 5000, 5001, 12288], &[16383]] {
         let (mut world, medium) = world();
         key(&mut world);
@@ -129,7 +129,7 @@ fn writes_wait_for_buffers_in_their_order() {
 }
 
 #[test]
-fn keys_are_refused_and_shown_as_by_spdk() {
+fn keys_are_validated_and_reported_as_in_spdk() {
     let (mut world, _) = world();
     let mut refused = |params: Value, code: i64, text: &str| {
         let error = world.call("accel_crypto_key_create", params).unwrap_err();
@@ -163,7 +163,7 @@ fn keys_are_refused_and_shown_as_by_spdk() {
 }
 
 #[test]
-fn devices_come_and_go_with_their_base_and_their_own_key() {
+fn bdevs_follow_their_base_and_delete_their_implicit_key() {
     let (mut world, medium) = world();
     let legacy = json!({ "base_bdev_name": "later", "name": "c", "key": KEY, "key2": KEY2, "cipher": "AES_XTS" });
     assert_eq!(world.ok("bdev_crypto_create", legacy.clone()), json!("c"));
@@ -205,10 +205,10 @@ fn devices_come_and_go_with_their_base_and_their_own_key() {
 }
 
 #[test]
-fn a_key_from_a_file_of_the_keyring_is_named_and_nothing_else() {
+fn only_the_name_of_a_keyring_key_is_exposed() {
     let (mut world, medium) = world();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("key");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("key");
     std::fs::write(&path, format!("{KEY}{KEY2}\n")).unwrap();
     let set_mode = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
     set_mode(0o640);

@@ -149,7 +149,7 @@ mod tests {
 
     /// Batching must not affect the result: a long block encrypts as its cipher blocks would one by one.
     #[test]
-    fn long_blocks_go_back_and_forth() {
+    fn long_blocks_round_trip() {
         for bits in [16, 32] {
             let key: Vec<u8> = (0..bits).collect();
             let key2: Vec<u8> = (100..100 + bits).collect();

@@ -5,7 +5,7 @@
 //! clusters and operations that release clusters need a request to the lvstore's owner core (`asks.rs`), after which a
 //! write restarts from the lookup.
 //!
-//! *Invariants.* All in-flight disk I/O is tracked in the lvstore's [`Flights`](super::flights::Flights) and in this
+//! *Invariants.* All in-flight disk I/O is tracked in the lvstore's [`InFlightCounter`](super::flights::InFlightCounter) and in this
 //! channel, so that the lvstore can wait for it. A stopped channel queues new I/O and submits nothing. An I/O that
 //! waits for the owner core is not in flight on the disk: it does not delay a stop, and its lookup is repeated when the
 //! response arrives.
@@ -25,8 +25,8 @@ use nvme_wire::Status;
 use slab::Slab;
 
 use super::durability::Mark;
-use super::percore::{Cores, StoreCore};
-use super::requests::Asks;
+use super::percore::{CoreLvolState, StoreCore};
+use super::requests::OwnerRequests;
 use super::shared::Volume;
 use super::split::Split;
 use crate::bdev::lvol::inflight::Period;
@@ -45,7 +45,7 @@ impl LvolChannel {
     /// # Errors
     /// Fails if the base device cannot be opened.
     pub fn open(core: &Core, volume: &Arc<Volume>) -> Result<Self, BdevError> {
-        let cores = Cores::of(core);
+        let cores = CoreLvolState::of(core);
         let store = cores.store(core, &volume.store)?;
         let inner = Rc::new(Inner {
             id: cores.next_channel(),
@@ -54,8 +54,8 @@ impl LvolChannel {
             view: RefCell::new(volume.map.view()),
             running: RefCell::default(),
             splits: RefCell::default(),
-            asks: Asks::default(),
-            kept: RefCell::default(),
+            asks: OwnerRequests::default(),
+            queued: RefCell::default(),
             stopped: Cell::new(cores.is_stopped(volume.key())),
             stops: RefCell::default(),
             closed: Cell::new(false),
@@ -88,7 +88,7 @@ impl Drop for LvolChannel {
     fn drop(&mut self) {
         let inner = Rc::clone(&self.inner);
         inner.closed.set(true);
-        self.core.defer(move |core| inner.leave_if_idle(core));
+        self.core.defer(move |core| inner.unregister_if_idle(core));
     }
 }
 
@@ -117,14 +117,14 @@ impl Clusters {
 /// An in-flight disk I/O.
 pub enum Running {
     /// An unsplit I/O.
-    Whole { origin: Origin, period: Period, then: Then },
+    Whole { origin: Origin, period: Period, then: FollowUp },
     /// A child I/O. `split` is the index of its parent in the channel's `splits`.
-    Piece { split: usize, period: Period },
+    ChildIo { split: usize, period: Period },
 }
 
 /// Action to take when a disk I/O succeeds.
 #[derive(Clone, Copy)]
-pub enum Then {
+pub enum FollowUp {
     /// No further action.
     Done,
     /// Flush, because the I/O must be durable and depends on metadata that is not durable yet.
@@ -143,8 +143,8 @@ pub struct Inner {
     pub(super) view: RefCell<MapView>,
     pub(super) running: RefCell<Slab<Running>>,
     pub(super) splits: RefCell<Slab<Split>>,
-    pub(super) asks: Asks,
-    kept: RefCell<VecDeque<Io>>,
+    pub(super) asks: OwnerRequests,
+    queued: RefCell<VecDeque<Io>>,
     stopped: Cell<bool>,
     stops: RefCell<Vec<oneshot::Sender<()>>>,
     closed: Cell<bool>,
@@ -154,7 +154,7 @@ impl Inner {
     /// Submits an I/O.
     pub(super) fn submit(self: &Rc<Self>, core: &Core, io: Io) {
         if self.stopped.get() {
-            return self.kept.borrow_mut().push_back(io);
+            return self.queued.borrow_mut().push_back(io);
         }
         match io.op {
             IoOp::Read => self.read(core, io),
@@ -172,7 +172,7 @@ impl Inner {
     fn read(self: &Rc<Self>, core: &Core, io: Io) {
         let (cluster, within) = self.clusters.locate(io.lba);
         if within + io.blocks > self.clusters.blocks {
-            return self.read_pieces(core, io);
+            return self.read_split(core, io);
         }
         let place = self.view.borrow_mut().place(cluster);
         match place {
@@ -181,7 +181,7 @@ impl Inner {
                 io.bufs.iter().for_each(|b| b.fill(0));
                 core.complete(io, Status::SUCCESS);
             }
-            Place::External => self.read_pieces(core, io),
+            Place::External => self.read_split(core, io),
         }
     }
 
@@ -194,11 +194,11 @@ impl Inner {
             }
         }
         let (last, _) = self.clusters.locate(io.lba + io.blocks.max(1) - 1);
-        let Err(io) = self.write_pieces(core, io) else { return };
+        let Err(io) = self.write_split(core, io) else { return };
         if last >= self.view.borrow_mut().clusters() {
             return core.complete(io, Status::LBA_OUT_OF_RANGE);
         }
-        self.ask_for_clusters(core, first, last, io);
+        self.request_clusters(core, first, last, io);
     }
 
     /// Whether the volume owns all clusters from `first` to `last`.
@@ -218,14 +218,14 @@ impl Inner {
                 io.op = IoOp::WriteZeroes;
                 self.pass(core, io, self.block_of(at) + within);
             }
-            None => self.ask_to_clear(core, io),
+            None => self.request_clear(core, io),
         }
     }
 
     fn flush(self: &Rc<Self>, core: &Core, io: Io) {
         let mark = self.volume.store.durability.mark();
         let blocks = self.store.base.bdev().num_blocks();
-        self.pass_then(core, io, 0, blocks, Then::Durable(mark));
+        self.pass_then(core, io, 0, blocks, FollowUp::Durable(mark));
     }
 
     /// First block of a cluster on the disk.
@@ -236,16 +236,16 @@ impl Inner {
     /// Forwards the unsplit I/O to the base device at `lba`.
     #[inline]
     pub(super) fn pass(self: &Rc<Self>, core: &Core, mut io: Io, lba: u64) {
-        let mut then = Then::Done;
+        let mut then = FollowUp::Done;
         if io.op == (IoOp::Write { fua: true }) && self.volume.store.has_volatile_metadata() {
             io.op = IoOp::Write { fua: false };
-            then = Then::Flush;
+            then = FollowUp::Flush;
         }
         let blocks = io.blocks;
         self.pass_then(core, io, lba, blocks, then);
     }
 
-    fn pass_then(self: &Rc<Self>, core: &Core, mut io: Io, lba: u64, blocks: u64, then: Then) {
+    fn pass_then(self: &Rc<Self>, core: &Core, mut io: Io, lba: u64, blocks: u64, then: FollowUp) {
         let period = self.store.flights.begin();
         let mut running = self.running.borrow_mut();
         let entry = running.vacant_entry();
@@ -260,7 +260,7 @@ impl Inner {
     pub(super) fn stop(self: &Rc<Self>, core: &Core) -> Option<oneshot::Receiver<()>> {
         self.stopped.set(true);
         // Requests queued before the stop must reach the owner core before the stop is acknowledged.
-        self.send_asks(core);
+        self.send_requests(core);
         if self.running.borrow().is_empty() {
             return None;
         }
@@ -270,13 +270,13 @@ impl Inner {
     }
 
     /// Resumes the channel and resubmits the queued I/O.
-    pub(super) fn go_on(self: &Rc<Self>, core: &Core) {
+    pub(super) fn resume_io(self: &Rc<Self>, core: &Core) {
         self.stopped.set(false);
-        let kept = self.kept.take();
-        for io in kept {
+        let queued = self.queued.take();
+        for io in queued {
             self.submit(core, io);
         }
-        self.leave_if_idle(core);
+        self.unregister_if_idle(core);
     }
 
     /// Whether the channel is stopped.
@@ -285,14 +285,14 @@ impl Inner {
     }
 
     /// Unregisters the channel if it is closed and idle. Called after completions.
-    pub(super) fn leave_if_idle(self: &Rc<Self>, core: &Core) {
-        let idle = self.running.borrow().is_empty() && self.kept.borrow().is_empty() && self.asks.is_empty();
+    pub(super) fn unregister_if_idle(self: &Rc<Self>, core: &Core) {
+        let idle = self.running.borrow().is_empty() && self.queued.borrow().is_empty() && self.asks.is_empty();
         if self.closed.get() && idle {
-            Cores::of(core).remove(core, self);
+            CoreLvolState::of(core).remove(core, self);
         }
     }
 
-    fn landed(self: &Rc<Self>, core: &Core, period: Period) {
+    fn on_disk_io_done(self: &Rc<Self>, core: &Core, period: Period) {
         self.store.flights.end(period);
         if self.running.borrow().is_empty() {
             if !self.stops.borrow().is_empty() {
@@ -301,26 +301,26 @@ impl Inner {
                 }
             }
             if self.closed.get() {
-                self.leave_if_idle(core);
+                self.unregister_if_idle(core);
             }
         }
     }
 
-    fn whole_done(self: &Rc<Self>, core: &Core, origin: Origin, period: Period, then: Then, status: IoStatus) {
+    fn whole_done(self: &Rc<Self>, core: &Core, origin: Origin, period: Period, then: FollowUp, status: IoStatus) {
         match then {
-            Then::Flush if status.is_success() => {
+            FollowUp::Flush if status.is_success() => {
                 let mark = self.volume.store.durability.mark();
-                let running = Running::Whole { origin, period, then: Then::Durable(mark) };
+                let running = Running::Whole { origin, period, then: FollowUp::Durable(mark) };
                 let tag = self.running.borrow_mut().insert(running) as u64;
                 let blocks = self.store.base.bdev().num_blocks();
                 let sink = Rc::clone(self) as Rc<dyn IoSink>;
                 let flush = Io::new(IoOp::Flush, 0, blocks, crate::bdev::Bufs::new(), sink, tag);
                 return self.store.base.submit(core, flush);
             }
-            Then::Durable(mark) if status.is_success() => self.volume.store.durability.flushed(mark),
+            FollowUp::Durable(mark) if status.is_success() => self.volume.store.durability.flushed(mark),
             _ => {}
         }
-        self.landed(core, period);
+        self.on_disk_io_done(core, period);
         origin.finish(core, status);
     }
 }
@@ -330,9 +330,9 @@ impl IoSink for Inner {
         let running = self.running.borrow_mut().remove(tag as usize);
         match running {
             Running::Whole { origin, period, then } => self.whole_done(core, origin, period, then, status),
-            Running::Piece { split, period } => {
-                self.landed(core, period);
-                self.piece_done(core, split, status);
+            Running::ChildIo { split, period } => {
+                self.on_disk_io_done(core, period);
+                self.child_done(core, split, status);
             }
         }
     }

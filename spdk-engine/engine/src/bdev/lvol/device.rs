@@ -79,7 +79,7 @@ impl BaseDevice {
         }
         let block_size = u64::from(self.block_size);
         let (sender, receiver) = oneshot::channel();
-        let sink = Rc::new(Ended(RefCell::new(Some(sender))));
+        let sink = Rc::new(CompletionSink(RefCell::new(Some(sender))));
         self.chan.submit(&self.core, Io::new(op, offset / block_size, len / block_size, bufs, sink, 0));
         match receiver.await {
             Ok(status) => to_result(status, self.gone.get()),
@@ -274,9 +274,9 @@ fn to_result(status: IoStatus, gone: bool) -> Result<(), DeviceError> {
 }
 
 /// Sink that passes the status of one I/O to a waiting task.
-struct Ended(RefCell<Option<oneshot::Sender<IoStatus>>>);
+struct CompletionSink(RefCell<Option<oneshot::Sender<IoStatus>>>);
 
-impl IoSink for Ended {
+impl IoSink for CompletionSink {
     fn io_done(self: Rc<Self>, _core: &Core, _tag: u64, status: IoStatus) {
         if let Some(sender) = self.0.borrow_mut().take() {
             let _ = sender.send(status);

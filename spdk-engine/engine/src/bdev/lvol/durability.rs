@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Durability {
     /// Number of completed changes.
     written: AtomicU64,
-    under_way: AtomicU64,
+    in_progress: AtomicU64,
     /// Number of changes covered by a successful flush.
     durable: AtomicU64,
 }
@@ -27,14 +27,14 @@ impl Durability {
     /// Marks the start of a metadata change.
     #[must_use]
     pub fn change(&self) -> Change<'_> {
-        self.under_way.fetch_add(1, Ordering::AcqRel);
+        self.in_progress.fetch_add(1, Ordering::AcqRel);
         Change(self)
     }
 
     /// Whether a power failure could currently lose metadata.
     #[must_use]
     pub fn is_volatile(&self) -> bool {
-        self.under_way.load(Ordering::Acquire) > 0
+        self.in_progress.load(Ordering::Acquire) > 0
             || self.durable.load(Ordering::Acquire) < self.written.load(Ordering::Acquire)
     }
 
@@ -54,7 +54,7 @@ impl Drop for Change<'_> {
     fn drop(&mut self) {
         // The order matters: a reader that sees no change in progress must also see this one counted as written.
         self.0.written.fetch_add(1, Ordering::AcqRel);
-        self.0.under_way.fetch_sub(1, Ordering::AcqRel);
+        self.0.in_progress.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

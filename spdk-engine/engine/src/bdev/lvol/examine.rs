@@ -23,7 +23,7 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
     match probe(&app, &entry).await {
         Ok(true) => {}
         Ok(false) => return,
-        Err(error) => return refused(&app, &base, &error.into()),
+        Err(error) => return report_load_failure(&app, &base, &error.into()),
     }
     if app.registry().claimed_by(&base).is_some() {
         // The bdev was formatted as an lvstore or claimed by another module during the probe.
@@ -31,7 +31,7 @@ pub async fn examine(app: App, entry: Arc<Entry>) {
     }
     let lvols = Lvols::of(&app);
     if let Err(error) = lvols.open(&entry, Open::Load).await {
-        refused(&app, &base, &error);
+        report_load_failure(&app, &base, &error);
     }
 }
 
@@ -51,7 +51,7 @@ async fn probe(app: &App, entry: &Arc<Entry>) -> Result<bool, Error> {
     }
 }
 
-fn refused(app: &App, base: &str, error: &OpenError) {
+fn report_load_failure(app: &App, base: &str, error: &OpenError) {
     tracing::error!(base, %error, "cannot load the lvstore on this bdev");
     app.events().push("lvstore", base, json!({ "base_bdev": base, "state": "refused", "reason": error.to_string() }));
 }

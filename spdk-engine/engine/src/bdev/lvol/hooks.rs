@@ -3,7 +3,7 @@
 //! *Invariants.* Messages to a core arrive in order. By the time a core acknowledges a stop, the lvstore's owner core
 //! knows of all I/O that the core queued or started before. A core that has exited counts as having acknowledged.
 //!
-//! *Failures.* An unresponsive disk blocks quiescing indefinitely. A warning is logged every [`TELL_NS`].
+//! *Failures.* An unresponsive disk blocks quiescing indefinitely. A warning is logged every [`WARN_INTERVAL_NS`].
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
 
 /// Interval between warnings during a long wait.
-const TELL_NS: Nanos = 10 * NANOS_PER_S;
+const WARN_INTERVAL_NS: Nanos = 10 * NANOS_PER_S;
 
 /// Number of channel requests that the owner core is serving, by volume.
 #[derive(Default)]
@@ -91,10 +91,10 @@ impl EngineHooks {
         let mut future = std::pin::pin!(future);
         let mut waited_s = 0;
         loop {
-            if let Some(done) = self.core.timeout(TELL_NS, future.as_mut()).await {
+            if let Some(done) = self.core.timeout(WARN_INTERVAL_NS, future.as_mut()).await {
                 return done;
             }
-            waited_s += TELL_NS / NANOS_PER_S;
+            waited_s += WARN_INTERVAL_NS / NANOS_PER_S;
             tracing::warn!(store = self.store.0, waited_s, what, "lvstore is still waiting");
         }
     }
@@ -118,7 +118,7 @@ impl Hooks for EngineHooks {
     fn resume(&self, lvol: BlobId) {
         let key = LvolKey { store: self.store, blob: lvol };
         for peer in self.core.peers().iter() {
-            self.core.post(peer.id, move |core| percore::go_on(core, key));
+            self.core.post(peer.id, move |core| percore::resume_io(core, key));
         }
     }
 

@@ -14,7 +14,7 @@ pub struct Period(u8);
 
 /// In-flight I/O counter of one lvstore on one core.
 #[derive(Debug, Default)]
-pub struct Flights {
+pub struct InFlightCounter {
     present: Cell<u8>,
     counts: [Cell<u64>; 2],
     /// Barriers that wait for the previous period.
@@ -23,7 +23,7 @@ pub struct Flights {
     next: RefCell<Vec<oneshot::Sender<()>>>,
 }
 
-impl Flights {
+impl InFlightCounter {
     /// Records the start of an I/O.
     pub fn begin(&self) -> Period {
         let present = self.present.get();
@@ -100,7 +100,7 @@ mod tests {
                 3 => any::<prop::sample::Index>().prop_map(Step::End),
                 1 => Just(Step::Barrier),
             ], 0..80)) {
-            let flights = Flights::default();
+            let flights = InFlightCounter::default();
             let (mut next, mut open, mut barriers) = (0u64, Vec::new(), Vec::new());
             for step in steps {
                 match step {

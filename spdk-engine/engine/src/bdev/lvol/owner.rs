@@ -18,7 +18,7 @@ use nvme_wire::Status;
 
 use super::device::BaseDevice;
 use super::hooks::{EngineHooks, Serving};
-use super::requests::{Ask, Want, answer, status_of};
+use super::requests::{OwnerOp, OwnerRequest, answer, status_of};
 use super::shared::{LvolKey, Report, StoreId, StoreShared, lock};
 use super::stores;
 use crate::bdev::IoStatus;
@@ -27,7 +27,7 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{CONTROL, Core};
 
 /// Interval between progress reports within one load stage.
-const TELL_NS: Nanos = NANOS_PER_S;
+const PROGRESS_INTERVAL_NS: Nanos = NANOS_PER_S;
 
 /// A store on its owner core.
 pub struct Owned {
@@ -129,7 +129,7 @@ async fn open_on(
             let name = base.bdev.info().name;
             let find = |external: &str| find_external(core, id, external.to_owned(), &externals);
             let told = Cell::new(None);
-            let progress = |p: LoadProgress| tell_progress(core, &name, &told, p);
+            let progress = |p: LoadProgress| report_progress(core, &name, &told, p);
             Store::load(as_device, as_hooks, LoadOptions::default(), &find, &progress).await?
         }
     };
@@ -158,9 +158,9 @@ fn find_external<'a>(
 }
 
 /// Reports load progress to the control core, at each new stage and periodically within a stage.
-fn tell_progress(core: &Core, base: &str, told: &Cell<Option<(LoadStage, Nanos)>>, progress: LoadProgress) {
+fn report_progress(core: &Core, base: &str, told: &Cell<Option<(LoadStage, Nanos)>>, progress: LoadProgress) {
     let now = core.clock();
-    let is_due = told.get().is_none_or(|(stage, at)| stage != progress.stage || now >= at + TELL_NS);
+    let is_due = told.get().is_none_or(|(stage, at)| stage != progress.stage || now >= at + PROGRESS_INTERVAL_NS);
     if is_due {
         told.set(Some((progress.stage, now)));
         let base = base.to_owned();
@@ -259,12 +259,12 @@ impl Owned {
         self.store.lvols().iter().map(|lvol| self.report(lvol)).collect()
     }
 
-    async fn run(&self, lvol: &Lvol, want: Want) -> IoStatus {
+    async fn run(&self, lvol: &Lvol, want: OwnerOp) -> IoStatus {
         let writes = self.shared.durability.change();
         let done = match want {
-            Want::Clusters { first, last } => lvol.ensure_allocated(first..last + 1).await,
-            Want::Zeroes { offset, len } => lvol.write_zeroes(offset, len).await,
-            Want::Unmapped { offset, len } => lvol.unmap(offset, len).await,
+            OwnerOp::Clusters { first, last } => lvol.ensure_allocated(first..last + 1).await,
+            OwnerOp::Zeroes { offset, len } => lvol.write_zeroes(offset, len).await,
+            OwnerOp::Unmapped { offset, len } => lvol.unmap(offset, len).await,
         };
         drop(writes);
         match done {
@@ -278,7 +278,7 @@ impl Owned {
 }
 
 /// Serves requests from a volume's channel. Each request gets its own response.
-pub fn serve(core: &Core, key: LvolKey, asks: Vec<Ask>) {
+pub fn serve(core: &Core, key: LvolKey, asks: Vec<OwnerRequest>) {
     let owned = find(core, key.store);
     let lvol = owned.as_ref().and_then(|owned| owned.store.lvol(key.blob));
     let (Some(owned), Some(lvol)) = (owned, lvol) else {

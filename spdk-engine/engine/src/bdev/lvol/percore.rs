@@ -1,9 +1,9 @@
 //! Per-core lvstore state: the base bdev's channel, in-flight I/O and temporarily stopped volumes.
 //!
-//! Each core has one [`Cores`], found through [`Core::local`]. A [`StoreCore`] exists on a core while that core has a
+//! Each core has one [`CoreLvolState`], found through [`Core::local`]. A [`StoreCore`] exists on a core while that core has a
 //! channel to one of the lvstore's volumes.
 //!
-//! *Flow.* The owner core requests stops and barriers with messages (see [`super::hooks`]): [`stop`], [`go_on`] and
+//! *Flow.* The owner core requests stops and barriers with messages (see [`super::hooks`]): [`stop`], [`resume_io`] and
 //! [`barrier`].
 //!
 //! *Invariants.* A stopped volume submits nothing to the disk. New I/O is queued in order and looked up after the
@@ -17,14 +17,14 @@ use std::sync::Arc;
 use futures::channel::oneshot;
 
 use super::channel::Inner;
-use super::inflight::Flights;
+use super::inflight::InFlightCounter;
 use super::shared::{LvolKey, StoreId, StoreShared};
 use crate::bdev::{BdevError, Chan};
 use crate::reactor::Core;
 
 /// All stores on this core.
 #[derive(Default)]
-pub struct Cores {
+pub struct CoreLvolState {
     stores: RefCell<HashMap<StoreId, Rc<StoreCore>>>,
     channels: RefCell<HashMap<u64, Rc<Inner>>>,
     next_channel: Cell<u64>,
@@ -40,13 +40,13 @@ pub struct StoreCore {
     /// The base device.
     pub base: Chan,
     /// In-flight disk I/O whose address came from a cluster map of this lvstore.
-    pub flights: Flights,
+    pub flights: InFlightCounter,
     externals: RefCell<HashMap<String, Chan>>,
     /// Ids of the open channels of its volumes.
     channels: RefCell<Vec<(LvolKey, u64)>>,
 }
 
-impl Cores {
+impl CoreLvolState {
     /// Returns the instance for `core`.
     #[must_use]
     pub fn of(core: &Core) -> Rc<Self> {
@@ -64,7 +64,7 @@ impl Cores {
         let store = Rc::new(StoreCore {
             shared: Arc::clone(shared),
             base: shared.base.open(core)?,
-            flights: Flights::default(),
+            flights: InFlightCounter::default(),
             externals: RefCell::default(),
             channels: RefCell::default(),
         });
@@ -145,7 +145,7 @@ impl StoreCore {
 
 /// Stops a volume on this core and waits for its disk I/O to drain.
 pub async fn stop(core: Core, key: LvolKey) {
-    let cores = Cores::of(&core);
+    let cores = CoreLvolState::of(&core);
     cores.stopped.borrow_mut().insert(key);
     let channels = cores.channels_where(key.store, |k| k == key);
     // Stop every channel before waiting for any of them.
@@ -155,7 +155,7 @@ pub async fn stop(core: Core, key: LvolKey) {
 
 /// Permanently stops all volumes of an lvstore on this core and waits for their disk I/O to drain.
 pub async fn stop_store(core: Core, store: StoreId) {
-    let cores = Cores::of(&core);
+    let cores = CoreLvolState::of(&core);
     cores.ended.borrow_mut().insert(store);
     let channels = cores.channels_where(store, |_| true);
     let waits: Vec<_> = channels.iter().filter_map(|c| c.stop(&core)).collect();
@@ -163,27 +163,27 @@ pub async fn stop_store(core: Core, store: StoreId) {
 }
 
 /// Resumes a volume on this core.
-pub fn go_on(core: &Core, key: LvolKey) {
-    let cores = Cores::of(core);
+pub fn resume_io(core: &Core, key: LvolKey) {
+    let cores = CoreLvolState::of(core);
     cores.stopped.borrow_mut().remove(&key);
     if cores.is_stopped(key) {
         return;
     }
     for channel in cores.channels_where(key.store, |k| k == key) {
-        channel.go_on(core);
+        channel.resume_io(core);
     }
 }
 
 /// Returns a receiver that resolves when the lvstore's current disk I/O has completed, or `None` if there is none.
 pub fn barrier(core: &Core, store: StoreId) -> Option<oneshot::Receiver<()>> {
-    let cores = Cores::of(core);
+    let cores = CoreLvolState::of(core);
     let stores = cores.stores.borrow();
     stores.get(&store).and_then(|s| s.flights.barrier())
 }
 
 /// Closes this core's channel to an external device that is being removed.
 pub fn forget_external(core: &Core, store: StoreId, id: &str) {
-    let cores = Cores::of(core);
+    let cores = CoreLvolState::of(core);
     let found = cores.stores.borrow().get(&store).cloned();
     if let Some(chan) = found.and_then(|s| s.externals.borrow_mut().remove(id)) {
         chan.close(core);
@@ -193,5 +193,5 @@ pub fn forget_external(core: &Core, store: StoreId, id: &str) {
 /// Whether this core has released the lvstore.
 #[must_use]
 pub fn is_gone(core: &Core, store: StoreId) -> bool {
-    !Cores::of(core).stores.borrow().contains_key(&store)
+    !CoreLvolState::of(core).stores.borrow().contains_key(&store)
 }

@@ -15,13 +15,13 @@ use slab::Slab;
 
 use super::channel::Inner;
 use super::owner;
-use super::percore::Cores;
+use super::percore::CoreLvolState;
 use crate::bdev::{Io, IoOp, IoStatus};
 use crate::reactor::{Core, CoreId};
 
 /// Operation requested from the owner core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Want {
+pub enum OwnerOp {
     /// Allocate the clusters from `first` to `last`, inclusive, for the volume.
     Clusters { first: u64, last: u64 },
     /// Zero a byte range.
@@ -32,32 +32,32 @@ pub enum Want {
 
 /// A request to the owner core.
 #[derive(Debug, Clone, Copy)]
-pub struct Ask {
+pub struct OwnerRequest {
     /// Core and channel to respond to.
     pub core: CoreId,
     pub channel: u64,
     /// The channel's identifier for the request.
     pub slot: usize,
-    pub want: Want,
+    pub want: OwnerOp,
 }
 
 /// State kept while a request is outstanding.
-enum Asked {
+enum PendingRequest {
     Clusters { first: u64, last: u64 },
     Clear(Io),
 }
 
 /// Outstanding requests of one channel.
 #[derive(Default)]
-pub struct Asks {
-    asked: RefCell<Slab<Asked>>,
+pub struct OwnerRequests {
+    asked: RefCell<Slab<PendingRequest>>,
     /// Waiting writes, by the cluster range that they need.
     writes: RefCell<HashMap<(u64, u64), Vec<Io>>>,
-    unsent: RefCell<Vec<Ask>>,
+    unsent: RefCell<Vec<OwnerRequest>>,
     will_send: Cell<bool>,
 }
 
-impl Asks {
+impl OwnerRequests {
     /// Whether no request is outstanding.
     pub fn is_empty(&self) -> bool {
         self.asked.borrow().is_empty()
@@ -66,37 +66,37 @@ impl Asks {
 
 impl Inner {
     /// Requests clusters. `io` is resubmitted once they are allocated.
-    pub(super) fn ask_for_clusters(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io) {
+    pub(super) fn request_clusters(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io) {
         let mut writes = self.asks.writes.borrow_mut();
         let waiting = writes.entry((first, last)).or_default();
         waiting.push(io);
         if waiting.len() == 1 {
             drop(writes);
-            self.ask(core, Asked::Clusters { first, last }, Want::Clusters { first, last });
+            self.ask(core, PendingRequest::Clusters { first, last }, OwnerOp::Clusters { first, last });
         }
     }
 
     /// Requests that the range of an unmap or write-zeroes be cleared.
-    pub(super) fn ask_to_clear(self: &Rc<Self>, core: &Core, io: Io) {
+    pub(super) fn request_clear(self: &Rc<Self>, core: &Core, io: Io) {
         let block_size = u64::from(self.volume.store.block_size);
         let (offset, len) = (io.lba * block_size, io.blocks * block_size);
         let unmap = io.op == IoOp::Unmap;
-        let want = if unmap { Want::Unmapped { offset, len } } else { Want::Zeroes { offset, len } };
-        self.ask(core, Asked::Clear(io), want);
+        let want = if unmap { OwnerOp::Unmapped { offset, len } } else { OwnerOp::Zeroes { offset, len } };
+        self.ask(core, PendingRequest::Clear(io), want);
     }
 
-    fn ask(self: &Rc<Self>, core: &Core, asked: Asked, want: Want) {
+    fn ask(self: &Rc<Self>, core: &Core, asked: PendingRequest, want: OwnerOp) {
         let slot = self.asks.asked.borrow_mut().insert(asked);
-        let ask = Ask { core: core.id(), channel: self.id, slot, want };
+        let ask = OwnerRequest { core: core.id(), channel: self.id, slot, want };
         self.asks.unsent.borrow_mut().push(ask);
         if !self.asks.will_send.replace(true) {
             let inner = Rc::clone(self);
-            core.defer(move |core| inner.send_asks(core));
+            core.defer(move |core| inner.send_requests(core));
         }
     }
 
     /// Sends the requests queued in this poll iteration.
-    pub(super) fn send_asks(&self, core: &Core) {
+    pub(super) fn send_requests(&self, core: &Core) {
         self.asks.will_send.set(false);
         let asks = self.asks.unsent.take();
         if asks.is_empty() {
@@ -109,19 +109,19 @@ impl Inner {
         core.post(owner, move |core| owner::serve(core, key, asks));
     }
 
-    fn answered(self: &Rc<Self>, core: &Core, slot: usize, status: IoStatus) {
+    fn on_response(self: &Rc<Self>, core: &Core, slot: usize, status: IoStatus) {
         let asked = self.asks.asked.borrow_mut().try_remove(slot);
         match asked {
-            Some(Asked::Clusters { first, last }) => {
+            Some(PendingRequest::Clusters { first, last }) => {
                 let ios = self.asks.writes.borrow_mut().remove(&(first, last)).unwrap_or_default();
                 for io in ios {
                     self.write_again(core, first, last, io, status);
                 }
             }
-            Some(Asked::Clear(io)) => core.complete(io, status),
+            Some(PendingRequest::Clear(io)) => core.complete(io, status),
             None => {}
         }
-        self.leave_if_idle(core);
+        self.unregister_if_idle(core);
     }
 
     fn write_again(self: &Rc<Self>, core: &Core, first: u64, last: u64, io: Io, status: IoStatus) {
@@ -134,16 +134,16 @@ impl Inner {
 }
 
 /// Sends the response to the requesting channel. Called on the owner core.
-pub fn answer(core: &Core, ask: Ask, status: IoStatus) {
+pub fn answer(core: &Core, ask: OwnerRequest, status: IoStatus) {
     if ask.core == core.id() {
         return deliver(core, ask, status);
     }
     core.post(ask.core, move |core| deliver(core, ask, status));
 }
 
-fn deliver(core: &Core, ask: Ask, status: IoStatus) {
-    if let Some(channel) = Cores::of(core).channel(ask.channel) {
-        channel.answered(core, ask.slot, status);
+fn deliver(core: &Core, ask: OwnerRequest, status: IoStatus) {
+    if let Some(channel) = CoreLvolState::of(core).channel(ask.channel) {
+        channel.on_response(core, ask.slot, status);
     }
 }
 

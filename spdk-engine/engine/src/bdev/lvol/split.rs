@@ -38,16 +38,16 @@ enum Target {
 
 /// Blocks `start..start + blocks` of an I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Piece {
+struct ChildIo {
     target: Target,
     start: u64,
     blocks: u64,
 }
 
-type Pieces = SmallVec<[Piece; 4]>;
+type ChildIos = SmallVec<[ChildIo; 4]>;
 
 /// Appends a child, or merges it with the previous one if they are contiguous.
-fn push(pieces: &mut Pieces, piece: Piece) {
+fn push(pieces: &mut ChildIos, piece: ChildIo) {
     if let Some(last) = pieces.last_mut() {
         let goes_on = match (last.target, piece.target) {
             (Target::Base(at), Target::Base(next)) | (Target::External(at), Target::External(next)) => {
@@ -84,7 +84,7 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
 
 impl Inner {
     /// Reads a range that is not within a single cluster on disk.
-    pub(super) fn read_pieces(self: &Rc<Self>, core: &Core, io: Io) {
+    pub(super) fn read_split(self: &Rc<Self>, core: &Core, io: Io) {
         let pieces = self.cut(&io, |place| match place {
             Place::Own(at) | Place::Ancestor(at) => Some(at),
             Place::External | Place::Zeroes => None,
@@ -93,7 +93,7 @@ impl Inner {
     }
 
     /// Writes to clusters that the volume owns. Returns the I/O unchanged if the volume does not own all of them.
-    pub(super) fn write_pieces(self: &Rc<Self>, core: &Core, io: Io) -> Result<(), Io> {
+    pub(super) fn write_split(self: &Rc<Self>, core: &Core, io: Io) -> Result<(), Io> {
         let pieces = self.cut(&io, |place| match place {
             Place::Own(at) => Some(at),
             _ => None,
@@ -105,9 +105,9 @@ impl Inner {
         Ok(())
     }
 
-    fn cut(&self, io: &Io, on_disk: impl Fn(Place) -> Option<u32>) -> Pieces {
+    fn cut(&self, io: &Io, on_disk: impl Fn(Place) -> Option<u32>) -> ChildIos {
         let mut view = self.view.borrow_mut();
-        let mut pieces = Pieces::new();
+        let mut pieces = ChildIos::new();
         let mut start = 0;
         while start < io.blocks {
             let (cluster, within) = self.clusters.locate(io.lba + start);
@@ -118,14 +118,14 @@ impl Inner {
                 (None, Place::External) => Target::External(io.lba + start),
                 (None, _) => Target::Zeroes,
             };
-            push(&mut pieces, Piece { target, start, blocks });
+            push(&mut pieces, ChildIo { target, start, blocks });
             start += blocks;
         }
         pieces
     }
 
-    fn run(self: &Rc<Self>, core: &Core, io: Io, pieces: &Pieces) {
-        if let [Piece { target: Target::Base(lba), .. }] = pieces[..] {
+    fn run(self: &Rc<Self>, core: &Core, io: Io, pieces: &ChildIos) {
+        if let [ChildIo { target: Target::Base(lba), .. }] = pieces[..] {
             return self.pass(core, io, lba);
         }
         let is_fua = io.op == IoOp::Write { fua: true };
@@ -136,12 +136,12 @@ impl Inner {
         let split = Split { io, left: 1, status: Status::SUCCESS, flush };
         let key = self.splits.borrow_mut().insert(split);
         for piece in pieces {
-            self.start_piece(core, key, op, lba, &bufs, *piece);
+            self.submit_child(core, key, op, lba, &bufs, *piece);
         }
-        self.piece_done(core, key, Status::SUCCESS);
+        self.child_done(core, key, Status::SUCCESS);
     }
 
-    fn start_piece(self: &Rc<Self>, core: &Core, split: usize, op: IoOp, lba: u64, bufs: &Bufs, piece: Piece) {
+    fn submit_child(self: &Rc<Self>, core: &Core, split: usize, op: IoOp, lba: u64, bufs: &Bufs, piece: ChildIo) {
         let block_size = u64::from(self.volume.store.block_size);
         let part = slice(bufs, (piece.start * block_size) as usize, (piece.blocks * block_size) as usize);
         match piece.target {
@@ -157,7 +157,7 @@ impl Inner {
             split.left += 1;
         }
         let period = self.store.flights.begin();
-        let tag = self.running.borrow_mut().insert(Running::Piece { split, period }) as u64;
+        let tag = self.running.borrow_mut().insert(Running::ChildIo { split, period }) as u64;
         to.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
     }
 
@@ -193,7 +193,7 @@ impl Inner {
     }
 
     /// Handles the completion of a child. The last one completes the parent.
-    pub(super) fn piece_done(self: &Rc<Self>, core: &Core, key: usize, status: IoStatus) {
+    pub(super) fn child_done(self: &Rc<Self>, core: &Core, key: usize, status: IoStatus) {
         let mut splits = self.splits.borrow_mut();
         let Some(split) = splits.get_mut(key) else { return };
         if split.status.is_success() {
@@ -234,8 +234,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_that_follow_each_other_become_one() {
-        let mut pieces = Pieces::new();
+    fn adjacent_children_are_merged() {
+        let mut pieces = ChildIos::new();
         for (target, start) in [
             (Target::Base(100), 0),
             (Target::Base(108), 8),
@@ -245,7 +245,7 @@ mod tests {
             (Target::External(40), 40),
             (Target::External(48), 48),
         ] {
-            push(&mut pieces, Piece { target, start, blocks: 8 });
+            push(&mut pieces, ChildIo { target, start, blocks: 8 });
         }
         let got: Vec<_> = pieces.iter().map(|p| (p.target, p.start, p.blocks)).collect();
         let expected = [

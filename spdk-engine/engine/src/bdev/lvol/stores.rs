@@ -34,9 +34,9 @@ use crate::reactor::{Core, CoreId};
 /// The module's name in the registry.
 pub const MODULE: &str = "lvol";
 /// Maximum time to wait for all cores to release an lvstore after its volumes are unregistered.
-const LET_GO_NS: Nanos = 30 * NANOS_PER_S;
+const RELEASE_TIMEOUT_NS: Nanos = 30 * NANOS_PER_S;
 /// Polling interval during that wait.
-const LOOK_NS: Nanos = NANOS_PER_MS;
+const POLL_INTERVAL_NS: Nanos = NANOS_PER_MS;
 /// Timeout for unloading one lvstore at process shutdown.
 pub const STOP_NS: Nanos = 20 * NANOS_PER_S;
 
@@ -96,7 +96,7 @@ impl OpenError {
 }
 
 #[derive(Default)]
-struct Place(OnceCell<Rc<Lvols>>);
+struct LvolsCell(OnceCell<Rc<Lvols>>);
 
 impl LvolStore {
     /// Returns the lvstore's name.
@@ -180,7 +180,7 @@ impl Lvols {
     /// Returns the application's instance, creating it on first use.
     #[must_use]
     pub fn of(app: &App) -> Rc<Self> {
-        let place = app.module(Place::default);
+        let place = app.module(LvolsCell::default);
         let made = place.0.get_or_init(|| {
             let lvols = Rc::new(Self {
                 app: app.clone(),
@@ -198,7 +198,7 @@ impl Lvols {
     }
 
     fn on(core: &Core) -> Option<Rc<Self>> {
-        core.local(Place::default).0.get().cloned()
+        core.local(LvolsCell::default).0.get().cloned()
     }
 
     /// All stores, oldest first.
@@ -300,7 +300,7 @@ impl Lvols {
             self.drop_externals(id);
             return Err(OpenError::Exists(name));
         }
-        tell_opened(&base_name, &opened);
+        log_opened(&base_name, &opened);
         let store = Rc::new(LvolStore {
             shared: opened.shared,
             name: RefCell::new(name.clone()),
@@ -423,7 +423,7 @@ impl Lvols {
             return Err(Error::Busy("the store is being closed".to_owned()));
         }
         join_all(store.volumes().iter().map(|volume| self.unregister(volume))).await;
-        self.let_go(store).await;
+        self.wait_for_release(store).await;
         let id = store.shared.id;
         let end = move |core: &Core| owner::end(core.clone(), id, how);
         let ended = self.app.core().call_async(store.shared.owner, end).await.unwrap_or(Err(Error::Unloaded));
@@ -438,9 +438,9 @@ impl Lvols {
     }
 
     /// Waits until no core has a channel to the lvstore.
-    async fn let_go(&self, store: &LvolStore) {
+    async fn wait_for_release(&self, store: &LvolStore) {
         let (core, id) = (self.app.core(), store.shared.id);
-        let deadline = core.now() + LET_GO_NS;
+        let deadline = core.now() + RELEASE_TIMEOUT_NS;
         loop {
             let peers = core.peers();
             let gone = join_all(peers.iter().map(|p| core.call(p.id, move |c| percore::is_gone(c, id)))).await;
@@ -451,7 +451,7 @@ impl Lvols {
                 tracing::error!(store = store.name(), "timed out waiting for I/O to drain while closing the lvstore");
                 return;
             }
-            core.sleep(LOOK_NS).await;
+            core.sleep(POLL_INTERVAL_NS).await;
         }
     }
 
@@ -488,9 +488,16 @@ impl Lvols {
             let call = self.app.core().call_async(store.shared.owner, stop);
             match self.app.core().timeout(STOP_NS, call).await {
                 Some(Some(Ok(()))) => tracing::info!(store = store.name(), "unloaded"),
-                Some(Some(Err(error))) => tracing::error!(store = store.name(), %error, "cannot unload the lvstore cleanly"),
-                Some(None) => tracing::error!(store = store.name(), "cannot unload the lvstore: its owner core has stopped"),
-                None => tracing::error!(store = store.name(), "timed out unloading the lvstore; it will be recovered on the next load"),
+                Some(Some(Err(error))) => {
+                    tracing::error!(store = store.name(), %error, "cannot unload the lvstore cleanly")
+                }
+                Some(None) => {
+                    tracing::error!(store = store.name(), "cannot unload the lvstore: its owner core has stopped")
+                }
+                None => tracing::error!(
+                    store = store.name(),
+                    "timed out unloading the lvstore; it will be recovered on the next load"
+                ),
             }
         }
     }
@@ -504,7 +511,7 @@ impl Lvols {
             let id = entry.bdev.info().uuid.to_string();
             let waiting = lvols.missing.borrow_mut().remove(&id).unwrap_or_default();
             for store in waiting {
-                lvols.external_came(store, &id, entry);
+                lvols.on_external_added(store, &id, entry);
             }
         });
     }
@@ -516,12 +523,12 @@ impl Lvols {
         drop(missing);
         for external in ours {
             if let Some(entry) = self.app.registry().find(&external) {
-                self.external_came(id, &external, &entry);
+                self.on_external_added(id, &external, &entry);
             }
         }
     }
 
-    fn external_came(self: &Rc<Self>, store: StoreId, id: &str, entry: &Arc<Entry>) {
+    fn on_external_added(self: &Rc<Self>, store: StoreId, id: &str, entry: &Arc<Entry>) {
         let Some(store) = self.store(store).filter(|s| !s.is_closing()) else { return };
         if let Err(error) = self.claim(store.shared.id, id) {
             tracing::error!(external = id, %error, "cannot claim the external device that appeared");
@@ -562,7 +569,7 @@ impl Lvols {
         let external = id.to_owned();
         let desc = self.app.registry().open(id, Access::WriteNone(MODULE), move |event| {
             if let (BdevEvent::Removing, Some(lvols)) = (event, lvols.upgrade()) {
-                lvols.external_goes(store, external.clone());
+                lvols.on_external_removed(store, external.clone());
             }
         })?;
         self.externals.borrow_mut().insert(key, desc);
@@ -604,7 +611,7 @@ impl Lvols {
         }
     }
 
-    fn external_goes(self: &Rc<Self>, id: StoreId, external: String) {
+    fn on_external_removed(self: &Rc<Self>, id: StoreId, external: String) {
         let Some(store) = self.store(id) else { return };
         tracing::warn!(store = store.name(), external, "an external device is being removed: its clones are degraded");
         let lvols = Rc::clone(self);
@@ -664,7 +671,7 @@ impl Drop for Reserved {
     }
 }
 
-fn tell_opened(base: &str, opened: &owner::Opened) {
+fn log_opened(base: &str, opened: &owner::Opened) {
     for blob in &opened.report.damaged {
         tracing::error!(base, store = opened.info.name, id = ?blob.id, lvol = blob.name, reason = blob.reason, "skipping a corrupt volume");
     }

@@ -44,7 +44,7 @@ pub(super) async fn answer<T>(waiting: Option<oneshot::Receiver<T>>) -> Option<T
 ///
 /// # Errors
 /// Returns `ENODEV` if there is no result, or `EBUSY` with the reason if the mirror rejected the operation.
-pub(super) fn told<T, E: Display>(answer: Option<Result<T, E>>) -> Result<T, RpcError> {
+pub(super) fn to_rpc_result<T, E: Display>(answer: Option<Result<T, E>>) -> Result<T, RpcError> {
     let answer = answer.ok_or_else(|| RpcError::errno(libc::ENODEV))?;
     answer.map_err(|error| RpcError::new(-i64::from(libc::EBUSY), error.to_string()))
 }

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_say_what_the_core_must_know() {
+    fn statuses_map_to_state_machine_errors() {
         assert_eq!(leg_result(Status::SUCCESS), Ok(()));
         assert_eq!(leg_result(Status::HOST_PATHING_ERROR), Err(LegError::Gone));
         assert_eq!(leg_result(Status::CAPACITY_EXCEEDED.with_dnr()), Err(LegError::NoSpace));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_survives_the_way_through_json() {
+    fn membership_record_round_trips_through_json() {
         let json = ConfigJson {
             lineage: "l".into(),
             epoch: 3,

@@ -14,7 +14,7 @@ use mirror_core::format::{Geometry, META_BLOCK_BYTES};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::calls::{answer, replica_set, told, wait_ns};
+use super::calls::{answer, replica_set, to_rpc_result, wait_ns};
 use super::device::Table;
 use super::legs::bytes_of;
 use super::{Mirror, Mirrors, refuse};
@@ -50,7 +50,7 @@ pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
     let done = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.expand(core, num_blocks, grown, hold_ns)))
     });
-    told(done.await.flatten())?;
+    to_rpc_result(done.await.flatten())?;
     // Publish the size to hosts only after the membership record contains it (rule 20).
     mirror.bdev.resize(num_blocks);
     app.registry().resized(&request.name);

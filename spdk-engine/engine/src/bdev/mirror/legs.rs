@@ -141,7 +141,12 @@ fn claim_device(app: &App, leg: &LegParams, mirror: &str, device: &str) -> Resul
                     // ENOENT means that the leg was already dropped when its other bdev was removed.
                     Ok(()) => {}
                     Err(error) if error.code == -i64::from(libc::ENOENT) => {}
-                    Err(error) => tracing::warn!(mirror = name, replica, ?error, "cannot drop the leg after its base bdev was removed"),
+                    Err(error) => tracing::warn!(
+                        mirror = name,
+                        replica,
+                        ?error,
+                        "cannot drop the leg after its base bdev was removed"
+                    ),
                 }
             });
         }

@@ -287,7 +287,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
     let hash_blocks = device::hash::hash_blocks(request.block_size);
     let mut options =
         mirror_core::Options { grace_ns: GRACE_NS, hash_blocks, paced: true, ..mirror_core::Options::default() };
-    options.sums = device::sums::sum_options(request.block_size, request.options.checksums);
+    options.sums = device::sums::checksum_options(request.block_size, request.options.checksums);
     if let Some(hung_ms) = request.options.hung_ms {
         options.hung_ns = hung_ms.saturating_mul(NANOS_PER_MS);
     }
@@ -327,7 +327,7 @@ fn meta_init(request: &Create) -> Result<Option<MetaInit>, RpcError> {
     let Some(text) = &request.dirty_regions else { return Ok(None) };
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
     let regions = geometry.map_err(|e| refuse(e.to_string()))?.regions();
-    let bytes = BASE64.decode(text).map_err(|error| refuse(format!("dirty_regions is no base64: {error}")))?;
+    let bytes = BASE64.decode(text).map_err(|error| refuse(format!("dirty_regions is not valid base64: {error}")))?;
     let inherited = RegionBits::from_bytes(regions, &bytes);
     let allowed = || refuse(format!("dirty_regions has {} bytes: one bit for each of {regions} regions", bytes.len()));
     let (inherited, served) = (inherited.ok_or_else(allowed)?, request.served_epoch.map(Epoch));
@@ -512,7 +512,9 @@ async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
             let current = config.parse(mirror.block_size).map_err(|e| refuse(e.to_string()))?;
             SwapOutcome::Refused { current }
         }
-        (Outcome::Refused, None) => return Err(refuse("config is missing: the outcome refused requires the current membership record")),
+        (Outcome::Refused, None) => {
+            return Err(refuse("config is missing: the outcome refused requires the current membership record"));
+        }
     };
     let name = request.name;
     let taken = app.core().call(mirror.home, move |core| {

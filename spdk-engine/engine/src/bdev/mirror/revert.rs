@@ -37,8 +37,8 @@ fn head_id(name: &str) -> Result<HeadId, RpcError> {
 
 /// Converts a revert result to an RPC result. If the mirror has stopped, the outcome is unknown and only the membership
 /// record has it.
-fn told<T>(answer: Option<Result<T, RevertError>>) -> Result<T, RpcError> {
-    calls::told(answer.filter(|answer| !matches!(answer, Err(RevertError::Stopped))))
+fn to_rpc_result<T>(answer: Option<Result<T, RevertError>>) -> Result<T, RpcError> {
+    calls::to_rpc_result(answer.filter(|answer| !matches!(answer, Err(RevertError::Stopped))))
 }
 
 pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
@@ -50,7 +50,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     let ready = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.revert_begin(core, head, within_ns)))
     });
-    Ok(members(&told(ready.await.flatten())?))
+    Ok(members(&to_rpc_result(ready.await.flatten())?))
 }
 
 #[derive(Deserialize)]
@@ -71,7 +71,7 @@ pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
     let done = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.revert_commit(core, id, replicas)))
     });
-    let version = told(done.await.flatten())?;
+    let version = to_rpc_result(done.await.flatten())?;
     Ok(json!({ "version": version.0 }))
 }
 

@@ -13,7 +13,7 @@ use mirror_core::SnapshotId;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::calls::{answer, members, replica_set, told, wait_ns};
+use super::calls::{answer, members, replica_set, to_rpc_result, wait_ns};
 use super::device::Table;
 use super::{Mirrors, refuse};
 use crate::app::App;
@@ -41,7 +41,7 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     let held = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.snapshot_begin(core, id, hold_ns)))
     });
-    Ok(members(&told(held.await.flatten())?))
+    Ok(members(&to_rpc_result(held.await.flatten())?))
 }
 
 #[derive(Deserialize)]
@@ -62,7 +62,7 @@ pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
     let done = app.core().call_async(mirror.home, move |core| {
         answer(Table::find(core, &name).map(|device| device.snapshot_commit(core, id, replicas)))
     });
-    let version = told(done.await.flatten())?;
+    let version = to_rpc_result(done.await.flatten())?;
     Ok(json!({ "version": version.0 }))
 }
 

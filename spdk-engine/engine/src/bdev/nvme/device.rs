@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::multipath::policy_in;
+use super::multipath::add_policy_fields;
 use super::policy::Rank;
 use super::queue::PathQueue;
 use super::router::{Route, Router, Routes, SharedRoutes};
@@ -156,7 +156,7 @@ impl Bdev for NvmeBdev {
         };
         let routes = self.routes.get().clone();
         let paths: Vec<_> = routes.list.iter().map(path).collect();
-        policy_in(json!({ "nvme": paths, "mp_policy": routes.policy.policy }), routes.policy)
+        add_policy_fields(json!({ "nvme": paths, "mp_policy": routes.policy.policy }), routes.policy)
     }
 
     /// Returns `None`, because the controller's configuration entry recreates the bdev.

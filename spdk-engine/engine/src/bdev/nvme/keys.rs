@@ -42,7 +42,7 @@ pub fn register(m: &mut Methods) {
     m.add("addax_nvme_set_psk", When::Runtime, |app, p| async move {
         let SetPsk { name, psk } = decode(p, decode_failed)?;
         for params in attached(&app, &name)?.iter().map(|ctrl| &ctrl.params) {
-            if params.keys.is_to_generate() {
+            if params.keys.needs_generated_psk() {
                 return Err(RpcError::invalid_params(format!(
                     "name {name:?}: it generates its keys (addax_concatenate)"
                 )));
@@ -71,7 +71,7 @@ pub fn of_attach(app: &App, request: &Attach, between: (&str, &str)) -> Result<H
 fn terms(app: &App, between: (&str, &str), names: &KeyNames) -> Result<Option<Terms>, RpcError> {
     let options = Controllers::of(app.core()).options.borrow().clone();
     let algorithms = Algorithms { hashes: options.dhchap_digests, groups: options.dhchap_dhgroups };
-    keyring::dhchap_terms(app, between, (names.dhchap_key.as_deref(), names.dhchap_ctrlr_key.as_deref()), algorithms)
+    keyring::dhchap_params(app, between, (names.dhchap_key.as_deref(), names.dhchap_ctrlr_key.as_deref()), algorithms)
 }
 
 fn attached(app: &App, name: &str) -> Result<Vec<Rc<Ctrl>>, RpcError> {

@@ -1,19 +1,19 @@
-//! NVMe/TCP initiator: namespaces of other targets as block devices (`bdev_nvme`).
+//! NVMe/TCP initiator, which exposes the namespaces of other targets as bdevs (`bdev_nvme`).
 //!
-//! | Module | Job | Core |
+//! | Module | Purpose | Core |
 //! |---|---|---|
-//! | [`crate::nvme`] | the initiator proper: connections, controllers, queues | any |
-//! | [`ctrl`], [`scan`] | an attached controller, its sessions and its namespaces | control |
-//! | [`queue`], [`task`] | its I/O queue on a core, and the I/O on it | data |
-//! | [`router`], [`policy`], `multipath` | several paths to one namespace: who takes an I/O, and the methods for that | both |
-//! | [`device`], [`shared`] | the block device; what all cores know of a controller | both |
-//! | [`options`], [`rpc`], `keys` | options, `bdev_nvme_*` methods, saved configuration | control |
+//! | [`crate::nvme`] | NVMe host: connections, controllers, queues | any |
+//! | [`ctrl`], [`scan`] | An attached controller, its sessions and its namespaces | control |
+//! | [`queue`], [`task`] | A controller's per-core I/O queue and its I/O | data |
+//! | [`router`], [`policy`], `multipath` | Multipath: path selection and its RPC methods | both |
+//! | [`device`], [`shared`] | The bdev; controller state shared by all cores | both |
+//! | [`options`], [`rpc`], `keys` | Options, `bdev_nvme_*` methods, saved configuration | control |
 //!
-//! *Invariants.* I/O of a session that was lost is either replayed on the next, after the old connection was closed, or
-//! completed with a path error, as the attach decided; never both, and never is it forgotten. Every command has a
-//! deadline.
+//! *Invariants.* Depending on the attach options, the I/O of a lost session is either replayed on the next session,
+//! after the old connection has been closed, or completed with a path error. Exactly one of the two happens. Every
+//! command has a deadline.
 //!
-//! *When things fail.* See [`ctrl`] for lost controllers and [`crate::nvme::connection`] for broken connections.
+//! *Failures.* See [`ctrl`] for lost controllers and [`crate::nvme::connection`] for broken connections.
 
 pub mod ctrl;
 pub mod device;

@@ -58,13 +58,16 @@ pub fn saved(table: &Controllers) -> Vec<(String, Value)> {
     let usual = table.options.borrow().multipath_opts.unwrap_or_default();
     let call = |device: &Arc<NvmeBdev>| {
         let policy = Some(device.routes().get().policy).filter(|policy| *policy != usual)?;
-        Some((SET_POLICY.to_owned(), policy_in(json!({ "name": device.name(), "policy": policy.policy }), policy)))
+        Some((
+            SET_POLICY.to_owned(),
+            add_policy_fields(json!({ "name": device.name(), "policy": policy.policy }), policy),
+        ))
     };
     devices(table).iter().filter_map(call).collect()
 }
 
 /// Adds `selector` and `rr_min_io` to `object` where they apply to the policy.
-pub fn policy_in(mut object: Value, policy: Policy) -> Value {
+pub fn add_policy_fields(mut object: Value, policy: Policy) -> Value {
     if policy.policy == Mode::ActiveActive {
         object["selector"] = json!(policy.selector);
         if policy.selector == Selector::RoundRobin {

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_paths_are_taken_as_the_policy_says() {
+    fn best_paths_are_chosen_according_to_the_policy() {
         let (passive, ranks) = (Policy::default(), [Optimized, NonOptimized, Unusable, Optimized]);
         let active = |selector, min_io| Policy { policy: Mode::ActiveActive, selector, min_io };
         assert_eq!(taken(passive, &ranks, true), [0; 6]);

@@ -25,7 +25,7 @@ use nvme_wire::{Cqe, Status};
 use slab::Slab;
 
 use super::ctrl;
-use super::router::Trip;
+use super::router::RetryContext;
 use super::shared::Shared;
 use super::task::Task;
 use crate::bdev::{Bufs, Io, IoOp, IoSink, IoStatus, PathState, PathWatcher};
@@ -98,9 +98,9 @@ pub struct PathQueue {
     /// Number of completed commands.
     ended: Cell<u64>,
     /// Whether a progress check is scheduled.
-    looking: Cell<bool>,
+    check_scheduled: Cell<bool>,
     watchers: RefCell<Vec<(u64, PathWatcher)>>,
-    told: Cell<PathState>,
+    reported_state: Cell<PathState>,
     users: Cell<usize>,
     next_user: Cell<u64>,
 }
@@ -116,7 +116,7 @@ impl PathQueue {
             let queue = Rc::new(Self::new(Arc::clone(shared), instance));
             queues.by_id.borrow_mut().insert(shared.id, Rc::clone(&queue));
             let (id, from) = (shared.id, core.id());
-            core.post(CONTROL, move |core| ctrl::want_queue(core, id, from, instance));
+            core.post(CONTROL, move |core| ctrl::request_queue(core, id, from, instance));
             queue
         });
         queue.users.set(queue.users.get() + 1);
@@ -137,9 +137,9 @@ impl PathQueue {
             waiting: RefCell::default(),
             sequence: Cell::new(0),
             ended: Cell::new(0),
-            looking: Cell::new(false),
+            check_scheduled: Cell::new(false),
             watchers: RefCell::default(),
-            told: Cell::new(PathState::Up),
+            reported_state: Cell::new(PathState::Up),
             users: Cell::new(0),
             next_user: Cell::new(0),
         }
@@ -201,17 +201,27 @@ impl PathQueue {
     /// Returns I/O that another path can take to its router, in arrival order. Called while there is no session.
     pub fn hand_back(self: &Rc<Self>, core: &Core) {
         let mut tasks = self.tasks.borrow_mut();
-        let keys: Vec<usize> = tasks.iter().filter(|(_, task)| task.has_detours()).map(|(key, _)| key).collect();
+        let keys: Vec<usize> = tasks.iter().filter(|(_, task)| task.can_reroute()).map(|(key, _)| key).collect();
         let mut leaving: Vec<Task> = keys.into_iter().map(|key| tasks.remove(key)).collect();
         self.waiting.borrow_mut().retain(|key| tasks.contains(*key));
         drop(tasks);
         leaving.sort_unstable_by_key(|task| task.sequence);
-        leaving.into_iter().filter_map(|task| Some((task.trip?, task.io))).for_each(|(trip, io)| trip.lost(io));
+        leaving
+            .into_iter()
+            .filter_map(|task| Some((task.retry_context?, task.io)))
+            .for_each(|(retry_context, io)| retry_context.lost(io));
         self.leave_if_unused(core);
     }
 
     /// Submits an I/O.
-    pub fn submit(self: &Rc<Self>, core: &Core, nsid: u32, limits: NsLimits, io: Io, trip: Option<Trip>) {
+    pub fn submit(
+        self: &Rc<Self>,
+        core: &Core,
+        nsid: u32,
+        limits: NsLimits,
+        io: Io,
+        retry_context: Option<RetryContext>,
+    ) {
         if io.op == IoOp::Hash && limits.hash == 0 {
             return core.complete(io, Status::INVALID_OPCODE.with_dnr());
         }
@@ -230,37 +240,37 @@ impl PathQueue {
         self.sequence.set(sequence);
         let retries = if self.shared.no_replay { 0 } else { self.shared.retries };
         let mut task = Task::new(io, nsid, limits, retries, sequence);
-        task.trip = trip;
+        task.retry_context = retry_context;
         let key = self.tasks.borrow_mut().insert(task);
         self.waiting.borrow_mut().push_back(key);
         self.drain(core);
-        self.look_later(core);
+        self.schedule_progress_check(core);
     }
 
     /// Schedules a progress check. Checks repeat as long as I/O is outstanding.
-    fn look_later(self: &Rc<Self>, core: &Core) {
-        if !self.shared.no_replay || self.looking.replace(true) {
+    fn schedule_progress_check(self: &Rc<Self>, core: &Core) {
+        if !self.shared.no_replay || self.check_scheduled.replace(true) {
             return;
         }
         let (queue, ended) = (Rc::downgrade(self), self.ended.get());
-        let look = move |core: &Core| {
+        let check_progress = move |core: &Core| {
             if let Some(queue) = queue.upgrade() {
-                queue.look(core, ended);
+                queue.check_progress(core, ended);
             }
         };
-        core.after(PROGRESS_NS, Rc::new(look));
+        core.after(PROGRESS_NS, Rc::new(check_progress));
     }
 
-    fn look(self: &Rc<Self>, core: &Core, ended: u64) {
-        self.looking.set(false);
+    fn check_progress(self: &Rc<Self>, core: &Core, ended: u64) {
+        self.check_scheduled.set(false);
         if self.state.get() != State::Up || self.tasks.borrow().is_empty() {
             return;
         }
         if self.ended.get() == ended {
             let (id, session) = (self.shared.id, self.session.get());
-            core.post(CONTROL, move |core| ctrl::ask(core, id, session));
+            core.post(CONTROL, move |core| ctrl::probe_liveness(core, id, session));
         }
-        self.look_later(core);
+        self.schedule_progress_check(core);
     }
 
     /// Requests that the control core end the session and start a new one.
@@ -307,14 +317,17 @@ impl PathQueue {
         let retry = {
             let tasks = self.tasks.borrow();
             let Some(task) = tasks.get(key) else { return };
-            task.retries != 0 && is_passing(status) && !(status.is_path_error() && task.has_detours())
+            task.retries != 0 && is_transient(status) && !(status.is_path_error() && task.can_reroute())
         };
         if retry {
             return self.park(core, key, status);
         }
         let task = self.tasks.borrow_mut().remove(key);
-        match task.trip.filter(|trip| status.is_path_error() && !status.dnr() && trip.has_detours()) {
-            Some(trip) => trip.refused(task.io, self.shared.id, status),
+        match task
+            .retry_context
+            .filter(|retry_context| status.is_path_error() && !status.dnr() && retry_context.can_reroute())
+        {
+            Some(retry_context) => retry_context.refused(task.io, self.shared.id, status),
             None => core.complete(task.io, status),
         }
         self.leave_if_unused(core);
@@ -359,8 +372,8 @@ impl PathQueue {
     }
 
     /// Notifies the watchers of a change, after all earlier completions have been delivered.
-    fn tell(self: &Rc<Self>, core: &Core, state: PathState) {
-        if self.told.replace(state) == state || self.watchers.borrow().is_empty() {
+    fn notify_watchers(self: &Rc<Self>, core: &Core, state: PathState) {
+        if self.reported_state.replace(state) == state || self.watchers.borrow().is_empty() {
             return;
         }
         let marker = Rc::new(Marker { queue: Rc::downgrade(self), state });
@@ -369,8 +382,8 @@ impl PathQueue {
 
     fn lose(self: &Rc<Self>, core: &Core, why: Down) {
         if why == Down::Refused {
-            if self.told.get() == PathState::Down {
-                self.tell(core, PathState::Refused);
+            if self.reported_state.get() == PathState::Down {
+                self.notify_watchers(core, PathState::Refused);
             }
             return;
         }
@@ -385,14 +398,14 @@ impl PathQueue {
             return self.rewind_all();
         }
         self.fail_all(core);
-        if self.told.get() == PathState::Up {
-            self.tell(core, PathState::Down);
+        if self.reported_state.get() == PathState::Up {
+            self.notify_watchers(core, PathState::Down);
         }
     }
 }
 
 /// Whether a failure is transient, so that SPDK's initiator would retry it.
-fn is_passing(status: Status) -> bool {
+fn is_transient(status: Status) -> bool {
     let passing = [Status::TRANSIENT_TRANSPORT_ERROR, Status::COMMAND_INTERRUPTED, Status::NAMESPACE_NOT_READY];
     !status.is_success()
         && !status.dnr()
@@ -511,7 +524,7 @@ pub async fn connect(
     *queue.conn.borrow_mut() = Some(conn);
     queue.io_ns.set(spec.params.io_ns);
     queue.state.set(State::Up);
-    queue.tell(&core, PathState::Up);
+    queue.notify_watchers(&core, PathState::Up);
     queue.drain(&core);
     Ok(())
 }

@@ -7,7 +7,7 @@
 //! *Invariants.* An I/O is on one path at a time, and moves to another only after it has completed or its socket has
 //! been closed. A bdev that has never had a second path leaves all error handling to its queue.
 //!
-//! *Failures.* A path that returned a path error is avoided for [`SHUN_NS`], and its ANA states are reread. I/O without
+//! *Failures.* A path that returned a path error is avoided for [`PATH_BACKOFF_NS`], and its ANA states are reread. I/O without
 //! a usable path waits: for a reconnecting controller as long as the reconnect may take, and for an ANA transition
 //! until the routes' timeout.
 
@@ -31,9 +31,9 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::{CONTROL, Core};
 
 /// Time for which a path is avoided after a path error.
-pub const SHUN_NS: Nanos = 100 * NANOS_PER_MS;
+pub const PATH_BACKOFF_NS: Nanos = 100 * NANOS_PER_MS;
 /// Interval at which waiting I/O checks for a usable path.
-const LOOK_NS: Nanos = 5 * NANOS_PER_MS;
+const PATH_POLL_NS: Nanos = 5 * NANOS_PER_MS;
 
 /// A controller and the namespace information that it reported.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ pub struct Routes {
     pub policy: Policy,
     pub fails_back: bool,
     /// Maximum time that an I/O searches for a usable path.
-    pub patience_ns: Nanos,
+    pub path_timeout_ns: Nanos,
     /// Whether the bdev has ever had more than one path.
     pub is_multi: bool,
 }
@@ -135,22 +135,22 @@ pub struct PathReport {
 struct Routers(RefCell<Vec<Weak<Router>>>);
 
 /// Context that accompanies an I/O so that it can be retried on another path.
-pub struct Trip {
+pub struct RetryContext {
     router: Rc<Router>,
     /// Time at which the search for another path began.
     since: Option<Nanos>,
 }
 
-impl std::fmt::Debug for Trip {
+impl std::fmt::Debug for RetryContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Trip").field("since", &self.since).finish_non_exhaustive()
     }
 }
 
-impl Trip {
+impl RetryContext {
     /// Whether the router takes back I/O that a path cannot serve.
     #[must_use]
-    pub fn has_detours(&self) -> bool {
+    pub fn can_reroute(&self) -> bool {
         self.router.routes.borrow().is_multi
     }
 
@@ -162,13 +162,13 @@ impl Trip {
     /// Handles a path error that the controller `id` returned for the I/O.
     pub fn refused(mut self, io: Io, id: u64, status: Status) {
         let router = Rc::clone(&self.router);
-        router.shun(id);
-        if self.has_run_out() { router.core.complete(io, status) } else { router.route(io, self) }
+        router.back_off(id);
+        if self.has_timed_out() { router.core.complete(io, status) } else { router.route(io, self) }
     }
 
-    fn has_run_out(&mut self) -> bool {
+    fn has_timed_out(&mut self) -> bool {
         let now = self.router.core.now();
-        now >= *self.since.get_or_insert(now) + self.router.routes.borrow().patience_ns
+        now >= *self.since.get_or_insert(now) + self.router.routes.borrow().path_timeout_ns
     }
 }
 
@@ -177,7 +177,7 @@ struct Path {
     id: u64,
     queue: Rc<PathQueue>,
     user: u64,
-    shunned_until: Cell<Nanos>,
+    backoff_until: Cell<Nanos>,
     core: Core,
 }
 
@@ -197,7 +197,7 @@ pub struct Router {
     paths: RefCell<Vec<Path>>,
     turn: Cell<Turn>,
     /// I/O that waits for a usable path, bounded by the queue depths of the upper layers.
-    waiting: RefCell<VecDeque<(Io, Trip)>>,
+    waiting: RefCell<VecDeque<(Io, RetryContext)>>,
 }
 
 impl Router {
@@ -227,7 +227,7 @@ impl Router {
             let kept = old.extract_if(.., |path| path.id == id).next();
             kept.unwrap_or_else(|| {
                 let (queue, user) = PathQueue::acquire(&self.core, &route.shared);
-                Path { id, queue, user, shunned_until: Cell::new(0), core: self.core.clone() }
+                Path { id, queue, user, backoff_until: Cell::new(0), core: self.core.clone() }
             })
         };
         let paths: Vec<Path> = routes.list.iter().map(&mut path).collect();
@@ -241,22 +241,22 @@ impl Router {
         down.iter().for_each(|queue| queue.hand_back(&self.core));
     }
 
-    fn route(self: &Rc<Self>, io: Io, mut trip: Trip) {
+    fn route(self: &Rc<Self>, io: Io, mut retry_context: RetryContext) {
         let (routes, paths) = (self.routes.borrow(), self.paths.borrow());
         let Some(index) = (if routes.is_multi { self.choose(&routes, &paths) } else { Some(0) }) else {
             let comes_back = paths.iter().any(|path| path.queue.is_expected());
-            if !comes_back && (trip.has_run_out() || !paths.iter().any(|path| path.queue.is_up())) {
+            if !comes_back && (retry_context.has_timed_out() || !paths.iter().any(|path| path.queue.is_up())) {
                 return self.core.complete(io, NO_PATH);
             }
-            return self.wait(io, trip);
+            return self.wait(io, retry_context);
         };
         let NamespaceInfo { nsid, limits, .. } = routes.list[index].namespace;
-        paths[index].queue.submit(&self.core, nsid, limits, io, Some(trip));
+        paths[index].queue.submit(&self.core, nsid, limits, io, Some(retry_context));
     }
 
     fn choose(&self, routes: &Routes, paths: &[Path]) -> Option<usize> {
         let candidate = |(route, path): (&Route, &Path)| {
-            let is_usable = path.queue.is_up() && path.shunned_until.get() <= self.core.now();
+            let is_usable = path.queue.is_up() && path.backoff_until.get() <= self.core.now();
             Candidate { rank: if is_usable { route.rank() } else { Rank::Unusable }, load: path.queue.load() }
         };
         let candidates: SmallVec<[Candidate; 8]> = routes.list.iter().zip(paths).map(candidate).collect();
@@ -264,21 +264,23 @@ impl Router {
         Some(self.turn.get().path)
     }
 
-    fn wait(self: &Rc<Self>, io: Io, trip: Trip) {
+    fn wait(self: &Rc<Self>, io: Io, retry_context: RetryContext) {
         let mut waiting = self.waiting.borrow_mut();
         if waiting.is_empty() {
             let router = Rc::clone(self);
-            let look = move |_: &Core| router.waiting.take().into_iter().for_each(|(io, trip)| router.route(io, trip));
-            self.core.after(LOOK_NS, Rc::new(look));
+            let look = move |_: &Core| {
+                router.waiting.take().into_iter().for_each(|(io, retry_context)| router.route(io, retry_context))
+            };
+            self.core.after(PATH_POLL_NS, Rc::new(look));
         }
-        waiting.push_back((io, trip));
+        waiting.push_back((io, retry_context));
     }
 
-    fn shun(&self, id: u64) {
+    fn back_off(&self, id: u64) {
         let (paths, now) = (self.paths.borrow(), self.core.now());
-        if let Some(path) = paths.iter().find(|path| path.id == id && path.shunned_until.get() <= now) {
-            path.shunned_until.set(now + SHUN_NS);
-            self.core.post(CONTROL, move |core| ctrl::look_again(core, id));
+        if let Some(path) = paths.iter().find(|path| path.id == id && path.backoff_until.get() <= now) {
+            path.backoff_until.set(now + PATH_BACKOFF_NS);
+            self.core.post(CONTROL, move |core| ctrl::rescan_after_path_error(core, id));
         }
     }
 
@@ -300,7 +302,7 @@ impl Channel for RouterChannel {
         if io.op == IoOp::Reset && self.0.routes.borrow().is_multi {
             return self.0.reset(io);
         }
-        self.0.route(io, Trip { router: Rc::clone(&self.0), since: None });
+        self.0.route(io, RetryContext { router: Rc::clone(&self.0), since: None });
     }
 
     fn watch_path(&self, _core: &Core, watcher: PathWatcher) {

@@ -39,7 +39,7 @@ pub fn register(m: &mut Methods) {
             for address in ctrl.addresses() {
                 let (traddr, trsvcid) = (address.ip().to_string(), Some(address.port().to_string()));
                 let params = Attach { traddr, trsvcid, ..ctrl.attach.clone() }.to_config(ctrl.timeouts);
-                let params = ctrl.params.keys.saved_in(params);
+                let params = ctrl.params.keys.add_key_names(params);
                 entries.push(("bdev_nvme_attach_controller".to_owned(), params));
             }
         }
@@ -169,7 +169,7 @@ fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
 }
 
 /// Checks that another path can be added to an existing controller.
-fn check_beside(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
+fn check_additional_path(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
     let name = &plan.attach.name;
     let already = |text: String| Err(RpcError::new(-i64::from(libc::EALREADY), text));
     let differs =
@@ -194,7 +194,7 @@ fn check_beside(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
     if is_multipath(&existing.attach) != is_multipath(&plan.attach) {
         return differs("all its paths need the same mode", "multipath or failover");
     }
-    let keys = |params: &ControllerParams| params.keys.saved_in(json!({}));
+    let keys = |params: &ControllerParams| params.keys.add_key_names(json!({}));
     if !is_multipath(&plan.attach) && keys(&existing.params) != keys(&plan.params) {
         return differs("all its addresses need the same keys", "psk, dhchap_key, dhchap_ctrlr_key");
     }
@@ -212,7 +212,7 @@ async fn attach(app: &App, params: Option<Value>) -> RpcResult {
     let plan = plan(app, request)?;
     let name = plan.attach.name.clone();
     let existing = Controllers::of(app.core()).paths(&name);
-    existing.iter().try_for_each(|existing| check_beside(existing, &plan))?;
+    existing.iter().try_for_each(|existing| check_additional_path(existing, &plan))?;
     let attached: Result<_, HostError> = match existing.first().filter(|_| plan.attach.multipath == Multipath::Failover)
     {
         Some(ctrl) => ctrl.add_address(plan.params.address).await.map(|()| Rc::clone(ctrl)),

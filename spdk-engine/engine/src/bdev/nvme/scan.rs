@@ -141,7 +141,11 @@ impl Ctrl {
             list: vec![route],
             policy: self.attach.multipath_opts.or(options.multipath_opts).unwrap_or_default(),
             fails_back: !options.disable_auto_failback,
-            patience_ns: self.params.io_ns.max(TRANSITION_NS).max(Nanos::from(controller.data().anatt) * NANOS_PER_S),
+            path_timeout_ns: self
+                .params
+                .io_ns
+                .max(TRANSITION_NS)
+                .max(Nanos::from(controller.data().anatt) * NANOS_PER_S),
             is_multi: false,
         };
         let device = Arc::new(NvmeBdev::new(routes, uuid, write_cache, self.home(controller)));

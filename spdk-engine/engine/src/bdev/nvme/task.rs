@@ -12,7 +12,7 @@ use nvme_wire::command::{BlockRange, DsmRange};
 use nvme_wire::hash::{HASH_SIZE, HashBlocks, KEY_SIZE, hashes};
 use nvme_wire::{IoCommand, Sgl, Status};
 
-use super::router::Trip;
+use super::router::RetryContext;
 use crate::bdev::{Bufs, Io, IoOp};
 use crate::nvme::data::each_part;
 use crate::nvme::{Command, Data, NsLimits};
@@ -44,7 +44,7 @@ pub struct Task {
     /// Whether the I/O is waiting for a delayed retry.
     pub parked: bool,
     /// Retry context of the router that chose the path.
-    pub trip: Option<Trip>,
+    pub retry_context: Option<RetryContext>,
 }
 
 impl Task {
@@ -64,14 +64,14 @@ impl Task {
             retries,
             sequence,
             parked: false,
-            trip: None,
+            retry_context: None,
         }
     }
 
     /// Whether the I/O can be retried on another path.
     #[must_use]
-    pub fn has_detours(&self) -> bool {
-        self.trip.as_ref().is_some_and(Trip::has_detours)
+    pub fn can_reroute(&self) -> bool {
+        self.retry_context.as_ref().is_some_and(RetryContext::can_reroute)
     }
 
     /// Restarts the I/O from the beginning, discarding the commands in flight.
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_of_a_long_range_are_asked_for_in_parts() {
+    fn long_hash_request_is_split_into_commands() {
         let (out, key) = (Buf::copy_of(&[0; 5 * HASH_SIZE]).into_slice(), Buf::copy_of(&[7; KEY_SIZE]).into_slice());
         let mut task = task(IoOp::Hash, 8, 35, [out, key].into_iter().collect(), EXTENDED);
         let mut parts = Vec::new();

@@ -117,11 +117,11 @@ impl Qos {
 /// Throttled I/O of one channel.
 pub(super) struct Throttle {
     qos: Arc<Qos>,
-    lines: [Line; 2],
+    lines: [IoQueue; 2],
 }
 
 #[derive(Default)]
-struct Line {
+struct IoQueue {
     waiting: RefCell<VecDeque<Io>>,
     /// Timer for the I/O at the head of the queue, whose cost is already reserved.
     timer: Cell<Option<TimerId>>,
@@ -166,7 +166,7 @@ impl Chan {
         }
     }
 
-    fn release_first(&self, core: &Core, line: &Line) -> bool {
+    fn release_first(&self, core: &Core, line: &IoQueue) -> bool {
         if let Some(timer) = line.timer.take() {
             core.cancel(timer);
         }

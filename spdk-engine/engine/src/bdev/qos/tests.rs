@@ -34,7 +34,7 @@ fn assert_rates(world: &mut World, expected: [u64; 2]) {
 }
 
 #[test]
-fn each_limit_holds_and_is_shared_evenly() {
+fn each_limit_is_enforced_and_shared_evenly() {
     for (limits, expected) in [
         (json!({ "rw_ios_per_sec": 400 }), [100, 100]),
         (json!({ "rw_mbytes_per_sec": 2, "rw_ios_per_sec": 4000 }), [128, 128]),
@@ -47,14 +47,14 @@ fn each_limit_holds_and_is_shared_evenly() {
 }
 
 #[test]
-fn no_more_is_saved_up_than_the_burst() {
+fn unused_rate_accumulates_only_up_to_the_burst() {
     let mut world = limited(&json!({ "rw_ios_per_sec": 400, "burst_ms": 1000 }));
     world.run(world.core(0).sleep(3 * NANOS_PER_S));
     assert_rates(&mut world, [125, 125]);
 }
 
 #[test]
-fn a_close_lets_go_what_waits() {
+fn close_releases_throttled_io() {
     let mut world = limited(&json!({ "rw_ios_per_sec": 1 }));
     let handle = world.open("D", 1);
     let reads = [(); 4].map(|()| handle.read(0, 1));

@@ -1,6 +1,6 @@
 //! The state of a RAID and the decisions derived from it, without I/O.
 //!
-//! [`Array`] is one RAID 1: its slots, counts, state, and the superblock stored on its members. [`judge`] decides what
+//! [`Array`] is one RAID 1: its slots, counts, state, and the superblock stored on its members. [`evaluate_superblock`] decides what
 //! to do with a superblock found on a device. Both only compute; [`super::control`] performs the actions.
 //!
 //! *Invariants.* `discovered` is the number of configured slots. A RAID goes online when that reaches the expected
@@ -60,7 +60,7 @@ pub struct Slot {
 
 /// The result of adding a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Came {
+pub enum JoinOutcome {
     /// Other members are still missing.
     Waiting,
     /// All expected members are present.
@@ -213,16 +213,16 @@ impl Array {
     }
 
     /// Marks a claimed member as configured.
-    pub fn configured(&mut self, index: usize) -> Came {
+    pub fn configured(&mut self, index: usize) -> JoinOutcome {
         let joins_late = self.state == State::Online;
         let slot = &mut self.slots[index];
         slot.configured = true;
         if joins_late {
             slot.target = true;
             self.operational += 1;
-            return Came::Rebuild;
+            return JoinOutcome::Rebuild;
         }
-        if self.discovered() == self.operational { Came::Complete } else { Came::Waiting }
+        if self.discovered() == self.operational { JoinOutcome::Complete } else { JoinOutcome::Waiting }
     }
 
     /// Computes the RAID's size from its members, and creates the superblock or validates the existing one.
@@ -274,7 +274,7 @@ impl Array {
     }
 
     /// Marks a slot's member as missing or failed in the superblock. Returns true if the superblock changed.
-    pub fn book_leaving(&mut self, index: usize, failed: bool) -> bool {
+    pub fn record_removal(&mut self, index: usize, failed: bool) -> bool {
         let Some(sb) = &mut self.superblock else { return false };
         let here = |b: &&mut format::Member| usize::from(b.slot) == index && b.state == MemberState::Configured;
         let Some(entry) = sb.members.iter_mut().find(here) else { return false };
@@ -301,7 +301,7 @@ impl Array {
     }
 
     /// Records that the slot's rebuild has completed.
-    pub fn book_rebuilt(&mut self, index: usize) {
+    pub fn record_rebuilt(&mut self, index: usize) {
         let slot = &mut self.slots[index];
         slot.target = false;
         let slot = slot.clone();
@@ -348,7 +348,7 @@ fn data_offset(known: u64, info: &BdevInfo) -> u64 {
 
 /// What to do with a superblock that was found on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Judgement {
+pub enum SuperblockAction {
     /// Ignore the device, with this errno as the reason.
     Leave(i32),
     /// Recreate the RAID from this superblock, discarding its known state. `slot` is the device's slot, or `None` if it
@@ -362,38 +362,38 @@ pub enum Judgement {
 
 /// Decides what to do with a superblock found on a device. `known` is the RAID with the same UUID, if any.
 #[must_use]
-pub fn judge(found: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -> Judgement {
+pub fn evaluate_superblock(found: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -> SuperblockAction {
     if found.block_size != device.block_size || found.uuid.is_nil() {
-        return Judgement::Leave(libc::EINVAL);
+        return SuperblockAction::Leave(libc::EINVAL);
     }
-    let Some(known) = known else { return judge_by(found, device, None) };
-    let Some(ours) = &known.superblock else { return Judgement::Leave(libc::EINVAL) };
+    let Some(known) = known else { return evaluate_table(found, device, None) };
+    let Some(ours) = &known.superblock else { return SuperblockAction::Leave(libc::EINVAL) };
     if found.seq_number > ours.seq_number {
         return if known.state == State::Configuring {
-            judge_by(found, device, None)
+            evaluate_table(found, device, None)
         } else {
-            Judgement::Leave(libc::EBUSY)
+            SuperblockAction::Leave(libc::EBUSY)
         };
     }
-    judge_by(ours, device, Some(known))
+    evaluate_table(ours, device, Some(known))
 }
 
 /// Decides based on the newest member table.
-fn judge_by(table: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -> Judgement {
+fn evaluate_table(table: &RaidSuperblock, device: &BdevInfo, known: Option<&Array>) -> SuperblockAction {
     let Some(entry) = table.members.iter().find(|b| b.uuid == device.uuid) else {
-        return Judgement::Leave(libc::EINVAL);
+        return SuperblockAction::Leave(libc::EINVAL);
     };
     let slot = usize::from(entry.slot);
     let configured = entry.state == MemberState::Configured;
     match known {
-        None => Judgement::Make { slot: configured.then_some(slot) },
+        None => SuperblockAction::Make { slot: configured.then_some(slot) },
         Some(array) => match (array.state, array.slots.get(slot)) {
-            (_, None) | (State::Offline, _) => Judgement::Leave(libc::EINVAL),
-            (_, Some(s)) if s.configured => Judgement::Leave(libc::EEXIST),
-            (State::Online, Some(s)) if s.name.is_none() && !configured => Judgement::Rejoin { slot },
-            (State::Online, Some(_)) => Judgement::Leave(libc::EBUSY),
-            (State::Configuring, Some(_)) if configured => Judgement::Join { slot },
-            (State::Configuring, Some(_)) => Judgement::Leave(libc::EINVAL),
+            (_, None) | (State::Offline, _) => SuperblockAction::Leave(libc::EINVAL),
+            (_, Some(s)) if s.configured => SuperblockAction::Leave(libc::EEXIST),
+            (State::Online, Some(s)) if s.name.is_none() && !configured => SuperblockAction::Rejoin { slot },
+            (State::Online, Some(_)) => SuperblockAction::Leave(libc::EBUSY),
+            (State::Configuring, Some(_)) if configured => SuperblockAction::Join { slot },
+            (State::Configuring, Some(_)) => SuperblockAction::Leave(libc::EINVAL),
         },
     }
 }

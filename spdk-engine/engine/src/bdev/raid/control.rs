@@ -21,8 +21,8 @@ use futures::channel::oneshot;
 use futures::future::LocalBoxFuture;
 use uuid::Uuid;
 
-use super::array::{Array, Came, State};
-use super::core_raid::{CoreRaid, Verdict, apply_everywhere};
+use super::array::{Array, JoinOutcome, State};
+use super::core_raid::{CoreRaid, RemovalOutcome, apply_everywhere};
 use super::device::RaidBdev;
 use super::rebuild::Process;
 use super::shared::{Held, Hold, Member, MemberId, Shared, next_number};
@@ -95,7 +95,7 @@ struct Claim {
 
 /// The reason that a member is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Why {
+pub enum RemovalReason {
     /// It failed an I/O.
     Failed,
     /// Its device is removed.
@@ -119,7 +119,7 @@ pub struct Raid {
     /// The RAID is being deleted, so no member may join.
     pub deleting: Cell<bool>,
     /// The outcome of the last removal in each slot.
-    verdicts: RefCell<Vec<Option<(MemberId, Verdict)>>>,
+    removal_outcomes: RefCell<Vec<Option<(MemberId, RemovalOutcome)>>>,
     corrections: Cell<usize>,
     /// Member devices that must wait for the current rebuild to end.
     pub later: RefCell<Vec<Arc<Entry>>>,
@@ -145,7 +145,7 @@ impl Raid {
             jobs: RefCell::default(),
             working: Cell::new(false),
             deleting: Cell::new(false),
-            verdicts: RefCell::new(vec![None; count]),
+            removal_outcomes: RefCell::new(vec![None; count]),
             corrections: Cell::new(0),
             later: RefCell::default(),
         });
@@ -202,7 +202,7 @@ impl Raid {
         });
     }
 
-    /// Claims a device for a slot. The caller continues with [`Self::came`].
+    /// Claims a device for a slot. The caller continues with [`Self::activate_member`].
     ///
     /// # Errors
     /// SPDK's errno: ENODEV, EPERM if the device is already claimed, or EINVAL if it does not fit.
@@ -217,7 +217,7 @@ impl Raid {
             let in_job = Rc::clone(&raid);
             raid.queue(async move || match event {
                 BdevEvent::Removing => {
-                    let _ = in_job.remove(member, Why::Gone).await;
+                    let _ = in_job.remove(member, RemovalReason::Gone).await;
                 }
                 BdevEvent::Resized => resized(&in_job).await,
             });
@@ -240,12 +240,12 @@ impl Raid {
     ///
     /// # Errors
     /// If the RAID cannot go online, or the rebuild cannot start.
-    pub async fn came(self: &Rc<Self>, slot: usize) -> Result<(), i32> {
-        let came = self.array.borrow_mut().configured(slot);
-        match came {
-            Came::Waiting => Ok(()),
-            Came::Complete => self.go_online().await,
-            Came::Rebuild => rebuild::start(self, slot).await,
+    pub async fn activate_member(self: &Rc<Self>, slot: usize) -> Result<(), i32> {
+        let activate_member = self.array.borrow_mut().configured(slot);
+        match activate_member {
+            JoinOutcome::Waiting => Ok(()),
+            JoinOutcome::Complete => self.go_online().await,
+            JoinOutcome::Rebuild => rebuild::start(self, slot).await,
         }
     }
 
@@ -333,7 +333,7 @@ impl Raid {
     pub fn fail(self: &Rc<Self>, member: MemberId) {
         let raid = Rc::clone(self);
         self.queue(async move || {
-            let _ = raid.remove(member, Why::Failed).await;
+            let _ = raid.remove(member, RemovalReason::Failed).await;
         });
     }
 
@@ -365,7 +365,7 @@ impl Raid {
     ///
     /// # Errors
     /// ENODEV if the member is not present, or EPERM if it has failed and is the last in-sync member.
-    pub async fn remove(self: &Rc<Self>, member: MemberId, why: Why) -> Result<(), i32> {
+    pub async fn remove(self: &Rc<Self>, member: MemberId, why: RemovalReason) -> Result<(), i32> {
         let slot = usize::from(member.slot);
         if self.member(slot) != Some(member) || self.array.borrow().slots[slot].removing {
             return Err(libc::ENODEV);
@@ -374,7 +374,7 @@ impl Raid {
             self.unclaim(slot);
             return Ok(());
         }
-        if why == Why::Failed && !self.array.borrow().can_lose(slot) {
+        if why == RemovalReason::Failed && !self.array.borrow().can_lose(slot) {
             tracing::error!(raid = self.name(), slot, "the last in-sync member has failed; it is kept");
             return Err(libc::EPERM);
         }
@@ -390,22 +390,22 @@ impl Raid {
         // Keep I/O blocked until the superblocks record the removal. Otherwise an acknowledged write could be missing
         // from a member that is still listed as in sync after a crash.
         let (hold, _) = self.hold(&shared, Held::Everything).await;
-        let changed = self.array.borrow_mut().book_leaving(slot, why == Why::Failed);
+        let changed = self.array.borrow_mut().record_removal(slot, why == RemovalReason::Failed);
         let recorded = !changed || self.record().await || self.staying().is_empty();
         self.release(&shared, hold, |layout| layout.members[slot] = None).await;
         self.unclaim(slot);
-        let verdict = if recorded { Verdict::Out } else { Verdict::Unrecorded };
+        let verdict = if recorded { RemovalOutcome::Out } else { RemovalOutcome::Unrecorded };
         self.remember(member, verdict);
         let enough = self.array.borrow_mut().lost();
         if !enough {
-            self.go_away(false).await;
+            self.tear_down(false).await;
         }
         Ok(())
     }
 
     /// Stores the outcome of a member's removal, for cores that report the failure later.
-    pub fn remember(&self, member: MemberId, verdict: Verdict) {
-        self.verdicts.borrow_mut()[usize::from(member.slot)] = Some((member, verdict));
+    pub fn remember(&self, member: MemberId, verdict: RemovalOutcome) {
+        self.removal_outcomes.borrow_mut()[usize::from(member.slot)] = Some((member, verdict));
     }
 
     /// Ends the rebuild when the member in `slot` is its target, or its only source.
@@ -420,7 +420,7 @@ impl Raid {
 
     /// Tears down the RAID: unregisters the device, releases all members, and removes it from the list. Must run in a
     /// job.
-    pub async fn go_away(self: &Rc<Self>, clear: bool) {
+    pub async fn tear_down(self: &Rc<Self>, clear: bool) {
         self.deleting.set(true);
         let process = self.process.borrow().clone();
         if let Some(process) = process {
@@ -437,7 +437,7 @@ impl Raid {
             self.release(&shared, 0, |layout| *layout = super::shared::Layout::default()).await;
             for peer in core.peers().iter() {
                 let id = shared.id;
-                core.post(peer.id, move |core| CoreRaid::give_up(core, id));
+                core.post(peer.id, move |core| CoreRaid::fail_waiting_io(core, id));
             }
         }
         if clear && let Some(length) = self.superblock_bytes() {
@@ -475,27 +475,23 @@ async fn resized(raid: &Rc<Raid>) {
 pub fn member_failed(core: &Core, raid: u64, member: MemberId, from: CoreId) {
     let found = core.local(Raids::default).by_id(raid);
     let core_here = core.clone();
-    let answer = move |verdict| core_here.post(from, move |core| CoreRaid::judged(core, raid, member, verdict));
-    let Some(found) = found else { return answer(Verdict::Unrecorded) };
+    let answer =
+        move |verdict| core_here.post(from, move |core| CoreRaid::on_removal_outcome(core, raid, member, verdict));
+    let Some(found) = found else { return answer(RemovalOutcome::Unrecorded) };
     let queue_of = Rc::clone(&found);
     queue_of.queue(async move || {
-        let _ = found.remove(member, Why::Failed).await;
-        let known = found.verdicts.borrow()[usize::from(member.slot)];
-        answer(known.filter(|(id, _)| *id == member).map_or(Verdict::Unrecorded, |(_, verdict)| verdict));
+        let _ = found.remove(member, RemovalReason::Failed).await;
+        let known = found.removal_outcomes.borrow()[usize::from(member.slot)];
+        answer(known.filter(|(id, _)| *id == member).map_or(RemovalOutcome::Unrecorded, |(_, verdict)| verdict));
     });
 }
 
 /// Starts a read repair: rewrites blocks that `member` could not read but another member could. Called on the control
 /// core.
-pub fn could_not_read(core: &Core, raid: u64, member: MemberId, lba: u64, blocks: u64) {
+pub fn start_read_repair(core: &Core, raid: u64, member: MemberId, lba: u64, blocks: u64) {
     let Some(found) = core.local(Raids::default).by_id(raid) else { return };
     if found.corrections.get() >= CORRECTIONS_MAX {
-        tracing::debug!(
-            raid = found.name(),
-            lba,
-            blocks,
-            "too many concurrent read repairs; skipping these blocks"
-        );
+        tracing::debug!(raid = found.name(), lba, blocks, "too many concurrent read repairs; skipping these blocks");
         return;
     }
     found.corrections.set(found.corrections.get() + 1);

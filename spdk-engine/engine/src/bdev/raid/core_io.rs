@@ -141,7 +141,7 @@ impl CoreRaid {
             let mut running = self.running.borrow_mut();
             let run = &mut running[key];
             leg.reading.set(leg.reading.get().saturating_sub(run.io.blocks));
-            if status.is_success() { None } else { self.next_to_ask(run, status) }
+            if status.is_success() { None } else { self.next_read_candidate(run, status) }
         };
         if let Some(other) = again {
             return self.read_from(core, key, &other);
@@ -153,14 +153,14 @@ impl CoreRaid {
             if !status.is_success() {
                 self.report(core, first);
             } else if first != leg.id {
-                core.post(CONTROL, move |core| super::control::could_not_read(core, id, first, lba, blocks));
+                core.post(CONTROL, move |core| super::control::start_read_repair(core, id, first, lba, blocks));
             }
         }
         self.complete(core, run.io, status);
     }
 
     /// The next member, in slot order, on which to retry a failed read.
-    fn next_to_ask(&self, run: &mut Running, status: IoStatus) -> Option<Rc<Leg>> {
+    fn next_read_candidate(&self, run: &mut Running, status: IoStatus) -> Option<Rc<Leg>> {
         run.status = status;
         let legs = self.legs.borrow();
         let end = run.io.lba + run.io.blocks;
@@ -228,7 +228,7 @@ impl CoreRaid {
             }
         }
         if self.users.get() == 0 {
-            self.end_if_over(core);
+            self.close_if_unused(core);
         }
     }
 
@@ -256,7 +256,7 @@ fn has_range(op: IoOp) -> bool {
     !matches!(op, IoOp::Flush | IoOp::Reset)
 }
 
-pub(super) fn is_about(hold: &Held, io: &Io) -> bool {
+pub(super) fn hold_matches(hold: &Held, io: &Io) -> bool {
     match hold {
         Held::Everything => true,
         Held::Range(range) => has_range(io.op) && io.lba < range.end && range.start < io.lba + io.blocks,

@@ -23,14 +23,14 @@ use nvme_wire::Status;
 use slab::Slab;
 use smallvec::SmallVec;
 
-use super::core_io::is_about;
+use super::core_io::hold_matches;
 use super::shared::{Held, Hold, Layout, Member, MemberId, Shared};
 use crate::bdev::{BdevError, Chan, Channel, Io, IoStatus};
 use crate::reactor::{Core, CoreId};
 
 /// The control core's decision about a reported member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RemovalOutcome {
     /// The member was removed, and the superblocks (if any) record that.
     Out,
     /// The member stays because it is the last one, or its removal could not be recorded.
@@ -132,7 +132,7 @@ impl CoreRaid {
             parked: RefCell::default(),
             waiters: RefCell::default(),
         });
-        if let Err(error) = raid.take_up(core, &shared.layout()) {
+        if let Err(error) = raid.apply_layout(core, &shared.layout()) {
             raid.close_legs(core);
             return Err(error);
         }
@@ -143,10 +143,10 @@ impl CoreRaid {
     /// Releases one reference. The members are closed after the last one, once no I/O is in flight.
     pub fn release(&self, core: &Core) {
         self.users.set(self.users.get() - 1);
-        self.end_if_over(core);
+        self.close_if_unused(core);
     }
 
-    pub(super) fn end_if_over(&self, core: &Core) {
+    pub(super) fn close_if_unused(&self, core: &Core) {
         let busy = !self.running.borrow().is_empty() || !self.parked.borrow().is_empty();
         if self.users.get() > 0 || busy || !self.held.borrow().is_empty() {
             return;
@@ -166,8 +166,8 @@ impl CoreRaid {
     /// If a new member cannot be opened on this core. The rest of the layout is still applied.
     pub async fn apply(core: Core, shared: Arc<Shared>, hold: Option<Held>) -> Result<(), BdevError> {
         let Some(raid) = find(&core, shared.id) else { return Ok(()) };
-        let taken_up = raid.take_up(&core, &shared.layout());
-        raid.let_go(&core);
+        let taken_up = raid.apply_layout(&core, &shared.layout());
+        raid.resubmit_held(&core);
         if let Some(hold) = hold
             && raid.touches(&hold)
         {
@@ -179,7 +179,7 @@ impl CoreRaid {
     }
 
     /// Delivers the control core's decision about a member that this core reported.
-    pub fn judged(core: &Core, raid: u64, member: MemberId, verdict: Verdict) {
+    pub fn on_removal_outcome(core: &Core, raid: u64, member: MemberId, verdict: RemovalOutcome) {
         let Some(raid) = find(core, raid) else { return };
         if let Some(leg) = raid.legs.borrow().get(usize::from(member.slot)).and_then(Option::as_ref)
             && leg.id == member
@@ -189,7 +189,7 @@ impl CoreRaid {
         for mut parked in raid.parked.take() {
             let waited = parked.waits_for.len();
             parked.waits_for.retain(|id| *id != member);
-            parked.unrecorded |= parked.waits_for.len() < waited && verdict == Verdict::Unrecorded;
+            parked.unrecorded |= parked.waits_for.len() < waited && verdict == RemovalOutcome::Unrecorded;
             if parked.waits_for.is_empty() {
                 let status = if parked.unrecorded { parked.status } else { Status::SUCCESS };
                 core.complete(parked.io, status);
@@ -197,21 +197,21 @@ impl CoreRaid {
                 raid.parked.borrow_mut().push(parked);
             }
         }
-        raid.end_if_over(core);
+        raid.close_if_unused(core);
     }
 
     /// Fails all waiting I/O, because the RAID is being deleted.
-    pub fn give_up(core: &Core, raid: u64) {
+    pub fn fail_waiting_io(core: &Core, raid: u64) {
         let Some(raid) = find(core, raid) else { return };
         let held = raid.held.take();
         let parked = raid.parked.take();
         for io in held.into_iter().chain(parked.into_iter().map(|p| p.io)) {
             core.complete(io, Status::INTERNAL_PATH_ERROR);
         }
-        raid.end_if_over(core);
+        raid.close_if_unused(core);
     }
 
-    fn take_up(self: &Rc<Self>, core: &Core, layout: &Layout) -> Result<(), BdevError> {
+    fn apply_layout(self: &Rc<Self>, core: &Core, layout: &Layout) -> Result<(), BdevError> {
         let mut outcome = Ok(());
         let mut legs = self.legs.take();
         let count = legs.len().max(layout.members.len());
@@ -251,19 +251,19 @@ impl CoreRaid {
     }
 
     /// Resubmits the I/O that no longer matches a hold.
-    fn let_go(self: &Rc<Self>, core: &Core) {
+    fn resubmit_held(self: &Rc<Self>, core: &Core) {
         for io in self.held.take() {
             self.submit(core, io);
         }
-        self.end_if_over(core);
+        self.close_if_unused(core);
     }
 
     pub(super) fn is_held(&self, io: &Io) -> bool {
-        self.holds.borrow().iter().any(|hold| is_about(&hold.what, io))
+        self.holds.borrow().iter().any(|hold| hold_matches(&hold.what, io))
     }
 
     pub(super) fn touches(&self, hold: &Held) -> bool {
-        self.running.borrow().iter().any(|(_, run)| run.origin == Origin::Host && is_about(hold, &run.io))
+        self.running.borrow().iter().any(|(_, run)| run.origin == Origin::Host && hold_matches(hold, &run.io))
     }
 }
 

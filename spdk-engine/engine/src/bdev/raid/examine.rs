@@ -15,7 +15,7 @@ use blobstore_format::raid::{MemberState, RaidSuperblock};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
-use super::array::{Array, Judgement, State, judge};
+use super::array::{Array, State, SuperblockAction, evaluate_superblock};
 use super::control::{Raid, Raids};
 use super::io;
 use crate::app::App;
@@ -54,25 +54,26 @@ pub fn found(app: App, superblock: RaidSuperblock, entry: Arc<Entry>) -> LocalBo
         let info = entry.bdev.info();
         loop {
             let known = raids.by_uuid(superblock.uuid);
-            let judgement = judge(&superblock, &info, known.as_ref().map(|raid| raid.array.borrow()).as_deref());
+            let judgement =
+                evaluate_superblock(&superblock, &info, known.as_ref().map(|raid| raid.array.borrow()).as_deref());
             match (judgement, known) {
-                (Judgement::Leave(errno), _) => return Err(errno),
-                (Judgement::Make { .. }, Some(known)) => {
+                (SuperblockAction::Leave(errno), _) => return Err(errno),
+                (SuperblockAction::Make { .. }, Some(known)) => {
                     if known.deleting.replace(true) {
                         return Err(libc::EBUSY);
                     }
                     tracing::info!(raid = known.name(), bdev = info.name, "a newer superblock was found");
                     let gone = known.job(async move |raid| {
-                        raid.go_away(false).await;
+                        raid.tear_down(false).await;
                         Ok(())
                     });
                     gone.await?;
                 }
-                (Judgement::Make { slot }, None) => return make(&app, &superblock, slot, &entry).await,
-                (Judgement::Join { .. } | Judgement::Rejoin { .. }, Some(known)) => {
+                (SuperblockAction::Make { slot }, None) => return make(&app, &superblock, slot, &entry).await,
+                (SuperblockAction::Join { .. } | SuperblockAction::Rejoin { .. }, Some(known)) => {
                     return known.job(async move |raid| join(raid, superblock, entry).await).await;
                 }
-                (Judgement::Join { .. } | Judgement::Rejoin { .. }, None) => return Err(libc::EINVAL),
+                (SuperblockAction::Join { .. } | SuperblockAction::Rejoin { .. }, None) => return Err(libc::EINVAL),
             }
         }
     }
@@ -96,13 +97,13 @@ async fn make(app: &App, superblock: &RaidSuperblock, slot: Option<usize>, entry
 /// Evaluates the superblock again, because the state may have changed, and claims the device. Must run in a job.
 async fn join(raid: Rc<Raid>, superblock: RaidSuperblock, entry: Arc<Entry>) -> Result<(), i32> {
     let info = entry.bdev.info();
-    let judgement = judge(&superblock, &info, Some(&raid.array.borrow()));
+    let judgement = evaluate_superblock(&superblock, &info, Some(&raid.array.borrow()));
     let slot = match judgement {
         _ if raid.deleting.get() => return Err(libc::EBUSY),
-        Judgement::Leave(errno) => return Err(errno),
-        Judgement::Make { .. } => return Err(libc::EBUSY),
-        Judgement::Join { slot } => slot,
-        Judgement::Rejoin { slot } => {
+        SuperblockAction::Leave(errno) => return Err(errno),
+        SuperblockAction::Make { .. } => return Err(libc::EBUSY),
+        SuperblockAction::Join { slot } => slot,
+        SuperblockAction::Rejoin { slot } => {
             if raid.process.borrow().is_some() {
                 tracing::info!(raid = raid.name(), bdev = info.name, "rejoins when the present rebuild has ended");
                 raid.later.borrow_mut().push(entry);
@@ -113,7 +114,7 @@ async fn join(raid: Rc<Raid>, superblock: RaidSuperblock, entry: Arc<Entry>) -> 
         }
     };
     raid.claim(slot, &info.name)?;
-    raid.came(slot).await
+    raid.activate_member(slot).await
 }
 
 /// Adds the other members that are present to a newly created RAID.
@@ -158,7 +159,7 @@ async fn awaited(app: &App, entry: &Arc<Entry>) -> Result<(), i32> {
             let slot = raid.array.borrow().awaits(|name| entry.is_called(name), entry.bdev.info().uuid);
             let Some(slot) = slot else { return Ok(()) };
             raid.claim(slot, &name)?;
-            raid.came(slot).await
+            raid.activate_member(slot).await
         });
         taken.await?;
     }

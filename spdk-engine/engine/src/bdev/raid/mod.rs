@@ -1,21 +1,23 @@
-//! `raid1` as SPDK's: mirrored devices with superblocks, members that come, go and fail, rebuilds.
+//! SPDK-compatible `raid1`: mirrored devices with superblocks, member addition, removal and failure, and rebuilds.
 //!
-//! | Module | Job |
+//! | Module | Purpose |
 //! |---|---|
-//! | [`array`] | what a raid consists of and what follows from a superblock: decisions without I/O |
-//! | [`control`] | one raid on the control core: claims, sequences, what they publish |
-//! | [`examine`] | finding the raid that a device belongs to |
-//! | [`rebuild`] | rebuilding a member, correcting unreadable blocks |
-//! | [`shared`] | what every core knows |
-//! | [`core_raid`], `core_io` | the raid on one core; its I/O |
-//! | [`device`], [`io`] | the block device; superblocks on members |
-//! | [`rpc`] | the methods `bdev_raid_*` |
+//! | [`array`] | RAID state and superblock decisions, without I/O |
+//! | [`control`] | one RAID on the control core: claims, jobs, layout publication |
+//! | [`examine`] | finding the RAID that a device belongs to |
+//! | [`rebuild`] | rebuilding a member, repairing unreadable blocks |
+//! | [`shared`] | state shared by all cores |
+//! | [`core_raid`], `core_io` | the per-core instance and its I/O path |
+//! | [`device`], [`io`] | the block device; superblock I/O |
+//! | [`rpc`] | the `bdev_raid_*` methods |
 //!
-//! *States.* `configuring` until every expected member is there, then `online`; `offline` does not last, the raid goes.
+//! *States.* `configuring` until every expected member is present, then `online`. `offline` is transient: the RAID is
+//! then deleted.
 //!
-//! This device is for compatibility with disks and configurations of SPDK; volumes are [`crate::bdev::mirror`]. Where SPDK
-//! loses data it differs, and only there: a write that a member has failed is answered after the superblocks say so; the
-//! last whole member is not given up for an I/O error; blocks are corrected under a hold; superblocks are flushed.
+//! This device exists for compatibility with SPDK disks and configurations; volumes use [`crate::bdev::mirror`]. It differs
+//! from SPDK only where SPDK loses data: a write that a member failed completes only after the superblocks record the
+//! failure; the last in-sync member is not removed for an I/O error; blocks are repaired under a range lock; and
+//! superblocks are flushed.
 
 pub mod array;
 pub mod control;

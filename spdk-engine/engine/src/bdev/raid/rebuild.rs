@@ -20,7 +20,7 @@ use addax_hugepages::{Buf, BufSlice};
 use futures::channel::oneshot;
 
 use super::control::{Raid, Raids};
-use super::core_raid::{CoreRaid, Verdict, apply_everywhere};
+use super::core_raid::{CoreRaid, RemovalOutcome, apply_everywhere};
 use super::examine;
 use super::io;
 use super::shared::{Held, MemberId, Shared, next_number};
@@ -36,7 +36,7 @@ const COPY_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for copying one window.
 const WINDOW_DEADLINE_NS: Nanos = 120 * NANOS_PER_S;
 /// Interval at which a throttled rebuild checks whether it must stop.
-const PACE_NS: Nanos = 100 * NANOS_PER_MS;
+const THROTTLE_POLL_NS: Nanos = 100 * NANOS_PER_MS;
 
 /// A rebuild.
 pub struct Process {
@@ -69,7 +69,7 @@ pub async fn start(raid: &Rc<Raid>, slot: usize) -> Result<(), i32> {
     let core = raid.app.core();
     if let Err(error) = apply_everywhere(core, &shared, None).await {
         tracing::error!(raid = shared.name, slot, %error, "a rebuild cannot start");
-        take_back(raid, &shared, slot, None).await;
+        remove_target(raid, &shared, slot, None).await;
         return Err(error.errno());
     }
     let process = Rc::new(Process {
@@ -89,7 +89,7 @@ pub async fn start(raid: &Rc<Raid>, slot: usize) -> Result<(), i32> {
 }
 
 /// Removes the rebuild target, and releases `hold` if there is one.
-async fn take_back(raid: &Rc<Raid>, shared: &Arc<Shared>, slot: usize, hold: Option<u64>) {
+async fn remove_target(raid: &Rc<Raid>, shared: &Arc<Shared>, slot: usize, hold: Option<u64>) {
     let out = |layout: &mut super::shared::Layout| {
         layout.members[slot] = None;
         layout.target = None;
@@ -144,7 +144,7 @@ async fn finish(raid: &Rc<Raid>, process: &Rc<Process>) {
     let slot = process.slot;
     match outcome {
         Ok(()) => {
-            raid.array.borrow_mut().book_rebuilt(slot);
+            raid.array.borrow_mut().record_rebuilt(slot);
             raid.record().await;
             let whole = |layout: &mut super::shared::Layout| {
                 layout.target = None;
@@ -154,9 +154,9 @@ async fn finish(raid: &Rc<Raid>, process: &Rc<Process>) {
             tracing::warn!(raid = shared.name, slot, "rebuild finished");
         }
         Err(errno) => {
-            take_back(raid, &shared, slot, Some(hold)).await;
+            remove_target(raid, &shared, slot, Some(hold)).await;
             // No superblock lists the target, so nothing has to be recorded.
-            raid.remember(process.member, Verdict::Out);
+            raid.remember(process.member, RemovalOutcome::Out);
             tracing::error!(raid = shared.name, slot, errno, "rebuild aborted; the member was removed");
         }
     }
@@ -192,7 +192,7 @@ async fn copy_all(raid: &Rc<Raid>, shared: &Arc<Shared>, process: &Process) -> R
     opened.await.unwrap_or(Err(libc::ENODEV))?;
     let mut outcome = Ok(());
     while outcome.is_ok() && process.offset.get() < shared.num_blocks() {
-        pace(core, process, window * block_size, options.process_max_bandwidth_mb_sec).await;
+        throttle(core, process, window * block_size, options.process_max_bandwidth_mb_sec).await;
         outcome = process.stop.get().map_or(Ok(()), Err);
         if outcome.is_ok() {
             outcome = copy_window(raid, shared, process, window, chunk).await;
@@ -203,7 +203,7 @@ async fn copy_all(raid: &Rc<Raid>, shared: &Arc<Shared>, process: &Process) -> R
 }
 
 /// Waits until the bandwidth limit allows the next window.
-async fn pace(core: &Core, process: &Process, bytes: u64, mb_sec: u32) {
+async fn throttle(core: &Core, process: &Process, bytes: u64, mb_sec: u32) {
     if mb_sec == 0 {
         return;
     }
@@ -212,7 +212,7 @@ async fn pace(core: &Core, process: &Process, bytes: u64, mb_sec: u32) {
         if left == 0 {
             break;
         }
-        core.sleep(left.min(PACE_NS)).await;
+        core.sleep(left.min(THROTTLE_POLL_NS)).await;
     }
     let cost = u128::from(bytes) * u128::from(NANOS_PER_S) / (u128::from(mb_sec) << 20);
     process.not_before.set(core.now() + u64::try_from(cost).unwrap_or(NANOS_PER_S));

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
 use super::array::{Array, State};
-use super::control::{Options, Raid, Raids, Why};
+use super::control::{Options, Raid, Raids, RemovalReason};
 use super::{examine, io};
 use crate::app::App;
 use crate::bdev::registry::Entry;
@@ -114,7 +114,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     let made = raid.job(async move |raid| {
         let made = claim_all(&raid, &members).await;
         if made.is_err() {
-            raid.go_away(true).await;
+            raid.tear_down(true).await;
         }
         made
     });
@@ -151,7 +151,7 @@ async fn claim_all(raid: &Rc<Raid>, members: &[String]) -> Result<(), i32> {
             tracing::error!(raid = raid.name(), bdev = entry.bdev.info().name, "the device belongs to another raid");
             return Err(libc::EEXIST);
         }
-        raid.came(slot).await?;
+        raid.activate_member(slot).await?;
     }
     Ok(())
 }
@@ -177,7 +177,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
     }
     let clear = request.clear_sb;
     let gone = raid.job(async move |raid| {
-        raid.go_away(clear).await;
+        raid.tear_down(clear).await;
         Ok(())
     });
     gone.await.map_err(|errno| RpcError::internal(text(errno)))?;
@@ -236,7 +236,7 @@ async fn take_new(raid: &Rc<Raid>, name: &str) -> Result<Option<(RaidSuperblock,
         at_once(errno)
     })?;
     match io::load(raid.app.core(), &entry).await {
-        Ok(None) => raid.came(slot).await.map(|()| None).map_err(later),
+        Ok(None) => raid.activate_member(slot).await.map(|()| None).map_err(later),
         Ok(Some(superblock)) => {
             raid.unclaim(slot);
             if superblock.uuid == raid.array.borrow().uuid {
@@ -263,7 +263,7 @@ async fn remove_base(app: &App, params: Option<Value>) -> RpcResult {
     let refused = |errno: i32| RpcError::new(-i64::from(errno), "Failed to remove base bdev from raid bdev");
     let entry = app.registry().find(&request.name).ok_or_else(|| refused(libc::ENODEV))?;
     let (raid, member) = app.module(Raids::default).of_member(&entry).ok_or_else(|| refused(libc::ENODEV))?;
-    let removed = raid.job(async move |raid| raid.remove(member, Why::Asked).await);
+    let removed = raid.job(async move |raid| raid.remove(member, RemovalReason::Asked).await);
     removed.await.map_err(refused)?;
     Ok(json!(true))
 }

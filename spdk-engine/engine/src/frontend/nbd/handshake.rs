@@ -10,7 +10,7 @@
 use std::io;
 
 use super::tls::Tls;
-use super::wire::{ALLOCATION_ID, Agreed, Offer, PAYLOAD_BYTES_MAX, Reader, fields};
+use super::wire::{ALLOCATION_ID, Negotiated, Offer, PAYLOAD_BYTES_MAX, Reader, fields};
 use crate::nvmf::log_limit::LogLimit;
 use crate::reactor::net::Stream;
 use crate::reactor::socket::Socket;
@@ -56,7 +56,7 @@ pub async fn run(
     offers: &[Offer],
     tls: Option<&Tls>,
     pause: impl AsyncFn(),
-) -> io::Result<Option<(Agreed, Box<dyn Stream>)>> {
+) -> io::Result<Option<(Negotiated, Box<dyn Stream>)>> {
     let mut socket = Socket::new(core, stream);
     socket.send(&fields!(u64::from_be_bytes(*b"NBDMAGIC"), OPTION_MAGIC, FIXED_NEWSTYLE | NO_ZEROES), None).await?;
     let mut flags = [0; 4];
@@ -119,7 +119,7 @@ pub struct Haggling {
     structured: bool,
     /// The export for which the client selected the `base:allocation` context.
     allocation: Option<String>,
-    pub agreed: Option<Agreed>,
+    pub agreed: Option<Negotiated>,
 }
 
 impl Haggling {
@@ -199,7 +199,7 @@ impl Haggling {
 
     fn choose(&mut self, offer: &Offer) {
         let allocation = self.allocation.as_ref() == Some(&offer.name);
-        self.agreed = Some(Agreed { offer: offer.clone(), structured: self.structured, allocation });
+        self.agreed = Some(Negotiated { offer: offer.clone(), structured: self.structured, allocation });
     }
 
     fn flags(&self, offer: &Offer) -> u16 {

@@ -31,7 +31,7 @@ const PENDING_MAX: usize = 256;
 /// Maximum number of connections per export.
 const CONNECTIONS_MAX: usize = 16;
 /// Pause after each option, which lets the core serve other work.
-const REST_NS: Nanos = NANOS_PER_MS / 10;
+const OPTION_PAUSE_NS: Nanos = NANOS_PER_MS / 10;
 
 struct Pending(Rc<Pool>);
 
@@ -143,7 +143,7 @@ async fn connection(
 ) -> io::Result<()> {
     let core = app.core();
     let (pending, source) = (app.module(|| Pending(Pool::new(KIND, PENDING_MAX))), stream.source());
-    let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(REST_NS).await);
+    let haggle = handshake::run(core, stream, &offers, tls.as_deref(), async || core.sleep(OPTION_PAUSE_NS).await);
     let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);

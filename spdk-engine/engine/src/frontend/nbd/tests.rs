@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::handshake::{Haggling, Security};
 use super::tls::parse_keys;
-use super::wire::{Agreed, Command, Offer, Reader, Request, fields};
+use super::wire::{Command, Negotiated, Offer, Reader, Request, fields};
 use crate::bdev::IoOp;
 
 fn offer(read_only: bool) -> Offer {
@@ -13,7 +13,7 @@ fn offer(read_only: bool) -> Offer {
 }
 
 #[test]
-fn nothing_is_told_before_a_tls_that_is_required_and_nothing_said_before_it_counts() {
+fn required_tls_hides_exports_and_discards_earlier_options() {
     let (offers, go) = ([offer(false)], fields!(0_u32, 0_u16));
     let kind = |haggling: &mut Haggling, option, data: &[u8]| {
         haggling.answer(option, data, &offers).get(12..16).map(|kind| Reader(kind).u32().unwrap())
@@ -32,7 +32,7 @@ fn nothing_is_told_before_a_tls_that_is_required_and_nothing_said_before_it_coun
 }
 
 #[test]
-fn files_of_keys_are_checked_and_never_repeated() {
+fn key_files_are_validated_and_never_echoed() {
     let digits = "0123456789abcdef".repeat(2);
     let keys = parse_keys(format!("alice:{digits}\n\na:b:{}\r\n", digits.to_uppercase()).as_bytes()).unwrap();
     assert_eq!(format!("{keys:?}"), "[Key(alice), Key(a:b)]");
@@ -62,11 +62,11 @@ proptest! {
     }
 
     #[test]
-    fn what_is_executed_is_what_was_asked_within_the_export(
+    fn executed_range_matches_the_request_and_is_within_the_export(
         requests in vec((0..3_u16, 0..9_u16, -4..20_i64, -4..20_i32), 0..100),
         read_only: bool,
     ) {
-        let agreed = Agreed { offer: offer(read_only), structured: true, allocation: true };
+        let agreed = Negotiated { offer: offer(read_only), structured: true, allocation: true };
         for (flags, kind, offset, length) in requests {
             let bytes = fields!(0x2560_9513_u32, flags, kind, 7_u64, offset * 256, length * 256);
             if let Some(request) = Request::parse(&bytes).filter(|request| request.command != Command::Io(IoOp::Flush))

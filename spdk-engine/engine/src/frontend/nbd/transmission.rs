@@ -19,7 +19,7 @@ use addax_hugepages::{Buf, BufSlice};
 use futures::channel::{mpsc, oneshot};
 use futures::future::{Either, join_all, select};
 
-use super::wire::{Agreed, Command, Error, PAYLOAD_BYTES_MAX, Request};
+use super::wire::{Command, Error, Negotiated, PAYLOAD_BYTES_MAX, Request};
 use crate::bdev::awaited::{PIECE_BYTES, pieces, try_run};
 use crate::bdev::{Bdev, Bufs, Chan, IoOp};
 use crate::reactor::Core;
@@ -32,11 +32,11 @@ const TRANSFER_NS: Nanos = 30 * NANOS_PER_S;
 /// Maximum bytes that one I/O zeroes or trims, equal to the largest NVMe command.
 const CLEAR_BYTES: u64 = 32 << 20;
 /// Maximum number of extent lookups for one block status request.
-const LOOKS_MAX: usize = 1024;
+const EXTENT_LOOKUPS_MAX: usize = 1024;
 
 /// Channel for requesting that the control core expand the bdev to a size in bytes. A connection's outstanding requests
 /// bound its length.
-pub type Growths = mpsc::Sender<(u64, oneshot::Sender<Result<(), Error>>)>;
+pub type ResizeSender = mpsc::Sender<(u64, oneshot::Sender<Result<(), Error>>)>;
 
 struct Reply {
     head: Vec<u8>,
@@ -48,8 +48,8 @@ struct Reply {
 struct Connection {
     core: Core,
     chan: Chan,
-    agreed: Agreed,
-    growths: Growths,
+    agreed: Negotiated,
+    growths: ResizeSender,
     /// The size known to the client. The bdev is larger if its size was rounded up or another user expanded it.
     known_bytes: Cell<u64>,
     /// Number and total buffer size of the requests whose reply has not been sent.
@@ -82,8 +82,8 @@ pub async fn serve(
     core: Core,
     socket: Socket,
     chan: Chan,
-    agreed: Agreed,
-    growths: Growths,
+    agreed: Negotiated,
+    growths: ResizeSender,
     end: impl Future,
 ) -> io::Result<()> {
     let (unanswered, replies, executing, changed) = Default::default();
@@ -121,7 +121,7 @@ impl Connection {
             };
             let data = (held > 0).then(|| Buf::alloc_unpooled(held as usize).into_slice());
             if let Some(data) = data.as_ref().filter(|_| !is_read) {
-                self.in_time(socket.receive_data(data)).await?;
+                self.with_timeout(socket.receive_data(data)).await?;
             }
             self.unanswered.update(|(requests, bytes)| (requests + 1, bytes + held));
             self.executing.borrow_mut().insert(number);
@@ -145,7 +145,7 @@ impl Connection {
             self.changed.until(|| !self.replies.borrow().is_empty()).await;
             for reply in self.replies.take() {
                 let Reply { head, data, held } = reply.ok_or(ErrorKind::ConnectionAborted)?;
-                self.in_time(socket.send(&head, data)).await?;
+                self.with_timeout(socket.send(&head, data)).await?;
                 self.unanswered.update(|(requests, bytes)| (requests - 1, bytes - held));
                 self.changed.wake();
             }
@@ -153,7 +153,7 @@ impl Connection {
     }
 
     /// Applies the transfer timeout. Most transfers complete immediately, so the timer is created lazily.
-    async fn in_time(&self, transfer: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    async fn with_timeout(&self, transfer: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         match select(pin!(transfer), pin!(async { self.core.sleep(TRANSFER_NS).await })).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => Err(ErrorKind::TimedOut.into()),
@@ -206,7 +206,7 @@ impl Connection {
 
     fn extents(&self, (mut lba, mut left): (u64, u64), one: bool) -> Vec<(u32, bool)> {
         let mut extents: Vec<(u32, bool)> = Vec::new();
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..EXTENT_LOOKUPS_MAX {
             let (blocks, is_hole) = self.chan.extent(lba, left);
             let bytes = blocks as u32 * self.agreed.offer.block_size;
             match extents.last_mut() {

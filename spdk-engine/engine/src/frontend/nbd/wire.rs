@@ -65,7 +65,7 @@ pub struct Offer {
 
 /// Result of a handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Agreed {
+pub struct Negotiated {
     pub offer: Offer,
     pub structured: bool,
     pub allocation: bool,
@@ -143,7 +143,7 @@ impl Request {
 
     /// Validates the request against a bdev that currently has `blocks` blocks, and returns its first block and block
     /// count.
-    pub fn check(&self, Agreed { offer, allocation, .. }: &Agreed, blocks: u64) -> Result<(u64, u64), Error> {
+    pub fn check(&self, Negotiated { offer, allocation, .. }: &Negotiated, blocks: u64) -> Result<(u64, u64), Error> {
         let (length, block) = (u64::from(self.length), u64::from(offer.block_size));
         let (flags, beyond) = match self.command {
             Command::Io(IoOp::Flush) => return Ok((0, blocks)),

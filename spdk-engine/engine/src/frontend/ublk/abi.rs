@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_recovered_by_its_like_or_a_larger_one() {
+    fn a_device_is_recovered_with_an_equal_or_larger_disk() {
         let started = Params::new(&SHAPE, 64);
         assert!(started.admit(&started).is_ok() && started.admit(&Params::new(&SHAPE, 128)).is_ok());
         assert!(started.admit(&Params::new(&SHAPE, 32)).is_err());

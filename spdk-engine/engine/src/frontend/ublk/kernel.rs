@@ -17,7 +17,7 @@ const DEVICES: &str = "/sys/class/ublk-char";
 const COMMAND_NS: Nanos = 45 * NANOS_PER_S;
 /// Time allowed for the kernel to notice that a server has exited, and the poll interval.
 const NOTICE_NS: Nanos = 10 * NANOS_PER_S;
-const ASK_NS: Nanos = 10 * NANOS_PER_MS;
+const POLL_NS: Nanos = 10 * NANOS_PER_MS;
 /// Time to wait for the ID of a removed device to be released, which happens when its last user closes it.
 const RELEASE_NS: Nanos = 2 * NANOS_PER_S;
 /// A request never fails because of this timeout. But Linux 6.12 notices the crash of a server that held all tags of a
@@ -53,7 +53,7 @@ impl Kernel {
         Ok(Self { core: core.clone(), control })
     }
 
-    async fn tell(&self, op: u32, id: u32, data: u64) -> io::Result<()> {
+    async fn send_command(&self, op: u32, id: u32, data: u64) -> io::Result<()> {
         self.control.command((op, id, data), (), COMMAND_NS).await
     }
 
@@ -97,7 +97,7 @@ impl Kernel {
 
     /// Exposes the block device once its queues are served. The kernel reads the partition table before it responds.
     pub async fn start(&self, id: u32) -> Result<(), RpcError> {
-        self.tell(abi::START, id, std::process::id().into())
+        self.send_command(abi::START, id, std::process::id().into())
             .await
             .map_err(|error| failed(id, "starting it", &error))?;
         if let Err(error) = std::fs::write(format!("/sys/block/ublkb{id}/queue/io_timeout"), IO_TIMEOUT_MS) {
@@ -107,14 +107,14 @@ impl Kernel {
     }
 
     /// Retries a step while the previous server may still be exiting.
-    async fn when_left(&self, id: u32, step: impl AsyncFn() -> io::Result<()>) -> Result<(), RpcError> {
+    async fn retry_while_busy(&self, id: u32, step: impl AsyncFn() -> io::Result<()>) -> Result<(), RpcError> {
         let end = self.core.now() + NOTICE_NS;
         loop {
             match step().await {
                 Err(error) if error.raw_os_error() != Some(libc::EBUSY) => {
                     return Err(failed(id, "taking it over", &error));
                 }
-                Err(_) if self.core.now() < end => self.core.sleep(ASK_NS).await,
+                Err(_) if self.core.now() < end => self.core.sleep(POLL_NS).await,
                 Err(_) => {
                     let pid = self.info(id).await.map_or(-1, |info| info.pid);
                     return Err(refusal(libc::EBUSY, format!("ublk device {id} is served by process {pid}")));
@@ -126,28 +126,28 @@ impl Kernel {
 
     /// Prepares a device whose server has exited for a new server.
     pub async fn begin_recovery(&self, id: u32) -> Result<(), RpcError> {
-        let begin = async || match self.tell(abi::START_RECOVERY, id, 0).await {
+        let begin = async || match self.send_command(abi::START_RECOVERY, id, 0).await {
             // A server that crashed during recovery has already done this step.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
             other => other,
         };
-        self.when_left(id, begin).await
+        self.retry_while_busy(id, begin).await
     }
 
     /// Resumes the device's requests once the queues are served.
     pub async fn end_recovery(&self, id: u32) -> Result<(), RpcError> {
-        let ended = self.tell(abi::END_RECOVERY, id, std::process::id().into()).await;
+        let ended = self.send_command(abi::END_RECOVERY, id, std::process::id().into()).await;
         ended.map_err(|error| failed(id, "ending its recovery", &error))
     }
 
     /// Resizes a device that has [`abi::CAN_RESIZE`].
     pub async fn resize(&self, id: u32, sectors: u64) -> Result<(), RpcError> {
-        self.tell(abi::UPDATE_SIZE, id, sectors).await.map_err(|error| failed(id, "changing its size", &error))
+        self.send_command(abi::UPDATE_SIZE, id, sectors).await.map_err(|error| failed(id, "changing its size", &error))
     }
 
     /// Removes the block device. Its pending requests fail.
     pub async fn stop(&self, id: u32) -> Result<(), RpcError> {
-        self.tell(abi::STOP, id, 0).await.map_err(|error| failed(id, "stopping it", &error))
+        self.send_command(abi::STOP, id, 0).await.map_err(|error| failed(id, "stopping it", &error))
     }
 
     /// Removes a device that is not started.
@@ -161,9 +161,9 @@ impl Kernel {
     }
 
     /// Removes a device that no running process serves.
-    pub async fn remove_left(&self, id: u32) -> Result<(), RpcError> {
+    pub async fn remove_orphan(&self, id: u32) -> Result<(), RpcError> {
         // Only one process can have the character device open, so a successful open shows that the server is gone.
-        self.when_left(id, async || std::fs::File::open(format!("/dev/ublkc{id}")).map(drop)).await?;
+        self.retry_while_busy(id, async || std::fs::File::open(format!("/dev/ublkc{id}")).map(drop)).await?;
         self.stop(id).await?;
         self.delete(id).await
     }

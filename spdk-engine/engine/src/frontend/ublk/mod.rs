@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::app::App;
-use crate::frontend::{self, SECTOR_BYTES, Tether, refusal};
+use crate::frontend::{self, DeviceHandle, SECTOR_BYTES, refusal};
 use crate::reactor::CoreId;
 use crate::reactor::wait::Waiters;
 use crate::rpc::params::{decode, decode_failed};
@@ -51,7 +51,7 @@ struct Target {
 
 struct Disk {
     target: Rc<Target>,
-    tether: Rc<Tether>,
+    device_handle: Rc<DeviceHandle>,
     info: Info,
     /// The size that the kernel reports, in sectors.
     sectors: Cell<u64>,
@@ -91,7 +91,7 @@ struct Detach {
 
 /// The operation that an attach call requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum AttachMode {
     /// Create a device, or recover the one that an earlier process created with the same call.
     New,
     Recovered,
@@ -105,18 +105,18 @@ pub fn register(m: &mut Methods) {
         if target(&app).is_ok() {
             return Err(RpcError::internal("Device or resource busy"));
         }
-        let made = make_target(&app, cpumask.as_deref()).await;
+        let made = get_or_create_target(&app, cpumask.as_deref()).await;
         made.map(|_| json!(true)).map_err(|error| RpcError::internal(error.message))
     });
     m.add("ublk_destroy_target", When::Runtime, |app, _| async move {
         target(&app).map_err(|_| RpcError::internal("No such file or directory"))?;
         for disk in disks(&app) {
-            detach(&app, disk.tether.shape.uuid).await?;
+            detach(&app, disk.device_handle.shape.uuid).await?;
         }
         app.module(Ublk::default).target.take();
         Ok(json!(true))
     });
-    for (name, wanted) in [("ublk_start_disk", Wanted::New), ("ublk_recover_disk", Wanted::Recovered)] {
+    for (name, wanted) in [("ublk_start_disk", AttachMode::New), ("ublk_recover_disk", AttachMode::Recovered)] {
         m.add(name, When::Runtime, move |app, p| async move {
             let start: Start = decode(p, decode_failed)?;
             start.ublk_id.ok_or_else(decode_failed)?;
@@ -125,7 +125,7 @@ pub fn register(m: &mut Methods) {
     }
     m.add("ublk_stop_disk", When::Runtime, |app, p| async move {
         let id = decode::<Numbered>(p, decode_failed)?.ublk_id.ok_or_else(decode_failed)?;
-        detach(&app, numbered(&app, id)?.tether.shape.uuid).await
+        detach(&app, numbered(&app, id)?.device_handle.shape.uuid).await
     });
     m.add("ublk_get_disks", When::Runtime, |app, p| async move {
         // As in SPDK, 0 selects all disks.
@@ -135,7 +135,7 @@ pub fn register(m: &mut Methods) {
     });
     m.add("addax_ublk_attach_disk", When::Runtime, |app, p| async move {
         let start: Start = decode(p, decode_failed)?;
-        Ok(attach(&app, make_target(&app, None).await?, &start, Wanted::Served).await?.describe())
+        Ok(attach(&app, get_or_create_target(&app, None).await?, &start, AttachMode::Served).await?.describe())
     });
     m.add("addax_ublk_detach_disk", When::Runtime, |app, p| async move {
         detach(&app, decode::<Detach>(p, decode_failed)?.uuid).await
@@ -153,7 +153,7 @@ fn target(app: &App) -> Result<Rc<Target>, RpcError> {
 }
 
 /// Returns the target, creating it if necessary.
-async fn make_target(app: &App, cpumask: Option<&str>) -> Result<Rc<Target>, RpcError> {
+async fn get_or_create_target(app: &App, cpumask: Option<&str>) -> Result<Rc<Target>, RpcError> {
     if let Ok(target) = target(app) {
         return Ok(target);
     }
@@ -173,7 +173,7 @@ fn numbered(app: &App, id: u32) -> Result<Rc<Disk>, RpcError> {
 
 /// Runs `work` on the disk of a UUID, after all earlier work for that UUID. The wait is bounded, because all such work
 /// has timeouts.
-async fn in_turn<T>(app: &App, uuid: Uuid, work: impl AsyncFnOnce(Option<Rc<Disk>>) -> T) -> T {
+async fn with_disk_locked<T>(app: &App, uuid: Uuid, work: impl AsyncFnOnce(Option<Rc<Disk>>) -> T) -> T {
     let ublk = app.module(Ublk::default);
     ublk.freed.until(|| !ublk.busy.borrow().contains(&uuid)).await;
     ublk.busy.borrow_mut().insert(uuid);
@@ -196,13 +196,13 @@ impl Start {
     }
 
     /// Checks that the UUID's existing kernel device, if any, is the one that the call refers to.
-    fn check(&self, has: Option<u32>, wanted: Wanted) -> Result<(), RpcError> {
+    fn check(&self, has: Option<u32>, wanted: AttachMode) -> Result<(), RpcError> {
         let name = &self.bdev_name;
         match has {
             Some(id) if self.ublk_id.is_some_and(|asked| asked != id) => {
                 Err(refusal(libc::EEXIST, format!("the UUID of {name:?} has ublk device {id}")))
             }
-            None if wanted == Wanted::Recovered => {
+            None if wanted == AttachMode::Recovered => {
                 Err(refusal(libc::ENODEV, format!("no ublk device was started with the UUID of {name:?}")))
             }
             _ => Ok(()),
@@ -210,40 +210,45 @@ impl Start {
     }
 }
 
-async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: Wanted) -> Result<Rc<Disk>, RpcError> {
+async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: AttachMode) -> Result<Rc<Disk>, RpcError> {
     let (name, queues) = (&start.bdev_name, start.queues()?);
     let uuid = app.registry().find(name).ok_or_else(|| frontend::missing(name))?.bdev.info().uuid;
-    let attached = in_turn(app, uuid, async |disk| {
+    let attached = with_disk_locked(app, uuid, async |disk| {
         if let Some(disk) = disk {
             start.check(Some(disk.info.id), wanted)?;
-            let Disk { tether, info, .. } = &*disk;
-            let is_other = start.read_only != tether.is_read_only();
-            if is_other || wanted == Wanted::New || (wanted == Wanted::Recovered && tether.bdev_name().is_some()) {
-                let text = format!("{name:?} is ublk device {} with read_only {}", info.id, tether.is_read_only());
+            let Disk { device_handle, info, .. } = &*disk;
+            let is_other = start.read_only != device_handle.is_read_only();
+            if is_other
+                || wanted == AttachMode::New
+                || (wanted == AttachMode::Recovered && device_handle.bdev_name().is_some())
+            {
+                let text =
+                    format!("{name:?} is ublk device {} with read_only {}", info.id, device_handle.is_read_only());
                 return Err(refusal(if is_other { libc::EINVAL } else { libc::EBUSY }, text));
             }
-            return tether.resume(name).await.map(|()| disk.clone());
+            return device_handle.resume(name).await.map(|()| disk.clone());
         }
         let mut found = target.kernel.find(uuid).await?;
         if let Some(never_started) = found.take_if(|info| info.state == abi::DEAD) {
-            target.kernel.remove_left(never_started.id).await?;
+            target.kernel.remove_orphan(never_started.id).await?;
         }
         start.check(found.map(|info| info.id), wanted)?;
         // Open by UUID, because the name may refer to another device by now.
-        let tether = Tether::new(app, "ublk", &uuid.to_string(), start.read_only, &target.cores).await?;
+        let device_handle = DeviceHandle::new(app, "ublk", &uuid.to_string(), start.read_only, &target.cores).await?;
         let served = match found {
-            Some(info) => recover(app, &target.kernel, &tether, info).await,
+            Some(info) => recover(app, &target.kernel, &device_handle, info).await,
             None => {
-                add(app, &target.kernel, &tether, Info::new(start.ublk_id.unwrap_or(abi::ANY_ID), queues, uuid)).await
+                add(app, &target.kernel, &device_handle, Info::new(start.ublk_id.unwrap_or(abi::ANY_ID), queues, uuid))
+                    .await
             }
         };
         let (info, sectors) = match served {
             Ok(served) => served,
-            Err(error) => return let_go(app, &tether).await.and(Err(error)),
+            Err(error) => return stop_serving(app, &device_handle).await.and(Err(error)),
         };
         let there = app.clone();
-        tether.on_resize(move || there.core().spawn(follow_size(there.clone(), uuid)));
-        let disk = Rc::new(Disk { target, tether, info, sectors: Cell::new(sectors) });
+        device_handle.on_resize(move || there.core().spawn(follow_size(there.clone(), uuid)));
+        let disk = Rc::new(Disk { target, device_handle, info, sectors: Cell::new(sectors) });
         app.module(Ublk::default).disks.borrow_mut().insert(uuid, Rc::clone(&disk));
         Ok(disk)
     });
@@ -253,65 +258,70 @@ async fn attach(app: &App, target: Rc<Target>, start: &Start, wanted: Wanted) ->
 }
 
 /// Adds and starts a device. Returns it with its size in sectors.
-async fn add(app: &App, kernel: &Kernel, tether: &Tether, wanted: Info) -> Result<(Info, u64), RpcError> {
-    let params = Params::new(&tether.shape, tether.sectors());
+async fn add(app: &App, kernel: &Kernel, device_handle: &DeviceHandle, wanted: Info) -> Result<(Info, u64), RpcError> {
+    let params = Params::new(&device_handle.shape, device_handle.sectors());
     let info = kernel.add(wanted, params).await?;
     let started = async {
-        serve(app, tether, info).await?;
+        serve(app, device_handle, info).await?;
         kernel.start(info.id).await
     };
     match started.await {
         Ok(()) => Ok((info, params.sectors)),
-        Err(error) => remove(app, kernel, tether, info.id).await.and(Err(error)),
+        Err(error) => remove(app, kernel, device_handle, info.id).await.and(Err(error)),
     }
 }
 
 /// Recovers a device. Returns it with its size in sectors.
-async fn recover(app: &App, kernel: &Kernel, tether: &Tether, info: Info) -> Result<(Info, u64), RpcError> {
-    let params = Params::new(&tether.shape, tether.sectors());
+async fn recover(
+    app: &App,
+    kernel: &Kernel,
+    device_handle: &DeviceHandle,
+    info: Info,
+) -> Result<(Info, u64), RpcError> {
+    let params = Params::new(&device_handle.shape, device_handle.sectors());
     let has = kernel.params(info.id, params).await?;
     has.admit(&params).map_err(|text| refusal(libc::EINVAL, format!("ublk device {}: {text}", info.id)))?;
     kernel.begin_recovery(info.id).await?;
-    serve(app, tether, info).await?;
+    serve(app, device_handle, info).await?;
     kernel.end_recovery(info.id).await?;
     Ok((info, has.sectors))
 }
 
-async fn serve(app: &App, tether: &Tether, info: Info) -> Result<(), RpcError> {
-    let port = tether.port;
-    let opened = app.core().call(tether.core, move |core| server::open(core, port, info)).await;
+async fn serve(app: &App, device_handle: &DeviceHandle, info: Info) -> Result<(), RpcError> {
+    let port = device_handle.port;
+    let opened = app.core().call(device_handle.core, move |core| server::open(core, port, info)).await;
     let opened = opened.ok_or_else(|| RpcError::internal("the core has stopped"))?;
     opened.map_err(|error| kernel::failed(info.id, "opening its queues", &error))
 }
 
-async fn let_go(app: &App, tether: &Tether) -> Result<(), RpcError> {
-    let port = tether.port;
-    app.core().post(tether.core, move |core| server::close(core, port));
-    tether.close().await
+async fn stop_serving(app: &App, device_handle: &DeviceHandle) -> Result<(), RpcError> {
+    let port = device_handle.port;
+    app.core().post(device_handle.core, move |core| server::close(core, port));
+    device_handle.close().await
 }
 
 /// Removes a device that this process serves.
-async fn remove(app: &App, kernel: &Kernel, tether: &Tether, id: u32) -> Result<(), RpcError> {
-    let port = tether.port;
+async fn remove(app: &App, kernel: &Kernel, device_handle: &DeviceHandle, id: u32) -> Result<(), RpcError> {
+    let port = device_handle.port;
     // The kernel cannot stop a device that has open requests, so fail them first.
-    app.core().call(tether.core, move |core| server::refuse(core, port)).await;
+    app.core().call(device_handle.core, move |core| server::refuse(core, port)).await;
     let stopped = kernel.stop(id).await;
-    let closed = let_go(app, tether).await;
+    let closed = stop_serving(app, device_handle).await;
     stopped?;
     kernel.delete(id).await.and(closed)
 }
 
 async fn detach(app: &App, uuid: Uuid) -> RpcResult {
-    let detached = in_turn(app, uuid, async |disk| {
+    let detached = with_disk_locked(app, uuid, async |disk| {
         if let Some(disk) = disk {
             // The disk is no longer served even if a step fails. The next call finds any leftover device by its marker.
-            let removed = remove(app, &disk.target.kernel, &disk.tether, disk.info.id).await;
+            let removed = remove(app, &disk.target.kernel, &disk.device_handle, disk.info.id).await;
             app.module(Ublk::default).disks.borrow_mut().remove(&uuid);
             return removed.map(|()| true);
         }
         let Ok(kernel) = Kernel::open(app.core()).await else { return Ok(false) };
         let Some(left) = kernel.find(uuid).await? else { return Ok(false) };
-        kernel.remove_left(left.id).await.map(|()| true)
+        kernel.remove_orphan(left.id).await.map(|()| true)
     });
     detached.await.map(Value::Bool)
 }
@@ -319,8 +329,8 @@ async fn detach(app: &App, uuid: Uuid) -> RpcResult {
 /// Propagates a new size to the kernel, if it supports resizing.
 async fn follow_size(app: App, uuid: Uuid) {
     let follow = async |disk: Option<Rc<Disk>>| {
-        let Some(disk) = disk.filter(|disk| disk.sectors.get() != disk.tether.sectors()) else { return };
-        let (id, sectors) = (disk.info.id, disk.tether.sectors());
+        let Some(disk) = disk.filter(|disk| disk.sectors.get() != disk.device_handle.sectors()) else { return };
+        let (id, sectors) = (disk.info.id, disk.device_handle.sectors());
         if disk.info.features & abi::CAN_RESIZE == 0 {
             return tracing::warn!(id, "before Linux 6.16 a ublk device keeps its size until it is restarted");
         }
@@ -329,22 +339,22 @@ async fn follow_size(app: App, uuid: Uuid) {
             Err(error) => tracing::warn!(error = error.message, "a ublk device keeps its size"),
         }
     };
-    in_turn(&app, uuid, follow).await;
+    with_disk_locked(&app, uuid, follow).await;
 }
 
 impl Disk {
     fn describe(&self) -> Value {
-        let Self { tether, info, .. } = self;
+        let Self { device_handle, info, .. } = self;
         json!({ "ublk_device": format!("/dev/ublkb{}", info.id), "id": info.id, "queue_depth": info.depth,
-            "num_queues": info.queues, "bdev_name": tether.bdev_name(), "uuid": tether.shape.uuid,
-            "size_bytes": self.sectors.get() * SECTOR_BYTES, "read_only": tether.shape.read_only })
+            "num_queues": info.queues, "bdev_name": device_handle.bdev_name(), "uuid": device_handle.shape.uuid,
+            "size_bytes": self.sectors.get() * SECTOR_BYTES, "read_only": device_handle.shape.read_only })
     }
 
     fn saved(&self) -> Option<(String, Value)> {
-        let Self { tether, info, .. } = self;
-        let mut params = json!({ "bdev_name": tether.bdev_name()?, "ublk_id": info.id, "num_queues": info.queues,
+        let Self { device_handle, info, .. } = self;
+        let mut params = json!({ "bdev_name": device_handle.bdev_name()?, "ublk_id": info.id, "num_queues": info.queues,
             "queue_depth": info.depth });
-        if tether.is_read_only() {
+        if device_handle.is_read_only() {
             params["read_only"] = json!(true);
         }
         Some(("ublk_start_disk".to_owned(), params))

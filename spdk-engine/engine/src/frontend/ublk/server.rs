@@ -30,7 +30,7 @@ struct Server {
     /// The open requests, indexed by tag number across all queues.
     open: Vec<Cell<Option<Descriptor>>>,
     is_refusing: Cell<bool>,
-    turn_is_asked: Cell<bool>,
+    flush_is_scheduled: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -47,10 +47,10 @@ pub fn open(core: &Core, port: PortId, info: Info) -> io::Result<()> {
         depth: info.depth.into(),
         open: vec![Cell::new(None); usize::from(info.queues) * usize::from(info.depth)],
         is_refusing: Cell::new(false),
-        turn_is_asked: Cell::new(false),
+        flush_is_scheduled: Cell::new(false),
     });
     (0..server.open.len() as u32).for_each(|number| server.queues.borrow_mut().fetch(server.place(number), None));
-    server.ask_turn(core);
+    server.schedule_flush(core);
     let watch = core.watch_hot(server.queues.borrow().raw(), Rc::clone(&server) as _);
     core.local(Servers::default).0.borrow_mut().insert(port, (server, watch));
     Ok(())
@@ -77,8 +77,8 @@ impl Server {
         ((number / self.depth) as u16, (number % self.depth) as u16)
     }
 
-    fn ask_turn(self: &Rc<Self>, core: &Core) {
-        if !self.turn_is_asked.replace(true) {
+    fn schedule_flush(self: &Rc<Self>, core: &Core) {
+        if !self.flush_is_scheduled.replace(true) {
             core.queue_flush(Rc::clone(self) as _);
         }
     }
@@ -117,10 +117,10 @@ impl OnReady for Server {
         Polled::Worked
     }
 
-    fn turn_ends(self: Rc<Self>, core: &Core) {
-        self.turn_is_asked.set(false);
+    fn end_of_iteration(self: Rc<Self>, core: &Core) {
+        self.flush_is_scheduled.set(false);
         if !self.queues.borrow_mut().submit() {
-            self.ask_turn(core);
+            self.schedule_flush(core);
         }
     }
 }
@@ -137,7 +137,7 @@ impl Client for Server {
     fn done(self: Rc<Self>, core: &Core, tag: u32, status: IoStatus) {
         if let Some(descriptor) = self.open[tag as usize].take() {
             self.queues.borrow_mut().fetch(self.place(tag), Some(descriptor.result(status)));
-            self.ask_turn(core);
+            self.schedule_flush(core);
         }
     }
 }

@@ -24,7 +24,7 @@ pub const SERIAL_BYTES: usize = 20;
 
 /// The advertised maximum number of data segments. With the header and status, they fill a queue of QEMU's default
 /// size.
-const SEGMENTS_TOLD: u32 = 126;
+const SEGMENTS_ADVERTISED: u32 = 126;
 /// Maximum number of descriptors per request. It exceeds the advertised limit, because some drivers count differently.
 const DESCRIPTORS_MAX: usize = 260;
 const DESCRIPTOR_BYTES: u32 = 16;
@@ -57,7 +57,7 @@ pub fn config(shape: &Shape, sectors: u64) -> [u8; 256] {
     let mut put = |at: usize, bytes: &[u8]| space[at..at + bytes.len()].copy_from_slice(bytes);
     let blocks_at_once = shape.physical_block_size / shape.block_size;
     put(0, &sectors.to_le_bytes());
-    put(12, &SEGMENTS_TOLD.to_le_bytes());
+    put(12, &SEGMENTS_ADVERTISED.to_le_bytes());
     put(20, &shape.block_size.to_le_bytes());
     put(24, &[blocks_at_once.ilog2() as u8]);
     put(26, &(blocks_at_once as u16).to_le_bytes());
@@ -123,7 +123,7 @@ impl Segments {
 
 /// The request that a chain encodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum ChainRequest {
     Io(Request),
     Serial,
     Refused(Answer),
@@ -197,29 +197,29 @@ impl Chain {
     }
 
     /// Parses the request header. Set `durable` for a driver that cannot flush.
-    pub fn wish(&self, memory: &GuestMemoryMmap, durable: bool) -> Wish {
+    pub fn parsed_request(&self, memory: &GuestMemoryMmap, durable: bool) -> ChainRequest {
         const MAY_UNMAP: u32 = 1;
         let (mut header, mut range) = (Header::default(), Range::default());
         if !self.readable.read(memory, 0, header.as_mut_bytes()) {
-            return Wish::Refused(Answer::Failed);
+            return ChainRequest::Refused(Answer::Failed);
         }
-        let io = |op, sector: U64, bytes| Wish::Io(Request { op, sector: sector.get(), bytes, durable });
+        let io = |op, sector: U64, bytes| ChainRequest::Io(Request { op, sector: sector.get(), bytes, durable });
         let (op, flags) = match (header.kind.get(), self.readable.bytes() - HEADER_BYTES, self.writable.bytes()) {
             // The used ring has 32 bits for the written length, which includes the status byte.
             (0, 0, bytes) if bytes < u32::MAX.into() => return io(IoOp::Read, header.sector, bytes),
             (1, bytes, 0) => return io(IoOp::Write { fua: false }, header.sector, bytes),
             (4, 0, 0) => return io(IoOp::Flush, U64::ZERO, 0),
-            (8, 0, _) => return Wish::Serial,
+            (8, 0, _) => return ChainRequest::Serial,
             (11, 16, 0) => (IoOp::Unmap, 0),
             (13, 16, 0) => (IoOp::WriteZeroes, MAY_UNMAP),
-            (0 | 1 | 4 | 8, ..) => return Wish::Refused(Answer::Failed),
-            _ => return Wish::Refused(Answer::Unsupported),
+            (0 | 1 | 4 | 8, ..) => return ChainRequest::Refused(Answer::Failed),
+            _ => return ChainRequest::Refused(Answer::Unsupported),
         };
         if !self.readable.read(memory, HEADER_BYTES, range.as_mut_bytes()) || range.sectors.get() > CLEAR_SECTORS_MAX {
-            return Wish::Refused(Answer::Failed);
+            return ChainRequest::Refused(Answer::Failed);
         }
         if range.flags.get() & !flags != 0 {
-            return Wish::Refused(Answer::Unsupported);
+            return ChainRequest::Refused(Answer::Unsupported);
         }
         io(op, range.sector, u64::from(range.sectors.get()) * SECTOR_BYTES)
     }

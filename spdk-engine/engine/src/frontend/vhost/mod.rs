@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::app::App;
-use crate::frontend::{self, Tether, refusal};
+use crate::frontend::{self, DeviceHandle, refusal};
 use crate::listener::{self, Pool, listen_at_path};
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
@@ -51,7 +51,7 @@ const KIND: &str = "vhost-user";
 /// Connections of all controllers that have not sent a complete message yet.
 const PENDING_MAX: usize = 256;
 /// The pause after each session.
-const REST_NS: Nanos = 10 * NANOS_PER_MS;
+const PAUSE_NS: Nanos = 10 * NANOS_PER_MS;
 
 /// The directory for the sockets of controllers whose names are not absolute paths. Defaults to the working directory.
 #[derive(Debug, Default)]
@@ -65,7 +65,7 @@ struct Pending(Rc<Pool>);
 struct Controller {
     config: Create,
     socket: PathBuf,
-    tether: Rc<Tether>,
+    device_handle: Rc<DeviceHandle>,
     session: RefCell<Option<Rc<Session>>>,
     is_ending: Cell<bool>,
     has_ended: Cell<bool>,
@@ -136,7 +136,7 @@ pub fn register(m: &mut Methods) {
     });
     m.add_config("vhost_blk", |app| {
         let saved = |controller: Rc<Controller>| {
-            let config = Create { dev_name: controller.tether.bdev_name()?, ..controller.config.clone() };
+            let config = Create { dev_name: controller.device_handle.bdev_name()?, ..controller.config.clone() };
             Some(("vhost_create_blk_controller".to_owned(), json!(config)))
         };
         all(app).into_iter().filter_map(saved).collect()
@@ -161,10 +161,10 @@ async fn attach(app: &App, config: Create) -> RpcResult {
     if controller.is_ending.get() {
         return Err(refusal(libc::EBUSY, format!("ctrlr {ctrlr:?} is being deleted")));
     }
-    if (uuid, config.readonly, &config.serial) != (controller.tether.shape.uuid, has.readonly, &has.serial) {
+    if (uuid, config.readonly, &config.serial) != (controller.device_handle.shape.uuid, has.readonly, &has.serial) {
         return Err(refusal(libc::EEXIST, format!("ctrlr {ctrlr:?} serves another device, or with other options")));
     }
-    controller.tether.resume(&config.dev_name).await?;
+    controller.device_handle.resume(&config.dev_name).await?;
     Ok(json!({ "socket": controller.socket }))
 }
 
@@ -182,7 +182,7 @@ async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
     let taken = || find(app, ctrlr).map_or(Ok(()), |_| Err(RpcError::errno(libc::EEXIST)));
     taken()?;
     let cores = frontend::cores(app, config.cpumask.as_deref())?;
-    let tether = Tether::new(app, "vhost", &config.dev_name, config.readonly, &cores).await?;
+    let device_handle = DeviceHandle::new(app, "vhost", &config.dev_name, config.readonly, &cores).await?;
     let socket = app.module(SocketDir::default).0.borrow().join(ctrlr);
     let listen = || {
         listen_at_path(&socket).map_err(|error| {
@@ -191,12 +191,12 @@ async fn create(app: &App, config: Create) -> Result<Rc<Controller>, RpcError> {
     };
     let listener = match taken().and_then(|()| listen()) {
         Ok(listener) => listener,
-        Err(error) => return tether.close().await.and(Err(error)),
+        Err(error) => return device_handle.close().await.and(Err(error)),
     };
     let (session, is_ending, has_ended, changed) = Default::default();
-    let controller = Rc::new(Controller { config, socket, tether, session, is_ending, has_ended, changed });
+    let controller = Rc::new(Controller { config, socket, device_handle, session, is_ending, has_ended, changed });
     let told = Rc::downgrade(&controller);
-    controller.tether.on_resize(move || {
+    controller.device_handle.on_resize(move || {
         told.upgrade().and_then(|told| told.session.borrow().clone()).inspect(|session| session.announce_size());
     });
     app.module(Controllers::default).0.borrow_mut().insert(controller.config.ctrlr.clone(), Rc::clone(&controller));
@@ -226,21 +226,21 @@ impl Controller {
     async fn listen(self: Rc<Self>, core: Core, listener: UnixListener) {
         let watched = Watched::new(&core, listener.as_raw_fd());
         let end = || self.changed.until(|| self.is_ending.get());
-        let text = self.config.serial.clone().unwrap_or_else(|| self.tether.shape.uuid.simple().to_string());
+        let text = self.config.serial.clone().unwrap_or_else(|| self.device_handle.shape.uuid.simple().to_string());
         let serial = std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0));
         loop {
             let peer = match select(pin!(end()), pin!(next_peer(&core, &watched, &listener))).await {
                 Either::Left(_) => break,
                 Either::Right((peer, _)) => peer,
             };
-            let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.tether), serial));
+            let session = Rc::new(Session::new(core.clone(), Rc::clone(&self.device_handle), serial));
             self.session.replace(Some(Rc::clone(&session)));
             if let Err(error) = session.serve(peer, end()).await {
                 tracing::warn!(ctrlr = self.config.ctrlr, %error, "a vhost-user connection has failed");
             }
             self.session.take();
             drop(session);
-            core.sleep(REST_NS).await;
+            core.sleep(PAUSE_NS).await;
         }
         let _ = std::fs::remove_file(&self.socket);
         self.has_ended.set(true);
@@ -253,7 +253,7 @@ async fn delete(app: &App, controller: &Rc<Controller>) -> RpcResult {
     controller.changed.wake();
     // Bounded by the deadline of a ring's stop.
     controller.changed.until(|| controller.has_ended.get()).await;
-    let closed = controller.tether.close().await;
+    let closed = controller.device_handle.close().await;
     app.module(Controllers::default).0.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, controller));
     closed.map(|()| json!(true))
 }
@@ -265,15 +265,15 @@ async fn get(app: &App, Get { name }: Get) -> RpcResult {
     };
     let mut told = Vec::new();
     for controller in chosen {
-        let (Controller { config, tether, .. }, port) = (&*controller, controller.tether.port);
-        let requests = app.core().call(tether.core, move |core| port.on(core).requests()).await;
+        let (Controller { config, device_handle, .. }, port) = (&*controller, controller.device_handle.port);
+        let requests = app.core().call(device_handle.core, move |core| port.on(core).requests()).await;
         let session = controller.session.borrow().as_ref().map(|session| {
             json!({ "vid": 0, "id": 0, "name": format!("{}s0", config.ctrlr), "started": session.queues() > 0,
                 "max_queues": session.queues(), "inflight_task_cnt": requests })
         });
-        let block = json!({ "readonly": tether.shape.read_only, "bdev": tether.bdev_name(), "transport": TRANSPORT });
+        let block = json!({ "readonly": device_handle.shape.read_only, "bdev": device_handle.bdev_name(), "transport": TRANSPORT });
         told.push(
-            json!({ "ctrlr": config.ctrlr, "cpumask": frontend::cpumask(app, &[tether.core]), "delay_base_us": 0,
+            json!({ "ctrlr": config.ctrlr, "cpumask": frontend::cpumask(app, &[device_handle.core]), "delay_base_us": 0,
             "iops_threshold": 60_000, "socket": controller.socket, "sessions": session.as_slice(),
             "backend_specific": { "block": block } }),
         );

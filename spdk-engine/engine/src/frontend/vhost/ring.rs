@@ -23,7 +23,7 @@ use addax_hugepages::BufSlice;
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
-use super::blk::{self, Answer, Chain, SERIAL_BYTES, Wish};
+use super::blk::{self, Answer, Chain, ChainRequest, SERIAL_BYTES};
 use super::inflight::Inflight;
 use super::sys;
 use crate::bdev::{IoOp, IoStatus};
@@ -64,7 +64,7 @@ struct Ring {
     open: RefCell<Vec<Option<(Chain, u32)>>>,
     is_taking: Cell<bool>,
     has_answered: Cell<bool>,
-    turn_is_asked: Cell<bool>,
+    flush_is_scheduled: Cell<bool>,
     answers: Waiters,
 }
 
@@ -87,7 +87,7 @@ pub fn start(core: &Core, port: PortId, index: u32, setup: Setup) {
         serial,
         is_taking: Cell::new(true),
         has_answered: Cell::new(false),
-        turn_is_asked: Cell::new(false),
+        flush_is_scheduled: Cell::new(false),
         answers: Waiters::default(),
     });
     let watch = core.watch(ring.kick.as_raw_fd(), Rc::clone(&ring) as _);
@@ -95,7 +95,7 @@ pub fn start(core: &Core, port: PortId, index: u32, setup: Setup) {
     ring.check(ring.recover(core));
     // A crashed process may have omitted an interrupt, or consumed a kick.
     ring.interrupt();
-    ring.ask_turn(core);
+    ring.schedule_flush(core);
 }
 
 /// Stops a ring and returns the index of the next request to take. Open requests in the in-flight log are left for the
@@ -147,17 +147,17 @@ impl Ring {
             }
             self.begin(core, head)?;
         }
-        self.ask_turn(core);
+        self.schedule_flush(core);
         Ok(())
     }
 
     fn begin(self: &Rc<Self>, core: &Core, head: u16) -> Result<(), Fault> {
         let (table, size) = (GuestAddress(self.queue.borrow().desc_table()), self.queue.borrow().size());
         let chain = Chain::walk(&self.memory, table, size, head)?;
-        let wish = chain.wish(&self.memory, self.durable);
-        let written = match wish {
-            Wish::Io(request) if request.op == IoOp::Read => request.bytes,
-            Wish::Serial => {
+        let parsed_request = chain.parsed_request(&self.memory, self.durable);
+        let written = match parsed_request {
+            ChainRequest::Io(request) if request.op == IoOp::Read => request.bytes,
+            ChainRequest::Serial => {
                 let bytes = chain.writable.bytes().min(SERIAL_BYTES as u64);
                 let copy = |to, range| self.memory.write_slice(&self.serial[range], to).is_ok();
                 if chain.writable.visit(0, bytes as usize, copy) { bytes } else { 0 }
@@ -165,10 +165,10 @@ impl Ring {
             _ => 0,
         };
         self.open.borrow_mut()[usize::from(head)] = Some((chain, written as u32));
-        match wish {
-            Wish::Io(request) => self.port.submit(core, Rc::clone(self) as _, head.into(), request),
-            Wish::Serial => self.answer(core, head, Answer::Done)?,
-            Wish::Refused(answer) => self.answer(core, head, answer)?,
+        match parsed_request {
+            ChainRequest::Io(request) => self.port.submit(core, Rc::clone(self) as _, head.into(), request),
+            ChainRequest::Serial => self.answer(core, head, Answer::Done)?,
+            ChainRequest::Refused(answer) => self.answer(core, head, answer)?,
         }
         Ok(())
     }
@@ -183,12 +183,12 @@ impl Ring {
         queue.add_used(&self.memory, head, if answer == Answer::Done { written + 1 } else { 1 })?;
         notes.iter().try_for_each(|notes| notes.answered(head, queue.next_used()))?;
         self.has_answered.set(true);
-        self.ask_turn(core);
+        self.schedule_flush(core);
         Ok(())
     }
 
-    fn ask_turn(self: &Rc<Self>, core: &Core) {
-        if !self.turn_is_asked.replace(true) {
+    fn schedule_flush(self: &Rc<Self>, core: &Core) {
+        if !self.flush_is_scheduled.replace(true) {
             core.queue_flush(Rc::clone(self) as _);
         }
     }
@@ -224,8 +224,8 @@ impl OnReady for Ring {
 
     fn writable(self: Rc<Self>, _core: &Core) {}
 
-    fn turn_ends(self: Rc<Self>, core: &Core) {
-        self.turn_is_asked.set(false);
+    fn end_of_iteration(self: Rc<Self>, core: &Core) {
+        self.flush_is_scheduled.set(false);
         if self.has_answered.take() && self.queue.borrow_mut().needs_notification(&self.memory).unwrap_or(true) {
             self.interrupt();
         }

@@ -31,7 +31,7 @@ use super::message::{
 };
 use super::ring::{self, Setup};
 use super::sys;
-use crate::frontend::Tether;
+use crate::frontend::DeviceHandle;
 use crate::reactor::Core;
 use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::socket::Watched;
@@ -39,7 +39,7 @@ use crate::reactor::socket::Watched;
 const MESSAGE_NS: Nanos = 10 * NANOS_PER_S;
 /// Number of messages after which the session pauses to let other work run.
 const BURST: usize = 32;
-const REST_NS: Nanos = NANOS_PER_MS / 10;
+const PAUSE_NS: Nanos = NANOS_PER_MS / 10;
 
 /// The peer's configuration of a ring.
 #[derive(Default)]
@@ -102,19 +102,19 @@ impl Device {
 /// A vhost-user session; see the module documentation.
 pub struct Session {
     core: Core,
-    tether: Rc<Tether>,
+    device_handle: Rc<DeviceHandle>,
     serial: [u8; SERIAL_BYTES],
     running: RefCell<Vec<u32>>,
     /// The socket for back-end requests.
     channel: RefCell<Option<File>>,
     /// The size that this peer has read or was last notified of.
-    sectors_told: Cell<Option<u64>>,
+    sectors_announced: Cell<Option<u64>>,
 }
 
 impl Session {
-    pub fn new(core: Core, tether: Rc<Tether>, serial: [u8; SERIAL_BYTES]) -> Self {
-        let (running, channel, sectors_told) = Default::default();
-        Self { core, tether, serial, running, channel, sectors_told }
+    pub fn new(core: Core, device_handle: Rc<DeviceHandle>, serial: [u8; SERIAL_BYTES]) -> Self {
+        let (running, channel, sectors_announced) = Default::default();
+        Self { core, device_handle, serial, running, channel, sectors_announced }
     }
 
     /// Number of running rings.
@@ -125,9 +125,9 @@ impl Session {
     /// Notifies the peer of a size change that it does not know yet. QEMU listens only while the device runs, and does
     /// not reread the size when it reconnects. So this is also called whenever a ring starts.
     pub fn announce_size(&self) {
-        let sectors = Some(self.tether.sectors());
+        let sectors = Some(self.device_handle.sectors());
         if let Some(channel) = self.channel.borrow().as_ref().filter(|_| self.queues() > 0)
-            && self.sectors_told.replace(sectors) != sectors
+            && self.sectors_announced.replace(sectors) != sectors
             && let Err(error) = sys::send(channel, CONFIG_CHANGED.as_bytes(), None)
         {
             tracing::warn!(%error, "cannot notify a guest of its disk's new size");
@@ -152,7 +152,7 @@ impl Session {
                         None => {}
                     }
                 }
-                self.core.sleep(REST_NS).await;
+                self.core.sleep(PAUSE_NS).await;
             }
         };
         let outcome = conversation.await;
@@ -181,7 +181,7 @@ impl Session {
     /// Handles a message and returns its reply, if it has one.
     async fn handle(&self, device: &mut Device, message: Message) -> io::Result<Option<(Vec<u8>, Option<File>)>> {
         let answer = |bytes: &[u8]| Ok(Some((bytes.to_vec(), None)));
-        let offered = blk::features(&self.tether.shape) | HAS_PROTOCOL_FEATURES;
+        let offered = blk::features(&self.device_handle.shape) | HAS_PROTOCOL_FEATURES;
         let mut changed = None;
         match message {
             Message::Nothing => return Ok(None),
@@ -189,9 +189,9 @@ impl Session {
             Message::GetProtocolFeatures => return answer(PROTOCOL_FEATURES.as_bytes()),
             Message::GetQueues => return answer(u64::from(QUEUES_MAX).as_bytes()),
             Message::GetConfig { offset, size, flags } => {
-                let space = blk::config(&self.tether.shape, self.tether.sectors());
+                let space = blk::config(&self.device_handle.shape, self.device_handle.sectors());
                 let part = space.get(offset as usize..offset as usize + size as usize);
-                self.sectors_told.set(Some(self.tether.sectors()));
+                self.sectors_announced.set(Some(self.device_handle.sectors()));
                 // An empty reply signals an error in this protocol.
                 return answer(&part.map_or(Vec::new(), |part| [[offset, size, flags].as_bytes(), part].concat()));
             }
@@ -226,8 +226,8 @@ impl Session {
                     RingChange::Size(size) => ring.size = size,
                     RingChange::Addresses(addresses) => ring.addresses = Some(addresses),
                     RingChange::Base(base) => ring.base = base as u16,
-                    RingChange::Kick(file) => ring.kick = Some(Arc::new(sys::never_block(file)?)),
-                    RingChange::Call(file) => ring.call = file.map(sys::never_block).transpose()?.map(Arc::new),
+                    RingChange::Kick(file) => ring.kick = Some(Arc::new(sys::set_nonblocking(file)?)),
+                    RingChange::Call(file) => ring.call = file.map(sys::set_nonblocking).transpose()?.map(Arc::new),
                     RingChange::Enable(enabled) => ring.enabled = Some(enabled),
                     RingChange::Stop => {
                         ring.kick = None;
@@ -242,9 +242,10 @@ impl Session {
 
     /// Stops one ring, or all.
     async fn stop(&self, device: &mut Device, only: Option<u32>) {
-        let (port, chosen) = (self.tether.port, |index: &mut u32| only.is_none_or(|only| only == *index));
-        let stop =
-            |index| (index, self.core.call_async(self.tether.core, move |on| ring::stop(on.clone(), port, index)));
+        let (port, chosen) = (self.device_handle.port, |index: &mut u32| only.is_none_or(|only| only == *index));
+        let stop = |index| {
+            (index, self.core.call_async(self.device_handle.core, move |on| ring::stop(on.clone(), port, index)))
+        };
         let stopping: Vec<_> = self.running.borrow_mut().extract_if(.., chosen).map(stop).collect();
         for (index, stopped) in stopping {
             if let Some((base, ring)) = stopped.await.flatten().zip(device.rings.get_mut(&index)) {
@@ -257,8 +258,8 @@ impl Session {
     fn start(&self, device: &Device, only: Option<u32>) -> io::Result<()> {
         for index in device.rings.keys().copied().filter(|index| only.is_none_or(|only| only == *index)) {
             if let Some(setup) = device.setup(index, self.serial)? {
-                let port = self.tether.port;
-                self.core.post(self.tether.core, move |core| ring::start(core, port, index, setup));
+                let port = self.device_handle.port;
+                self.core.post(self.device_handle.core, move |core| ring::start(core, port, index, setup));
                 self.running.borrow_mut().push(index);
             }
         }

@@ -45,7 +45,7 @@ pub fn send(socket: &impl AsRawFd, bytes: &[u8], file: Option<&File>) -> io::Res
 }
 
 /// Makes a peer's descriptor non-blocking, so that it cannot stall a reactor.
-pub fn never_block(file: File) -> io::Result<File> {
+pub fn set_nonblocking(file: File) -> io::Result<File> {
     fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     Ok(file)
 }

@@ -11,7 +11,7 @@ use virtio_queue::desc::split::Descriptor;
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
-use super::blk::{Answer, Chain, EVENT_IDX, FLUSH, Wish};
+use super::blk::{Answer, Chain, ChainRequest, EVENT_IDX, FLUSH};
 use super::inflight::{Inflight, RING_BYTES};
 use super::message::Message;
 use super::ring::{self, Setup};
@@ -55,26 +55,26 @@ fn put_header(memory: &GuestMemoryMmap, at: u64, words: [u64; 4]) {
     memory.write_slice(&words.map(u64::to_le_bytes).concat(), GuestAddress(at)).unwrap();
 }
 
-fn walk(table: &[Raw], words: [u64; 4]) -> Result<Wish, &'static str> {
+fn walk(table: &[Raw], words: [u64; 4]) -> Result<ChainRequest, &'static str> {
     let memory = memory();
     put_table(&memory, 0, table);
     put_header(&memory, HEADER, words);
-    Chain::walk(&memory, GuestAddress(0), SIZE, 0).map(|chain| chain.wish(&memory, false))
+    Chain::walk(&memory, GuestAddress(0), SIZE, 0).map(|chain| chain.parsed_request(&memory, false))
 }
 
 #[test]
 fn requests_are_understood_however_they_are_framed() {
-    let io = |op, sector, bytes| Wish::Io(Request { op, sector, bytes, durable: false });
+    let io = |op, sector, bytes| ChainRequest::Io(Request { op, sector, bytes, durable: false });
     let status = (DATA, 1, WRITE, 0);
     let with = |bytes| vec![(HEADER, bytes, NEXT, 1), status];
     let split = vec![(HEADER, 3, NEXT, 2), (DATA, 8193, WRITE, 0), (HEADER + 3, 13, NEXT, 3), (0, 0, NEXT, 1)];
     let indirect = vec![(16, 32, INDIRECT, 0), (HEADER, 16 + 512, NEXT, 1), status];
-    let (failed, unsupported) = (Wish::Refused(Answer::Failed), Wish::Refused(Answer::Unsupported));
-    for (table, words, wish) in [
+    let (failed, unsupported) = (ChainRequest::Refused(Answer::Failed), ChainRequest::Refused(Answer::Unsupported));
+    for (table, words, parsed_request) in [
         (split.clone(), [0, 9, 0, 0], io(IoOp::Read, 9, 8192)),
         (indirect, [1, 9, 0, 0], io(IoOp::Write { fua: false }, 9, 512)),
         (with(16), [4, 9, 0, 0], io(IoOp::Flush, 0, 0)),
-        (split.clone(), [8, 0, 0, 0], Wish::Serial),
+        (split.clone(), [8, 0, 0, 0], ChainRequest::Serial),
         (with(32), [11, 0, 5, 2], io(IoOp::Unmap, 5, 1024)),
         (with(32), [13, 0, 5, 2 | 1 << 32], io(IoOp::WriteZeroes, 5, 1024)),
         (with(32), [11, 0, 5, 2 | 1 << 32], unsupported),
@@ -85,7 +85,7 @@ fn requests_are_understood_however_they_are_framed() {
         (with(16 + 512), [0, 0, 0, 0], failed),
         (split, [1, 0, 0, 0], failed),
     ] {
-        assert_eq!(walk(&table, words), Ok(wish), "{table:?} {words:?}");
+        assert_eq!(walk(&table, words), Ok(parsed_request), "{table:?} {words:?}");
     }
 }
 
@@ -125,7 +125,7 @@ proptest! {
         put_header(&memory, 128, [kind, rest[0], rest[1], rest[2]]);
         put_table(&memory, 0, &table);
         if let Ok(chain) = Chain::walk(&memory, GuestAddress(0), SIZE, 0) {
-            chain.wish(&memory, true);
+            chain.parsed_request(&memory, true);
             let inside = |at: GuestAddress, range: std::ops::Range<usize>| at.0 + range.len() as u64 <= END;
             prop_assert!(chain.status.0 < END && chain.writable.visit(0, chain.writable.bytes() as usize, inside));
         }
@@ -140,7 +140,7 @@ proptest! {
     /// Each event either takes a head that is not open, or performs some of the completion steps of an open one and
     /// then crashes.
     #[test]
-    fn the_notes_know_what_is_open_wherever_the_process_dies(events in prop::collection::vec((0..SIZE, 0..4_u8), 0..80)) {
+    fn the_inflight_log_is_exact_after_a_crash_at_any_step(events in prop::collection::vec((0..SIZE, 0..4_u8), 0..80)) {
         let (area, mut open, mut used) = (area(), Vec::new(), u16::MAX - 5);
         prop_assert_eq!(Inflight::new(area.clone(), 0).recover(SIZE, used).unwrap(), None);
         for (head, steps) in events {
@@ -168,7 +168,7 @@ proptest! {
 /// An engine with one ring, over a disk and a guest that outlive it.
 struct Rig {
     world: World,
-    tether: Rc<Tether>,
+    device_handle: Rc<DeviceHandle>,
 }
 
 impl Rig {
@@ -177,7 +177,8 @@ impl Rig {
         world.add_disk("D", medium);
         world.ok("addax_set_qos", json!({ "name": "D", "limits": { "w_ios_per_sec": 1 } }));
         let app = world.app.clone();
-        let tether = world.run(async move { Tether::new(&app, "test", "D", false, &[CoreId(1)]).await }).unwrap();
+        let device_handle =
+            world.run(async move { DeviceHandle::new(&app, "test", "D", false, &[CoreId(1)]).await }).unwrap();
         let mut queue = Queue::new(SIZE).unwrap();
         queue.try_set_avail_ring_address(GuestAddress(AVAILABLE)).unwrap();
         queue.try_set_used_ring_address(GuestAddress(USED)).unwrap();
@@ -187,12 +188,12 @@ impl Rig {
         let kick = Arc::new(File::from(OwnedFd::from(EventFd::from_flags(EfdFlags::EFD_NONBLOCK).unwrap())));
         let (memory, inflight) = (memory.clone(), area.map(|area| Inflight::new(area.clone(), 0)));
         let setup = Setup { memory, queue, kick, call: None, inflight, features: FLUSH | EVENT_IDX, serial: [0; 20] };
-        ring::start(&world.core(1), tether.port, 0, setup);
-        Self { world, tether }
+        ring::start(&world.core(1), device_handle.port, 0, setup);
+        Self { world, device_handle }
     }
 
     fn stop(&mut self) -> Option<u16> {
-        let port = self.tether.port;
+        let port = self.device_handle.port;
         let core = self.world.core(0);
         self.world
             .run(async move { core.call_async(CoreId(1), move |on| ring::stop(on.clone(), port, 0)).await })
@@ -225,7 +226,7 @@ fn used(memory: &GuestMemoryMmap) -> Vec<[u32; 2]> {
 }
 
 #[test]
-fn what_ended_out_of_order_is_neither_lost_nor_done_twice_by_the_next_process() {
+fn out_of_order_completions_are_neither_lost_nor_repeated_after_a_restart() {
     let (medium, memory, area) = (Medium::new(uuid(1), 4096, 8), memory(), area());
     medium.put(7, &[9; 4096]);
     offer(&memory, &[(0, 7), (1, 0), (1, 1), (1, 2), (0, 7)], &[2, 4, 6, 0, 8]);
@@ -246,7 +247,7 @@ fn what_ended_out_of_order_is_neither_lost_nor_done_twice_by_the_next_process() 
 }
 
 #[test]
-fn a_stop_leaves_what_is_noted_and_finishes_what_is_not() {
+fn a_stop_leaves_logged_requests_and_completes_unlogged_ones() {
     for (area, answered) in [(Some(area()), 1), (None, 3)] {
         let (medium, memory) = (Medium::new(uuid(1), 4096, 8), memory());
         offer(&memory, &[(1, 0), (1, 1), (1, 2)], &[0, 2, 4]);

@@ -1,6 +1,6 @@
 //! NVMe reservations, which let hosts that share a namespace fence each other.
 //!
-//! *Flow.* A command goes from its data core to the namespace's [`Keeper`] on the control core: `rules` → `file` →
+//! *Flow.* A command goes from its data core to the namespace's [`ReservationManager`] on the control core: `rules` → `file` →
 //! every data core → notifications → completion. Data cores check I/O against their own copy of the state.
 //!
 //! *Invariants.* Each namespace has one change in progress at a time. Before the command completes, the change is
@@ -69,13 +69,14 @@ pub async fn execute(core: Core, queue: Rc<IoQueue>, slot: u16, nsid: u32, comma
     let (keys, key, host) = (keys.map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?, queue.key, queue.host);
     let decide = move |core: Core| async move {
         let subsystem = &queues::controller(&core, key).ok_or(Status::ABORTED_SQ_DELETION)?.subsystem;
-        let keeper = subsystem.keeper(nsid).ok_or(Status::INVALID_OPCODE.with_dnr())?;
+        let reservation_manager = subsystem.reservation_manager(nsid).ok_or(Status::INVALID_OPCODE.with_dnr())?;
         if let IoCommand::ReservationReport { .. } = command {
-            return Ok(Some(report(&keeper.state(), subsystem)));
+            return Ok(Some(report(&reservation_manager.state(), subsystem)));
         }
-        let notices = keeper.change(&core, subsystem, nsid, |state| state.after(host, command, keys)).await?;
+        let notices =
+            reservation_manager.change(&core, subsystem, nsid, |state| state.after(host, command, keys)).await?;
         let aborts = matches!(command, IoCommand::ReservationAcquire(acquire) if acquire.action == AcquireAction::PreemptAndAbort);
-        notify(&core, subsystem, nsid, &notices, aborts.then_some(&keeper.state())).await.map(|()| None)
+        notify(&core, subsystem, nsid, &notices, aborts.then_some(&reservation_manager.state())).await.map(|()| None)
     };
     if let Some(report) =
         core.call_async(CONTROL, move |core| decide(core.clone())).await.ok_or(Status::INTERNAL_ERROR)??
@@ -128,7 +129,7 @@ fn report(state: &Reservations, subsystem: &Subsystem) -> Vec<u8> {
 
 /// Where the reservations of a namespace are stored, in addition to this process's memory.
 #[derive(Debug, Clone, Default)]
-pub enum Keeping {
+pub enum ReservationStore {
     #[default]
     Nowhere,
     /// Reservations that must persist through power loss are stored in this file.
@@ -140,8 +141,8 @@ pub enum Keeping {
 
 /// Owner of the reservations of one namespace, on the control core.
 #[derive(Debug)]
-pub struct Keeper {
-    pub keeping: Keeping,
+pub struct ReservationManager {
+    pub storage: ReservationStore,
     device: Uuid,
     name: String,
     state: RefCell<Arc<Reservations>>,
@@ -152,27 +153,27 @@ pub struct Keeper {
     idle: Waiters,
 }
 
-impl Keeper {
+impl ReservationManager {
     /// Loads the stored state. Returns `None` for a device that cannot support reservations.
-    pub fn open(bdev: &dyn Bdev, keeping: Keeping) -> Result<Option<Rc<Self>>, BdevError> {
+    pub fn open(bdev: &dyn Bdev, storage: ReservationStore) -> Result<Option<Rc<Self>>, BdevError> {
         let device = bdev.info().uuid;
-        let state = match (&keeping, bdev.has_other_paths()) {
-            (Keeping::Nowhere, true) => return Ok(None),
-            (Keeping::Nowhere, false) => Reservations::default(),
-            (Keeping::File(path), true) => {
+        let state = match (&storage, bdev.has_other_paths()) {
+            (ReservationStore::Nowhere, true) => return Ok(None),
+            (ReservationStore::Nowhere, false) => Reservations::default(),
+            (ReservationStore::File(path), true) => {
                 return Err(BdevError::Invalid {
                     field: "ptpl_file",
                     value: path.display().to_string(),
                     allowed: "none for a mirror",
                 });
             }
-            (Keeping::File(path), false) => {
+            (ReservationStore::File(path), false) => {
                 file::load(path, device).map_err(|error| BdevError::io(path.display().to_string(), &error))?
             }
-            (Keeping::Outside(_, kept), _) => kept.clone(),
+            (ReservationStore::Outside(_, kept), _) => kept.clone(),
         };
         Ok(Some(Rc::new(Self {
-            keeping,
+            storage,
             device,
             name: bdev.info().name.clone(),
             state: Arc::new(state).into(),
@@ -194,7 +195,7 @@ impl Keeper {
 
     /// RESCAP.
     pub fn capabilities(&self) -> u8 {
-        rescap::ALL_TYPES | if matches!(self.keeping, Keeping::Nowhere) { 0 } else { rescap::PERSIST }
+        rescap::ALL_TYPES | if matches!(self.storage, ReservationStore::Nowhere) { 0 } else { rescap::PERSIST }
     }
 
     async fn change(
@@ -206,18 +207,18 @@ impl Keeper {
     ) -> Result<Notices, Status> {
         core.timeout(WAIT_NS, self.idle.until(|| !self.busy.get())).await.ok_or(Status::COMMAND_INTERRUPTED)?;
         let (next, notices) = decide(&self.state())?;
-        match &self.keeping {
-            Keeping::Outside(events, _) if next != *self.state() => self.propose(core, events, next).await?,
-            Keeping::Outside(..) => {}
-            keeping => {
+        match &self.storage {
+            ReservationStore::Outside(events, _) if next != *self.state() => self.propose(core, events, next).await?,
+            ReservationStore::Outside(..) => {}
+            storage => {
                 if next.persists || self.state().persists {
-                    let Keeping::File(path) = keeping else { return Err(Status::INVALID_FIELD) };
+                    let ReservationStore::File(path) = storage else { return Err(Status::INVALID_FIELD) };
                     self.store(core, path.clone(), next.clone()).await?;
                 }
                 self.state.replace(Arc::new(next));
             }
         }
-        self.tell_cores(core, subsystem, nsid).await.map(|()| notices)
+        self.update_cores(core, subsystem, nsid).await.map(|()| notices)
     }
 
     async fn store(&self, core: &Core, path: PathBuf, next: Reservations) -> Result<(), Status> {
@@ -227,7 +228,7 @@ impl Keeper {
         self.busy.set(false);
         self.idle.wake();
         stored.flatten().unwrap_or(Err(std::io::ErrorKind::TimedOut.into())).map_err(|error| {
-            tracing::error!(file = ?self.keeping, %error, "cannot store reservations");
+            tracing::error!(file = ?self.storage, %error, "cannot store reservations");
             Status::INTERNAL_ERROR
         })
     }
@@ -262,12 +263,12 @@ impl Keeper {
         self.busy.set(false);
         self.idle.wake();
         // The command that proposed the change may have timed out, so update the cores here.
-        self.tell_cores(core, subsystem, nsid).await
+        self.update_cores(core, subsystem, nsid).await
     }
 
-    async fn tell_cores(self: &Rc<Self>, core: &Core, subsystem: &Subsystem, nsid: u32) -> Result<(), Status> {
+    async fn update_cores(self: &Rc<Self>, core: &Core, subsystem: &Subsystem, nsid: u32) -> Result<(), Status> {
         // The NSID may belong to another namespace by now.
-        subsystem.keeper(nsid).filter(|now| Rc::ptr_eq(now, self)).ok_or(Status::INVALID_NAMESPACE)?;
+        subsystem.reservation_manager(nsid).filter(|now| Rc::ptr_eq(now, self)).ok_or(Status::INVALID_NAMESPACE)?;
         let tell = |to| {
             let (id, state) = (subsystem.id, self.in_force());
             core.call(to, move |core| poll_group::set_reservations(core, id, nsid, state))

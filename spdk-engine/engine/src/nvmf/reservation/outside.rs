@@ -13,26 +13,26 @@ use super::rules::{Registrant, Reservations};
 /// [`Reservations`] as JSON. Keys are hexadecimal strings, because some JSON parsers lose 64-bit precision.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Told {
+pub struct ReservationsJson {
     generation: u32,
     persists: bool,
     /// The reservation type, or 0 while no host holds a reservation.
     #[serde(rename = "type")]
     kind: u8,
     holder: Option<Uuid>,
-    registrants: Vec<ToldRegistrant>,
+    registrants: Vec<RegistrantJson>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ToldRegistrant {
+struct RegistrantJson {
     host: Uuid,
     key: String,
 }
 
-impl From<&Reservations> for Told {
+impl From<&Reservations> for ReservationsJson {
     fn from(state: &Reservations) -> Self {
-        let registrant = |one: &Registrant| ToldRegistrant { host: one.host_uuid, key: format!("{:016x}", one.rkey) };
+        let registrant = |one: &Registrant| RegistrantJson { host: one.host_uuid, key: format!("{:016x}", one.rkey) };
         Self {
             generation: state.generation,
             persists: state.persists,
@@ -43,11 +43,11 @@ impl From<&Reservations> for Told {
     }
 }
 
-impl TryFrom<Told> for Reservations {
+impl TryFrom<ReservationsJson> for Reservations {
     type Error = String;
 
-    fn try_from(told: Told) -> Result<Self, String> {
-        let registrant = |ToldRegistrant { host, key }| match u64::from_str_radix(&key, 16) {
+    fn try_from(told: ReservationsJson) -> Result<Self, String> {
+        let registrant = |RegistrantJson { host, key }| match u64::from_str_radix(&key, 16) {
             Ok(rkey) => Ok(Registrant { rkey, host_uuid: host }),
             Err(_) => Err(format!("key {key:?}: 16 hexadecimal digits are allowed")),
         };

@@ -66,8 +66,8 @@ impl Reservations {
     pub fn allows(&self, host: Uuid, writes: bool) -> bool {
         self.held.is_none_or(|(kind, holder)| {
             holder == host
-                || (kind.lets_registrants_in() && self.key_of(host).is_some())
-                || (kind.lets_all_read() && !writes)
+                || (kind.allows_registrants() && self.key_of(host).is_some())
+                || (kind.allows_all_reads() && !writes)
         })
     }
 
@@ -169,7 +169,7 @@ impl Reservations {
     }
 
     fn release(&mut self) -> Notices {
-        let concerned_all = self.held.take().is_some_and(|(kind, _)| kind.lets_registrants_in());
+        let concerned_all = self.held.take().is_some_and(|(kind, _)| kind.allows_registrants());
         if concerned_all { self.to_all(RESERVATION_RELEASED) } else { Vec::new() }
     }
 

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::subsystems::hex_upper;
 use crate::nvmf::limits::ConnectionLimits;
-use crate::nvmf::reservation::Keeping;
+use crate::nvmf::reservation::ReservationStore;
 use crate::nvmf::subsystem::{Namespace, Subsystem};
 use crate::nvmf::target::{Target, target};
 use crate::rpc::Methods;
@@ -66,7 +66,7 @@ fn save_subsystem(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
     for host in Target::hosts_in_order(subsystem) {
         entries.push(entry(
             "nvmf_subsystem_add_host",
-            host.keys.saved_in(json!({ "nqn": nqn, "host": host.nqn.as_str() })),
+            host.keys.add_key_names(json!({ "nqn": nqn, "host": host.nqn.as_str() })),
         ));
     }
     subsystem.with_namespaces(|all| {
@@ -98,7 +98,9 @@ fn namespace_params(nqn: &str, namespace: &Namespace, ana: bool) -> Value {
         inner["eui64"] = json!(hex_upper(&namespace.eui64));
     }
     inner["uuid"] = json!(namespace.uuid.to_string());
-    if let Some(Keeping::File(file)) = namespace.keeper.as_ref().map(|keeper| &keeper.keeping) {
+    if let Some(ReservationStore::File(file)) =
+        namespace.reservation_manager.as_ref().map(|reservation_manager| &reservation_manager.storage)
+    {
         inner["ptpl_file"] = json!(file.display().to_string());
     }
     if ana {

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::{named_subsystem, named_target};
-use crate::keyring::{self, KeyNames, dhchap_terms};
+use crate::keyring::{self, KeyNames, dhchap_params};
 use crate::nvmf::subsystem::SubsystemError;
 use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
@@ -72,7 +72,7 @@ pub fn register(methods: &mut Methods) {
         let target = named_target(&app, add.tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &add.nqn)?;
         let names = (add.keys.dhchap_key.as_deref(), add.keys.dhchap_ctrlr_key.as_deref());
-        let terms = dhchap_terms(&app, (&add.host, &add.nqn), names, target.dhchap.borrow().clone())?;
+        let terms = dhchap_params(&app, (&add.host, &add.nqn), names, target.dhchap.borrow().clone())?;
         // SPDK uses the same error code.
         let psk = keyring::psk(&app, (&add.host, &add.nqn), add.psk.as_deref())
             .map_err(|error| RpcError::internal(error.message))?;
@@ -104,7 +104,7 @@ pub fn register(methods: &mut Methods) {
         let target = named_target(&app, tgt_name.as_deref())?;
         let keys = named_subsystem(&target, &nqn)?.keys_of(&host).ok_or_else(|| RpcError::errno(libc::EINVAL))?;
         let names = (dhchap_key.as_deref(), dhchap_ctrlr_key.as_deref());
-        let terms = dhchap_terms(&app, (&host, &nqn), names, target.dhchap.borrow().clone())?;
+        let terms = dhchap_params(&app, (&host, &nqn), names, target.dhchap.borrow().clone())?;
         keys.set(KeyNames { dhchap_key, dhchap_ctrlr_key }, terms);
         target.discovery_changed(|concerned| concerned == host);
         Ok(json!(true))

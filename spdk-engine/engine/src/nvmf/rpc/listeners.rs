@@ -68,7 +68,7 @@ struct Get {
 }
 
 #[derive(Deserialize)]
-struct Refer {
+struct AddReferral {
     address: TransportId,
     tgt_name: Option<String>,
     #[serde(default)]
@@ -78,7 +78,7 @@ struct Refer {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Unrefer {
+struct RemoveReferral {
     address: TransportId,
     tgt_name: Option<String>,
     subnqn: Option<String>,
@@ -107,7 +107,10 @@ pub fn register(methods: &mut Methods) {
         }
         let sock_impl = add.sock_impl.as_deref();
         if !matches!(sock_impl, None | Some("posix" | "uring" | "ssl")) || target.transport().is_none() {
-            tracing::warn!(sock_impl, "cannot add listener: it needs a TCP transport, and sock_impl posix, uring or ssl");
+            tracing::warn!(
+                sock_impl,
+                "cannot add listener: it needs a TCP transport, and sock_impl posix, uring or ssl"
+            );
             return Err(invalid_parameters());
         }
         let state = add.ana_state.map_or(AnaState::Optimized, AnaState::from);
@@ -155,7 +158,7 @@ pub fn register(methods: &mut Methods) {
 
 fn register_referrals(methods: &mut Methods) {
     methods.add("nvmf_discovery_add_referral", When::Runtime, |app, params| async move {
-        let refer: Refer = decode_relaxed(params, invalid_parameters)?;
+        let refer: AddReferral = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, refer.tgt_name.as_deref())?;
         if refer.address.lacks_port() {
             return Err(RpcError::internal("Service ID is required."));
@@ -166,7 +169,7 @@ fn register_referrals(methods: &mut Methods) {
         Ok(json!(true))
     });
     methods.add("nvmf_discovery_remove_referral", When::Runtime, |app, params| async move {
-        let refer: Unrefer = decode(params, invalid_parameters)?;
+        let refer: RemoveReferral = decode(params, invalid_parameters)?;
         let target = named_target(&app, refer.tgt_name.as_deref())?;
         let (address, subnqn) = (address(&refer.address)?, referral_nqn(refer.subnqn.as_deref())?);
         match target.remove_referral(address, &subnqn) {

@@ -5,8 +5,8 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{named_subsystem, named_target, refused};
-use crate::nvmf::reservation::outside::Told;
-use crate::nvmf::reservation::{Keeping, Reservations};
+use crate::nvmf::reservation::outside::ReservationsJson;
+use crate::nvmf::reservation::{ReservationStore, Reservations};
 use crate::nvmf::subsystem::NamespaceParams;
 use crate::rpc::params::{decode, decode_relaxed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, When};
@@ -28,7 +28,7 @@ struct Params {
     eui64: Option<String>,
     uuid: Option<Uuid>,
     ptpl_file: Option<String>,
-    addax_reservations: Option<Told>,
+    addax_reservations: Option<ReservationsJson>,
     anagrpid: Option<u32>,
     #[serde(default)]
     no_auto_visible: bool,
@@ -49,7 +49,7 @@ struct Named {
 struct Confirm {
     nqn: String,
     nsid: u32,
-    kept: Told,
+    kept: ReservationsJson,
 }
 
 #[derive(Deserialize)]
@@ -78,9 +78,9 @@ pub fn register(methods: &mut Methods) {
             uuid: namespace.uuid,
             ana_group: namespace.anagrpid,
             reservations: match (namespace.ptpl_file, namespace.addax_reservations) {
-                (None, None) => Keeping::Nowhere,
-                (Some(file), None) => Keeping::File(file.into()),
-                (None, Some(told)) => Keeping::Outside(app.events().clone(), reservations(told)?),
+                (None, None) => ReservationStore::Nowhere,
+                (Some(file), None) => ReservationStore::File(file.into()),
+                (None, Some(told)) => ReservationStore::Outside(app.events().clone(), reservations(told)?),
                 (Some(_), Some(_)) => {
                     return Err(RpcError::invalid_params("ptpl_file: not allowed with addax_reservations"));
                 }
@@ -106,19 +106,19 @@ pub fn register(methods: &mut Methods) {
     methods.add("addax_nvmf_get_reservations", When::Runtime, |app, params| async move {
         let Named { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
-        let keeper = named_subsystem(&target, &nqn)?.keeper(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-        Ok(json!({"in_force": Told::from(&*keeper.state()), "proposed": keeper.proposed().as_ref().map(Told::from)}))
+        let reservation_manager = named_subsystem(&target, &nqn)?.reservation_manager(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+        Ok(json!({"in_force": ReservationsJson::from(&*reservation_manager.state()), "proposed": reservation_manager.proposed().as_ref().map(ReservationsJson::from)}))
     });
     methods.add("addax_nvmf_confirm_reservations", When::Runtime, |app, params| async move {
         let Confirm { nqn, nsid, kept } = decode(params, invalid_parameters)?;
         let subsystem = named_subsystem(&*named_target(&app, None)?, &nqn)?;
-        let keeper = subsystem.keeper(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
-        let confirmed = keeper.confirm(app.core(), &subsystem, nsid, &reservations(kept)?).await;
+        let reservation_manager = subsystem.reservation_manager(nsid).ok_or_else(|| RpcError::errno(libc::ENODEV))?;
+        let confirmed = reservation_manager.confirm(app.core(), &subsystem, nsid, &reservations(kept)?).await;
         confirmed.map(|()| json!(true)).map_err(|_| RpcError::errno(libc::ETIMEDOUT))
     });
 }
 
-fn reservations(told: Told) -> Result<Reservations, RpcError> {
+fn reservations(told: ReservationsJson) -> Result<Reservations, RpcError> {
     told.try_into().map_err(|why| RpcError::invalid_params(format!("reservations: {why}")))
 }
 

@@ -154,7 +154,7 @@ fn to_json(subsystem: &Subsystem) -> Value {
     let config = &subsystem.config;
     let listeners: Vec<Value> = subsystem.listeners().iter().map(|l| l.address.to_json()).collect();
     let hosts: Vec<Value> =
-        subsystem.hosts().iter().map(|h| h.keys.named_in(json!({ "nqn": h.nqn.as_str() }))).collect();
+        subsystem.hosts().iter().map(|h| h.keys.add_dhchap_names(json!({ "nqn": h.nqn.as_str() }))).collect();
     let mut out = json!({ "nqn": config.nqn.as_str(),
         "subtype": if subsystem.is_discovery() { "Discovery" } else { "NVMe" },
         "listen_addresses": listeners, "allow_any_host": subsystem.allow_any_host.get(), "hosts": hosts });

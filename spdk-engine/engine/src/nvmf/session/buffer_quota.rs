@@ -11,16 +11,16 @@ use addax_hugepages::BufPool;
 
 /// Fixed-point value for all buffers of one size, and a host's quota of it.
 const WHOLE: u32 = 1 << 24;
-const MOST: u32 = WHOLE / 4;
+const HOST_QUOTA: u32 = WHOLE / 4;
 
 /// A host's quota usage across all cores.
 #[derive(Debug, Clone, Default)]
-pub struct Account(Arc<AtomicU32>);
+pub struct BufferQuota(Arc<AtomicU32>);
 
 /// One connection's quota usage. Without an account, it is unlimited.
 #[derive(Debug, Default)]
-pub(super) struct Debt {
-    account: Option<Account>,
+pub(super) struct QuotaUsage {
+    quota: Option<BufferQuota>,
     own: u32,
 }
 
@@ -29,41 +29,41 @@ fn share(pool: &BufPool, len: usize) -> u32 {
     WHOLE / pool.count(len).max(1)
 }
 
-impl Debt {
-    pub(super) fn of(account: Account) -> Self {
-        Self { account: Some(account), own: 0 }
+impl QuotaUsage {
+    pub(super) fn of(quota: BufferQuota) -> Self {
+        Self { quota: Some(quota), own: 0 }
     }
 
     /// Whether the quota is exhausted, so that no further R2T may be sent.
     pub(super) fn is_full(&self) -> bool {
-        self.account.as_ref().is_some_and(|account| account.0.load(Relaxed) >= MOST)
+        self.quota.as_ref().is_some_and(|quota| quota.0.load(Relaxed) >= HOST_QUOTA)
     }
 
-    pub(super) fn incur(&mut self, pool: &BufPool, len: usize) {
-        if let Some(account) = &self.account {
+    pub(super) fn charge(&mut self, pool: &BufPool, len: usize) {
+        if let Some(quota) = &self.quota {
             self.own += share(pool, len);
-            account.0.fetch_add(share(pool, len), Relaxed);
+            quota.0.fetch_add(share(pool, len), Relaxed);
         }
     }
 
-    pub(super) fn pay(&mut self, pool: &BufPool, len: usize) {
-        self.lessen(share(pool, len));
+    pub(super) fn release(&mut self, pool: &BufPool, len: usize) {
+        self.subtract(share(pool, len));
     }
 
-    pub(super) fn forgive(&mut self) {
-        self.lessen(self.own);
+    pub(super) fn release_all(&mut self) {
+        self.subtract(self.own);
     }
 
-    fn lessen(&mut self, by: u32) {
-        if let Some(account) = &self.account {
-            account.0.fetch_sub(by, Relaxed);
+    fn subtract(&mut self, by: u32) {
+        if let Some(quota) = &self.quota {
+            quota.0.fetch_sub(by, Relaxed);
             self.own -= by;
         }
     }
 }
 
-impl Drop for Debt {
+impl Drop for QuotaUsage {
     fn drop(&mut self) {
-        self.forgive();
+        self.release_all();
     }
 }

@@ -22,11 +22,11 @@ impl Session {
         let fuse = self.slots.get(index).sqe.fuse();
         let mut first = self.lone.take();
         if let Some(first) = first.take_if(|_| fuse != Fuse::Second) {
-            self.condemn(first, Status::ABORTED_MISSING_FUSED);
+            self.fail_undispatched(first, Status::ABORTED_MISSING_FUSED);
         }
-        let verdict = match (fuse, first) {
+        let early_status = match (fuse, first) {
             (Fuse::Normal, _) => return,
-            _ if self.queue != Queue::Io || self.stranger.is_some() => Status::INVALID_FIELD,
+            _ if self.queue != Queue::Io || self.unauthenticated.is_some() => Status::INVALID_FIELD,
             (Fuse::Reserved, _) => Status::INVALID_FIELD,
             (Fuse::First, _) => {
                 self.lone = Some(index);
@@ -40,14 +40,14 @@ impl Session {
             }
         };
         let slot = self.slots.get_mut(index);
-        (slot.verdict, slot.partner, slot.waited_s) = (Some(verdict), first, 0);
+        (slot.early_status, slot.partner, slot.waited_s) = (Some(early_status), first, 0);
     }
 
     /// Handles a command with a predetermined status, once its data has arrived or is no longer needed.
     #[cold]
-    pub(super) fn conclude(&mut self, index: u16, verdict: Status) {
+    pub(super) fn conclude(&mut self, index: u16, early_status: Status) {
         let partner = self.slots.get(index).partner;
-        if verdict == WAITS {
+        if early_status == WAITS {
             self.slots.get_mut(index).stage = Stage::Paired;
             if let Some(partner) = partner.filter(|partner| self.slots.get(*partner).stage == Stage::Paired) {
                 let first = if self.slots.get(index).sqe.fuse() == Fuse::First { index } else { partner };
@@ -58,9 +58,9 @@ impl Session {
         }
         self.first_failed |= self.lone.take_if(|lone| *lone == index).is_some();
         self.part(index);
-        self.complete(index, verdict.into());
+        self.complete(index, early_status.into());
         if let Some(partner) = partner {
-            self.condemn(partner, Status::ABORTED_FAILED_FUSED);
+            self.fail_undispatched(partner, Status::ABORTED_FAILED_FUSED);
         }
     }
 

@@ -33,8 +33,8 @@ use nvme_wire::command::{Direction, Fuse, opcode};
 use nvme_wire::pdu::{C2hData, DIGEST_SIZE, DataDigest, Fes, H2cData, MAX_HEADER_SIZE, R2t};
 use nvme_wire::{Cqe, Decoded, Layout, Link, Pdu, Role, Sgl, Sqe, Status, TermError};
 
-pub use buffer_quota::Account;
-use buffer_quota::Debt;
+pub use buffer_quota::BufferQuota;
+use buffer_quota::QuotaUsage;
 pub use rx::Input;
 use slots::{Slots, Stage};
 pub use tx::{Output, Pieces};
@@ -47,11 +47,11 @@ const DIRECT_BYTES_MIN: u32 = 4096;
 /// Bytes of the longest capsule: header, padding to the largest alignment, data of an admin command, digests.
 const CAPSULE_BYTES_MAX: usize = MAX_HEADER_SIZE + 4 + 128 + (8 << 10) + 4;
 /// Maximum bytes per receive into the input buffer while R2T data is outstanding.
-const INPUT_BESIDE_DATA: usize = 1 << 10;
+const INPUT_BYTES_DURING_R2T: usize = 1 << 10;
 
 /// Maximum number of commands that an unauthenticated peer may send, and the maximum data bytes of each.
-const STRANGER_COMMANDS: u8 = 32;
-const STRANGER_BYTES: u32 = 4096;
+const UNAUTHENTICATED_COMMANDS: u8 = 32;
+const UNAUTHENTICATED_BYTES: u32 = 4096;
 /// Pending output of an admin queue above which commands that return data are rejected.
 const ADMIN_OUTPUT_BYTES: usize = 256 << 10;
 /// Bytes that a peer may still send after a termination request.
@@ -120,7 +120,7 @@ pub enum Abort {
     /// No such command is outstanding.
     Unknown,
     /// The command will never execute. It completes now, or when its data has arrived.
-    Condemned,
+    Cancelled,
     /// The command in this slot was already dispatched.
     Executing(u16),
 }
@@ -187,15 +187,15 @@ pub struct Session {
     /// Completions are dropped instead of sent.
     muted: bool,
     /// Number of commands that an unauthenticated peer may still send.
-    stranger: Option<u8>,
+    unauthenticated: Option<u8>,
     /// The last command, if it is the first half of a fused pair. `first_failed` is set if it was one and has failed.
     lone: Option<u16>,
     first_failed: bool,
     /// One of the three fields above is set, so the next command cannot take the fast path.
-    is_wary: bool,
+    needs_slow_path: bool,
     /// Whether commands get buffers of the pool.
     uses_pool: bool,
-    debt: Debt,
+    debt: QuotaUsage,
     /// Bytes received after a fault.
     ignored: usize,
     queue: Queue,
@@ -222,12 +222,12 @@ impl Session {
             ready: VecDeque::new(),
             fault: None,
             muted: false,
-            stranger: None,
+            unauthenticated: None,
             lone: None,
             first_failed: false,
-            is_wary: false,
+            needs_slow_path: false,
             uses_pool: true,
-            debt: Debt::default(),
+            debt: QuotaUsage::default(),
             ignored: 0,
             queue: Queue::None,
             flow_control: true,
@@ -253,12 +253,12 @@ impl Session {
             ready: VecDeque::new(),
             fault: Some(Fault::Broken(Reason::Stopped)),
             muted: true,
-            stranger: None,
+            unauthenticated: None,
             lone: None,
             first_failed: false,
-            is_wary: false,
+            needs_slow_path: false,
             uses_pool: false,
-            debt: Debt::default(),
+            debt: QuotaUsage::default(),
             ignored: 0,
             queue: Queue::None,
             flow_control: true,
@@ -270,20 +270,20 @@ impl Session {
 
     /// Marks the peer as unauthenticated or not. An unauthenticated peer may send a few small commands, and gets no
     /// pool buffers.
-    pub fn set_stranger(&mut self, is: bool) {
-        self.stranger = is.then_some(STRANGER_COMMANDS);
-        self.is_wary |= is;
+    pub fn set_unauthenticated(&mut self, is: bool) {
+        self.unauthenticated = is.then_some(UNAUTHENTICATED_COMMANDS);
+        self.needs_slow_path |= is;
         self.uses_pool = !is && self.queue != Queue::Admin;
     }
 
     /// Charges future R2T buffers to a host's quota.
-    pub fn set_account(&mut self, account: Account) {
-        self.debt = Debt::of(account);
+    pub fn set_quota(&mut self, quota: BufferQuota) {
+        self.debt = QuotaUsage::of(quota);
     }
 
     /// Whether any command is waiting for the host to send its data or its fused partner.
     #[must_use]
-    pub fn is_owed(&self) -> bool {
+    pub fn is_waiting_for_host(&self) -> bool {
         self.receiving > 0 || self.lone.is_some()
     }
 
@@ -294,7 +294,7 @@ impl Session {
 
     /// Whether other connections may be waiting for the buffers that this session holds.
     #[must_use]
-    pub fn is_pressed(&self) -> bool {
+    pub fn is_under_buffer_pressure(&self) -> bool {
         let is_scarce = |len| self.pool.free(len) < self.pool.count(len) / 2;
         self.debt.is_full() || is_scarce(1) || is_scarce(self.limits.max_io as usize)
     }
@@ -383,7 +383,7 @@ impl Session {
         let space = self.input.space();
         // Keep the receive short, so that only the H2CData header passes through the input buffer and the data goes
         // directly to the command's buffer.
-        let most = if self.receiving > 0 { space.len().min(INPUT_BESIDE_DATA) } else { space.len() };
+        let most = if self.receiving > 0 { space.len().min(INPUT_BYTES_DURING_R2T) } else { space.len() };
         Target::Scratch(&mut space[..most])
     }
 
@@ -468,15 +468,15 @@ impl Session {
             self.fault = Some(Fault::Broken(Reason::Overrun));
             return Ok(());
         };
-        if (sqe.fuse() != Fuse::Normal) | self.is_wary {
-            self.take_warily(index)?;
+        if (sqe.fuse() != Fuse::Normal) | self.needs_slow_path {
+            self.take_slow_path(index)?;
         }
         self.sq_head = if self.sq_head + 1 >= self.sq_size { 0 } else { self.sq_head + 1 };
         let direction = self.slots.get(index).direction;
         let moves_data = matches!(direction, Direction::HostToController | Direction::ControllerToHost);
         if !moves_data && layout.data_len == 0 {
             if direction == Direction::Bidirectional {
-                self.slots.get_mut(index).verdict = Some(Status::INVALID_OPCODE);
+                self.slots.get_mut(index).early_status = Some(Status::INVALID_OPCODE);
             }
             self.make_ready(index);
             return Ok(());
@@ -494,7 +494,7 @@ impl Session {
                 Ok(())
             }
             Sgl::Transport { length: length @ 1.. } if !self.uses_pool && moves_data => {
-                self.take_beside_pool(index, length);
+                self.take_unpooled(index, length);
                 Ok(())
             }
             Sgl::Transport { length: 1.. } if moves_data => {
@@ -511,23 +511,23 @@ impl Session {
     }
 
     #[cold]
-    fn take_warily(&mut self, index: u16) -> Result<(), TermError> {
-        if let Some(left) = &mut self.stranger {
+    fn take_slow_path(&mut self, index: u16) -> Result<(), TermError> {
+        if let Some(left) = &mut self.unauthenticated {
             *left = left.checked_sub(1).ok_or(TermError::sequence())?;
         }
         self.pair(index);
         self.first_failed = false;
-        self.is_wary = self.stranger.is_some() || self.lone.is_some();
+        self.needs_slow_path = self.unauthenticated.is_some() || self.lone.is_some();
         Ok(())
     }
 
     /// Allocates a buffer outside the pool for an unauthenticated connection or an admin queue, which any peer can
     /// obtain through discovery.
     #[cold]
-    fn take_beside_pool(&mut self, index: u16, length: u32) {
+    fn take_unpooled(&mut self, index: u16, length: u32) {
         let to_host = self.slots.get(index).direction == Direction::ControllerToHost;
-        let refusal = match self.stranger {
-            Some(_) => (length > STRANGER_BYTES).then_some(Status::COMMAND_SEQUENCE_ERROR),
+        let refusal = match self.unauthenticated {
+            Some(_) => (length > UNAUTHENTICATED_BYTES).then_some(Status::COMMAND_SEQUENCE_ERROR),
             None if to_host => (self.output.bytes() > ADMIN_OUTPUT_BYTES).then_some(Status::COMMAND_INTERRUPTED),
             None => (length > self.limits.in_capsule_control).then_some(Status::INVALID_FIELD),
         };
@@ -546,10 +546,12 @@ impl Session {
         let slot = self.slots.get_mut(index);
         slot.data = Some(data);
         match slot.direction {
-            Direction::ControllerToHost => slot.verdict = Some(Status::INVALID_FIELD),
-            Direction::Bidirectional => slot.verdict = Some(Status::INVALID_OPCODE),
+            Direction::ControllerToHost => slot.early_status = Some(Status::INVALID_FIELD),
+            Direction::Bidirectional => slot.early_status = Some(Status::INVALID_OPCODE),
             Direction::HostToController | Direction::None if intact => {}
-            Direction::HostToController | Direction::None => slot.verdict = Some(Status::TRANSIENT_TRANSPORT_ERROR),
+            Direction::HostToController | Direction::None => {
+                slot.early_status = Some(Status::TRANSIENT_TRANSPORT_ERROR)
+            }
         }
         self.make_ready(index);
     }
@@ -616,7 +618,7 @@ impl Session {
         let Some(data) = &slot.data else { return };
         let range = payload.start as usize..(payload.start + payload.len) as usize;
         if !digest_of(&data.slice(range)).matches(received) {
-            slot.verdict = Some(Status::TRANSIENT_TRANSPORT_ERROR);
+            slot.early_status = Some(Status::TRANSIENT_TRANSPORT_ERROR);
         }
     }
 
@@ -628,7 +630,7 @@ impl Session {
                 self.receiving -= 1;
             }
             if slot.pooled {
-                self.debt.pay(&self.pool, slot.len as usize);
+                self.debt.release(&self.pool, slot.len as usize);
             }
             slot.stage = Stage::Executing;
             self.make_ready(payload.slot);
@@ -638,8 +640,8 @@ impl Session {
 
     /// Dispatches a command that has all its data, or completes it if its status is already determined.
     fn make_ready(&mut self, index: u16) {
-        match self.slots.get(index).verdict {
-            Some(verdict) => self.conclude(index, verdict),
+        match self.slots.get(index).early_status {
+            Some(early_status) => self.conclude(index, early_status),
             None => self.ready.push_back(index),
         }
     }
@@ -678,7 +680,7 @@ impl Session {
         slot.waited_s = 0;
         self.receiving += 1;
         if slot.pooled {
-            self.debt.incur(&self.pool, slot.len as usize);
+            self.debt.charge(&self.pool, slot.len as usize);
         }
         let r2t = R2t { cid: slot.sqe.cid.get(), ttag: index + 1, r2to: 0, r2tl: slot.len };
         let header = self.link.encode(&Pdu::R2t(r2t), 0);
@@ -717,7 +719,7 @@ impl Session {
         self.direct = 0;
         self.receiving = 0;
         self.lone = None;
-        self.debt.forgive();
+        self.debt.release_all();
         self.starved.clear();
         let ready = std::mem::take(&mut self.ready);
         let unstarted = |(index, slot): (u16, &slots::Slot)| {
@@ -739,7 +741,7 @@ impl Session {
     /// Completes a Connect. The connection becomes a queue of `sqsize` + 1 entries.
     pub fn complete_connect(&mut self, index: u16, admin: bool, sqsize: u16, flow_control: bool, dw0: u32) {
         self.queue = if admin { Queue::Admin } else { Queue::Io };
-        self.set_stranger(nvme_wire::fabrics::ConnectResponse::from_dw0(dw0).auth_required);
+        self.set_unauthenticated(nvme_wire::fabrics::ConnectResponse::from_dw0(dw0).auth_required);
         self.flow_control = flow_control;
         self.sq_size = sqsize.saturating_add(1);
         self.sq_head %= self.sq_size;
@@ -796,14 +798,14 @@ impl Session {
         if executes(index) || self.slots.get(index).partner.is_some_and(executes) {
             return Abort::Executing(index);
         }
-        self.condemn(index, Status::ABORTED_BY_REQUEST);
-        Abort::Condemned
+        self.fail_undispatched(index, Status::ABORTED_BY_REQUEST);
+        Abort::Cancelled
     }
 
     /// Whether an aborted command still waits for its data.
     #[must_use]
-    pub fn is_condemned(&self, cid: u16) -> bool {
-        self.find(cid).is_some_and(|index| self.slots.get(index).verdict == Some(Status::ABORTED_BY_REQUEST))
+    pub fn is_abort_pending(&self, cid: u16) -> bool {
+        self.find(cid).is_some_and(|index| self.slots.get(index).early_status == Some(Status::ABORTED_BY_REQUEST))
     }
 
     fn find(&self, cid: u16) -> Option<u16> {
@@ -812,9 +814,9 @@ impl Session {
 
     /// Fails a command that was not dispatched. If an R2T is outstanding, the completion waits for the data, which must
     /// still find its slot.
-    fn condemn(&mut self, index: u16, status: Status) {
+    fn fail_undispatched(&mut self, index: u16, status: Status) {
         let slot = self.slots.get_mut(index);
-        slot.verdict = Some(status);
+        slot.early_status = Some(status);
         if slot.stage != Stage::Receiving {
             self.starved.retain(|starved| *starved != index);
             self.conclude(index, status);

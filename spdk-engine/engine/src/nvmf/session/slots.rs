@@ -35,7 +35,7 @@ pub struct Slot {
     /// Whether its data uses a pool buffer.
     pub pooled: bool,
     /// The status, if it is determined before the command executes.
-    pub verdict: Option<Status>,
+    pub early_status: Option<Status>,
     /// The other half of a fused pair, until the pair is dispatched or completed.
     pub partner: Option<u16>,
     /// Seconds for which it has waited for the host.
@@ -52,7 +52,7 @@ impl Slot {
             received: 0,
             data: None,
             pooled: false,
-            verdict: None,
+            early_status: None,
             partner: None,
             waited_s: 0,
         }
@@ -99,7 +99,7 @@ impl Slots {
         slot.stage = Stage::Executing;
         slot.len = 0;
         slot.received = 0;
-        slot.verdict = None;
+        slot.early_status = None;
         Some(index)
     }
 

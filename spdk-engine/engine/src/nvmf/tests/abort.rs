@@ -43,7 +43,7 @@ fn is_untouched(queue: &mut Queue, lba: u64) -> bool {
 }
 
 #[test]
-fn what_a_device_delays_is_aborted_and_logged() {
+fn delayed_commands_are_aborted_and_logged() {
     let engine = Engine::with_delay(HOUR_US, HOUR_US);
     let mut controller = Controller::connect(engine.addr);
     let mut queue = controller.io_queue(1);
@@ -89,7 +89,7 @@ fn a_write_whose_data_is_late_is_never_executed() {
 }
 
 #[test]
-fn what_waits_behind_a_limit_is_aborted_and_a_host_that_connects_anew_gets_no_more() {
+fn throttled_commands_are_aborted_and_reconnecting_does_not_bypass_the_limit() {
     const HOST: &str = "nqn.2026-11.io.addax:host:greedy";
     let engine = limited();
     engine.ok("nvmf_subsystem_add_host", json!({ "nqn": SUBSYSTEM, "host": HOST }));

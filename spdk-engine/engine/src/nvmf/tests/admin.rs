@@ -16,7 +16,7 @@ use super::engine::{BLOCKS, Engine, HOST, SUBSYSTEM};
 use super::host::{Controller, Queue};
 
 #[test]
-fn identify_tells_what_is_there() {
+fn identify_reports_controller_and_namespaces() {
     let engine = Engine::with_namespace();
     let mut controller = Controller::connect(engine.addr);
     let (_, page) = controller.admin.identify(cns::CONTROLLER, 0);
@@ -184,7 +184,7 @@ fn discovery_shows_what_the_host_may_have() {
 }
 
 #[test]
-fn the_rpc_tells_what_is_connected() {
+fn rpc_reports_connected_controllers() {
     let engine = Engine::with_namespace();
     let controller = Controller::connect(engine.addr);
     let _queue = controller.io_queue(3);

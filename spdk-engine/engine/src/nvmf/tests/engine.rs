@@ -24,7 +24,7 @@ use crate::rpc::{Methods, RpcError};
 use crate::start::{StartConfig, run};
 
 /// Timeout of every wait. Only a broken engine reaches it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.addax:replica:test";
 pub const HOST: &str = "nqn.2026-11.io.addax:engine:test:1:1";
 pub const BLOCKS: u64 = 2048;
@@ -67,7 +67,7 @@ impl Engine {
             })
             .unwrap();
         });
-        let mail = receive.recv_timeout(PATIENCE).unwrap();
+        let mail = receive.recv_timeout(TIMEOUT).unwrap();
         let addr = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let engine = Self { mail, thread: Some(thread), addr };
         engine.ok("nvmf_create_transport", json!({ "trtype": "TCP" }));
@@ -111,7 +111,7 @@ impl Engine {
     pub fn until(&self, done: impl Fn() -> bool) {
         let began = std::time::Instant::now();
         while !done() {
-            assert!(began.elapsed() < PATIENCE, "in vain: {}", self.ok("nvmf_get_stats", json!({})));
+            assert!(began.elapsed() < TIMEOUT, "in vain: {}", self.ok("nvmf_get_stats", json!({})));
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -144,7 +144,7 @@ impl Engine {
         self.mail.post(move |core| {
             let _ = send.send(work(&kept(core).app));
         });
-        receive.recv_timeout(PATIENCE).unwrap()
+        receive.recv_timeout(TIMEOUT).unwrap()
     }
 
     /// Starts an RPC call and returns the channel for its response.
@@ -162,7 +162,7 @@ impl Engine {
     }
 
     pub fn call(&self, method: &'static str, params: Value) -> Result<Value, RpcError> {
-        self.begin(method, params).recv_timeout(PATIENCE).unwrap()
+        self.begin(method, params).recv_timeout(TIMEOUT).unwrap()
     }
 
     /// A call that must succeed.

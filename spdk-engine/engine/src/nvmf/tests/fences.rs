@@ -8,7 +8,7 @@ use nvme_wire::property::{Configuration, ControllerStatus, offset};
 use nvme_wire::{DISCOVERY_NQN, IoCommand, Sgl, Sqe, Status};
 use serde_json::{Value, json};
 
-use super::engine::{Engine, HOST, PATIENCE, SUBSYSTEM};
+use super::engine::{Engine, HOST, SUBSYSTEM, TIMEOUT};
 use super::host::{Controller, Queue};
 
 fn read() -> Sqe {
@@ -39,7 +39,7 @@ fn controllers(engine: &Engine) -> Value {
 }
 
 #[test]
-fn nobody_is_admitted_unless_listed() {
+fn only_listed_hosts_are_admitted() {
     let engine = Engine::start();
     assert_eq!(connect(&engine, HOST, SUBSYSTEM), Status::CONNECT_INVALID_HOST);
     assert_eq!(connect(&engine, "", SUBSYSTEM), Status::CONNECT_INVALID_HOST);
@@ -68,7 +68,7 @@ fn a_removed_host_is_gone_only_when_its_io_is() {
     assert_eq!(removal.try_recv(), Err(TryRecvError::Empty));
     assert_eq!(connect(&engine, HOST, SUBSYSTEM), Status::CONNECT_INVALID_HOST);
     gate.open();
-    assert_eq!(removal.recv_timeout(PATIENCE).unwrap(), Ok(json!(true)));
+    assert_eq!(removal.recv_timeout(TIMEOUT).unwrap(), Ok(json!(true)));
     assert_eq!(controllers(&engine), json!([]));
     let unknown = engine.call("nvmf_subsystem_remove_host", params).unwrap_err();
     assert_eq!((unknown.code, unknown.message.as_str()), (-32603, "Internal error"));
@@ -97,7 +97,7 @@ fn a_removed_namespace_is_gone_only_when_its_io_is() {
     assert_eq!(removal.try_recv(), Err(TryRecvError::Empty));
     gate.open();
     assert_eq!(queue.wait().unwrap().0.status(), Status::SUCCESS, "what was started ends well");
-    assert_eq!(removal.recv_timeout(PATIENCE).unwrap(), Ok(json!(true)));
+    assert_eq!(removal.recv_timeout(TIMEOUT).unwrap(), Ok(json!(true)));
 }
 
 #[test]
@@ -110,13 +110,13 @@ fn a_device_that_goes_away_takes_its_namespace_along() {
     assert_eq!(gone.try_recv(), Err(TryRecvError::Empty));
     gate.open();
     assert_eq!(queue.wait().unwrap().0.status(), Status::SUCCESS);
-    gone.recv_timeout(PATIENCE).unwrap();
+    gone.recv_timeout(TIMEOUT).unwrap();
     let subsystems = engine.ok("nvmf_get_subsystems", json!({ "nqn": SUBSYSTEM }));
     assert_eq!(subsystems[0]["namespaces"], json!([]));
 }
 
 #[test]
-fn a_device_with_other_paths_takes_its_hosts_along_and_shows_nobody_a_missing_namespace() {
+fn removing_a_multipath_device_disconnects_hosts_before_the_namespace_disappears() {
     let (engine, gate) = Engine::with_shared_gate();
     let mut controller = Controller::connect(engine.addr);
     let mut queue = hanging(&controller, 1);
@@ -127,7 +127,7 @@ fn a_device_with_other_paths_takes_its_hosts_along_and_shows_nobody_a_missing_na
     queue.wait_closed();
     assert_eq!(connect(&engine, HOST, SUBSYSTEM), Status::CONNECT_CONTROLLER_BUSY, "while the device goes");
     gate.open();
-    gone.recv_timeout(PATIENCE).unwrap();
+    gone.recv_timeout(TIMEOUT).unwrap();
     assert_eq!(connect(&engine, HOST, SUBSYSTEM), Status::CONNECT_CONTROLLER_BUSY, "and as long as there is none");
     engine.add_malloc("M0");
     engine.ok("nvmf_subsystem_add_ns", json!({ "nqn": SUBSYSTEM, "namespace": { "bdev_name": "M0" } }));
@@ -149,7 +149,7 @@ fn listeners_and_subsystems_drain_too() {
         engine.ok("nvmf_get_stats", json!({}));
         assert_eq!(removal.try_recv(), Err(TryRecvError::Empty), "{method}");
         gate.open();
-        assert_eq!(removal.recv_timeout(PATIENCE).unwrap(), Ok(json!(true)), "{method}");
+        assert_eq!(removal.recv_timeout(TIMEOUT).unwrap(), Ok(json!(true)), "{method}");
         assert!(std::net::TcpStream::connect(engine.addr).is_err(), "{method}: the socket is closed");
     }
 }
@@ -188,7 +188,7 @@ fn a_host_comes_back_while_io_of_its_lost_connections_is_under_way() {
         assert_eq!(connected.try_recv(), Err(TryRecvError::Empty), "not before the old I/O has ended");
     }
     gate.open();
-    assert_eq!(connected.recv_timeout(PATIENCE).unwrap(), Status::SUCCESS);
+    assert_eq!(connected.recv_timeout(TIMEOUT).unwrap(), Status::SUCCESS);
     connecting.join().unwrap().unwrap();
 }
 
@@ -220,8 +220,8 @@ fn a_host_cannot_take_anothers_controller() {
     engine.ok("nvmf_subsystem_allow_any_host", json!({ "nqn": SUBSYSTEM, "allow_any_host": true }));
     let controller = Controller::connect(engine.addr);
     let mut queue = Queue::open(engine.addr, false);
-    let stranger = "nqn.2026-11.io.addax:engine:test:1:2";
-    let cqe = queue.connect_as(stranger, SUBSYSTEM, 1, controller.cntlid, 0);
+    let unauthenticated = "nqn.2026-11.io.addax:engine:test:1:2";
+    let cqe = queue.connect_as(unauthenticated, SUBSYSTEM, 1, controller.cntlid, 0);
     assert_eq!((cqe.status(), cqe.dw0.get()), (Status::CONNECT_INVALID_PARAMETERS, ConnectError::HOSTNQN.dw0()));
     let cqe = queue.connect_as(HOST, SUBSYSTEM, 1, controller.cntlid + 1, 0);
     assert_eq!(cqe.dw0.get(), ConnectError::CNTLID.dw0());

@@ -32,7 +32,7 @@ const DEPTH: u16 = 64;
 /// Maximum number of PDUs per seed.
 const ROUND_PDUS: u64 = 1500;
 /// Time to wait for a response that may never come.
-const GLANCE: Duration = Duration::from_millis(20);
+const SHORT_WAIT: Duration = Duration::from_millis(20);
 
 /// One connection. An error only ends that connection.
 struct Peer {
@@ -154,8 +154,8 @@ impl Fuzzer {
     fn connect(&mut self, names: (&str, &str), qid: u16, cntlid: u16) -> Option<Peer> {
         let stream = TcpStream::connect(self.addr).unwrap();
         stream.set_nodelay(true).unwrap();
-        stream.set_read_timeout(Some(GLANCE)).unwrap();
-        stream.set_write_timeout(Some(GLANCE * 10)).unwrap();
+        stream.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+        stream.set_write_timeout(Some(SHORT_WAIT * 10)).unwrap();
         let (hpda, header_digest, data_digest) = (self.pick(&[0, 0, 3, 31]), self.chance(3), self.chance(3));
         let request = IcReq { hpda, header_digest, data_digest, ..IcReq::default() };
         let (link, inbox, asked) = (Link::new(Role::Host), Vec::new(), VecDeque::new());
@@ -256,7 +256,7 @@ impl Fuzzer {
     }
 
     /// Sends all or part of the data requested by an R2T.
-    fn pay(&mut self, peer: &mut Peer) -> Option<()> {
+    fn send_r2t_data(&mut self, peer: &mut Peer) -> Option<()> {
         let mut r2t = peer.asked.swap_remove_front(self.rng.usize(..peer.asked.len().max(1)))?;
         let datal =
             if self.chance(4) { self.rng.u32(1..=r2t.r2tl).next_multiple_of(4).min(r2t.r2tl) } else { r2t.r2tl };
@@ -273,7 +273,7 @@ impl Fuzzer {
             self.listen(peer, false);
         }
         let is_full = peer.open + 2 > DEPTH && !self.chance(100);
-        if (is_full || self.chance(2)) && self.pay(peer).is_some() {
+        if (is_full || self.chance(2)) && self.send_r2t_data(peer).is_some() {
             return;
         }
         if is_full {
@@ -330,13 +330,13 @@ fn bystander(addr: SocketAddr, stop: &AtomicBool) -> u64 {
         assert_eq!(queues[0].io(IoCommand::Write(range), blocks * 512, &data).0.status(), Status::SUCCESS);
         assert!(queues[1].io(IoCommand::Read(range), blocks * 512, &[]).1 == data, "another host's data has changed");
         count += 1;
-        std::thread::sleep(GLANCE);
+        std::thread::sleep(SHORT_WAIT);
     }
     count
 }
 
 /// A subsystem with a plain namespace and one that is slow and limited; one of its hosts has a key.
-fn add_prey(engine: &Engine, key: &std::path::Path) {
+fn add_fuzzed_subsystem(engine: &Engine, key: &std::path::Path) {
     engine.ok("addax_nvmf_set_limits", json!({ "strangers_per_sec": 0 }));
     engine.ok("nvmf_create_subsystem", json!({ "nqn": PREY, "allow_any_host": true, "ana_reporting": true }));
     engine.ok("nvmf_subsystem_add_listener", json!({ "nqn": PREY, "listen_address": engine.address() }));
@@ -367,7 +367,7 @@ fn a_hostile_host_leaves_nothing_behind_and_harms_no_other() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().unwrap());
     let (pdus, first_seed) = (number("ADDAX_FUZZ_PDUS", 40_000), number("ADDAX_FUZZ_SEED", 0));
     let (engine, key) = (Engine::with_namespace(), tempfile::NamedTempFile::new().unwrap());
-    add_prey(&engine, key.path());
+    add_fuzzed_subsystem(&engine, key.path());
     let free = || engine.on_control(|app| [4096, 128 << 10].map(|bytes| app.core().pool().free(bytes)));
     let (before, addr, stop) = (free(), engine.addr, AtomicBool::new(false));
     let mut fuzzer = Fuzzer { rng: Rng::with_seed(0), addr, tally: Tally::default() };

@@ -13,7 +13,7 @@ use nvme_wire::pdu::{H2cData, IcReq, R2t};
 use nvme_wire::property::{Configuration, offset};
 use nvme_wire::{Cqe, Decoded, IoCommand, Link, NulPadded, Pdu, Role, Sgl, Sqe, Status};
 
-use super::engine::{HOST, PATIENCE, SUBSYSTEM};
+use super::engine::{HOST, SUBSYSTEM, TIMEOUT};
 
 /// A queue pair.
 pub struct Queue {
@@ -31,7 +31,7 @@ impl Queue {
     /// A connection after its initialisation.
     pub fn open(addr: SocketAddr, digests: bool) -> Self {
         let stream = TcpStream::connect(addr).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let request = IcReq { pfv: 0, hpda: 0, header_digest: digests, data_digest: digests, maxr2t: 0 };
         let link = Link::new(Role::Host);

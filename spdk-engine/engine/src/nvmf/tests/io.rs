@@ -115,7 +115,7 @@ fn more_at_once_than_there_are_buffers() {
 }
 
 #[test]
-fn what_waited_for_buffers_is_executed_without_another_word_from_the_host() {
+fn starved_commands_execute_without_further_input() {
     const BYTES: u32 = 128 << 10;
     let (engine, gate) = Engine::with_gate();
     let controller = Controller::connect(engine.addr);

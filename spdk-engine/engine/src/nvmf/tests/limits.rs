@@ -30,7 +30,7 @@ fn discovery(engine: &Engine, kato_ms: u32) -> Queue {
 }
 
 #[test]
-fn connections_are_counted_by_host_and_by_listener_and_strangers_not() {
+fn only_authorized_connections_count_against_host_and_listener_limits() {
     let engine = open_to_all();
     let refused = engine.call("addax_nvmf_set_limits", json!({ "per_host": 3 })).unwrap_err();
     assert!(refused.message.contains("connections_per_host"), "{refused:?}");
@@ -38,7 +38,7 @@ fn connections_are_counted_by_host_and_by_listener_and_strangers_not() {
     assert_eq!(engine.ok("addax_nvmf_get_limits", json!({}))["connections_per_host"], 3);
     let connect =
         |host, qid, cntlid| Queue::open(engine.addr, false).connect_as(host, SUBSYSTEM, qid, cntlid, 0).status();
-    let _strangers = [(); 5].map(|()| discovery(&engine, 0));
+    let _unauthenticated = [(); 5].map(|()| discovery(&engine, 0));
     let one = Controller::connect_as(ONE, engine.addr, false, 0);
     let queues = [1, 2].map(|qid| one.io_queue(qid));
     assert_eq!(connect(ONE, 3, one.cntlid), Status::CONNECT_CONTROLLER_BUSY);
@@ -50,7 +50,7 @@ fn connections_are_counted_by_host_and_by_listener_and_strangers_not() {
 }
 
 #[test]
-fn a_host_that_owes_data_has_a_quarter_of_the_buffers_and_loses_them() {
+fn a_host_that_withholds_data_is_limited_to_a_quarter_of_the_buffers_and_loses_them() {
     let engine = open_to_all();
     let free = || engine.on_control(|app| app.core().pool().free(128 << 10));
     let (all, write) = (free(), IoCommand::Write(BlockRange::new(0, 256)));

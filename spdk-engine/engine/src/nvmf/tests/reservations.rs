@@ -52,7 +52,7 @@ fn access(queues: &mut [Queue; 3]) -> [&'static str; 3] {
 }
 
 #[test]
-fn each_type_lets_in_whom_it_should() {
+fn each_reservation_type_allows_the_right_hosts() {
     let engine = Engine::with_namespace();
     let (_controllers, mut queues) = hosts(&engine);
     for (kind, [registrant, other]) in
@@ -87,9 +87,9 @@ fn preempt_and_abort_tells_the_loser_and_waits_for_its_writes() {
 }
 
 #[test]
-fn what_persists_fences_after_a_restart_and_a_spoilt_file_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("ptpl");
+fn persistent_reservations_survive_a_restart_and_a_corrupt_file_is_rejected() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("ptpl");
     let start = || {
         let engine = Engine::start();
         engine.add_malloc("M0");
@@ -105,14 +105,14 @@ fn what_persists_fences_after_a_restart_and_a_spoilt_file_is_refused() {
     }
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o777, 0o600);
     let text = std::fs::read_to_string(&file).unwrap();
-    for spoilt in [&text[..20], &text.replace("1234", "4321"), &text.replace("\"rtype\":2", "\"rtype\":9")] {
-        std::fs::write(&file, spoilt).unwrap();
-        assert!(start().is_err(), "{spoilt}");
+    for invalid in [&text[..20], &text.replace("1234", "4321"), &text.replace("\"rtype\":2", "\"rtype\":9")] {
+        std::fs::write(&file, invalid).unwrap();
+        assert!(start().is_err(), "{invalid}");
     }
 }
 
 #[test]
-fn what_is_kept_outside_holds_once_it_is_confirmed_and_in_the_next_process() {
+fn external_reservations_apply_after_confirmation_and_in_the_next_process() {
     let start = |kept: &serde_json::Value| {
         let engine = Engine::start();
         engine.add_malloc("M0");
@@ -159,7 +159,7 @@ fn what_is_kept_outside_holds_once_it_is_confirmed_and_in_the_next_process() {
 
 proptest! {
     #[test]
-    fn holders_are_registered_and_nobody_loses_anything_untold(
+    fn holders_are_registered_and_every_loss_is_notified(
         steps in proptest::collection::vec((0..3_u128, 0..3_usize, 0..3_u32, 1..7_u32, [1..3_u64, 0..3_u64]), 0..200),
     ) {
         let mut state = Reservations::default();

@@ -8,7 +8,7 @@ use nvme_wire::fabrics::{CNTLID_DYNAMIC, ConnectResponse};
 use nvme_wire::{IoCommand, Pdu, Sgl, Status};
 use serde_json::json;
 
-use super::engine::{Engine, HOST, PATIENCE, SUBSYSTEM};
+use super::engine::{Engine, HOST, SUBSYSTEM, TIMEOUT};
 use super::host::{Controller, Queue};
 use crate::nvmf::target::target;
 
@@ -16,11 +16,11 @@ use crate::nvmf::target::target;
 fn data_that_is_announced_and_never_sent_holds_no_buffer() {
     let engine = Engine::with_namespace();
     let free = || engine.on_control(|app| [4096, 128 << 10].map(|bytes| app.core().pool().free(bytes)));
-    let mut stranger = Queue::open(engine.addr, false);
+    let mut unauthenticated = Queue::open(engine.addr, false);
     let before = free();
     let mut announce = |bytes| {
-        stranger.send(IoCommand::Write(BlockRange::new(0, 1)).to_sqe(0, 1, Sgl::transport(bytes)), &[]);
-        stranger.pdu().unwrap().0
+        unauthenticated.send(IoCommand::Write(BlockRange::new(0, 1)).to_sqe(0, 1, Sgl::transport(bytes)), &[]);
+        unauthenticated.pdu().unwrap().0
     };
     for _ in 0..16 {
         assert!(matches!(announce(4096), Pdu::R2t(_)));
@@ -35,7 +35,7 @@ fn handshakes_that_are_wrong_or_endless_are_ended_and_those_that_stall_are_count
     let engine = Engine::with_namespace();
     let begin = |bytes: &[u8]| {
         let mut stream = TcpStream::connect(engine.addr).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let _ = stream.write_all(bytes);
         stream
     };
@@ -55,7 +55,7 @@ fn handshakes_that_are_wrong_or_endless_are_ended_and_those_that_stall_are_count
 }
 
 #[test]
-fn a_queue_without_a_proof_executes_nothing_even_beside_one_that_was_let_in() {
+fn an_unauthenticated_queue_executes_nothing_even_if_another_is_authenticated() {
     let engine = Engine::with_namespace();
     let controller = Controller::connect(engine.addr);
     let mut before = controller.io_queue(1);

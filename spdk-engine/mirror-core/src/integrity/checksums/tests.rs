@@ -185,7 +185,7 @@ impl World {
 
 proptest! {
     #[test]
-    fn what_is_right_passes_and_what_is_wrong_does_not_where_it_is_known(
+    fn known_checksums_accept_correct_and_reject_corrupt_data(
         steps in proptest::collection::vec(step(), 1..80),
     ) {
         let mut world = World::new();
@@ -196,7 +196,7 @@ proptest! {
 }
 
 #[test]
-fn live_pages_stay_and_of_the_others_those_are_forgotten_that_nobody_looks_at() {
+fn eviction_keeps_active_and_recently_used_pages() {
     let geometry = Geometry::new(BLOCKS, REGION).unwrap();
     let mut sums = sums(&geometry);
     let stamp = Stamp::new(Epoch(1), 0);

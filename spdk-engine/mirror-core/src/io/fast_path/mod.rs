@@ -2,7 +2,7 @@
 //!
 //! In the steady state (see [`crate::quiet`]), nearly every input is one of two kinds. The first is a read or write
 //! that overlaps nothing and whose regions are active. The second is a successful leg completion that unblocks nothing
-//! but its own command. Neither needs queues or an action list, so [`Core::quick_host`] and [`Core::quick_done`] return
+//! but its own command. Neither needs queues or an action list, so [`Core::submit_fast`] and [`Core::complete_fast`] return
 //! the outcome as a single value. A driver may call them directly and fall back to [`Core::apply`], which also tries
 //! them first.
 //!
@@ -43,10 +43,10 @@ pub enum Answered {
 impl Mirror {
     /// Accepts a host command on the fast path, and returns the legs to send it to immediately.
     #[inline(always)]
-    pub fn quick_host(&mut self, now: Nanos, id: HostId, op: Op, lba: u64, blocks: u32) -> Option<Sent> {
+    pub fn submit_fast(&mut self, now: Nanos, id: HostId, op: Op, lba: u64, blocks: u32) -> Option<Sent> {
         let end = lba.checked_add(u64::from(blocks)).filter(|end| *end <= self.num_blocks)?;
-        let usual = self.is_quick(now)
-            && self.stragglers.look_at.is_some()
+        let usual = self.is_fast_path_open(now)
+            && self.stragglers.check_at.is_some()
             && op != Op::Flush
             && blocks > 0
             && self.host.has_room();
@@ -84,15 +84,15 @@ impl Mirror {
         if let Some(live) = self.host.get_mut(slot) {
             live.lock = Some(key);
         }
-        let ids = self.book_sent(legs, Owner::Host { slot, generation }, op, None);
+        let ids = self.record_sent(legs, Owner::Host { slot, generation }, op, None);
         Some(Sent { legs, ids })
     }
 
     /// Handles a successful leg completion on the fast path. An I/O that was sent more than `late_after` ago takes the
     /// slow path.
     #[inline(always)]
-    pub fn quick_done(&mut self, now: Nanos, leg: LegId, io: IoId, late_after: Nanos) -> Option<Answered> {
-        if !self.is_quick(now) {
+    pub fn complete_fast(&mut self, now: Nanos, leg: LegId, io: IoId, late_after: Nanos) -> Option<Answered> {
+        if !self.is_fast_path_open(now) {
             return None;
         }
         let (place, entry) = self.io.get(io, leg)?;
@@ -114,7 +114,7 @@ impl Mirror {
         // again.
         self.now = now;
         let entry = self.io.answered(place, leg);
-        self.legs.book_answered(leg, entry, Ok(()));
+        self.legs.record_completed(leg, entry, Ok(()));
         if ends {
             return self.end_alone(slot).map(Answered::Host);
         }
@@ -152,12 +152,12 @@ impl Mirror {
     }
 
     #[inline]
-    fn is_quick(&self, now: Nanos) -> bool {
+    fn is_fast_path_open(&self, now: Nanos) -> bool {
         #[cfg(test)]
-        if self.without_quick {
+        if self.fast_path_disabled {
             return false;
         }
-        now < self.quiet_until
+        now < self.steady_until
     }
 }
 

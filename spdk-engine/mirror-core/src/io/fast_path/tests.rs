@@ -140,8 +140,8 @@ impl Three {
     fn new(bits: bool) -> Self {
         let open = || Mirror::open(params(bits)).unwrap();
         let mut cores = [open(), open(), open()];
-        cores[1].without_quick = true;
-        cores[2].without_quick = true;
+        cores[1].fast_path_disabled = true;
+        cores[2].fast_path_disabled = true;
         let record = params(bits).config;
         let (asked, swaps) = (Vec::new(), Vec::new());
         let mut three = Self { cores, now: 1, asked, swaps, record, commands: 0 };
@@ -151,7 +151,7 @@ impl Three {
 
     fn input(&mut self, input: &Input) {
         let mut all: [Vec<Action>; 3] = Default::default();
-        self.cores[2].quiet_until = 0;
+        self.cores[2].steady_until = 0;
         for (core, out) in self.cores.iter_mut().zip(&mut all) {
             core.apply(self.now, input.clone(), out);
         }
@@ -267,7 +267,7 @@ impl Three {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn the_quick_way_is_the_general_one(bits: bool, steps in proptest::collection::vec(step(), 1..300)) {
+    fn fast_path_matches_slow_path(bits: bool, steps in proptest::collection::vec(step(), 1..300)) {
         let mut three = Three::new(bits);
         for step in steps {
             three.step(step);
@@ -276,7 +276,7 @@ proptest! {
 }
 
 #[test]
-fn usual_io_goes_the_quick_way() {
+fn common_io_takes_the_fast_path() {
     for bits in [false, true] {
         let mut three = Three::new(bits);
         let host = |op, lba| Step::Host { op, lba, blocks: 8 };
@@ -286,22 +286,22 @@ fn usual_io_goes_the_quick_way() {
         three.step(Step::FinishAll);
         let core = &mut three.cores[0];
         let passes = core.full_passes;
-        let write = core.quick_host(2, HostId(100), Op::Write { fua: false }, 0, 8).unwrap();
-        let read = core.quick_host(2, HostId(101), Op::Read, 8, 8).unwrap();
+        let write = core.submit_fast(2, HostId(100), Op::Write { fua: false }, 0, 8).unwrap();
+        let read = core.submit_fast(2, HostId(101), Op::Read, 8, 8).unwrap();
         assert_eq!((write.ios().count(), read.ios().count()), (3, 1));
-        assert_eq!(core.quick_host(2, HostId(102), Op::Read, 4, 8), None, "it overlaps");
-        assert_eq!(core.quick_host(2, HostId(102), Op::Flush, 0, 0), None);
-        assert_eq!(core.quick_host(2, HostId(102), Op::Read, BLOCKS - 4, 8), None, "it ends beyond the volume");
-        assert_eq!(core.quick_host(2, HostId(102), Op::Read, 16, 0), None);
-        let cold = core.quick_host(2, HostId(102), Op::Write { fua: false }, REGION * 3, 8);
+        assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 4, 8), None, "it overlaps");
+        assert_eq!(core.submit_fast(2, HostId(102), Op::Flush, 0, 0), None);
+        assert_eq!(core.submit_fast(2, HostId(102), Op::Read, BLOCKS - 4, 8), None, "it ends beyond the volume");
+        assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 16, 0), None);
+        let cold = core.submit_fast(2, HostId(102), Op::Write { fua: false }, REGION * 3, 8);
         assert_eq!(cold.is_none(), bits, "bits first");
-        let answers: Vec<_> = write.ios().map(|(leg, io)| core.quick_done(3, leg, io, Nanos::MAX)).collect();
+        let answers: Vec<_> = write.ios().map(|(leg, io)| core.complete_fast(3, leg, io, Nanos::MAX)).collect();
         assert_eq!(answers, [Some(Answered::Waits), Some(Answered::Waits), Some(Answered::Host(HostId(100)))]);
         let (leg, io) = read.ios().next().unwrap();
-        assert_eq!(core.quick_done(300, leg, io, 200), None, "late");
-        assert_eq!(core.quick_done(300, LegId(leg.0 + 1), io, 500), None, "another leg's");
-        assert_eq!(core.quick_done(300, leg, io, 500), Some(Answered::Host(HostId(101))));
-        assert_eq!(core.quick_done(300, leg, io, 500), None, "once");
+        assert_eq!(core.complete_fast(300, leg, io, 200), None, "late");
+        assert_eq!(core.complete_fast(300, LegId(leg.0 + 1), io, 500), None, "another leg's");
+        assert_eq!(core.complete_fast(300, leg, io, 500), Some(Answered::Host(HostId(101))));
+        assert_eq!(core.complete_fast(300, leg, io, 500), None, "once");
         assert_eq!(core.full_passes, passes);
     }
 }

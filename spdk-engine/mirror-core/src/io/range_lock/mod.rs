@@ -26,7 +26,7 @@
 //!
 //! *Failures.* `release` and `settle` ignore a stale key and grant nothing.
 
-use crate::io::range_filter::Crowd;
+use crate::io::range_filter::RangeFilter;
 
 /// Purpose of a range lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum LockKind {
     /// A window that is being copied to a rebuild target.
     Copy,
     /// A window that is being resynchronized on all in-sync replicas.
-    Equalise,
+    Resync,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ enum Held {
     Read,
     Write,
     Copy,
-    Equalise,
+    Resync,
     Settled,
 }
 
@@ -62,7 +62,7 @@ impl From<LockKind> for Held {
             LockKind::Read => Held::Read,
             LockKind::Write => Held::Write,
             LockKind::Copy => Held::Copy,
-            LockKind::Equalise => Held::Equalise,
+            LockKind::Resync => Held::Resync,
         }
     }
 }
@@ -98,7 +98,7 @@ impl<T> Range<T> {
 fn conflicts(earlier: Held, later: Held) -> bool {
     match (earlier, later) {
         (Held::Read | Held::Copy, Held::Read | Held::Copy) | (Held::Settled, Held::Copy) => false,
-        (Held::Read | Held::Copy | Held::Equalise | Held::Write | Held::Settled, _) => true,
+        (Held::Read | Held::Copy | Held::Resync | Held::Write | Held::Settled, _) => true,
     }
 }
 
@@ -128,7 +128,7 @@ pub struct RangeLocks<T> {
     /// Position in `ranges` of each slot.
     positions: Vec<u32>,
     free: Vec<u32>,
-    crowd: Crowd,
+    crowd: RangeFilter,
     next_seq: u64,
     /// Ranges granted by one release, to be sorted by arrival.
     fresh: Vec<(u64, T)>,
@@ -144,14 +144,14 @@ impl<T: Copy> RangeLocks<T> {
             ranges: Vec::with_capacity(capacity),
             positions: Vec::with_capacity(capacity),
             free: Vec::with_capacity(capacity),
-            crowd: Crowd::new(granule_shift),
+            crowd: RangeFilter::new(granule_shift),
             next_seq: 0,
             fresh: Vec::new(),
             ignore: Ignore::default(),
         }
     }
 
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(feature = "injected-bugs")]
     pub(crate) fn ignore(&mut self, ignore: Ignore) {
         self.ignore = ignore;
     }
@@ -177,13 +177,13 @@ impl<T: Copy> RangeLocks<T> {
     #[must_use]
     #[inline(always)]
     pub fn is_free(&self, start: u64, end: u64) -> bool {
-        self.crowd.is_free(start, end) || self.meets_none(start, end)
+        self.crowd.is_free(start, end) || self.overlaps_none(start, end)
     }
 
     /// Scans all ranges. The filter gives a false positive for one in 60 random writes at queue depth 32, and a scan is
     /// cheaper than the slow path.
     #[cold]
-    fn meets_none(&self, start: u64, end: u64) -> bool {
+    fn overlaps_none(&self, start: u64, end: u64) -> bool {
         !self.ranges.iter().any(|range| range.overlaps(start, end))
     }
 

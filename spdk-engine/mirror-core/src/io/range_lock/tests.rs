@@ -13,7 +13,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let kinds = [LockKind::Read, LockKind::Write, LockKind::Copy, LockKind::Equalise];
+    let kinds = [LockKind::Read, LockKind::Write, LockKind::Copy, LockKind::Resync];
     let kind = proptest::sample::select(kinds.to_vec());
     prop_oneof![
         4 => (0u64..16, 1u64..6, kind).prop_map(|(start, len, kind)| Step::Acquire { start, len, kind }),
@@ -174,7 +174,7 @@ fn rule_17_a_command_on_hold_keeps_its_place_and_lets_copies_pass() {
     locks.hold(first, &mut granted);
     let (_, now) = locks.acquire(4, 6, LockKind::Write, 2);
     assert!(!now, "it came later");
-    let (copy, now) = locks.acquire(0, 8, LockKind::Equalise, 3);
+    let (copy, now) = locks.acquire(0, 8, LockKind::Resync, 3);
     assert!(now);
     locks.unhold(first, &mut granted);
     assert!(granted.is_empty(), "the copy runs");

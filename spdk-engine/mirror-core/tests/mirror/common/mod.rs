@@ -36,7 +36,7 @@ pub struct Meta {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SwapAsked {
+pub struct SwapRequest {
     pub swap: SwapId,
     pub expect: ConfigVersion,
     pub next: Config,
@@ -137,7 +137,7 @@ impl Meta {
 
 /// A hash request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HashAsked {
+pub struct HashRequest {
     pub leg: LegId,
     pub io: IoId,
     pub lba: u64,
@@ -149,11 +149,11 @@ pub struct Bench {
     pub now: Nanos,
     pub ios: Vec<Io>,
     pub metas: Vec<Meta>,
-    pub hashes: Vec<HashAsked>,
+    pub hashes: Vec<HashRequest>,
     /// Outstanding checksum requests.
-    pub sums: Vec<HashAsked>,
+    pub sums: Vec<HashRequest>,
     pub done: Vec<(HostId, HostResult)>,
-    pub swaps: Vec<SwapAsked>,
+    pub swaps: Vec<SwapRequest>,
     pub drops: Vec<(LegId, DropReason)>,
     pub resets: Vec<LegId>,
     /// Results of expansions.
@@ -232,11 +232,11 @@ impl Bench {
                     self.ios.push(Io { leg, io, op, lba, blocks, payload });
                 }
                 Action::MetaIo { leg, io, op } => self.metas.push(Meta { leg, io, op }),
-                Action::HashIo { leg, io, lba, blocks } => self.hashes.push(HashAsked { leg, io, lba, blocks }),
-                Action::SumIo { leg, io, lba, blocks } => self.sums.push(HashAsked { leg, io, lba, blocks }),
+                Action::HashIo { leg, io, lba, blocks } => self.hashes.push(HashRequest { leg, io, lba, blocks }),
+                Action::SumIo { leg, io, lba, blocks } => self.sums.push(HashRequest { leg, io, lba, blocks }),
                 Action::HostDone { id, result } => self.done.push((id, result)),
                 Action::Swap { swap, expect, next, reason } => {
-                    self.swaps.push(SwapAsked { swap, expect, next: *next, reason });
+                    self.swaps.push(SwapRequest { swap, expect, next: *next, reason });
                 }
                 Action::WakeAt { at } => self.wake = Some(at),
                 Action::LegDrop { leg, reason } => self.drops.push((leg, reason)),
@@ -414,7 +414,7 @@ impl Bench {
         self.answer(SwapOutcome::Committed);
     }
 
-    pub fn asked(&self) -> &SwapAsked {
+    pub fn asked(&self) -> &SwapRequest {
         assert_eq!(self.swaps.len(), 1, "exactly one swap is expected: {:?}", self.swaps);
         &self.swaps[0]
     }
@@ -424,7 +424,7 @@ impl Bench {
     }
 
     /// Completes a hash request with one hash per block.
-    pub fn finish_hashes(&mut self, asked: HashAsked, of: impl Fn(u64) -> u8) {
+    pub fn finish_hashes(&mut self, asked: HashRequest, of: impl Fn(u64) -> u8) {
         self.hashes.retain(|other| other.io != asked.io);
         let all = asked.lba..asked.lba + u64::from(asked.blocks);
         let data: Vec<u8> = all.flat_map(|lba| [of(lba); mirror_core::HASH_BYTES]).collect();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{MS, REGION, config, replica};
 use mirror_core::{
     Config, EngineIncarnation, LegId, Lineage, MetaUnreadable, OpenAction, OpenError, OpenInput, OpenParams, OpenWaits,
-    Opener, OpenerParams, Options, PromoteError, RaisedInVain, ReplicaFacts, SwapId, SwapOutcome, VolumeId,
+    Opener, OpenerParams, Options, PromoteError, ReplicaFacts, SwapId, SwapOutcome, UnservedEpoch, VolumeId,
 };
 
 pub struct Bench {
@@ -29,7 +29,7 @@ impl Bench {
     }
 
     /// Creates a harness with the state left by a failed attempt.
-    pub fn told(dead: &[&str], in_vain: Option<RaisedInVain>) -> Self {
+    pub fn told(dead: &[&str], unserved: Option<UnservedEpoch>) -> Self {
         let params = OpenerParams {
             volume: VolumeId::new("v").unwrap(),
             block_size: 512,
@@ -37,7 +37,7 @@ impl Bench {
             lineage: Some(Lineage::new("l").unwrap()),
             local: [replica("b")].into(),
             dead_engines: dead.iter().map(|e| EngineIncarnation::new(e).unwrap()).collect(),
-            in_vain,
+            unserved,
             previous: None,
             options: Options { region_blocks: REGION, ..Options::default() },
             waits: OpenWaits::default(),

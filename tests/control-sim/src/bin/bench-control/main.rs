@@ -26,7 +26,7 @@ use tokio::process::{Child, Command};
 use model::{Model, REAL, node_name, volume_name};
 
 /// Timeout of each phase.
-const PATIENCE: Duration = Duration::from_secs(900);
+const PHASE_TIMEOUT: Duration = Duration::from_secs(900);
 
 #[derive(Parser)]
 #[command(about, after_help = "Example: bench-control --addax target/release/addax --volumes 1000 --doublings 0")]
@@ -53,7 +53,7 @@ struct Args {
 
 /// Results for one cluster size. Per-manager values are those of the worst manager.
 #[derive(Debug, Default, Serialize)]
-struct Figures {
+struct Results {
     volumes: usize,
     attach_seconds: f64,
     attach_cpu_seconds: f64,
@@ -75,10 +75,10 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(args: &Args, volumes: usize) -> Result<Figures> {
+async fn measure(args: &Args, volumes: usize) -> Result<Results> {
     let say = |what: &str| eprintln!("{volumes} volumes: {what}");
     let server = Server::start(ServerConfig { crds: addax_api::crds(), ..ServerConfig::default() }).await?;
-    let (folder, tls) = (tempfile::tempdir()?, control_sim::pki::certificates()?);
+    let (directory, tls) = (tempfile::tempdir()?, control_sim::pki::certificates()?);
     let kubeconfig = json!({
         "current-context": "c", "clusters": [{"name": "c", "cluster": {"server": format!("http://{}", server.address())}}],
         "contexts": [{"name": "c", "context": {"cluster": "c"}}],
@@ -89,7 +89,7 @@ async fn measure(args: &Args, volumes: usize) -> Result<Figures> {
         ("tls.crt", &tls.cert_pem),
         ("tls.key", &tls.key_pem),
     ] {
-        std::fs::write(folder.path().join(name), text)?;
+        std::fs::write(directory.path().join(name), text)?;
     }
     let fleet = Fleet::new(kube::Client::new(server.service(), NAMESPACE));
     let mut agents = Vec::new();
@@ -99,13 +99,13 @@ async fn measure(args: &Args, volumes: usize) -> Result<Figures> {
     let model = Model { store: server.api().store.clone(), nodes: args.nodes.into(), volumes };
     say("the cluster is made");
     model.populate(&fleet).await?;
-    let mut figures = Figures { volumes, placements_per_second: placements(&model.observed()?)?, ..Figures::default() };
+    let mut figures = Results { volumes, placements_per_second: placements(&model.observed()?)?, ..Results::default() };
     tokio::spawn(model.clone().renew_leases());
     let start = || {
         agents
             .iter()
             .enumerate()
-            .map(|(node, agent)| manager(&args.addax, folder.path(), node, agent))
+            .map(|(node, agent)| manager(&args.addax, directory.path(), node, agent))
             .collect::<Result<Vec<_>>>()
     };
     let mut managers = start()?;
@@ -120,12 +120,12 @@ async fn measure(args: &Args, volumes: usize) -> Result<Figures> {
     model.attach_all().await?;
     until("all are attached", || model.serves(1)).await?;
     figures.attach_seconds = (rest(&model, &managers).await? - began).as_secs_f64();
-    figures.attach_cpu_seconds = most_since(&before, &managers)?;
+    figures.attach_cpu_seconds = max_cpu_since(&before, &managers)?;
 
     say("at rest");
     let (began, before, revision) = (Instant::now(), cpu(&managers)?, model.store.revision());
     tokio::time::sleep(Duration::from_secs(args.idle)).await;
-    figures.idle_cpu_percent = 100.0 * most_since(&before, &managers)? / began.elapsed().as_secs_f64();
+    figures.idle_cpu_percent = 100.0 * max_cpu_since(&before, &managers)? / began.elapsed().as_secs_f64();
     figures.idle_writes = model.writes_since(revision)? as f64;
     let memory = managers.iter().filter_map(|manager| procfs::rss_bytes(manager.id()?)).max();
     figures.memory_mib = memory.context("the managers have ended")? as f64 / f64::from(1 << 20);
@@ -145,10 +145,10 @@ async fn measure(args: &Args, volumes: usize) -> Result<Figures> {
     Ok(figures)
 }
 
-fn manager(program: &Path, folder: &Path, node: usize, agent: &str) -> Result<Child> {
+fn manager(program: &Path, directory: &Path, node: usize, agent: &str) -> Result<Child> {
     let mut command = Command::new(program);
     command.args(["manager", "--metrics", "off", "--node", &node_name(node), "--address", agent]);
-    command.arg("--tls-dir").arg(folder).arg("--kubeconfig").arg(folder.join("kubeconfig"));
+    command.arg("--tls-dir").arg(directory).arg("--kubeconfig").arg(directory.join("kubeconfig"));
     command
         .env("ADDAX_LOG", "error")
         .stdin(Stdio::null())
@@ -161,7 +161,7 @@ fn cpu(managers: &[Child]) -> Result<Vec<Duration>> {
     managers.iter().map(|manager| manager.id().and_then(procfs::cpu_time).context("a manager has ended")).collect()
 }
 
-fn most_since(before: &[Duration], managers: &[Child]) -> Result<f64> {
+fn max_cpu_since(before: &[Duration], managers: &[Child]) -> Result<f64> {
     Ok(cpu(managers)?
         .into_iter()
         .zip(before)
@@ -174,7 +174,7 @@ fn most_since(before: &[Duration], managers: &[Child]) -> Result<f64> {
 async fn until(what: &str, holds: impl Fn() -> bool) -> Result<()> {
     let began = Instant::now();
     while !holds() {
-        ensure!(began.elapsed() < PATIENCE, "never: {what}");
+        ensure!(began.elapsed() < PHASE_TIMEOUT, "never: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
@@ -186,10 +186,10 @@ async fn rest(model: &Model, managers: &[Child]) -> Result<Instant> {
     loop {
         let (at, before, revision) = (Instant::now(), cpu(managers)?, model.store.revision());
         tokio::time::sleep(Duration::from_secs(2)).await;
-        if model.writes_since(revision)? == 0 && most_since(&before, managers)? < 0.4 {
+        if model.writes_since(revision)? == 0 && max_cpu_since(&before, managers)? < 0.4 {
             return Ok(at);
         }
-        ensure!(began.elapsed() < PATIENCE, "the managers never come to rest");
+        ensure!(began.elapsed() < PHASE_TIMEOUT, "the managers never come to rest");
     }
 }
 

@@ -26,7 +26,7 @@ const LEASES: &str = "leases.coordination.k8s.io";
 const HOST: &str = "nqn.2014-08.org.example:host";
 /// Interval between two volume attachments. Each takes ten writes, and an API server backed by etcd handles a few
 /// thousand per second.
-const ATTACH_PACE: Duration = Duration::from_millis(5);
+const ATTACH_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn node_name(node: usize) -> String {
     format!("node-{node:03}")
@@ -198,7 +198,7 @@ impl Model {
     /// Adds an attachment ticket to every volume. For simulated nodes, also makes the writes that their managers would
     /// make.
     pub async fn attach_all(&self) -> Result<()> {
-        let mut turn = tokio::time::interval(ATTACH_PACE);
+        let mut turn = tokio::time::interval(ATTACH_INTERVAL);
         for index in 0..self.volumes {
             turn.tick().await;
             let (volume, node) = (volume_name(index), node_name(index % self.nodes));

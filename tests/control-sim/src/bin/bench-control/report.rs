@@ -6,9 +6,9 @@ use addax_perf::bench::html::STYLE;
 use addax_perf::bench::stats::Summary;
 use addax_perf::bench::svg::{self, Group, escape};
 
-use crate::Figures;
+use crate::Results;
 
-const ROWS: [(&str, fn(&Figures) -> f64); 7] = [
+const ROWS: [(&str, fn(&Results) -> f64); 7] = [
     ("attach all, asked for at 200 a second (s)", |figures| figures.attach_seconds),
     ("CPU time of a manager for that (s)", |figures| figures.attach_cpu_seconds),
     ("at rest: % of a core (goal < 5)", |figures| figures.idle_cpu_percent),
@@ -19,8 +19,8 @@ const ROWS: [(&str, fn(&Figures) -> f64); 7] = [
 ];
 
 /// Prints the table, and writes `control.md`, `control.html` and `control.json`.
-pub fn write(folder: &Path, nodes: u16, all: &[Figures]) -> anyhow::Result<()> {
-    let line = |title: &str, cell: &dyn Fn(&Figures) -> String| {
+pub fn write(directory: &Path, nodes: u16, all: &[Results]) -> anyhow::Result<()> {
+    let line = |title: &str, cell: &dyn Fn(&Results) -> String| {
         format!("| {title} | {} |\n", all.iter().map(cell).collect::<Vec<_>>().join(" | "))
     };
     let mut table = line(&format!("volumes on {nodes} nodes"), &|figures| figures.volumes.to_string())
@@ -30,7 +30,7 @@ pub fn write(folder: &Path, nodes: u16, all: &[Figures]) -> anyhow::Result<()> {
     page += &format!("<h1>Three managers among {nodes} nodes</h1>\n");
     for (title, figure) in ROWS {
         table += &line(title, &|figures| format!("{:.1}", figure(figures)));
-        let bar = |figures: &Figures| {
+        let bar = |figures: &Results| {
             Some(Group {
                 label: format!("{} volumes", figures.volumes),
                 series: vec![("addax", Summary::of([figure(figures)])?)],
@@ -42,12 +42,12 @@ pub fn write(folder: &Path, nodes: u16, all: &[Figures]) -> anyhow::Result<()> {
             svg::bars(title, &all.iter().filter_map(bar).collect::<Vec<_>>())
         );
     }
-    println!("{table}\nreport: {}", folder.join("control.html").display());
-    std::fs::create_dir_all(folder)?;
+    println!("{table}\nreport: {}", directory.join("control.html").display());
+    std::fs::create_dir_all(directory)?;
     for (name, text) in
         [("control.md", table), ("control.html", page), ("control.json", serde_json::to_string_pretty(all)?)]
     {
-        std::fs::write(folder.join(name), text)?;
+        std::fs::write(directory.join(name), text)?;
     }
     Ok(())
 }

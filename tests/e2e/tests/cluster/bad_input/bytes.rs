@@ -10,7 +10,7 @@ use e2e::cluster::Random;
 use serde_json::Value;
 
 /// Timeout for each response.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connections with random bytes to each port.
 const RANDOM_CONNECTIONS: u64 = 40;
@@ -73,8 +73,8 @@ pub fn refuse_rpc(socket: &Path) {
 /// Sends bytes and returns the whole response. The engine may disconnect before it has read them all.
 fn ask(socket: &Path, request: &[u8]) -> Vec<u8> {
     let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let _ = stream.write_all(request).and_then(|()| stream.shutdown(std::net::Shutdown::Write));
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
@@ -158,9 +158,9 @@ pub fn half_open(address: &SocketAddr) -> Vec<TcpStream> {
 }
 
 fn open(address: &SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect_timeout(address, PATIENCE).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream.set_write_timeout(Some(PATIENCE)).unwrap();
+    let stream = TcpStream::connect_timeout(address, WAIT_TIMEOUT).unwrap();
+    stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream
 }
 

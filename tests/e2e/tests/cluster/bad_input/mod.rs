@@ -44,7 +44,10 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["volume", "create", "x", "--size", ""], "\"\" is not a size: expected an integer"),
     (&["volume", "create", "x", "--size", "99999999999999TiB"], "exceeds the maximum size"),
     (&["volume", "create", "x"], "--size"),
-    (&["volume", "create", "x", "--size", "63TiB"], "volume x was not created because replica 1 of 3 cannot be scheduled"),
+    (
+        &["volume", "create", "x", "--size", "63TiB"],
+        "volume x was not created because replica 1 of 3 cannot be scheduled",
+    ),
     (&["volume", "create", "x", "--size", "63TiB"], "must stay free"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "4"], "the cluster has only 3 nodes"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "0"], "0 is not in 1..=20"),
@@ -86,7 +89,10 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["volume", "detach", "none"], "volume \"none\" does not exist"),
     (&["volume", "show", "none"], "volume \"none\" does not exist"),
     (&["snapshot", "create", "none"], "volume \"none\" does not exist"),
-    (&["snapshot", "create", VOLUME, "--name", "UPPER"], "'UPPER' must contain only lower-case letters, digits and '-'"),
+    (
+        &["snapshot", "create", VOLUME, "--name", "UPPER"],
+        "'UPPER' must contain only lower-case letters, digits and '-'",
+    ),
     (&["snapshot", "create", VOLUME, "--name", ""], "a name must not be empty"),
     (&["snapshot", "create", VOLUME, "--name", LONG], "at most 63 are allowed"),
     (&["snapshot", "create", VOLUME, "--description", LONGEST], "at most 256 are allowed"),
@@ -180,9 +186,10 @@ fn bad_input_is_refused_with_a_reason_and_changes_nothing() {
     for node in nodes {
         bytes::refuse_pdus(&address(node, port));
     }
-    let mut stranger = target.clone();
-    stranger.nqn = "nqn.2026-11.io.addax:volume:none".to_owned();
-    let done = stranger.verify(&cluster.dir().join("other.log"), &["--phase", "check"]).unwrap().finish().unwrap();
+    let mut unauthenticated = target.clone();
+    unauthenticated.nqn = "nqn.2026-11.io.addax:volume:none".to_owned();
+    let done =
+        unauthenticated.verify(&cluster.dir().join("other.log"), &["--phase", "check"]).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(3), "{done:#?}");
 
     let after = state(&cluster, &api);
@@ -275,25 +282,25 @@ fn wait_for<T>(mut found: impl FnMut() -> Option<T>) -> T {
 
 #[test]
 fn an_engine_refuses_a_malformed_config_file_and_ends() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("config.json");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("config.json");
     for (text, words) in CONFIG_FILES {
         std::fs::write(&file, text).unwrap();
-        let message = engine_ends(folder.path(), &file);
+        let message = engine_ends(directory.path(), &file);
         assert!(message.contains(words), "{text}\n{message}\nhas not the words {words:?}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), *text);
     }
-    let message = engine_ends(folder.path(), &folder.path().join("none.json"));
+    let message = engine_ends(directory.path(), &directory.path().join("none.json"));
     assert!(message.contains("none.json: No such file"), "{message}");
-    assert!(!folder.path().join("rpc.sock").exists(), "the socket is left");
+    assert!(!directory.path().join("rpc.sock").exists(), "the socket is left");
 }
 
 /// Runs an engine that must exit with an error, and returns its output.
-fn engine_ends(folder: &Path, config: &Path) -> String {
-    let log = folder.join("log");
+fn engine_ends(directory: &Path, config: &Path) -> String {
+    let log = directory.join("log");
     let mut child = Command::new(program("addax-engine").unwrap())
         .args(["--no-huge", "-s", "64", "-r"])
-        .arg(folder.join("rpc.sock"))
+        .arg(directory.join("rpc.sock"))
         .arg("-c")
         .arg(config)
         .stdin(Stdio::null())
@@ -319,10 +326,10 @@ fn engine_ends(folder: &Path, config: &Path) -> String {
 
 #[test]
 fn commands_without_a_cluster_say_what_to_do() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let run = |args: &[&str]| {
         let mut command = Command::new(program("addax").unwrap());
-        let output = command.arg("--dir").arg(folder.path()).args(args).stdin(Stdio::null()).output().unwrap();
+        let output = command.arg("--dir").arg(directory.path()).args(args).stdin(Stdio::null()).output().unwrap();
         assert!(matches!(output.status.code(), Some(1 | 2)), "{args:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
@@ -330,9 +337,9 @@ fn commands_without_a_cluster_say_what_to_do() {
     assert!(run(&["up", "--nodes", "0"]).contains("--nodes 0: 1 to 32 are allowed"));
     assert!(run(&["up", "--nodes", "33"]).contains("--nodes 33: 1 to 32 are allowed"));
     assert!(run(&["--kubeconfig", "/none", "volume", "ls"]).contains("/none"));
-    std::fs::write(folder.path().join("cluster.json"), "{ half").unwrap();
+    std::fs::write(directory.path().join("cluster.json"), "{ half").unwrap();
     for args in [&["volume", "ls"][..], &["up"], &["down"]] {
         assert!(run(args).contains("cluster.json is damaged"), "{args:?}");
     }
-    assert_eq!(std::fs::read_to_string(folder.path().join("cluster.json")).unwrap(), "{ half");
+    assert_eq!(std::fs::read_to_string(directory.path().join("cluster.json")).unwrap(), "{ half");
 }

@@ -1,6 +1,6 @@
 //! Disks that hang, respond late or fail.
 //!
-//! *What it is.* A node's disk is a remote namespace, served by a data plane that the test controls ([`Shelf`]): a file
+//! *What it is.* A node's disk is a remote namespace, served by a data plane that the test controls ([`RemoteDisk`]): a file
 //! under a `delay` and an `error` device.
 
 use std::path::PathBuf;
@@ -13,24 +13,24 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::json;
 
-use super::scene::{HOT, Scene, Turn, in_sync, turn};
+use super::scene::{ClusterGuard, HOT, Scene, in_sync, turn};
 
 const SHELF_BYTES: u64 = 512 << 20;
 
 /// A node's disk into which the test can inject faults.
-struct Shelf {
+struct RemoteDisk {
     engine: Engine,
     file: PathBuf,
     node: &'static str,
     disk: String,
 }
 
-impl Shelf {
+impl RemoteDisk {
     /// Creates the disk under a unique name and adds it to a node.
-    fn give(cluster: &Turn, node: &'static str, disk: &str) -> Self {
+    fn give(cluster: &ClusterGuard, node: &'static str, disk: &str) -> Self {
         let net = cluster.net().unwrap();
         let engine = Engine::start_in(&net.file(SHELF), &["-s", "128"]).unwrap();
-        let file = engine.folder().join("disk");
+        let file = engine.directory().join("disk");
         std::fs::File::create(&file).unwrap().set_len(SHELF_BYTES).unwrap();
         engine.rpc("bdev_aio_create", json!({"name": "A", "filename": file, "block_size": 4096})).unwrap();
         let none = json!({"base_bdev_name": "A", "name": "D", "avg_read_latency": 0, "p99_read_latency": 0,
@@ -79,7 +79,7 @@ impl Shelf {
     }
 
     /// A volume with a replica on this disk and on each other node.
-    fn scene(&self, cluster: Turn, volume: &str) -> Scene {
+    fn scene(&self, cluster: ClusterGuard, volume: &str) -> Scene {
         let mut scene = Scene::on(cluster, volume, &[(self.node, "disk-1")], 3, &[]);
         scene.more_disks.push(self.file.clone());
         scene
@@ -87,7 +87,7 @@ impl Shelf {
 
     /// Removes the disk after its volume is deleted. This must precede the next test, whose disk may use the same
     /// address.
-    fn take_away(self, cluster: &Turn) {
+    fn take_away(self, cluster: &ClusterGuard) {
         cluster.cli(&["disk", "remove", self.node, &self.disk]).unwrap();
     }
 }
@@ -96,7 +96,7 @@ impl Shelf {
 #[test]
 fn row_10_the_source_of_a_rebuild_has_read_errors() {
     let cluster = turn();
-    let shelf = Shelf::give(&cluster, "node-1", "errors");
+    let shelf = RemoteDisk::give(&cluster, "node-1", "errors");
     let scene = shelf.scene(cluster, "row10");
     let load = scene.load(&["--rw", "randwrite", "--bs", "16k", "--qd", "8"]);
     scene.wait_writes(1000);
@@ -117,12 +117,12 @@ fn row_10_the_source_of_a_rebuild_has_read_errors() {
 #[test]
 fn else_rule_13_a_disk_that_hangs_brings_nothing_old() {
     let cluster = turn();
-    let shelf = Shelf::give(&cluster, "node-2", "late");
+    let shelf = RemoteDisk::give(&cluster, "node-2", "late");
     let scene = shelf.scene(cluster, "rule13");
     let load = scene.load(&HOT);
     shelf.delay_writes(Duration::from_secs(8));
     scene.wait_silence(Duration::from_millis(500));
-    scene.tell("the disk hangs");
+    scene.log_step("the disk hangs");
     scene.kill_node("node-2");
     scene.wait("without node-2's copy", |found| in_sync(found) == 2);
     scene.wait_writes(300);
@@ -139,12 +139,12 @@ fn else_rule_13_a_disk_that_hangs_brings_nothing_old() {
 #[test]
 fn rule_12_a_disk_that_hangs_behind_a_live_data_plane_is_left_out() {
     let cluster = turn();
-    let shelf = Shelf::give(&cluster, "node-2", "stuck");
+    let shelf = RemoteDisk::give(&cluster, "node-2", "stuck");
     let scene = shelf.scene(cluster, "rule12d");
     let load = scene.load(&HOT);
     scene.wait_writes(300);
     shelf.delay_writes(Duration::from_secs(12));
-    scene.tell("the disk hangs");
+    scene.log_step("the disk hangs");
     scene.wait("without node-2's copy", |found| in_sync(found) == 2);
     scene.wait_writes(300);
     shelf.delay_writes(Duration::ZERO);
@@ -156,7 +156,7 @@ fn rule_12_a_disk_that_hangs_behind_a_live_data_plane_is_left_out() {
 #[test]
 fn else_rule_13_writes_that_a_hung_disk_lands_late_are_overwritten() {
     let cluster = turn();
-    let shelf = Shelf::give(&cluster, "node-2", "hung");
+    let shelf = RemoteDisk::give(&cluster, "node-2", "hung");
     let scene = shelf.scene(cluster, "rule13h");
     let load = scene.load(&HOT);
     LocalCluster::signal(&[shelf.pid()], Signal::SIGSTOP).unwrap();

@@ -10,7 +10,7 @@ use e2e::netns::{HOST_PLACE, command_in};
 use e2e::programs::program;
 use nix::sys::signal::Signal;
 
-use super::scene::{HOT, MIXED, PATIENCE, Scene, in_sync, number, turn};
+use super::scene::{HOT, MIXED, Scene, WAIT_TIMEOUT, in_sync, number, turn};
 
 /// Disks to exclude, so that no replica is on the engine's node.
 const NOT_THERE: [(&str, &str); 1] = [("node-1", "disk-1")];
@@ -48,7 +48,7 @@ fn row_04_the_engine_dies_between_a_failure_and_its_record() {
     assert_eq!(in_sync(&found), 3, "{found:#}");
     door.unlock();
     scene.wait_writes(500);
-    scene.tell("writes go on");
+    scene.log_step("writes go on");
     scene.finish(load);
 }
 
@@ -58,7 +58,7 @@ fn row_05_the_engine_dies_between_the_record_and_the_survivors_superblocks() {
     let cluster = turn();
     let scene = Scene::new(cluster, "row05");
     let load = scene.load(&MIXED);
-    let door = scene.lose_a_member_unheard();
+    let door = scene.lose_replica_and_hold_response();
     let recorded = scene.record();
     assert_eq!(in_sync(&recorded), 2, "{recorded:#}");
     scene.wait_silence(Duration::from_millis(300));
@@ -67,7 +67,7 @@ fn row_05_the_engine_dies_between_the_record_and_the_survivors_superblocks() {
     door.release();
     scene.cluster.start_node("node-1").unwrap();
     scene.wait_writes(500);
-    scene.tell("writes go on");
+    scene.log_step("writes go on");
     let after = scene.record();
     assert!(number(&after, "configNumber") >= number(&recorded, "configNumber"), "{after:#}");
     scene.wait_whole();
@@ -97,10 +97,10 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
     let net = scene.cluster.net().unwrap();
     ["node-2", "node-3"].iter().for_each(|other| net.part("node-1", other).unwrap());
     scene.cluster.door("node-1").unwrap().shut();
-    scene.tell("node-1 is cut off, but from its hosts");
+    scene.log_step("node-1 is cut off, but from its hosts");
     let cut = Instant::now();
     assert!(reads(&scene, &scene.log), "the lease is over at once: this test shows nothing");
-    scene.tell("the old engine still reads");
+    scene.log_step("the old engine still reads");
 
     std::thread::scope(|scope| {
         let (scene, begin) = (&scene, Instant::now());
@@ -118,14 +118,14 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
             last
         });
         scene.cluster.cli(&["volume", "detach", &scene.volume, "--timeout", "60"]).unwrap();
-        scene.tell("detached from node-1");
+        scene.log_step("detached from node-1");
         let new = scene.cluster.attach(&scene.volume, "node-2", 60).unwrap();
-        scene.tell("attached to node-2");
+        scene.log_step("attached to node-2");
         let write = ["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--size", "16k", "--range", "1M"];
         let done = new.verify(&scene.log, &write).unwrap().finish().unwrap();
         assert_eq!(done.code, Some(0), "{done:#?}");
         let acknowledged = Instant::now();
-        scene.tell("the new engine has acknowledged a write");
+        scene.log_step("the new engine has acknowledged a write");
         let last = old.join().unwrap();
         println!("the old engine read until {:?} after it was cut off", last - cut);
         assert!(last < acknowledged, "the old engine has read {:?} after that", last - acknowledged);
@@ -133,7 +133,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
         assert_eq!(new.verify(&scene.log, &more).unwrap().finish().unwrap().code, Some(0));
         net.heal().unwrap();
         scene.cluster.door("node-1").unwrap().unlock();
-        scene.tell("node-1 is back");
+        scene.log_step("node-1 is back");
         scene.cluster.wait_healthy(&scene.volume, 3).unwrap();
         assert!(!reads(scene, &scene.log), "the old engine serves again");
         let after = scene.record();
@@ -191,7 +191,7 @@ fn else_rule_03_no_read_returns_what_is_taken_back() {
 /// Without rule 10: an incomplete rebuild target is opened alone. The engine never learns that its rebuild target was
 /// added to the in-sync set, the other replica crashes with the engine, and only the rebuild target remains.
 #[test]
-fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
+fn else_rule_10_a_rebuild_target_that_was_added_unheard_has_everything() {
     let cluster = turn();
     let scene = Scene::on(cluster, "rule10", &NOT_THERE, 2, &[]);
     let load = scene.load(&MIXED);
@@ -202,12 +202,12 @@ fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
     scene.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
     scene.stop_manager("node-1");
     door.catch(Catch::Answer);
-    door.wait_caught(PATIENCE).unwrap();
+    door.wait_caught(WAIT_TIMEOUT).unwrap();
     let added = scene.wait("added unheard", |found| in_sync(found) == 2);
     let unheard = scene.mirror();
     assert_eq!(unheard["config"]["in_sync"].as_array().map(Vec::len), Some(1), "{unheard:#}");
     scene.wait_writes(100);
-    scene.tell("written meanwhile");
+    scene.log_step("written meanwhile");
     scene.kill_engine("node-1");
     scene.kill_node("node-2");
     door.release();
@@ -215,7 +215,7 @@ fn else_rule_10_a_joiner_that_was_added_unheard_has_everything() {
     let alone = scene.record();
     assert_eq!(in_sync(&alone), 1, "{alone:#}");
     assert!(number(&alone, "configNumber") > number(&added, "configNumber"), "{alone:#}");
-    scene.tell("open with the joiner alone");
+    scene.log_step("open with the joiner alone");
     scene.wait_whole();
     scene.finish(load);
 }

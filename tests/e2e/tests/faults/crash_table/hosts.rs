@@ -23,7 +23,7 @@ fn else_rule_17_writes_of_a_lost_connection_land_before_their_retry_or_never() {
         LocalCluster::signal(&[asleep], Signal::SIGCONT).unwrap();
         scene.wait_writes(200);
     }
-    scene.tell("slow four times");
+    scene.log_step("slow four times");
     // The engine does not see these connections close, so it still holds them when the host reconnects.
     for _ in 0..2 {
         net.cut(HOST_PLACE, "node-1").unwrap();
@@ -35,6 +35,6 @@ fn else_rule_17_writes_of_a_lost_connection_land_before_their_retry_or_never() {
         net.heal().unwrap();
         scene.wait_writes(200);
     }
-    scene.tell("cut four times");
+    scene.log_step("cut four times");
     scene.finish(load);
 }

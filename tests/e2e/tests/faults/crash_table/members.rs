@@ -56,10 +56,10 @@ fn row_12_the_last_member_is_unreachable_and_returns() {
     let net = scene.cluster.net().unwrap();
     net.part("node-1", "node-2").unwrap();
     scene.wait_silence(Duration::from_secs(3));
-    scene.tell("cut off");
+    scene.log_step("cut off");
     net.heal().unwrap();
     scene.wait_writes(500);
-    scene.tell("back");
+    scene.log_step("back");
     scene.kill_engine("node-2");
     scene.wait_writes(500);
     let after = scene.record();
@@ -110,7 +110,7 @@ fn else_rule_06_strict_freezes_and_refuses_nobody_who_has_everything() {
     scene.kill_engine("node-1");
     scene.cluster.start_node("node-3").unwrap();
     scene.wait_writes(500);
-    scene.tell("node-3 is back and writes go on");
+    scene.log_step("node-3 is back and writes go on");
     scene.wait_whole();
     scene.finish(load);
 }
@@ -137,7 +137,7 @@ fn rule_12_an_engine_that_is_cut_off_from_most_members_ejects_nobody() {
     assert_eq!(during["status"]["config"], before["status"]["config"], "somebody was ejected");
     net.heal().unwrap();
     scene.wait_writes(500);
-    scene.tell("back");
+    scene.log_step("back");
     scene.finish(load);
 }
 

@@ -1,16 +1,16 @@
-//! The crash table, row by row, and what each rule prevents ("else"), on real processes: kill -9, SIGSTOP, networks that
-//! swallow packets, an arbiter whose answers are late, a disk that hangs. Which test shows what, and what processes cannot
-//! show, is the table in `docs/design/consistency.md`.
+//! The crash table, row by row, and the failure that each rule prevents (the `else_` tests), on real processes: kill
+//! -9, SIGSTOP, packet loss, a slow membership store and a hanging disk. The table in `docs/CONSISTENCY.md` lists what
+//! each test shows and what real processes cannot show.
 //!
-//! *How.* All tests share one cluster of three nodes, each in a network namespace. Every test has a volume of its own under
-//! a load that judges what it reads ([`scene`]). A test that fails takes the cluster with it; the next one makes another.
+//! *Method.* All tests share one cluster of three nodes, each in its own network namespace. Every test has its own
+//! volume under a verifying load ([`scene`]). A failed test destroys the cluster, and the next test creates a new one.
 //!
-//! *Asserted in all of them.* The host sees a pause and no error; no block is lost, stale or torn, while things go wrong and
-//! at the end; in the end all copies are in sync, and equal byte by byte on their disks.
+//! *Asserted in every test.* The host sees a pause but no error. No block is lost, stale or torn, during the faults or
+//! afterwards. At the end, all replicas are in sync and byte-identical on disk.
 
-mod arbiter;
 mod disks;
 mod engines;
 mod hosts;
 mod members;
+mod membership_store;
 mod scene;

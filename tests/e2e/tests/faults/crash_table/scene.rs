@@ -9,14 +9,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use e2e::cluster::{Load, LocalCluster, Target};
-use e2e::door::{Catch, Door};
+use e2e::door::{ApiProxy, Catch};
 use e2e::netns::Reaper;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 /// Timeout for anything that a test waits for.
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Reads and writes across the whole volume.
 pub const MIXED: [&str; 8] = ["--rw", "randrw", "--mix", "30", "--bs", "16k", "--qd", "16"];
@@ -44,11 +44,11 @@ struct Shared {
 static SHARED: Mutex<Option<Shared>> = Mutex::new(None);
 
 /// Exclusive access to the shared cluster.
-pub struct Turn {
+pub struct ClusterGuard {
     guard: MutexGuard<'static, Option<Shared>>,
 }
 
-impl Deref for Turn {
+impl Deref for ClusterGuard {
     type Target = LocalCluster;
 
     fn deref(&self) -> &LocalCluster {
@@ -56,7 +56,7 @@ impl Deref for Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for ClusterGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
             // The cluster's state is unknown. Dropping it prints its logs.
@@ -66,7 +66,7 @@ impl Drop for Turn {
 }
 
 /// Acquires the shared cluster, with all processes running.
-pub fn turn() -> Turn {
+pub fn turn() -> ClusterGuard {
     let mut guard = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(shared) = &*guard {
         let cluster = &shared.cluster;
@@ -75,11 +75,11 @@ pub fn turn() -> Turn {
         cluster.up_again().unwrap();
     } else {
         let cluster = LocalCluster::apart(NODES).unwrap();
-        let folder = cluster.dir().parent().unwrap().to_str().unwrap().to_owned();
-        let reaper = Reaper::start(CLEAN_UP, &[("ADDAX_TEST_DIR", &folder)]).unwrap();
+        let directory = cluster.dir().parent().unwrap().to_str().unwrap().to_owned();
+        let reaper = Reaper::start(CLEAN_UP, &[("ADDAX_TEST_DIR", &directory)]).unwrap();
         *guard = Some(Shared { cluster, _reaper: reaper });
     }
-    Turn { guard }
+    ClusterGuard { guard }
 }
 
 pub fn node(number: u32) -> String {
@@ -100,7 +100,7 @@ pub fn number(volume: &Value, name: &str) -> u64 {
 
 /// An attached volume with three replicas, or with replicas on only some nodes.
 pub struct Scene {
-    pub cluster: Turn,
+    pub cluster: ClusterGuard,
     pub volume: String,
     pub target: Target,
     pub log: PathBuf,
@@ -114,19 +114,19 @@ pub struct Scene {
 
 impl Scene {
     /// Creates a volume with a replica on every node, served by `node-1`.
-    pub fn new(cluster: Turn, volume: &str) -> Self {
+    pub fn new(cluster: ClusterGuard, volume: &str) -> Self {
         Self::on(cluster, volume, &[], 3, &[])
     }
 
     /// Creates a volume with the additional arguments `more` and no replica on the disks `not`, served by `node-1`.
-    pub fn on(cluster: Turn, volume: &str, not: &[(&str, &str)], copies: usize, more: &[&str]) -> Self {
+    pub fn on(cluster: ClusterGuard, volume: &str, not: &[(&str, &str)], copies: usize, more: &[&str]) -> Self {
         let began = Instant::now();
         not.iter().for_each(|(node, disk)| drop(cluster.cli(&["disk", "disable", node, disk]).unwrap()));
         let count = copies.to_string();
         let create = ["volume", "create", volume, "--size", "64MiB", "--replicas", &count];
         // Newly started nodes take a moment to report that they and their disks are ready.
         while let Err(error) = cluster.cli(&[&create[..], more].concat()) {
-            assert!(error.to_string().contains("cannot be scheduled") && began.elapsed() < PATIENCE, "{error:#}");
+            assert!(error.to_string().contains("cannot be scheduled") && began.elapsed() < WAIT_TIMEOUT, "{error:#}");
             std::thread::sleep(Duration::from_millis(100));
         }
         let target = cluster.attach(volume, "node-1", 60).unwrap();
@@ -135,12 +135,12 @@ impl Scene {
         let disabled = not.iter().map(|(node, disk)| ((*node).to_owned(), (*disk).to_owned())).collect();
         let (volume, log) = (volume.to_owned(), logs.path().join("writes.wlog"));
         let scene = Self { cluster, volume, target, log, copies, disabled, more_disks: Vec::new(), began, _logs: logs };
-        scene.tell("healthy");
+        scene.log_step("healthy");
         scene
     }
 
     /// Prints a milestone with its time.
-    pub fn tell(&self, what: &str) {
+    pub fn log_step(&self, what: &str) {
         println!("{:6.2} s  {what}", self.began.elapsed().as_secs_f64());
     }
 
@@ -160,7 +160,7 @@ impl Scene {
     pub fn wait_writes(&self, count: u64) {
         // The log is compacted beyond 64 MiB only, which no test here reaches.
         let wanted = self.acknowledged() + count * addax_perf::verify::record::RECORD_BYTES as u64;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         while self.acknowledged() < wanted {
             assert!(Instant::now() < until, "nothing is acknowledged");
             std::thread::sleep(Duration::from_millis(5));
@@ -169,7 +169,7 @@ impl Scene {
 
     /// Waits until no write has been acknowledged for `length`.
     pub fn wait_silence(&self, length: Duration) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         let (mut seen, mut since) = (self.acknowledged(), Instant::now());
         while since.elapsed() < length {
             std::thread::sleep(Duration::from_millis(10));
@@ -196,13 +196,13 @@ impl Scene {
         let write = &done.report["write"];
         assert_eq!(done.code, Some(0), "{done:#?}");
         assert_eq!((&write["errors"], &done.report["mismatches_total"]), (&json!(0), &json!(0)), "{done:#?}");
-        self.tell(&format!("the load has ended: {} reconnects", write["reconnects"]));
+        self.log_step(&format!("the load has ended: {} reconnects", write["reconnects"]));
     }
 
     /// Waits until the volume satisfies a condition, and returns it.
     pub fn wait(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let found = self.cluster.wait(&self.volume, what, holds).unwrap();
-        self.tell(what);
+        self.log_step(what);
         found
     }
 
@@ -221,11 +221,11 @@ impl Scene {
 
     /// Waits until the mirror satisfies a condition.
     pub fn wait_mirror(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             let found = self.mirror();
             if holds(&found) {
-                self.tell(what);
+                self.log_step(what);
                 return found;
             }
             assert!(Instant::now() < until, "the mirror is never {what}: {found:#}");
@@ -236,31 +236,31 @@ impl Scene {
     /// Waits until a process has logged `words` about this volume.
     pub fn wait_log(&self, program: &str, words: &str) {
         let log = self.cluster.dir().join("log").join(format!("{program}.log"));
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         let has = |line: &str| line.contains(&self.volume) && line.contains(words);
         while !std::fs::read_to_string(&log).unwrap().lines().any(has) {
             assert!(Instant::now() < until, "{program} never says {words:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
-        self.tell(words);
+        self.log_step(words);
     }
 
     /// Kills the data plane of a node, which its agent starts again.
     pub fn kill_engine(&self, node: &str) {
         LocalCluster::signal(&[self.engine(node)], Signal::SIGKILL).unwrap();
-        self.tell(&format!("killed the data plane of {node}"));
+        self.log_step(&format!("killed the data plane of {node}"));
     }
 
     /// Kills a node's data plane and the agent that would restart it. The manager keeps running, because a new one
     /// would have to wait for its lease to expire.
     pub fn kill_node(&self, node: &str) {
         let managers = self.cluster.processes_of_role(node, "manager");
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             let found: Vec<Pid> =
                 self.cluster.node_processes(node).into_iter().filter(|pid| !managers.contains(pid)).collect();
             if found.is_empty() {
-                return self.tell(&format!("killed {node}"));
+                return self.log_step(&format!("killed {node}"));
             }
             // Some may have ended meanwhile.
             found.iter().for_each(|pid| drop(LocalCluster::signal(&[*pid], Signal::SIGKILL)));
@@ -276,16 +276,16 @@ impl Scene {
     /// Kills the manager of a node.
     pub fn kill_manager(&self, node: &str) {
         LocalCluster::signal(&self.manager(node), Signal::SIGKILL).unwrap();
-        self.tell(&format!("killed the manager of {node}"));
+        self.log_step(&format!("killed the manager of {node}"));
     }
 
     /// Kills node-2, and waits until the response to node-1's resulting membership update has been intercepted.
-    pub fn lose_a_member_unheard(&self) -> &Door {
+    pub fn lose_replica_and_hold_response(&self) -> &ApiProxy {
         self.stop_manager("node-1");
         let door = self.cluster.door("node-1").unwrap();
         door.catch(Catch::Answer);
         self.kill_node("node-2");
-        door.wait_caught(PATIENCE).unwrap();
+        door.wait_caught(WAIT_TIMEOUT).unwrap();
         door
     }
 
@@ -308,25 +308,25 @@ impl Scene {
         }
         self.cluster.up_again().unwrap();
         self.cluster.wait_healthy(&self.volume, self.copies).unwrap();
-        self.tell("healthy again");
+        self.log_step("healthy again");
     }
 
     /// Reads and verifies all written data.
     pub fn check(&self) {
         self.target.check(&self.log, &[]).unwrap();
-        self.tell("read back");
+        self.log_step("read back");
     }
 
     /// Ends a scene: verifies all data, waits until the replicas are in sync, verifies again, compares the replicas on
     /// disk, and deletes the volume. Returns the cluster, still locked for this test.
-    pub fn finish(self, load: Load) -> Turn {
+    pub fn finish(self, load: Load) -> ClusterGuard {
         self.end_load(load);
         self.check();
         self.finish_idle()
     }
 
     /// As [`Self::finish`], for a load that has ended.
-    pub fn finish_idle(self) -> Turn {
+    pub fn finish_idle(self) -> ClusterGuard {
         self.wait_whole();
         self.wait_mirror("equal", |mirror| mirror["inherited_regions"] == 0 || mirror.is_null());
         self.check();
@@ -336,7 +336,7 @@ impl Scene {
         assert_eq!(images.len(), self.copies, "{names:?}");
         assert!(images[0].1.iter().any(|byte| *byte != 0), "nothing was written");
         assert!(images.windows(2).all(|pair| pair[0].1 == pair[1].1), "the copies differ");
-        self.tell("the copies are equal");
+        self.log_step("the copies are equal");
         self.cluster.cli(&["volume", "rm", &self.volume, "--yes"]).unwrap();
         for (node, disk) in &self.disabled {
             self.cluster.cli(&["disk", "enable", node, disk]).unwrap();

@@ -52,14 +52,14 @@ struct Site {
     objects: Objects,
     kubectl: Kubectl,
     api: RealApi,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Site {
     fn begin() -> Self {
         let api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start_strict(None)).unwrap();
         let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
-        let site = Self { programs: Vec::new(), objects, kubectl, api, folder: tempfile::tempdir().unwrap() };
+        let site = Self { programs: Vec::new(), objects, kubectl, api, directory: tempfile::tempdir().unwrap() };
         site.kubectl("apply -f ../deploy/namespace.yaml");
         site
     }
@@ -81,7 +81,7 @@ impl Site {
 
     /// The directory that represents the root of a node's file system.
     fn root(&self, node: &str) -> PathBuf {
-        self.folder.path().join(node)
+        self.directory.path().join(node)
     }
 
     fn log(&self, node: &str, role: &str) -> String {
@@ -312,7 +312,7 @@ fn rotation(site: &Site) {
 }
 
 /// The container's first process restarts a crashed agent, which reconnects to its data plane.
-fn death_of_an_agent(site: &Site, keeper: u32) {
+fn agent_crash(site: &Site, keeper: u32) {
     let child = || {
         let is_child = |pid: &i32| {
             fs::read_to_string(format!("/proc/{pid}/status"))
@@ -378,13 +378,13 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     site.cli("volume create v --size 64MiB --replicas 2");
     site.cli("snapshot create v --name s --no-wait");
     site.serves("a");
-    site.cli(&format!("support-bundle --file {}", site.folder.path().join("bundle.tar.gz").display()));
+    site.cli(&format!("support-bundle --file {}", site.directory.path().join("bundle.tar.gz").display()));
     credentials_are_limited(&site);
     let keeper = recovery_without_the_cluster_controller(&mut site);
     site.start(NODES[0], "deployment", "cluster-controller");
     wait(|| std::net::TcpStream::connect((NODES[0].1, 7452)), Result::is_ok).unwrap();
     rotation(&site);
-    death_of_an_agent(&site, keeper);
+    agent_crash(&site, keeper);
     drain(&site);
 
     let secret = site.objects.get(SECRET)["data"].take();

@@ -20,13 +20,13 @@ struct Site {
     objects: Objects,
     kubectl: Kubectl,
     api: RealApi,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     _turn: std::fs::File,
 }
 
 impl Site {
     fn install() -> Self {
-        let (_turn, folder) = (e2e::cluster::turn().unwrap(), tempfile::tempdir().unwrap());
+        let (_turn, directory) = (e2e::cluster::turn().unwrap(), tempfile::tempdir().unwrap());
         let mut api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start()).unwrap();
         let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
         objects.runtime.block_on(install_definitions(&objects.client)).unwrap();
@@ -47,15 +47,15 @@ impl Site {
         );
         let tls = control_sim::pki::certificates().unwrap();
         for (name, text) in [("ca.crt", tls.ca_pem), ("tls.crt", tls.cert_pem), ("tls.key", tls.key_pem)] {
-            std::fs::write(folder.path().join(name), text).unwrap();
+            std::fs::write(directory.path().join(name), text).unwrap();
         }
-        Self { programs: Vec::new(), objects, kubectl, api, folder, _turn }
+        Self { programs: Vec::new(), objects, kubectl, api, directory, _turn }
     }
 
     fn command(&self, line: &str) -> Command {
         let mut command = Command::new(e2e::programs::program("addax").unwrap());
         command
-            .current_dir(&self.folder)
+            .current_dir(&self.directory)
             .args(["--dir", ".", "--kubeconfig"])
             .arg(self.api.kubeconfig())
             .args(line.split(' '));
@@ -96,7 +96,8 @@ impl Site {
             let _ = (child.kill(), child.wait());
         }
         // A data plane outlives its agent.
-        let known = std::fs::read(self.folder.path().join("nodes/n.example/agent/data-plane.pid")).unwrap_or_default();
+        let known =
+            std::fs::read(self.directory.path().join("nodes/n.example/agent/data-plane.pid")).unwrap_or_default();
         if let Some(pid) = serde_json::from_slice::<Value>(&known).unwrap_or_default()["pid"].as_i64() {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid as i32), nix::sys::signal::SIGKILL);
         }
@@ -219,7 +220,7 @@ fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled(
     for role in ["agent", "manager --metrics off"] {
         site.start(&format!("{role} --node n.example --address 127.0.0.1:19450 --data-port 19460 --tls-dir ."));
     }
-    let (objects, disk) = (&site.objects, site.folder.path().join("disk"));
+    let (objects, disk) = (&site.objects, site.directory.path().join("disk"));
     objects.create("kubenodes/n.example", json!({}));
     objects.until("budgets/addax-agent-n.example", json!({}));
     objects.edit("nodes/n.example", json!({"disks": {"d": {"path": disk, "size": 1_073_741_824, "create": true}}}));
@@ -229,7 +230,7 @@ fn a_node_serves_on_a_real_api_server_is_checked_for_an_upgrade_and_uninstalled(
     site.cli("snapshot create v").unwrap();
 
     site.cli("support-bundle --file b.tar.gz").unwrap();
-    let bundle = Command::new("tar").current_dir(&site.folder).args(["-xzOf", "b.tar.gz"]).output().unwrap().stdout;
+    let bundle = Command::new("tar").current_dir(&site.directory).args(["-xzOf", "b.tar.gz"]).output().unwrap().stdout;
     let bundle = String::from_utf8(bundle).unwrap();
     assert!(bundle.contains("live_regions") && bundle.contains(r#""missing": {}"#) && !bundle.contains("tls.key"));
 

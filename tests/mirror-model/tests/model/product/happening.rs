@@ -157,7 +157,7 @@ impl World {
             lineage: None,
             local: [].into(),
             dead_engines: [].into(),
-            in_vain: None,
+            unserved: None,
             previous: None,
             options: self.options(),
             waits,

@@ -14,7 +14,7 @@ mod world;
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use mirror_core::PlantedBug;
+use mirror_core::InjectedBug;
 use world::{Bounds, Choice, Happened, World};
 
 struct Found {
@@ -91,7 +91,7 @@ fn holds(bounds: Bounds, also: &[Happened]) {
     }
 }
 
-fn is_found(bug: PlantedBug, bounds: Bounds, by: &[&str]) {
+fn is_found(bug: InjectedBug, bounds: Bounds, by: &[&str]) {
     let found = explore(Bounds { bug: Some(bug), ..bounds });
     assert!(found.violation.is_some(), "{bug:?} is not noticed in {} states", found.states);
     if let Some((violation, way)) = found.violation {
@@ -149,65 +149,65 @@ const UNLAWFUL: &str = "unlawful record";
 
 #[test]
 fn rule_01_acknowledging_too_early_is_found() {
-    is_found(PlantedBug::Rule01AckFirst, BASE, &[LOST, STALE]);
+    is_found(InjectedBug::Rule01AckFirst, BASE, &[LOST, STALE]);
 }
 
 #[test]
 fn rule_03_reads_that_do_not_wait_are_found() {
-    is_found(PlantedBug::Rule03ReadsDoNotWait, Bounds { reads: 2, ..BASE }, &[STALE]);
+    is_found(InjectedBug::Rule03ReadsDoNotWait, Bounds { reads: 2, ..BASE }, &[STALE]);
 }
 
 #[test]
 fn rule_06_acknowledging_before_the_swap_is_found() {
-    is_found(PlantedBug::Rule06AckBeforeSwap, Bounds { breaks: 1, ..BASE }, &[LOST, STALE]);
+    is_found(InjectedBug::Rule06AckBeforeSwap, Bounds { breaks: 1, ..BASE }, &[LOST, STALE]);
 }
 
 #[test]
 fn rule_06_shrinking_below_the_minimum_is_found() {
-    is_found(PlantedBug::Rule06StrictShrinks, Bounds { strict: true, breaks: 1, ..BASE }, &[UNLAWFUL]);
+    is_found(InjectedBug::Rule06StrictShrinks, Bounds { strict: true, breaks: 1, ..BASE }, &[UNLAWFUL]);
 }
 
 #[test]
 fn rule_07_assuming_an_outcome_is_found() {
-    is_found(PlantedBug::Rule07AssumeCommitted, Bounds { breaks: 1, unheard: 1, ..BASE }, &[LOST, STALE]);
+    is_found(InjectedBug::Rule07AssumeCommitted, Bounds { breaks: 1, unheard: 1, ..BASE }, &[LOST, STALE]);
 }
 
 #[test]
 fn rule_08_a_number_that_stays_is_found() {
-    is_found(PlantedBug::Rule08SameNumber, Bounds { breaks: 1, ..BASE }, &[UNLAWFUL]);
+    is_found(InjectedBug::Rule08SameNumber, Bounds { breaks: 1, ..BASE }, &[UNLAWFUL]);
 }
 
 #[test]
 fn rule_10_joining_without_mirroring_is_found() {
-    is_found(PlantedBug::Rule10JoinWithoutMirroring, JOIN, &[LOST, STALE]);
+    is_found(InjectedBug::Rule10JoinWithoutMirroring, JOIN, &[LOST, STALE]);
 }
 
 #[test]
 fn rule_13_going_on_when_fenced_is_found() {
-    is_found(PlantedBug::Rule13FencedCountsAsDone, BASE, &[LOST, STALE, "was replaced"]);
+    is_found(InjectedBug::Rule13FencedCountsAsDone, BASE, &[LOST, STALE, "was replaced"]);
 }
 
 #[test]
 fn rule_15_keeping_members_that_were_not_promoted_is_found() {
-    is_found(PlantedBug::Rule15OpenKeepsUnpromoted, BASE, &[LOST, STALE]);
+    is_found(InjectedBug::Rule15OpenKeepsUnpromoted, BASE, &[LOST, STALE]);
 }
 
 #[test]
 fn rule_16_reading_without_a_lease_is_found() {
-    is_found(PlantedBug::Rule16NoReadGate, BASE, &[STALE]);
+    is_found(InjectedBug::Rule16NoReadGate, BASE, &[STALE]);
 }
 
 #[test]
 fn rule_16_opening_without_waiting_is_found() {
-    is_found(PlantedBug::Rule16NoWait, Bounds { reads: 2, ..BASE }, &[STALE]);
+    is_found(InjectedBug::Rule16NoWait, Bounds { reads: 2, ..BASE }, &[STALE]);
 }
 
 #[test]
 fn rule_18_data_before_bits_is_found() {
-    is_found(PlantedBug::Rule18DataBeforeBits, BITS, &[STALE]);
+    is_found(InjectedBug::Rule18DataBeforeBits, BITS, &[STALE]);
 }
 
 #[test]
 fn rule_18_reading_what_may_differ_is_found() {
-    is_found(PlantedBug::Rule18ReadInherited, BITS, &[STALE]);
+    is_found(InjectedBug::Rule18ReadInherited, BITS, &[STALE]);
 }

@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 use mirror_core::format::{Geometry, META_BLOCK_BYTES, RegionBits, SUPERBLOCK_SLOTS, decode_bits, newest_superblock};
 use mirror_core::{
-    Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, HostId, Input, IoId, LegId, LegInit, Lineage,
-    MetaInit, Mirror, Op, OpenInput, OpenParams, Opener, Options, PlantedBug, ReplicaId, SwapId, VolumeId,
+    Config, ConfigNumber, ConfigVersion, EngineIncarnation, Epoch, HostId, InjectedBug, Input, IoId, LegId, LegInit,
+    Lineage, MetaInit, Mirror, Op, OpenInput, OpenParams, Opener, Options, ReplicaId, SwapId, VolumeId,
 };
 
 /// Length of one time step. It exceeds the lease, its margin and every other timeout.
@@ -43,7 +43,7 @@ pub struct Bounds {
     /// Replicas keep write-intent bits.
     pub bits: bool,
     pub times: u64,
-    pub bug: Option<PlantedBug>,
+    pub bug: Option<InjectedBug>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

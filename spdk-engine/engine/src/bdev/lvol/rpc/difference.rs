@@ -17,7 +17,7 @@ use lvol_core::{BlobId, CopyPart};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::volume_calls::{applied, describe};
+use super::volume_calls::{apply_volumes, describe};
 use super::{failed, find_volume, late};
 use crate::app::App;
 use crate::bdev::lvol::stores::{LvolStore, Lvols, MODULE};
@@ -33,14 +33,14 @@ pub fn register(m: &mut Methods) {
 }
 
 /// Looks up a volume that must be in the same lvstore.
-fn beside(lvols: &Lvols, store: &Rc<LvolStore>, name: &str) -> Result<BlobId, RpcError> {
+fn find_in_same_store(lvols: &Lvols, store: &Rc<LvolStore>, name: &str) -> Result<BlobId, RpcError> {
     let (other, volume) = find_volume(lvols, name)?;
     if Rc::ptr_eq(store, &other) { Ok(volume.blob()) } else { Err(late(libc::EINVAL)) }
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Look {
+struct GetDifference {
     lvol_name: String,
     base_name: Option<String>,
     #[serde(deserialize_with = "crate::rpc::params::whole")]
@@ -50,10 +50,10 @@ struct Look {
 }
 
 async fn get(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Look = decode(params, decode_failed)?;
+    let request: GetDifference = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let base = request.base_name.map(|name| beside(&lvols, &store, &name)).transpose()?;
+    let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
     let (blob, part) = (volume.blob(), CopyPart { first: request.first_cluster, most: request.max_clusters });
     let found = lvols.on_owner(&store, move |_, owned| async move {
         let base = base.map(|base| owned.lvol(base)).transpose()?;
@@ -79,7 +79,7 @@ async fn copy(app: &App, params: Option<Value>) -> RpcResult {
     let request: Part = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let base = request.base_name.map(|name| beside(&lvols, &store, &name)).transpose()?;
+    let base = request.base_name.map(|name| find_in_same_store(&lvols, &store, &name)).transpose()?;
     let desc = app.registry().open(&request.bdev_name, Access::WriteOne(MODULE), |_| {});
     let desc = desc.map_err(|e| late(e.errno()))?;
     let (blob, entry) = (volume.blob(), std::sync::Arc::clone(desc.entry()));
@@ -111,7 +111,7 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
     let request: Rebase = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
     let (store, volume) = find_volume(&lvols, &request.lvol_name)?;
-    let (blob, parent) = (volume.blob(), beside(&lvols, &store, &request.parent_name)?);
+    let (blob, parent) = (volume.blob(), find_in_same_store(&lvols, &store, &request.parent_name)?);
     let done = lvols.on_owner(&store, move |_, owned| async move {
         let lvol = owned.lvol(blob)?;
         let former = lvol.info().parent;
@@ -119,7 +119,7 @@ async fn rebase(app: &App, params: Option<Value>) -> RpcResult {
         Ok((left, describe(&owned, &[Some(blob), Some(parent), former])))
     });
     let (left, changed) = done.await.map_err(|e| failed(&e))?;
-    applied(&lvols, &store, changed);
+    apply_volumes(&lvols, &store, changed);
     lvols.release_unused(&store);
     Ok(json!({ "clusters_left": left }))
 }

@@ -6,7 +6,7 @@ use lvol_core::CopyProgress;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::volume_calls::{Name, applied, describe};
+use super::volume_calls::{Name, apply_volumes, describe};
 use super::{failed, find_volume, late};
 use crate::app::App;
 use crate::bdev::lvol::stores::Lvols;
@@ -52,7 +52,7 @@ async fn change(app: &App, params: Option<Value>, change: Change) -> RpcResult {
         }
         Ok(describe(&owned, &[Some(blob), before.parent, lvol.info().parent]))
     });
-    applied(&lvols, &store, done.await.map_err(|e| failed(&e))?);
+    apply_volumes(&lvols, &store, done.await.map_err(|e| failed(&e))?);
     lvols.release_unused(&store);
     Ok(json!(true))
 }
@@ -79,7 +79,7 @@ async fn set_parent(app: &App, params: Option<Value>) -> RpcResult {
         lvol.set_parent(&owned.lvol(parent)?).await?;
         Ok(describe(&owned, &[Some(blob), Some(parent), former]))
     });
-    applied(&lvols, &store, done.await.map_err(|e| failed(&e))?);
+    apply_volumes(&lvols, &store, done.await.map_err(|e| failed(&e))?);
     lvols.release_unused(&store);
     Ok(json!(true))
 }
@@ -102,6 +102,6 @@ async fn set_parent_bdev(app: &App, params: Option<Value>) -> RpcResult {
         lvol.set_external_parent(&id, device).await?;
         Ok(describe(&owned, &[Some(blob), former]))
     });
-    applied(&lvols, &store, done.await.map_err(|e| failed(&e))?);
+    apply_volumes(&lvols, &store, done.await.map_err(|e| failed(&e))?);
     Ok(json!(true))
 }

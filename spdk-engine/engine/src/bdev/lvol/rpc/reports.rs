@@ -28,7 +28,7 @@ struct WhichStore {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WhoseVolumes {
+struct VolumeFilter {
     lvs_uuid: Option<String>,
     lvs_name: Option<String>,
 }
@@ -70,7 +70,7 @@ async fn get_volumes(app: &App, params: Option<Value>) -> RpcResult {
     let which = match params {
         None => None,
         some => {
-            let request: WhoseVolumes = decode(some, decode_failed)?;
+            let request: VolumeFilter = decode(some, decode_failed)?;
             Some((request.lvs_uuid, request.lvs_name))
         }
     };

@@ -69,7 +69,7 @@ fn bytes_of(mib: u64) -> Result<u64, i32> {
 }
 
 /// Applies the volumes that an operation created or changed, and returns the bdev name of the first as the RPC result.
-pub(super) fn applied(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolume>) -> Value {
+pub(super) fn apply_volumes(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolume>) -> Value {
     let mut names = Vec::new();
     for new in volumes {
         names.push(unique_id(&store.shared, &new.report.info));
@@ -115,7 +115,7 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
         Ok(vec![owned.describe(&lvol)])
     });
     match made.await {
-        Ok(volumes) => Ok(applied(&lvols, &store, volumes)),
+        Ok(volumes) => Ok(apply_volumes(&lvols, &store, volumes)),
         Err(Error::Exists(_)) => Err(RpcError::errno(libc::EEXIST)),
         Err(error) => Err(failed(&error)),
     }
@@ -139,7 +139,7 @@ async fn snapshot(app: &App, params: Option<Value>) -> RpcResult {
         let snapshot = lvol.snapshot(&request.snapshot_name, Uuid::new_v4()).await?;
         Ok(describe(&owned, &[Some(snapshot.id()), Some(blob)]))
     });
-    Ok(applied(&lvols, &store, made.await.map_err(|e| failed(&e))?))
+    Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
 }
 
 #[derive(Deserialize)]
@@ -159,7 +159,7 @@ async fn clone(app: &App, params: Option<Value>) -> RpcResult {
         let clone = owned.lvol(blob)?.clone_to(&request.clone_name, Uuid::new_v4()).await?;
         Ok(describe(&owned, &[Some(clone.id()), Some(blob)]))
     });
-    Ok(applied(&lvols, &store, made.await.map_err(|e| failed(&e))?))
+    Ok(apply_volumes(&lvols, &store, made.await.map_err(|e| failed(&e))?))
 }
 
 #[derive(Deserialize)]
@@ -192,7 +192,7 @@ async fn clone_bdev(app: &App, params: Option<Value>) -> RpcResult {
         let clone = owned.store.clone_external(&id, size_bytes, Some(device), name, Uuid::new_v4()).await?;
         Ok(describe(&owned, &[Some(clone.id())]))
     });
-    made.await.map_err(|e| failed(&e)).map(|made| applied(&lvols, &store, made))
+    made.await.map_err(|e| failed(&e)).map(|made| apply_volumes(&lvols, &store, made))
 }
 
 async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
@@ -217,7 +217,7 @@ async fn rename(app: &App, params: Option<Value>, snapshot: bool) -> RpcResult {
     });
     let volumes = renamed.await.map_err(|e| failed(&e))?;
     app.registry().rename_alias(&from, &to)?;
-    applied(&lvols, &store, volumes);
+    apply_volumes(&lvols, &store, volumes);
     Ok(json!(true))
 }
 
@@ -232,7 +232,7 @@ struct Resize {
 async fn resize(app: &App, params: Option<Value>) -> RpcResult {
     let request: Resize = decode(params, decode_failed)?;
     find_volume(&Lvols::of(app), &request.name)?;
-    resize_in_turn(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?, true).await
+    resize_serialized(app, &request.name, bytes_of(request.size_in_mib).map_err(late)?, true).await
 }
 
 /// Expands a volume to at least `bytes`.
@@ -240,7 +240,7 @@ async fn resize(app: &App, params: Option<Value>) -> RpcResult {
 /// # Errors
 /// Same as `bdev_lvol_resize`.
 pub async fn grow(app: &App, name: &str, bytes: u64) -> Result<(), RpcError> {
-    resize_in_turn(app, name, bytes, false).await.map(drop)
+    resize_serialized(app, name, bytes, false).await.map(drop)
 }
 
 /// bdev names of the volumes that are being resized.
@@ -251,7 +251,7 @@ struct Resizing {
 }
 
 /// Serializes the resizes of a volume. Otherwise an expansion could shrink the volume after a concurrent, larger one.
-async fn resize_in_turn(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
+async fn resize_serialized(app: &App, name: &str, size_bytes: u64, may_shrink: bool) -> RpcResult {
     let name = app.registry().find(name).ok_or_else(|| RpcError::errno(libc::ENODEV))?.bdev.info().name;
     let resizing = app.module(Resizing::default);
     resizing.ended.until(|| !resizing.names.borrow().contains(&name)).await;
@@ -280,7 +280,7 @@ async fn resize_now(app: &App, name: &str, size_bytes: u64, may_shrink: bool) ->
         owned.lvol(blob)?.resize(size_bytes).await?;
         Ok(describe(&owned, &[Some(blob)]))
     });
-    applied(&lvols, &store, resized.await.map_err(|e| failed(&e))?);
+    apply_volumes(&lvols, &store, resized.await.map_err(|e| failed(&e))?);
     Ok(json!(true))
 }
 
@@ -332,7 +332,7 @@ async fn delete(app: &App, params: Option<Value>) -> RpcResult {
     match deleted.await {
         Ok(near) => {
             lvols.forget(&store, blob);
-            applied(&lvols, &store, near);
+            apply_volumes(&lvols, &store, near);
             lvols.release_unused(&store);
             Ok(json!(true))
         }

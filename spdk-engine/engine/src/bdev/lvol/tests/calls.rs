@@ -6,7 +6,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn stores_are_made_renamed_and_deleted() {
+fn lvstores_are_created_renamed_and_deleted() {
     engine(|e| async move {
         e.malloc("M0", 16).await;
         e.malloc("M1", 16).await;
@@ -70,7 +70,7 @@ fn stores_are_made_renamed_and_deleted() {
 }
 
 #[test]
-fn volumes_are_made_described_and_refused() {
+fn volumes_are_created_described_and_validated() {
     engine(|e| async move {
         e.store(16).await;
         let create = |more: Value| {
@@ -137,7 +137,7 @@ fn volumes_are_made_described_and_refused() {
 }
 
 #[test]
-fn shallow_copies_run_in_the_background_and_are_forgotten_once_told() {
+fn shallow_copies_run_in_the_background_and_report_their_result_once() {
     engine(|e| async move {
         e.store(32).await;
         e.malloc("T", 4).await;
@@ -174,7 +174,7 @@ fn shallow_copies_run_in_the_background_and_are_forgotten_once_told() {
 }
 
 #[test]
-fn a_snapshot_is_copied_in_parts_and_put_beneath_a_volume() {
+fn snapshot_is_copied_in_batches_and_a_volume_is_rebased_onto_it() {
     engine(|e| async move {
         e.store(32).await;
         e.malloc("T", 4).await;

@@ -128,7 +128,7 @@ fn unmapping_a_clone_hides_its_parent() {
 }
 
 #[test]
-fn a_full_store_says_so_and_goes_on_once_there_is_room() {
+fn full_lvstore_reports_no_space_and_recovers_when_space_is_freed() {
     engine(|e| async move {
         e.store(8).await;
         e.create("full", 64, true).await;
@@ -156,8 +156,8 @@ fn a_full_store_says_so_and_goes_on_once_there_is_room() {
 #[test]
 fn forced_unit_access_and_flush_are_served() {
     engine(|e| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("disk");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("disk");
         std::fs::File::create(&path).unwrap().set_len(16 << 20).unwrap();
         e.ok("bdev_uring_create", json!({ "name": "F", "filename": path, "block_size": BLOCK })).await;
         let params = json!({ "bdev_name": "F", "lvs_name": "lvs", "cluster_sz": CLUSTER });

@@ -10,17 +10,17 @@ async fn attach(e: &Engine, path: &std::path::Path) {
     e.ok("bdev_uring_create", json!({ "name": "F", "filename": path, "block_size": BLOCK })).await;
 }
 
-fn disk(folder: &tempfile::TempDir, mib: u64) -> std::path::PathBuf {
-    let path = folder.path().join("disk");
+fn disk(directory: &tempfile::TempDir, mib: u64) -> std::path::PathBuf {
+    let path = directory.path().join("disk");
     std::fs::File::create(&path).unwrap().set_len(mib << 20).unwrap();
     path
 }
 
 #[test]
-fn a_store_is_found_again_with_all_it_had() {
+fn lvstore_is_reloaded_with_all_its_volumes() {
     engine(|e| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let path = disk(&folder, 32);
+        let directory = tempfile::tempdir().unwrap();
+        let path = disk(&directory, 32);
         attach(&e, &path).await;
         let params = json!({ "bdev_name": "F", "lvs_name": "lvs", "cluster_sz": CLUSTER });
         let uuid = e.ok("bdev_lvol_create_lvstore", params).await;
@@ -58,8 +58,8 @@ fn a_store_is_found_again_with_all_it_had() {
 #[test]
 fn a_device_without_a_store_or_with_a_damaged_one_is_left_alone() {
     engine(|e| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let path = disk(&folder, 16);
+        let directory = tempfile::tempdir().unwrap();
+        let path = disk(&directory, 16);
         let mut page = vec![0u8; 4096];
         page[..8].copy_from_slice(b"SPDKBLOB");
         for content in [vec![0x5a; 4096], page] {
@@ -129,10 +129,10 @@ fn clones_of_an_external_device_come_and_go_with_it() {
 }
 
 #[test]
-fn the_end_of_the_process_leaves_a_clean_store() {
+fn shutdown_leaves_a_clean_lvstore() {
     engine(|e| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let path = disk(&folder, 16);
+        let directory = tempfile::tempdir().unwrap();
+        let path = disk(&directory, 16);
         attach(&e, &path).await;
         let params = json!({ "bdev_name": "F", "lvs_name": "lvs", "cluster_sz": CLUSTER });
         e.ok("bdev_lvol_create_lvstore", params).await;
@@ -147,8 +147,8 @@ fn the_end_of_the_process_leaves_a_clean_store() {
 #[test]
 fn a_store_grows_with_its_device() {
     engine(|e| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let path = disk(&folder, 16);
+        let directory = tempfile::tempdir().unwrap();
+        let path = disk(&directory, 16);
         attach(&e, &path).await;
         let params = json!({ "bdev_name": "F", "lvs_name": "lvs", "cluster_sz": CLUSTER });
         e.ok("bdev_lvol_create_lvstore", params).await;

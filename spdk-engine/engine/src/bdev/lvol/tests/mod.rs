@@ -26,7 +26,7 @@ use crate::start::{StartConfig, run};
 use crate::testing::io::{bufs, start};
 
 /// Generous timeout that only serves to end a hung test.
-const PATIENCE_NS: u64 = 120 * NANOS_PER_S;
+const TEST_TIMEOUT_NS: u64 = 120 * NANOS_PER_S;
 const DATA: [CoreId; 2] = [CoreId(1), CoreId(2)];
 const BLOCK: usize = 512;
 /// Cluster size in these tests, in bytes.
@@ -66,7 +66,7 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
         let engine = Engine { app: app.clone(), methods: Rc::new(methods) };
         app.core().clone().spawn(async move {
             let core = app.core().clone();
-            *inside.borrow_mut() = core.timeout(PATIENCE_NS, body(engine)).await.is_some();
+            *inside.borrow_mut() = core.timeout(TEST_TIMEOUT_NS, body(engine)).await.is_some();
             core.stop();
         });
     })

@@ -39,7 +39,7 @@ fn world() -> World {
 }
 
 /// An in-flight write, clear or read.
-struct Flight {
+struct InFlightIo {
     lba: u64,
     blocks: u64,
     /// The byte that the blocks contain afterwards, or `None` for a read.
@@ -47,7 +47,7 @@ struct Flight {
     pending: Rc<Pending>,
 }
 
-impl Flight {
+impl InFlightIo {
     fn covers(&self, block: u64) -> bool {
         (self.lba..self.lba + self.blocks).contains(&block)
     }
@@ -62,13 +62,13 @@ struct Taken {
 
 type Call = Rc<Cell<Option<Result<Value, RpcError>>>>;
 
-struct Program {
+struct Scenario {
     seed: u64,
     random: Random,
     world: World,
     handles: Vec<Handle>,
     model: Vec<u8>,
-    flights: Vec<Flight>,
+    flights: Vec<InFlightIo>,
     snapshots: Vec<Taken>,
     call: Option<Call>,
     /// The snapshot that the running call takes or deletes.
@@ -78,7 +78,7 @@ struct Program {
     size_mib: u64,
 }
 
-impl Program {
+impl Scenario {
     fn new(seed: u64, medium: &std::sync::Arc<Medium>, thin: bool) -> Self {
         let mut world = world();
         world.add_disk("D", medium);
@@ -109,7 +109,7 @@ impl Program {
         let (lba, blocks) = (self.random.below(BLOCKS), 1 + self.random.below(9));
         let blocks = blocks.min(BLOCKS - lba);
         let is_read = self.random.below(3) == 0;
-        let meets = |f: &Flight| f.lba < lba + blocks && lba < f.lba + f.blocks && (!is_read || f.byte.is_some());
+        let meets = |f: &InFlightIo| f.lba < lba + blocks && lba < f.lba + f.blocks && (!is_read || f.byte.is_some());
         if self.flights.iter().any(meets) {
             return;
         }
@@ -127,7 +127,7 @@ impl Program {
         if let (Some(byte), Some(taking)) = (byte, &mut self.taking) {
             (lba..lba + blocks).for_each(|b| taking.may[b as usize].push(byte));
         }
-        self.flights.push(Flight { lba, blocks, byte, pending });
+        self.flights.push(InFlightIo { lba, blocks, byte, pending });
     }
 
     fn reap(&mut self) {
@@ -246,20 +246,20 @@ impl Program {
     }
 }
 
-fn everything_is_as_written(program: &mut Program) {
+fn everything_is_as_written(program: &mut Scenario) {
     for core in 0..CORES as usize {
         let read = program.handles[core].read(0, BLOCKS);
-        program.flights.push(Flight { lba: 0, blocks: BLOCKS, byte: None, pending: read });
+        program.flights.push(InFlightIo { lba: 0, blocks: BLOCKS, byte: None, pending: read });
         program.settle();
     }
 }
 
 #[test]
-fn what_is_read_is_what_was_written_whatever_happens_beside_it() {
+fn reads_return_written_data_under_concurrent_operations() {
     let mut calls = 0;
     for seed in 1..=20 {
         let medium = Medium::new(uuid(seed.into()), BLOCK, DISK_BLOCKS);
-        let mut program = Program::new(seed, &medium, seed % 3 != 0);
+        let mut program = Scenario::new(seed, &medium, seed % 3 != 0);
         for _ in 0..4 {
             program.run(120);
         }
@@ -295,7 +295,7 @@ fn what_is_read_is_what_was_written_whatever_happens_beside_it() {
 #[test]
 fn a_disk_that_fails_fails_io_and_nothing_hangs() {
     let medium = Medium::new(uuid(7), BLOCK, DISK_BLOCKS);
-    let mut program = Program::new(7, &medium, true);
+    let mut program = Scenario::new(7, &medium, true);
     program.run(60);
     medium.fail_writes();
     let write = program.handles[0].write(0, 64, 9);

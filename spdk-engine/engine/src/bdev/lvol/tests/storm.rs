@@ -108,7 +108,7 @@ async fn operate(e: &Engine, rounds: u32) {
 }
 
 #[test]
-fn operations_beside_io_lose_nothing() {
+fn operations_concurrent_with_io_lose_no_data() {
     engine(|e| async move {
         e.store(96).await;
         e.create("v", 4, true).await;

@@ -59,7 +59,9 @@ impl<K: Ord + Display, E: Display> Calls<K, E> {
             (Some(Waiter::Commit(sender)), result) => drop(sender.send(result)),
             // The operation timed out while the agent was working on the replicas.
             (_, Err(error)) => tracing::warn!(name = %id, %error, "operation failed while no call was pending"),
-            (_, Ok(version)) => tracing::info!(name = %id, %version, "operation was recorded while no call was pending"),
+            (_, Ok(version)) => {
+                tracing::info!(name = %id, %version, "operation was recorded while no call was pending")
+            }
         }
     }
 }

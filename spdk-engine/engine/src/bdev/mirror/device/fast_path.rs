@@ -1,7 +1,7 @@
 //! The mirror's per-I/O data path.
 //!
 //! A [`Port`] is a leg's channel together with its completion sink. An I/O's tag is the state machine's own I/O ID, so
-//! no lookup table is needed. Common I/O takes the fast path (`mirror_core::Core::quick_host`): it is submitted to all
+//! no lookup table is needed. Common I/O takes the fast path (`mirror_core::Core::submit_fast`): it is submitted to all
 //! its legs in one step, and completions are counted without an action list. All other I/O goes through
 //! [`Device::input_at`]. All commands of a poll iteration are decided before the first is submitted, because copying
 //! data in between would evict the state machine's tables from the CPU cache.
@@ -59,10 +59,10 @@ impl Device {
     /// Starts a host I/O that is already stored in `hosts`.
     pub(super) fn begin(self: &Rc<Self>, core: &Core, id: HostId, op: Op, (lba, blocks): (u64, u32)) {
         let now = self.advance(core.now());
-        let sent = self.machine.borrow_mut().quick_host(now, id, op, lba, blocks);
+        let sent = self.machine.borrow_mut().submit_fast(now, id, op, lba, blocks);
         match sent {
             Some(sent) => {
-                if self.wants_sums && matches!(op, Op::Write { .. }) {
+                if self.checksums_enabled && matches!(op, Op::Write { .. }) {
                     self.note_write(id, lba, blocks);
                 }
                 let mut decided = self.decided.borrow_mut();
@@ -138,9 +138,9 @@ impl Device {
 impl IoSink for Port {
     fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
         let (device, io) = (&self.device, IoId(tag));
-        if status.is_success() && (!device.wants_sums || device.counts_at_once(self.leg, io)) {
+        if status.is_success() && (!device.checksums_enabled || device.is_verified(self.leg, io)) {
             let now = device.advance(core.completion_clock());
-            let answered = device.machine.borrow_mut().quick_done(now, self.leg, io, LATE_NS);
+            let answered = device.machine.borrow_mut().complete_fast(now, self.leg, io, LATE_NS);
             match answered {
                 Some(Answered::Waits) => return,
                 Some(Answered::Host(id)) => return device.answer(core, id),

@@ -24,7 +24,7 @@ use crate::reactor::Core;
 pub struct RebuildLimit {
     /// Limit from the command line in bytes per second. The next field is the limit set by RPC. 0 means unlimited.
     given: u64,
-    told: AtomicU64,
+    requested: AtomicU64,
     rebuilding: AtomicU64,
 }
 
@@ -38,13 +38,13 @@ impl RebuildLimit {
     /// Sets the limit in bytes per second, effective from the next copy window. A lower command-line limit takes
     /// precedence. 0 means unlimited.
     pub fn set(&self, bytes_per_s: u64) {
-        self.told.store(bytes_per_s, Ordering::Relaxed);
+        self.requested.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Returns the effective limit.
     #[must_use]
     pub fn bytes_per_s(&self) -> Option<u64> {
-        [self.given, self.told.load(Ordering::Relaxed)].into_iter().filter(|limit| *limit > 0).min()
+        [self.given, self.requested.load(Ordering::Relaxed)].into_iter().filter(|limit| *limit > 0).min()
     }
 
     /// Returns the minimum time in nanoseconds that an additional copy operation on this node must take for `bytes`.
@@ -67,12 +67,12 @@ impl RebuildLimit {
 pub(super) struct Share {
     limit: Arc<RebuildLimit>,
     counted: Cell<bool>,
-    told: Cell<u64>,
+    requested: Cell<u64>,
 }
 
 impl Share {
     pub(super) fn new(limit: Arc<RebuildLimit>) -> Self {
-        Self { limit, counted: Cell::new(false), told: Cell::new(0) }
+        Self { limit, counted: Cell::new(false), requested: Cell::new(0) }
     }
 
     pub(super) fn set_rebuilding(&self, rebuilds: bool) {
@@ -84,9 +84,9 @@ impl Share {
     }
 
     /// Returns the share if it has changed since it was last passed to the state machine.
-    fn news(&self) -> Option<u64> {
+    fn changed_share(&self) -> Option<u64> {
         let part = self.limit.part();
-        (self.told.replace(part) != part).then_some(part)
+        (self.requested.replace(part) != part).then_some(part)
     }
 }
 
@@ -98,8 +98,8 @@ impl Drop for Share {
 
 impl Device {
     /// Updates the share for each copy window, because other rebuilds may have started or ended since the previous one.
-    pub(super) fn look_at_share(self: &Rc<Self>, core: &Core) {
-        if let Some(bytes_per_s) = self.share.news() {
+    pub(super) fn update_share(self: &Rc<Self>, core: &Core) {
+        if let Some(bytes_per_s) = self.share.changed_share() {
             let device = Rc::clone(self);
             core.defer(move |core| device.input(core, Input::CopyLimit { bytes_per_s }));
         }
@@ -123,19 +123,19 @@ mod tests {
         let [one, two] = [(); 2].map(|()| Share::new(Arc::clone(&limit)));
         one.set_rebuilding(true);
         one.set_rebuilding(true);
-        assert_eq!((one.news(), one.news()), (Some(100 << 20), None));
+        assert_eq!((one.changed_share(), one.changed_share()), (Some(100 << 20), None));
         two.set_rebuilding(true);
-        assert_eq!((one.news(), two.news()), (Some(50 << 20), Some(50 << 20)));
+        assert_eq!((one.changed_share(), two.changed_share()), (Some(50 << 20), Some(50 << 20)));
         drop(two);
-        assert_eq!(one.news(), Some(100 << 20));
+        assert_eq!(one.changed_share(), Some(100 << 20));
         limit.set(10 << 20);
-        assert_eq!(one.news(), Some(10 << 20));
+        assert_eq!(one.changed_share(), Some(10 << 20));
         limit.set(500 << 20);
-        assert_eq!(one.news(), Some(100 << 20), "the command line's limit holds");
+        assert_eq!(one.changed_share(), Some(100 << 20), "the command line's limit holds");
         one.set_rebuilding(false);
         assert_eq!(limit.rebuilding.load(Ordering::Relaxed), 0);
         assert_eq!(limit.time_for(50 << 20), 500_000_000);
         assert_eq!(RebuildLimit::new(0).time_for(50 << 20), 0);
-        assert_eq!(Share::new(Arc::new(RebuildLimit::new(0))).news(), None);
+        assert_eq!(Share::new(Arc::new(RebuildLimit::new(0))).changed_share(), None);
     }
 }

@@ -62,7 +62,7 @@ pub const SWAP_DEADLINE_NS: Nanos = 15 * NANOS_PER_S;
 /// took over. It shows that the leg performed the I/O, but not that this engine still owns the replica.
 const LATE_NS: Nanos = NANOS_PER_S;
 /// Maximum number of probe reads after a late completion, so that a leg that is merely slow still makes progress.
-const QUESTIONS_MAX: u32 = 3;
+const LATE_PROBES_MAX: u32 = 3;
 /// Minimum interval between rebuild progress events of a leg.
 const PROGRESS_NS: Nanos = NANOS_PER_S / 5;
 /// Maximum number of host I/Os that wait for capacity in the state machine.
@@ -124,7 +124,7 @@ struct Leg {
     /// Whether the session was ended because the leg did not complete I/O.
     hung: bool,
     /// Time of the last progress event.
-    told: Nanos,
+    last_progress: Nanos,
 }
 
 struct PendingSwap {
@@ -162,7 +162,7 @@ pub struct Device {
     name: String,
     block_size: u32,
     /// Whether checksums are enabled for the volume. If not, the state machine is never consulted about them.
-    wants_sums: bool,
+    checksums_enabled: bool,
     machine: RefCell<mirror_core::Mirror>,
     hosts: RefCell<Slab<Io>>,
     /// Host I/Os that the state machine has accepted but that are not submitted yet.
@@ -222,7 +222,7 @@ impl Device {
         limit: Arc<RebuildLimit>,
     ) -> Result<Rc<Self>, mirror_core::CoreError> {
         let in_sync: Vec<String> = params.config.in_sync.iter().map(ToString::to_string).collect();
-        let joiners: Vec<_> = params
+        let rebuild_targets: Vec<_> = params
             .legs
             .iter()
             .filter(|l| !params.config.in_sync.contains(&l.replica))
@@ -233,7 +233,7 @@ impl Device {
         let device = Rc::new(Self {
             name,
             block_size,
-            wants_sums: params.options.sums.is_some_and(|sums| sums.kept),
+            checksums_enabled: params.options.sums.is_some_and(|sums| sums.kept),
             machine: RefCell::new(mirror_core::Mirror::open(params)?),
             hosts: RefCell::default(),
             decided: RefCell::default(),
@@ -266,7 +266,7 @@ impl Device {
             device.attach(core, leg, (replica, instance), chans, state);
         }
         device.count_rebuilds();
-        tracing::info!(mirror = device.name, joiners = joiners.len(), "mirror opened");
+        tracing::info!(mirror = device.name, rebuild_targets = rebuild_targets.len(), "mirror opened");
         device.input(core, Input::Tick);
         Ok(device)
     }
@@ -287,7 +287,8 @@ impl Device {
         });
         chans.data.watch_path(core, watcher);
         self.open_port(leg, &chans.data);
-        let fresh = Leg { replica, chans, state, instance, next_instance: None, copied: 0, hung: false, told: 0 };
+        let fresh =
+            Leg { replica, chans, state, instance, next_instance: None, copied: 0, hung: false, last_progress: 0 };
         self.departures.borrow_mut().forget(&fresh.replica);
         self.legs.borrow_mut().insert(leg, fresh);
     }
@@ -537,7 +538,7 @@ impl Device {
                 self.leg_io(core, (leg, io), op, (lba, blocks), payload);
             }
             Action::HashIo { leg, io, lba, blocks } => self.hash_io(core, (leg, io), (lba, blocks)),
-            Action::SumIo { leg, io, lba, blocks } => self.sum_io(core, (leg, io), (lba, blocks)),
+            Action::SumIo { leg, io, lba, blocks } => self.checksum_io(core, (leg, io), (lba, blocks)),
             Action::MetaIo { leg, io, op } => self.meta_io(core, (leg, io), op),
             Action::HostDone { id, result } => {
                 let io = self.hosts.borrow_mut().try_remove(id.0 as usize);
@@ -552,13 +553,13 @@ impl Device {
             Action::Swap { swap, expect, next, reason } => {
                 let value = json!({ "update": swap.0, "next": ConfigJson::of(&next, self.block_size),
                     "expect_config_number": expect.config_number.0, "reason": reason.as_str() });
-                self.ask_swap(core, swap, value);
+                self.request_membership_update(core, swap, value);
             }
             Action::WakeAt { at } => self.wake_at(core, at),
             Action::LegDrop { leg, reason } => self.drop_leg(core, leg, reason),
             Action::LegReset { leg } => self.reset_leg(core, leg),
             Action::Progress { leg, copied, total } => self.progress(core, leg, copied, total),
-            Action::Event(event) => self.tell(core, event),
+            Action::Event(event) => self.publish_event(core, event),
             Action::Stopped { reason } => {
                 tracing::warn!(mirror = self.name, ?reason, "mirror stopped");
                 self.finish(core, State::Stopped, reason.as_str());
@@ -597,7 +598,7 @@ impl Device {
             return self.send_data(core, (leg, io), op, range, bufs);
         };
         self.copied.set(self.copied.get() + u64::from(blocks));
-        self.look_at_share(core);
+        self.update_share(core);
         let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
         let part = Part::Copy(data.clone(), lba);
         // Copied data is often a hole. Write-zeroes keeps it sparse and succeeds even on a full disk.
@@ -669,10 +670,14 @@ impl Device {
         self.wake.set(Some(timer));
     }
 
-    fn ask_swap(self: &Rc<Self>, core: &Core, swap: SwapId, value: Value) {
+    fn request_membership_update(self: &Rc<Self>, core: &Core, swap: SwapId, value: Value) {
         let device = Rc::clone(self);
         let unknown = Rc::new(move |core: &Core| {
-            tracing::warn!(mirror = device.name, swap = swap.0, "timed out waiting for the result of a membership update");
+            tracing::warn!(
+                mirror = device.name,
+                swap = swap.0,
+                "timed out waiting for the result of a membership update"
+            );
             device.swap_answer(core, swap.0, SwapOutcome::Unknown);
         });
         let timer = core.after(SWAP_DEADLINE_NS, unknown);
@@ -698,16 +703,16 @@ impl Device {
         let Some(leg) = legs.get_mut(&leg) else { return };
         leg.copied = copied;
         // Copy windows are small, so rate-limit progress events to leave space in the event ring for other events.
-        if copied < total && core.now().saturating_sub(leg.told) < PROGRESS_NS {
+        if copied < total && core.now().saturating_sub(leg.last_progress) < PROGRESS_NS {
             return;
         }
-        leg.told = core.now();
+        leg.last_progress = core.now();
         let fields = json!({ "replica": leg.replica, "copied_blocks": copied, "total_blocks": total });
         drop(legs);
         self.event(core, "progress", fields);
     }
 
-    fn tell(&self, core: &Core, event: Event) {
+    fn publish_event(&self, core: &Core, event: Event) {
         let mut legs = self.legs.borrow_mut();
         let mut leg_event = |leg: LegId, state: &'static str, keep: bool| {
             let found = legs.get_mut(&leg)?;
@@ -728,7 +733,7 @@ impl Device {
             }
             Event::Rot { leg, lba, blocks, outcome } => {
                 drop(legs);
-                return self.tell_rot(core, leg, (lba, blocks), outcome);
+                return self.report_corruption(core, leg, (lba, blocks), outcome);
             }
             Event::Checkpointed => return self.event(core, "checkpoint", json!({})),
             Event::RolledBack { rollback, rebooted } => {
@@ -779,7 +784,7 @@ impl Device {
 impl Device {
     /// Sends a probe read after a late completion, to check that the leg's session is still valid. The result of the
     /// probe replaces that of the original I/O.
-    fn ask_again(self: &Rc<Self>, core: &Core, run: LegRun) {
+    fn probe_session(self: &Rc<Self>, core: &Core, run: LegRun) {
         let LegRun { leg, io, part, asked, .. } = run;
         let Some(chan) = self.data_chan(leg) else {
             return self.input(core, Input::LegDone { leg, io, result: Err(LegError::Gone) });
@@ -832,8 +837,8 @@ impl Device {
         // may have been suspended since.
         let now = core.completion_clock();
         let late = now.saturating_sub(run.sent) > LATE_NS;
-        if status.is_success() && late && run.asked < QUESTIONS_MAX {
-            return self.ask_again(core, run);
+        if status.is_success() && late && run.asked < LATE_PROBES_MAX {
+            return self.probe_session(core, run);
         }
         let (leg, io, result) = (run.leg, run.io, leg_result(status));
         if result == Err(LegError::Gone) && !status.is(Status::HOST_PATHING_ERROR) {
@@ -849,7 +854,7 @@ impl Device {
                 self.input_at(core, now, Input::Hashes { leg, io, data: out.to_vec().into() });
             }
             (Part::Sums(into, lba), Ok(())) => {
-                let input = self.sums_read((leg, io), into, lba);
+                let input = self.checksums_read((leg, io), into, lba);
                 self.input_at(core, now, input);
             }
             (Part::Data, Ok(())) => {

@@ -12,7 +12,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mirror_core::meta::Geometry;
+use mirror_core::format::Geometry;
 use nvme_wire::Status;
 
 use super::Device;

@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
 use mirror_core::format::{SUM_UNIT, sum_blocks};
-use mirror_core::{HostId, Input, IoId, LegError, LegId, Payload, RotOutcome, SumOptions, checksum};
+use mirror_core::{CorruptionOutcome, HostId, Input, IoId, LegError, LegId, Payload, SumOptions, checksum};
 use serde_json::{Value, json};
 use smallvec::SmallVec;
 
@@ -26,13 +26,13 @@ const UNIT: usize = SUM_UNIT as usize;
 /// Number of regions whose checksums are cached in memory: 16 MiB of checksums for 16 GiB of data.
 const CACHED_REGIONS: u32 = 16 << 10;
 /// Maximum number of corrupt ranges that are remembered.
-const PLACES_MAX: usize = 32;
+const CORRUPT_RANGES_MAX: usize = 32;
 
 /// Checksums of one I/O. The inline capacity suffices for most I/O.
 type Sums = SmallVec<[u32; 32]>;
 
 /// Returns the checksum options of a volume, or `None` if its blocks are too large for checksums.
-pub(in crate::bdev::mirror) fn sum_options(block_size: u32, kept: bool) -> Option<SumOptions> {
+pub(in crate::bdev::mirror) fn checksum_options(block_size: u32, kept: bool) -> Option<SumOptions> {
     let blocks = sum_blocks(block_size);
     let zero = checksum(&[0; UNIT]);
     (block_size <= SUM_UNIT).then_some(SumOptions { kept, blocks, zero, cached_regions: CACHED_REGIONS })
@@ -44,10 +44,10 @@ const PROGRESS_STEPS: u64 = 50;
 /// Detected corruption and the state of the latest scrub.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// Name of the latest scrub. `is_over` is set if it ran to completion.
+    /// Name of the latest scrub. `should_sleep` is set if it ran to completion.
     scrub: String,
     finished: bool,
-    told: u64,
+    last_reported: u64,
     /// Whether some corruption could not be repaired.
     damaged: bool,
     /// Corrupt ranges, oldest first.
@@ -55,12 +55,12 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    fn note(&mut self, place: Value, outcome: RotOutcome) {
-        self.damaged |= outcome != RotOutcome::Repaired;
+    fn note(&mut self, place: Value, outcome: CorruptionOutcome) {
+        self.damaged |= outcome != CorruptionOutcome::Repaired;
         if self.places.contains(&place) {
             return;
         }
-        if self.places.len() == PLACES_MAX {
+        if self.places.len() == CORRUPT_RANGES_MAX {
             self.places.pop_front();
         }
         self.places.push_back(place);
@@ -68,16 +68,16 @@ impl Findings {
 }
 
 /// Returns the name used in RPC responses.
-pub(super) fn outcome_word(outcome: RotOutcome) -> &'static str {
+pub(super) fn outcome_word(outcome: CorruptionOutcome) -> &'static str {
     match outcome {
-        RotOutcome::Repaired => "repaired",
-        RotOutcome::Lost => "lost",
-        RotOutcome::Undecided => "undecided",
+        CorruptionOutcome::Repaired => "repaired",
+        CorruptionOutcome::Lost => "lost",
+        CorruptionOutcome::Undecided => "undecided",
     }
 }
 
 /// Computes the checksums of the whole units in a payload that starts at byte offset `start` of the volume.
-fn sums_of(bufs: &[BufSlice], start: u64) -> Sums {
+fn checksums_of(bufs: &[BufSlice], start: u64) -> Sums {
     let mut sums = Sums::new();
     let mut unit = [0; UNIT];
     let mut filled = 0;
@@ -99,8 +99,8 @@ fn sums_of(bufs: &[BufSlice], start: u64) -> Sums {
 }
 
 impl Device {
-    fn sums_at(&self, bufs: &[BufSlice], lba: u64) -> Sums {
-        sums_of(bufs, lba * u64::from(self.block_size))
+    fn checksums_at(&self, bufs: &[BufSlice], lba: u64) -> Sums {
+        checksums_of(bufs, lba * u64::from(self.block_size))
     }
 
     /// Records the checksums of a host write as it is submitted.
@@ -109,20 +109,20 @@ impl Device {
         if machine.keeps_sums()
             && let Some(host) = self.hosts.borrow().get(id.0 as usize)
         {
-            machine.note_sums(lba, blocks, &self.sums_at(&host.bufs, lba));
+            machine.note_sums(lba, blocks, &self.checksums_at(&host.bufs, lba));
         }
     }
 
     /// Whether a leg's completion can be accepted immediately: it needs no verification, or it is a host read whose
     /// checksums match.
-    pub(super) fn counts_at_once(&self, leg: LegId, io: IoId) -> bool {
+    pub(super) fn is_verified(&self, leg: LegId, io: IoId) -> bool {
         let machine = self.machine.borrow();
         match machine.to_check(leg, io) {
             None => true,
             Some((lba, blocks, Payload::Host(id))) => {
                 let hosts = self.hosts.borrow();
                 let Some(host) = hosts.get(id.0 as usize) else { return true };
-                machine.is_right(lba, blocks, &self.sums_at(&host.bufs, lba))
+                machine.is_right(lba, blocks, &self.checksums_at(&host.bufs, lba))
             }
             Some(_) => false,
         }
@@ -137,27 +137,27 @@ impl Device {
             Payload::Copy(slot) => self.copy_bufs(slot, blocks),
             Payload::Probe | Payload::None => return Input::LegDone { leg, io, result: Ok(()) },
         };
-        Input::ReadDone { leg, io, sums: self.sums_at(&bufs, lba).as_slice().into() }
+        Input::ReadDone { leg, io, sums: self.checksums_at(&bufs, lba).as_slice().into() }
     }
 
     /// Reads blocks from a leg to compute their checksums.
-    pub(super) fn sum_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
-        self.look_at_share(core);
-        self.tell_scrub(core, lba);
+    pub(super) fn checksum_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
+        self.update_share(core);
+        self.report_scrub_progress(core, lba);
         let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
         let into = Buf::alloc_unpooled(blocks as usize * self.block_size as usize).into_slice();
         let bufs = smallvec::smallvec![into.clone()];
         self.send(core, &chan, (leg, io, Part::Sums(into, lba)), IoOp::Read, (lba, u64::from(blocks)), bufs);
     }
 
-    pub(super) fn sums_read(&self, (leg, io): (LegId, IoId), into: BufSlice, lba: u64) -> Input {
-        Input::Sums { leg, io, sums: self.sums_at(&[into], lba).as_slice().into() }
+    pub(super) fn checksums_read(&self, (leg, io): (LegId, IoId), into: BufSlice, lba: u64) -> Input {
+        Input::Sums { leg, io, sums: self.checksums_at(&[into], lba).as_slice().into() }
     }
 
     /// Starts a scrub at the byte offset `from_bytes`.
     pub fn scrub_begin(self: &Rc<Self>, core: &Core, scrub: String, from_bytes: u64, bytes_per_s: u64) {
         let mut findings = self.findings.borrow_mut();
-        (findings.scrub, findings.finished, findings.told) = (scrub, false, 0);
+        (findings.scrub, findings.finished, findings.last_reported) = (scrub, false, 0);
         drop(findings);
         self.input(core, Input::ScrubBegin { from: from_bytes / u64::from(self.block_size), bytes_per_s });
         self.count_rebuilds();
@@ -181,27 +181,26 @@ impl Device {
     }
 
     /// Emits a progress event whenever the scrub advances by one step.
-    fn tell_scrub(&self, core: &Core, lba: u64) {
+    fn report_scrub_progress(&self, core: &Core, lba: u64) {
         let step = lba * PROGRESS_STEPS / self.machine.borrow().config().size_blocks.max(1);
-        let told = std::mem::replace(&mut self.findings.borrow_mut().told, step);
-        if step > told {
+        let last_reported = std::mem::replace(&mut self.findings.borrow_mut().last_reported, step);
+        if step > last_reported {
             self.event(core, "scrub", json!({ "state": "running" }));
         }
     }
 
     /// Logs and records corrupt blocks on a leg, and emits an event.
-    pub(super) fn tell_rot(&self, core: &Core, leg: LegId, (lba, blocks): (u64, u32), result: RotOutcome) {
+    pub(super) fn report_corruption(
+        &self,
+        core: &Core,
+        leg: LegId,
+        (lba, blocks): (u64, u32),
+        result: CorruptionOutcome,
+    ) {
         let replica = self.legs.borrow().get(&leg).map(|l| l.replica.clone()).unwrap_or_default();
         let (offset, length) = (lba * u64::from(self.block_size), u64::from(blocks) * u64::from(self.block_size));
         let outcome = outcome_word(result);
-        tracing::error!(
-            mirror = self.name,
-            replica,
-            offset,
-            length,
-            outcome,
-            "data corruption detected on a replica"
-        );
+        tracing::error!(mirror = self.name, replica, offset, length, outcome, "data corruption detected on a replica");
         let place = json!({ "replica": replica, "offset": offset, "length": length, "outcome": outcome });
         self.findings.borrow_mut().note(place.clone(), result);
         self.event(core, "corruption", place);
@@ -238,12 +237,12 @@ mod tests {
             starts.zip(ends).map(|(from, to)| Buf::copy_of(&bytes[from..to]).into_slice()).collect()
         };
         for at in [vec![], vec![1], vec![4096, 8192], vec![5000, 5001, 12_000]] {
-            assert_eq!(sums_of(&cut(&at), 0).as_slice(), whole, "{at:?}");
+            assert_eq!(checksums_of(&cut(&at), 0).as_slice(), whole, "{at:?}");
         }
         // The payload starts 512 bytes before the end of a unit, so its first 512 bytes belong to a partial unit.
         let shifted = [Buf::copy_of(&[1; 512]).into_slice(), Buf::copy_of(&bytes[..UNIT + 100]).into_slice()];
-        assert_eq!(sums_of(&shifted, 3584).as_slice(), &whole[..1]);
-        assert!(sums_of(&cut(&[]), 100).len() == 2 && sums_of(&[], 0).is_empty());
-        assert!(sum_options(8192, true).is_none() && sum_options(512, true).is_some_and(|o| o.blocks == 8));
+        assert_eq!(checksums_of(&shifted, 3584).as_slice(), &whole[..1]);
+        assert!(checksums_of(&cut(&[]), 100).len() == 2 && checksums_of(&[], 0).is_empty());
+        assert!(checksum_options(8192, true).is_none() && checksum_options(512, true).is_some_and(|o| o.blocks == 8));
     }
 }

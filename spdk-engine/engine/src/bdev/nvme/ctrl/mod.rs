@@ -40,11 +40,11 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::reactor::{Core, CoreId};
 
 /// Timeout of the liveness probe that is sent when I/O makes no progress.
-const SIGN_OF_LIFE_NS: Nanos = NANOS_PER_S;
+const LIVENESS_PROBE_NS: Nanos = NANOS_PER_S;
 
 /// A core that uses the controller.
 #[derive(Debug)]
-struct Seat {
+struct CoreQueue {
     core: CoreId,
     instance: u64,
     qid: Option<u16>,
@@ -65,7 +65,7 @@ pub struct Ctrl {
     /// Number of a session that was lost before it was put into use.
     broken: Cell<u64>,
     controller: RefCell<Option<Rc<Controller>>>,
-    seats: RefCell<Vec<Seat>>,
+    core_queues: RefCell<Vec<CoreQueue>>,
     /// The most recently assigned queue ID.
     last_qid: Cell<u16>,
     pub(super) bdevs: RefCell<BTreeMap<u32, Arc<NvmeBdev>>>,
@@ -119,7 +119,7 @@ impl Ctrl {
             session: Cell::new(0),
             broken: Cell::new(0),
             controller: RefCell::new(None),
-            seats: RefCell::default(),
+            core_queues: RefCell::default(),
             last_qid: Cell::new(0),
             bdevs: RefCell::default(),
             wake: RefCell::new(None),
@@ -213,7 +213,7 @@ impl Ctrl {
             State::Enabled | State::Failed => self.start_recovery(),
             State::ReconnectDelayed => self.wake_up(),
             State::Resetting => {}
-            State::Deleting => self.answer_waiters(false),
+            State::Deleting => self.notify_waiters(false),
         }
         outcome.await.unwrap_or(false)
     }
@@ -229,7 +229,7 @@ impl Ctrl {
     }
 
     async fn remove(self: &Rc<Self>) {
-        self.answer_waiters(false);
+        self.notify_waiters(false);
         if self.controller.borrow().is_none() {
             self.post_all(Down::Failed);
         }
@@ -259,20 +259,20 @@ impl Ctrl {
 }
 
 /// Handles a data core's request for a queue.
-pub fn want_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
+pub fn request_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
     let Some(ctrl) = Controllers::by_id(core, id) else {
         return core.post(from, move |core| queue::down(core, id, instance, Down::Failed));
     };
-    let seat = Seat { core: from, instance, qid: None };
+    let seat = CoreQueue { core: from, instance, qid: None };
     if ctrl.failing.get() || ctrl.is_deleting() {
         ctrl.post_down(&seat, Down::Failed);
     }
-    ctrl.seats.borrow_mut().push(seat);
+    ctrl.core_queues.borrow_mut().push(seat);
     let controller = ctrl.controller.borrow().clone();
     if let Some(controller) = controller.filter(|_| ctrl.state.get() == State::Enabled) {
         let session = ctrl.session.get();
         core.spawn(async move {
-            if let Err(error) = ctrl.open_seats(session, &controller).await {
+            if let Err(error) = ctrl.connect_queues(session, &controller).await {
                 ctrl.session_lost(session, &error.to_string());
             }
         });
@@ -282,7 +282,7 @@ pub fn want_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
 /// Handles a data core's notification that it has closed its queue.
 pub fn release_queue(core: &Core, id: u64, from: CoreId, instance: u64) {
     if let Some(ctrl) = Controllers::by_id(core, id) {
-        ctrl.seats.borrow_mut().retain(|s| s.core != from || s.instance != instance);
+        ctrl.core_queues.borrow_mut().retain(|s| s.core != from || s.instance != instance);
     }
 }
 
@@ -295,16 +295,16 @@ pub fn lost(core: &Core, id: u64, session: u64, loss: &str) {
 
 /// Handles a data core's notification that I/O in `session` makes no progress. The session is lost if the controller
 /// does not respond to a Keep Alive either.
-pub fn ask(core: &Core, id: u64, session: u64) {
+pub fn probe_liveness(core: &Core, id: u64, session: u64) {
     let Some(ctrl) = Controllers::by_id(core, id) else { return };
     let controller = ctrl.controller().filter(|_| ctrl.state.get() == State::Enabled && ctrl.session.get() == session);
     if let Some(controller) = controller {
-        controller.ask(core, SIGN_OF_LIFE_NS);
+        controller.probe_liveness(core, LIVENESS_PROBE_NS);
     }
 }
 
 /// Rescans after a data core has received a path error, because the ANA states may have changed.
-pub fn look_again(core: &Core, id: u64) {
+pub fn rescan_after_path_error(core: &Core, id: u64) {
     if let Some(ctrl) = Controllers::by_id(core, id) {
         core.spawn(async move { ctrl.scan_after_event().await });
     }

@@ -90,7 +90,7 @@ impl Ctrl {
         self.bdevs.borrow_mut().retain(|_, device| !device.leave(self.core(), self.shared.id));
         if count > 0 && self.bdevs.borrow().is_empty() {
             let unused = async {
-                while !self.seats.borrow().is_empty() {
+                while !self.core_queues.borrow().is_empty() {
                     self.core().sleep(NANOS_PER_MS).await;
                 }
             };

@@ -45,7 +45,7 @@ impl Ctrl {
         self.arm_fast_fail();
         if self.shared.no_replay && self.timeouts.ctrlr_loss_sec == 0 && self.waiters.borrow().is_empty() {
             // The caller must prepare the target before the next session may start, and then requests a reset.
-            return self.give_up().await;
+            return self.stop_reconnecting().await;
         }
         let mut quick = QUICK_RETRY_NS;
         let mut attempts = 0;
@@ -65,24 +65,24 @@ impl Ctrl {
                 }
             }
             attempts = 0;
-            self.answer_waiters(outcome.is_ok());
+            self.notify_waiters(outcome.is_ok());
             let Err(error) = outcome else {
                 tracing::info!(controller = self.shared.name, "session restored");
                 return;
             };
             tracing::warn!(controller = self.shared.name, %error, "reconnect failed");
-            if error.is_refused_host() {
+            if error.is_host_rejected() {
                 self.post_all(Down::Refused);
             }
-            let Some(delay) = self.next_attempt(lost_at, error.is_refused_host(), &mut quick) else {
-                return self.give_up().await;
+            let Some(delay) = self.next_attempt(lost_at, error.is_host_rejected(), &mut quick) else {
+                return self.stop_reconnecting().await;
             };
             self.state.set(State::ReconnectDelayed);
             let (sender, woken) = oneshot::channel();
             *self.wake.borrow_mut() = Some(sender);
             let _ = core.timeout(delay, woken).await;
         }
-        self.answer_waiters(false);
+        self.notify_waiters(false);
     }
 
     /// Returns the delay before the next attempt, or `None` if there is no further attempt.
@@ -101,7 +101,7 @@ impl Ctrl {
 
     /// Stops reconnecting. As in SPDK, a controller without timeouts is kept, and one whose loss timeout has expired is
     /// removed.
-    async fn give_up(self: &Rc<Self>) {
+    async fn stop_reconnecting(self: &Rc<Self>) {
         if self.timeouts.ctrlr_loss_sec == 0 {
             self.state.set(State::Failed);
             self.post_all(Down::Failed);
@@ -132,7 +132,7 @@ impl Ctrl {
         self.restored.get() <= lost
     }
 
-    pub(super) fn answer_waiters(&self, done: bool) {
+    pub(super) fn notify_waiters(&self, done: bool) {
         for waiter in std::mem::take(&mut *self.waiters.borrow_mut()) {
             let _ = waiter.send(done);
         }

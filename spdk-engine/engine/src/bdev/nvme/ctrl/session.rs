@@ -5,7 +5,7 @@ use std::rc::{Rc, Weak};
 use futures::future::join_all;
 use nvme_wire::features::AsyncEvent;
 
-use super::{Ctrl, Seat, State};
+use super::{CoreQueue, Ctrl, State};
 use crate::bdev::nvme::queue::{self, Down};
 use crate::nvme::controller::connect_socket;
 use crate::nvme::{Controller, ControllerEvents, HostError, Loss};
@@ -37,7 +37,7 @@ impl Ctrl {
         self.shared.learn(&controller, &self.trid(controller.params().address));
         controller.watch(&core, Rc::new(SessionEvents { ctrl: Rc::downgrade(self), session }));
         self.scan(&controller).await?;
-        self.open_seats(session, &controller).await?;
+        self.connect_queues(session, &controller).await?;
         self.check(session)?;
         self.failing.set(false);
         self.restored.set(session);
@@ -54,7 +54,7 @@ impl Ctrl {
     }
 
     /// Connects all queues that are not connected, including those requested in the meantime.
-    pub(super) async fn open_seats(
+    pub(super) async fn connect_queues(
         self: &Rc<Self>,
         session: u64,
         controller: &Rc<Controller>,
@@ -84,49 +84,49 @@ impl Ctrl {
 
     /// Assigns a queue ID to every core that lacks one. If none is free, that core's I/O fails.
     fn assign(&self, controller: &Controller) -> Vec<(CoreId, u64, u16)> {
-        let mut seats = self.seats.borrow_mut();
+        let mut core_queues = self.core_queues.borrow_mut();
         let mut given = Vec::new();
-        for index in 0..seats.len() {
-            if seats[index].qid.is_some() {
+        for index in 0..core_queues.len() {
+            if core_queues[index].qid.is_some() {
                 continue;
             }
             let most = controller.io_queues().min(0xFFFE) as u16;
-            let Some(qid) = self.free_qid(&seats, most) else {
+            let Some(qid) = self.free_qid(&core_queues, most) else {
                 tracing::error!(controller = self.shared.name, most, "no I/O queue left for another core");
-                self.post_down(&seats[index], Down::Failed);
+                self.post_down(&core_queues[index], Down::Failed);
                 continue;
             };
-            seats[index].qid = Some(qid);
-            given.push((seats[index].core, seats[index].instance, qid));
+            core_queues[index].qid = Some(qid);
+            given.push((core_queues[index].core, core_queues[index].instance, qid));
         }
         given
     }
 
     /// Allocates queue IDs round-robin, because the controller may not have noticed yet that a recently released ID is
     /// free.
-    fn free_qid(&self, seats: &[Seat], most: u16) -> Option<u16> {
+    fn free_qid(&self, core_queues: &[CoreQueue], most: u16) -> Option<u16> {
         let last = self.last_qid.get().min(most);
-        let used = |qid: &u16| seats.iter().any(|s| s.qid == Some(*qid));
+        let used = |qid: &u16| core_queues.iter().any(|s| s.qid == Some(*qid));
         let qid = (last + 1..=most).chain(1..=last).find(|qid| !used(qid))?;
         self.last_qid.set(qid);
         Some(qid)
     }
 
-    pub(super) fn post_down(&self, seat: &Seat, why: Down) {
+    pub(super) fn post_down(&self, seat: &CoreQueue, why: Down) {
         let (id, instance) = (self.shared.id, seat.instance);
         self.core().post(seat.core, move |core| queue::down(core, id, instance, why));
     }
 
     pub(super) fn post_all(&self, why: Down) {
         self.failing.set(self.failing.get() || why == Down::Failed);
-        self.seats.borrow().iter().for_each(|seat| self.post_down(seat, why));
+        self.core_queues.borrow().iter().for_each(|seat| self.post_down(seat, why));
     }
 
     /// Closes every connection of the session and waits for every core to confirm.
     pub(super) async fn end_session(&self, why: Down) {
         let core = self.core().clone();
         let mut closing = Vec::new();
-        for seat in self.seats.borrow_mut().iter_mut() {
+        for seat in self.core_queues.borrow_mut().iter_mut() {
             seat.qid = None;
             let (id, instance) = (self.shared.id, seat.instance);
             closing.push(core.call(seat.core, move |core| queue::down(core, id, instance, why)));

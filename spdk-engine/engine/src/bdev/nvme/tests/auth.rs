@@ -11,7 +11,7 @@ const SECRETS: [&str; 3] = [
 ];
 
 #[test]
-fn only_the_right_keys_attach_and_others_disturb_nobody() {
+fn only_correct_keys_attach_and_failures_do_not_affect_other_hosts() {
     engine(|engine| async move {
         engine.serve(512).await;
         let files = SECRETS.map(|_| tempfile::NamedTempFile::new().unwrap());

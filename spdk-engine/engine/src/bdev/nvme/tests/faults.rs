@@ -183,7 +183,7 @@ pub async fn aborts_and_keeps_its_session(engine: &Engine, attach: Value) {
 }
 
 #[test]
-fn what_is_overdue_is_aborted() {
+fn overdue_commands_are_aborted() {
     engine(|engine| async move {
         engine.serve_slow().await;
         let never = json!({ "delay_bdev_name": "D0", "latency_type": "avg_write", "latency_us": 3_600_000_000_u64 });
@@ -194,7 +194,7 @@ fn what_is_overdue_is_aborted() {
 
 /// Neither the command nor its Abort gets a response.
 #[test]
-fn an_abort_in_vain_loses_the_session() {
+fn unanswered_abort_loses_the_session() {
     engine(|engine| async move {
         let options = json!({ "timeout_us": 500_000, "timeout_admin_us": 50_000_000, "action_on_timeout": "abort",
             "keep_alive_timeout_ms": 0, "tcp_connect_timeout_ms": 2000 });
@@ -296,7 +296,7 @@ fn pass_on(mut from: TcpStream, mut to: TcpStream, still: &AtomicBool, fault: &G
 
 /// A hung target is detected long before its commands time out.
 #[test]
-fn io_that_makes_no_progress_asks_for_a_sign_of_life() {
+fn stalled_io_triggers_a_liveness_probe() {
     engine(|engine| async move {
         engine.serve(512).await;
         let relay = Relay::start(engine.port);
@@ -334,7 +334,7 @@ fn io_that_is_slow_keeps_its_session() {
 
 /// The target accepts the connection but never responds.
 #[test]
-fn a_silent_target_is_given_up() {
+fn connecting_to_a_silent_target_times_out() {
     engine(|engine| async move {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         engine.ok("bdev_nvme_set_options", json!({ "tcp_connect_timeout_ms": 100 })).await;

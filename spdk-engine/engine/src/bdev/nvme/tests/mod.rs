@@ -33,7 +33,7 @@ const NQN: &str = "nqn.2016-06.io.spdk:cnode1";
 const HOST: &str = "nqn.2026-11.io.addax:engine:v1:1:e1";
 const DATA: CoreId = CoreId(1);
 /// Generous timeout that only serves to end a hung test.
-const PATIENCE_NS: u64 = 60 * NANOS_PER_S;
+const TEST_TIMEOUT_NS: u64 = 60 * NANOS_PER_S;
 
 /// An engine with RPC methods.
 #[derive(Clone)]
@@ -69,7 +69,7 @@ fn engine<F: Future<Output = ()> + 'static>(body: impl FnOnce(Engine) -> F + 'st
         let engine = Engine { app: app.clone(), methods: Rc::new(methods), port };
         app.core().clone().spawn(async move {
             let core = app.core().clone();
-            *inside.borrow_mut() = core.timeout(PATIENCE_NS, body(engine)).await.is_some();
+            *inside.borrow_mut() = core.timeout(TEST_TIMEOUT_NS, body(engine)).await.is_some();
             core.stop();
         });
     })

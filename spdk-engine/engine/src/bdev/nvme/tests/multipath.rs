@@ -120,7 +120,7 @@ impl<'a, Call: AsyncFn(&str, Value) -> Value> Paths<'a, Call> {
         }
     }
 
-    pub async fn follow_ana_states_losses_and_wishes(&self) {
+    pub async fn follow_ana_states_losses_and_preferences(&self) {
         let engine = self.engine;
         self.attach(0, "multipath").await;
         let load = Load::start(engine);
@@ -199,8 +199,8 @@ impl Engine {
 }
 
 #[test]
-fn io_follows_ana_states_losses_and_wishes() {
-    engine(|engine| async move { engine.own_paths().await.follow_ana_states_losses_and_wishes().await });
+fn io_follows_ana_states_losses_and_preferences() {
+    engine(|engine| async move { engine.own_paths().await.follow_ana_states_losses_and_preferences().await });
 }
 
 #[test]

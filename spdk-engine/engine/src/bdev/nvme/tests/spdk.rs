@@ -156,14 +156,14 @@ fn several_paths_to_an_spdk_target() {
     spdk.serve();
     engine(|engine| async move {
         let paths = Paths::serve(&engine, async |method: &str, params| spdk.rpc(method, params)).await;
-        paths.follow_ana_states_losses_and_wishes().await;
+        paths.follow_ana_states_losses_and_preferences().await;
         paths.fail_over().await;
     });
 }
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn an_spdk_target_aborts_what_is_overdue() {
+fn spdk_target_aborts_overdue_commands() {
     let spdk = Spdk::start();
     spdk.serve();
     spdk.rpc("nvmf_subsystem_remove_ns", json!({ "nqn": NQN, "nsid": 1 }));

@@ -136,7 +136,7 @@ fn every_form_of_key_carries_io_beside_plain_hosts_and_no_other_attaches() {
 }
 
 #[test]
-fn a_handshake_proves_one_host_to_one_subsystem() {
+fn handshake_authenticates_one_host_to_one_subsystem() {
     const SECOND: &str = "nqn.2016-06.io.spdk:cnode2";
     engine(|engine| async move {
         engine.serve(512).await;
@@ -152,8 +152,8 @@ fn a_handshake_proves_one_host_to_one_subsystem() {
             engine.ok("nvmf_subsystem_add_host", json!({ "nqn": nqn, "host": host, "psk": "raw256" })).await;
         }
         let key = || tls_key(psk("raw256").offer(OTHER, NQN).unwrap());
-        assert!(engine.connect_by(key(), HOST, NQN).await.unwrap_err().is_refused_host());
-        assert!(engine.connect_by(key(), OTHER, SECOND).await.unwrap_err().is_refused_host());
+        assert!(engine.connect_by(key(), HOST, NQN).await.unwrap_err().is_host_rejected());
+        assert!(engine.connect_by(key(), OTHER, SECOND).await.unwrap_err().is_host_rejected());
         let dialects = psk("raw256").candidates(&key().identity);
         assert_eq!(dialects.len(), 2);
         for key in dialects {
@@ -163,8 +163,9 @@ fn a_handshake_proves_one_host_to_one_subsystem() {
         // A host that is not on the allow list gets the same rejection as without TLS. A wrong key causes a different
         // error.
         let (core, net) = (engine.app.core(), engine.app.net());
-        let stranger = ControllerParams { hostnqn: "nqn.2026-11.io.addax:host:stranger".into(), ..engine.params() };
-        assert!(Controller::connect(core, &**net, stranger).await.unwrap_err().is_refused_host());
+        let unauthenticated =
+            ControllerParams { hostnqn: "nqn.2026-11.io.addax:host:stranger".into(), ..engine.params() };
+        assert!(Controller::connect(core, &**net, unauthenticated).await.unwrap_err().is_host_rejected());
         engine.demand(Some("sha256")).await;
         let error = Controller::connect(core, &**net, engine.params()).await.unwrap_err();
         assert!(matches!(error, HostError::Handshake { is_denied: false, .. }), "{error}");
@@ -240,7 +241,7 @@ fn a_stream_gives_what_it_took_however_full_its_socket_is() {
 }
 
 #[test]
-fn a_proof_generates_the_key_that_a_secure_listener_demands() {
+fn authentication_generates_the_psk_for_a_secure_listener() {
     engine(|engine| async move {
         engine.serve(512).await;
         let _files = engine.add_keys().await;

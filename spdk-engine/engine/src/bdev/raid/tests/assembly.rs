@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 use crate::bdev::BdevInfo;
-use crate::bdev::raid::array::{Array, Judgement, State, judge};
+use crate::bdev::raid::array::{Array, State, SuperblockAction, evaluate_superblock};
 use blobstore_format::raid::{Level, Member, MemberState};
 
 #[test]
@@ -150,8 +150,8 @@ proptest! {
             // Recreating a RAID re-examines all the other disks.
             let mut queue = vec![*disk];
             while let Some(disk) = queue.pop() {
-                match judge(&disks[disk], &device(disk), known.as_ref()) {
-                    Judgement::Make { slot } => {
+                match evaluate_superblock(&disks[disk], &device(disk), known.as_ref()) {
+                    SuperblockAction::Make { slot } => {
                         let mut array = Array::from_superblock(&disks[disk]).unwrap();
                         if let Some(slot) = slot {
                             array.claimed(slot, &device(disk)).unwrap();
@@ -160,12 +160,12 @@ proptest! {
                         known = Some(array);
                         queue.extend(seen.iter().filter(|d| **d != disk));
                     }
-                    Judgement::Join { slot } => {
+                    SuperblockAction::Join { slot } => {
                         let array = known.as_mut().unwrap();
                         array.claimed(slot, &device(disk)).unwrap();
                         array.configured(slot);
                     }
-                    Judgement::Rejoin { .. } | Judgement::Leave(_) => {}
+                    SuperblockAction::Rejoin { .. } | SuperblockAction::Leave(_) => {}
                 }
                 if let Some(array) = &mut known
                     && array.state == State::Configuring

@@ -85,7 +85,7 @@ fn absent_members_are_awaited_by_name() {
 }
 
 #[test]
-fn a_write_that_a_member_fails_is_answered_once_the_others_say_so() {
+fn a_write_that_a_member_fails_completes_after_the_failure_is_recorded() {
     let disks = media(3);
     let mut world = world_with(&disks);
     create(&mut world, 3);

@@ -89,7 +89,7 @@ fn check(world: &mut World, writes: &Writes, when: u64) {
 }
 
 #[test]
-fn nothing_answered_is_lost_when_a_member_fails_at_any_step() {
+fn no_acknowledged_write_is_lost_when_a_member_fails_at_any_step() {
     for at in (1..420).step_by(29) {
         for victim in [1, 2, 3] {
             let disks = media(4);
@@ -106,7 +106,7 @@ fn nothing_answered_is_lost_when_a_member_fails_at_any_step() {
 }
 
 #[test]
-fn nothing_answered_is_lost_when_a_member_is_pulled_at_any_step() {
+fn no_acknowledged_write_is_lost_when_a_member_is_pulled_at_any_step() {
     for at in (1..420).step_by(31) {
         for victim in ["d1", "d2", "d3"] {
             let disks = media(4);
@@ -147,12 +147,12 @@ fn stop_and_find(steps: u64, fails: Option<(usize, u64)>) {
 }
 
 #[test]
-fn nothing_answered_is_lost_when_the_machine_stops_at_any_step() {
+fn no_acknowledged_write_is_lost_on_a_crash_at_any_step() {
     (1..420).step_by(23).for_each(|steps| stop_and_find(steps, None));
 }
 
 #[test]
-fn nothing_answered_is_lost_when_the_machine_stops_soon_after_a_member_has_failed() {
+fn no_acknowledged_write_is_lost_on_a_crash_soon_after_a_member_failure() {
     for at in [10, 120, 180] {
         (1..=14).for_each(|later| stop_and_find(at + later, Some((1, at))));
     }

@@ -63,8 +63,8 @@ impl Run {
     /// Delivers at most `chunk` bytes and handles all that follows from them.
     fn deliver(&mut self, chunk: usize) {
         let wire = &self.wire[self.delivered..];
-        let offered = chunk.min(wire.len());
-        self.delivered += receive(&mut self.session, &wire[..offered]);
+        let record_yield = chunk.min(wire.len());
+        self.delivered += receive(&mut self.session, &wire[..record_yield]);
         while let Some(slot) = self.session.next_command() {
             self.execute(slot);
         }

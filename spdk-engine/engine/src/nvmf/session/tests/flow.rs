@@ -92,7 +92,7 @@ fn an_aborted_command_is_answered_at_once_or_after_its_data_and_never_given_out(
         feed(&mut session, &host.capsule(&command(io::WRITE, cid, 8192), &[]));
     }
     assert_eq!(session.next_command(), None);
-    assert_eq!([1, 2, 2].map(|cid| session.abort(cid)), [Abort::Condemned, Abort::Condemned, Abort::Unknown]);
+    assert_eq!([1, 2, 2].map(|cid| session.abort(cid)), [Abort::Cancelled, Abort::Cancelled, Abort::Unknown]);
     let got = host.collect(&mut session);
     assert!(matches!(&got[..], [Got::R2t(r2t), Got::Response(cqe)]
         if r2t.cid == 1 && cqe.cid.get() == 2 && cqe.status() == Status::ABORTED_BY_REQUEST));

@@ -1,6 +1,6 @@
 //! Verifies the crash tests: each injected bug is detected at some crash point of some operation sequence.
 
-use lvol_core::planted::{Bug, plant};
+use lvol_core::injected::{Bug, plant};
 
 use crate::crash::cut;
 use crate::support::drawn;
@@ -8,16 +8,16 @@ use crate::support::drawn;
 /// Maximum number of operation sequences tried per bug.
 const PROGRAMS: u64 = 120;
 
-struct Planted;
+struct Injected;
 
-impl Planted {
+impl Injected {
     fn new(bug: Bug) -> Self {
         plant(Some(bug));
         Self
     }
 }
 
-impl Drop for Planted {
+impl Drop for Injected {
     fn drop(&mut self) {
         plant(None);
     }
@@ -25,7 +25,7 @@ impl Drop for Planted {
 
 /// The first program that shows the bug, and how.
 fn found(bug: Bug) -> Option<(u64, String)> {
-    let _planted = Planted::new(bug);
+    let _injected = Injected::new(bug);
     (0..PROGRAMS).find_map(|seed| {
         let (setup, program) = drawn(seed);
         let quick = std::panic::catch_unwind(|| cut(seed, &setup, &program, 5));
@@ -38,7 +38,7 @@ fn found(bug: Bug) -> Option<(u64, String)> {
 }
 
 #[test]
-fn every_planted_bug_is_found() {
+fn every_injected_bug_is_found() {
     let mut missed = Vec::new();
     for bug in Bug::ALL {
         match found(bug) {

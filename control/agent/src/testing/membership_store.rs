@@ -14,7 +14,9 @@ use addax_api::access::Reservations;
 use futures::future::BoxFuture;
 use mirror_core::{Config, ConfigVersion, RecordError, SwapOutcome};
 
-use crate::arbiter::{Arbiter, Concluded, Conclusion, History, Judgement, judge, judge_checkpoints};
+use crate::membership_store::{
+    Conclusion, History, MembershipStore, UpdateDecision, WriteOutcome, decide_checkpoints, decide_update,
+};
 
 /// A fault injected into the next membership update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +25,7 @@ pub enum Fault {
     Lost,
     /// The request is committed. The caller sees an unknown outcome.
     CommittedSilently,
-    /// The request is delayed until [`MemoryArbiter::release`]. The caller sees an unknown outcome.
+    /// The request is delayed until [`MemoryStore::release`]. The caller sees an unknown outcome.
     Held,
 }
 
@@ -41,11 +43,11 @@ struct Store {
 
 /// In-memory membership store for tests.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryArbiter {
+pub struct MemoryStore {
     store: Arc<Mutex<Store>>,
 }
 
-impl MemoryArbiter {
+impl MemoryStore {
     /// Stores a record, as the volume's creator or another engine would.
     pub fn put(&self, volume: &str, config: Config) {
         self.lock().write(volume, config);
@@ -78,7 +80,7 @@ impl MemoryArbiter {
     }
 
     /// Sets whether the store is unreachable.
-    pub fn set_away(&self, away: bool) {
+    pub fn set_unreachable(&self, away: bool) {
         self.lock().away = away;
     }
 
@@ -115,10 +117,10 @@ impl Store {
         let Some((version, current)) = self.records.get(volume).cloned() else {
             return SwapOutcome::Unknown;
         };
-        let next = match judge(&current, expect, next) {
-            Judgement::Done => return SwapOutcome::Committed,
-            Judgement::Refuse => return SwapOutcome::Refused { current },
-            Judgement::Write(next) => *next,
+        let next = match decide_update(&current, expect, next) {
+            UpdateDecision::Done => return SwapOutcome::Committed,
+            UpdateDecision::Refuse => return SwapOutcome::Refused { current },
+            UpdateDecision::Write(next) => *next,
         };
         match self.faults.pop_front() {
             None => {
@@ -138,7 +140,7 @@ impl Store {
     }
 }
 
-impl Arbiter for MemoryArbiter {
+impl MembershipStore for MemoryStore {
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>> {
         Box::pin(async move {
             let store = self.lock();
@@ -157,19 +159,19 @@ impl Arbiter for MemoryArbiter {
         Box::pin(async move { self.lock().swap(volume, expect, next) })
     }
 
-    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded> {
+    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome> {
         Box::pin(async move {
             let mut store = self.lock();
             let away = store.away;
             let Some((version, current)) = store.records.get_mut(volume).filter(|_| !away) else {
-                return Concluded::Unknown;
+                return WriteOutcome::Unknown;
             };
-            match judge_checkpoints(current, of) {
-                Judgement::Refuse => return Concluded::Refused,
-                Judgement::Done => {}
-                Judgement::Write(next) => (*version, *current) = (*version + 1, *next),
+            match decide_checkpoints(current, of) {
+                UpdateDecision::Refuse => return WriteOutcome::Refused,
+                UpdateDecision::Done => {}
+                UpdateDecision::Write(next) => (*version, *current) = (*version + 1, *next),
             }
-            Concluded::Done
+            WriteOutcome::Done
         })
     }
 
@@ -196,15 +198,15 @@ impl Arbiter for MemoryArbiter {
         volume: &'a str,
         instance: &'a str,
         next: &'a Reservations,
-    ) -> BoxFuture<'a, Concluded> {
+    ) -> BoxFuture<'a, WriteOutcome> {
         Box::pin(async move {
             let mut store = self.lock();
             match store.records.get(volume).filter(|_| !store.away) {
-                None => Concluded::Unknown,
-                Some((_, record)) if record.engine_incarnation.as_str() != instance => Concluded::Refused,
+                None => WriteOutcome::Unknown,
+                Some((_, record)) if record.engine_incarnation.as_str() != instance => WriteOutcome::Refused,
                 Some(_) => {
                     store.reservations.insert(volume.to_owned(), next.clone());
-                    Concluded::Done
+                    WriteOutcome::Done
                 }
             }
         })
@@ -215,20 +217,20 @@ impl Arbiter for MemoryArbiter {
         volume: &'a str,
         expect: Option<&'a ConfigVersion>,
         conclusion: &'a Conclusion,
-    ) -> BoxFuture<'a, Concluded> {
+    ) -> BoxFuture<'a, WriteOutcome> {
         Box::pin(async move {
             let mut store = self.lock();
             if store.away {
-                return Concluded::Unknown;
+                return WriteOutcome::Unknown;
             }
             if store.records.get(volume).map(|(_, config)| config.version()).as_ref() != expect {
-                return Concluded::Refused;
+                return WriteOutcome::Refused;
             }
             store.write(volume, conclusion.config.clone());
             let told = store.told.entry(volume.to_owned()).or_default();
-            told.quarantined = conclusion.set_aside(&told.quarantined);
+            told.quarantined = conclusion.quarantined_after(&told.quarantined);
             addax_api::recovery::append(&mut told.accounts, conclusion.account.clone());
-            Concluded::Done
+            WriteOutcome::Done
         })
     }
 }
@@ -237,7 +239,7 @@ impl Arbiter for MemoryArbiter {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::arbiter::record_to_config;
+    use crate::membership_store::record_to_config;
     use addax_api::VolumeConfig;
 
     pub(crate) fn config(number: u64, in_sync: &[&str]) -> Config {
@@ -259,16 +261,16 @@ mod tests {
 
     /// Unknown outcome (rule 7): a queued request must not commit after a later request has settled the outcome.
     #[tokio::test]
-    async fn a_queued_request_fails_after_the_matter_was_settled() {
-        let arbiter = MemoryArbiter::default();
+    async fn queued_request_fails_after_the_outcome_is_settled() {
+        let membership_store = MemoryStore::default();
         let (base, add, leave) = (config(1, &["a"]), config(2, &["a", "c"]), config(2, &["a"]));
-        arbiter.put("v", base.clone());
-        arbiter.fault(Fault::Held);
-        assert_eq!(arbiter.swap("v", &base.version(), &add).await, SwapOutcome::Unknown);
-        assert_eq!(arbiter.read("v").await.unwrap(), base, "a re-read proves nothing");
-        assert_eq!(arbiter.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
-        assert_eq!(arbiter.release(), 0);
-        assert_eq!(arbiter.get("v").unwrap(), leave);
+        membership_store.put("v", base.clone());
+        membership_store.fault(Fault::Held);
+        assert_eq!(membership_store.swap("v", &base.version(), &add).await, SwapOutcome::Unknown);
+        assert_eq!(membership_store.read("v").await.unwrap(), base, "a re-read proves nothing");
+        assert_eq!(membership_store.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
+        assert_eq!(membership_store.release(), 0);
+        assert_eq!(membership_store.get("v").unwrap(), leave);
     }
 
     #[tokio::test]
@@ -278,34 +280,35 @@ mod tests {
             checkpoints: record.in_sync.iter().map(|replica| (replica.clone(), at(sequence))).collect(),
             ..record
         };
-        let (arbiter, base, leave) = (MemoryArbiter::default(), config(1, &["a", "b"]), with(config(2, &["a"]), 3));
-        arbiter.put("v", base.clone());
-        assert_eq!(arbiter.record_checkpoints("v", &with(base.clone(), 7)).await, Concluded::Done);
+        let (membership_store, base, leave) =
+            (MemoryStore::default(), config(1, &["a", "b"]), with(config(2, &["a"]), 3));
+        membership_store.put("v", base.clone());
+        assert_eq!(membership_store.record_checkpoints("v", &with(base.clone(), 7)).await, WriteOutcome::Done);
         for _ in 0..2 {
-            assert_eq!(arbiter.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
-            assert_eq!(arbiter.record_checkpoints("v", &with(base.clone(), 5)).await, Concluded::Done);
-            assert_eq!(arbiter.get("v").unwrap(), with(leave.clone(), 7));
+            assert_eq!(membership_store.swap("v", &base.version(), &leave).await, SwapOutcome::Committed);
+            assert_eq!(membership_store.record_checkpoints("v", &with(base.clone(), 5)).await, WriteOutcome::Done);
+            assert_eq!(membership_store.get("v").unwrap(), with(leave.clone(), 7));
         }
         let other =
             Config { engine_incarnation: mirror_core::EngineIncarnation::new("other").unwrap(), ..with(base, 9) };
-        assert_eq!(arbiter.record_checkpoints("v", &other).await, Concluded::Refused);
+        assert_eq!(membership_store.record_checkpoints("v", &other).await, WriteOutcome::Refused);
     }
 
     #[tokio::test]
-    async fn sending_again_tells_what_became_of_it() {
-        let arbiter = MemoryArbiter::default();
+    async fn retry_reveals_the_outcome() {
+        let membership_store = MemoryStore::default();
         let (base, next) = (config(1, &["a", "b"]), config(2, &["a"]));
         for (fault, commits) in [(Fault::Lost, 2), (Fault::CommittedSilently, 2), (Fault::Held, 2)] {
-            let arbiter = MemoryArbiter::default();
-            arbiter.put("v", base.clone());
-            arbiter.fault(fault);
-            assert_eq!(arbiter.swap("v", &base.version(), &next).await, SwapOutcome::Unknown);
-            assert_eq!(arbiter.swap("v", &base.version(), &next).await, SwapOutcome::Committed, "{fault:?}");
-            assert_eq!(arbiter.release(), 0, "{fault:?}");
-            assert_eq!(arbiter.history("v").len(), commits, "{fault:?}");
+            let membership_store = MemoryStore::default();
+            membership_store.put("v", base.clone());
+            membership_store.fault(fault);
+            assert_eq!(membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Unknown);
+            assert_eq!(membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Committed, "{fault:?}");
+            assert_eq!(membership_store.release(), 0, "{fault:?}");
+            assert_eq!(membership_store.history("v").len(), commits, "{fault:?}");
         }
-        arbiter.put("v", config(5, &["b"]));
-        let outcome = arbiter.swap("v", &base.version(), &next).await;
+        membership_store.put("v", config(5, &["b"]));
+        let outcome = membership_store.swap("v", &base.version(), &next).await;
         assert_eq!(outcome, SwapOutcome::Refused { current: config(5, &["b"]) });
     }
 }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::opener::recover::{
-    AskReason, Evidence, Recovery, ReplicaKnows, Report, fence_epoch, may_delete, recover,
+    Evidence, ManualRecoveryReason, Recovery, ReplicaView, Report, fence_epoch, may_delete, recover,
 };
 use mirror_core::{Config, ConfigVersion, EngineIncarnation, Epoch, Lineage, ReplicaId, SwapOutcome};
 
@@ -16,7 +16,7 @@ use crate::model_bug::ModelBug;
 use crate::world::{Event, REPLICAS, World, name, replica_id};
 
 #[derive(Debug)]
-pub(crate) struct Arbiter {
+pub(crate) struct MembershipStore {
     pub(crate) record: Config,
     /// Earlier versions of the record.
     past: Vec<Config>,
@@ -31,7 +31,7 @@ pub(crate) struct Arbiter {
     recoveries: u32,
 }
 
-impl Arbiter {
+impl MembershipStore {
     pub(crate) fn new(record: Config) -> Self {
         let lineages = [record.lineage.clone()].into();
         Self {
@@ -81,9 +81,9 @@ impl Arbiter {
 impl World {
     /// Executes a membership update from an engine.
     pub(crate) fn swap(&mut self, expect: &ConfigVersion, next: Config) -> Result<Option<SwapOutcome>, String> {
-        let before = self.arbiter.record.clone();
-        let outcome = self.arbiter.swap(expect, next);
-        let after = self.arbiter.record.clone();
+        let before = self.membership_store.record.clone();
+        let outcome = self.membership_store.swap(expect, next);
+        let after = self.membership_store.record.clone();
         self.note_record(&before, &after);
         self.revert_recorded(&before, &after);
         self.check_evidence(&before, &after);
@@ -91,40 +91,41 @@ impl World {
     }
 
     /// Restores the membership store from an old backup, or deletes its record.
-    pub(crate) fn restore_arbiter(&mut self) {
+    pub(crate) fn restore_membership_store(&mut self) {
         // The simulated recovery cannot handle a replica that never had a superblock: that case needs an operator.
         let carried = (0..REPLICAS).all(|r| self.replicas[r].superblock().is_some());
-        if self.arbiter.hold || !carried || self.arbiter.past.is_empty() {
+        if self.membership_store.hold || !carried || self.membership_store.past.is_empty() {
             return;
         }
         let gone = self.rng.permille(300);
-        let copy = self.rng.index(self.arbiter.past.len());
-        self.arbiter.lost_members = self.arbiter.record.in_sync.clone();
-        self.arbiter.record = self.arbiter.past[copy].clone();
-        self.arbiter.past.truncate(copy);
+        let copy = self.rng.index(self.membership_store.past.len());
+        self.membership_store.lost_members = self.membership_store.record.in_sync.clone();
+        self.membership_store.record = self.membership_store.past[copy].clone();
+        self.membership_store.past.truncate(copy);
         self.trace(|| if gone { "the record is gone".to_owned() } else { "the record is an old copy".to_owned() });
         if self.breaks(ModelBug::Rule21NoHold) {
-            return self.manager.doubt();
+            return self.manager.suspect_engine();
         }
-        (self.arbiter.hold, self.arbiter.gone) = (true, gone);
+        (self.membership_store.hold, self.membership_store.gone) = (true, gone);
         self.end_if_nothing_survives();
         self.post(20 * MS, Event::Recover);
     }
 
     /// Makes one recovery attempt: fences every replica, reads it once it is drained, and decides on the record.
     pub(crate) fn recover_step(&mut self) {
-        if !self.arbiter.hold {
+        if !self.membership_store.hold {
             return;
         }
-        let author: EngineIncarnation = name(EngineIncarnation::new(&format!("recovery-{}", self.arbiter.recoveries)));
-        let epoch = fence_epoch(self.replicas.iter().map(|r| r.epoch).chain([self.arbiter.record.epoch]));
+        let author: EngineIncarnation =
+            name(EngineIncarnation::new(&format!("recovery-{}", self.membership_store.recoveries)));
+        let epoch = fence_epoch(self.replicas.iter().map(|r| r.epoch).chain([self.membership_store.record.epoch]));
         let mut replicas = BTreeMap::new();
         for r in 0..REPLICAS {
             let report = self.fence_and_read(r, epoch, &author);
             replicas.insert(replica_id(r), report);
         }
-        let new_lineage: Lineage = name(Lineage::new(&format!("l1-{}", self.arbiter.recoveries + 1)));
-        let record = (!self.arbiter.gone).then(|| self.arbiter.record.clone());
+        let new_lineage: Lineage = name(Lineage::new(&format!("l1-{}", self.membership_store.recoveries + 1)));
+        let record = (!self.membership_store.gone).then(|| self.membership_store.record.clone());
         match recover(&Evidence { record, replicas, new_lineage, author }) {
             Recovery::Wait(missing) => {
                 self.trace(|| format!("recovery waits for {missing:?}"));
@@ -132,13 +133,15 @@ impl World {
             }
             // A replica may have been unreachable since an earlier recovery. Only an operator knows which lineage to
             // continue.
-            Recovery::Ask(AskReason::Lineages(_)) if self.arbiter.recoveries > 0 => self.operator_asked(),
+            Recovery::Ask(ManualRecoveryReason::Lineages(_)) if self.membership_store.recoveries > 0 => {
+                self.needs_operator()
+            }
             Recovery::Ask(reason) => self.fail(format!("the recovery must ask: {reason}")),
             Recovery::Keep => self.recovered(None),
             Recovery::Raise(config) => self.recovered(Some(*config)),
             Recovery::Rebuild(mut config) => {
                 if self.breaks(ModelBug::Rule11SameLineage) {
-                    config.lineage = self.arbiter.record.lineage.clone();
+                    config.lineage = self.membership_store.record.lineage.clone();
                 }
                 self.recovered(Some(*config));
             }
@@ -148,7 +151,7 @@ impl World {
     /// Simulates an operator deleting a replica: the agent deletes the data as soon as the deletion rule (rule 22)
     /// allows.
     pub(crate) fn delete_step(&mut self, r: usize, until: u64) {
-        let record = self.arbiter.read();
+        let record = self.membership_store.read();
         let report = self.report(r);
         let hasty = self.breaks(ModelBug::Rule22DeleteAtOnce);
         if hasty || may_delete(record.as_ref(), &replica_id(r), &report).is_ok() {
@@ -164,7 +167,7 @@ impl World {
         let replica = &self.replicas[r];
         match replica.superblock() {
             _ if !replica.up => Report::Unread,
-            Some(superblock) => Report::Knows(Box::new(ReplicaKnows::of(&superblock, replica.epoch))),
+            Some(superblock) => Report::Knows(Box::new(ReplicaView::of(&superblock, replica.epoch))),
             None => Report::Unread,
         }
     }
@@ -185,20 +188,20 @@ impl World {
     fn recovered(&mut self, record: Option<Config>) {
         self.trace(|| format!("recovered: {record:?}"));
         if let Some(record) = record {
-            let old = &self.arbiter.record;
+            let old = &self.membership_store.record;
             let changed = record.in_sync != old.in_sync || record.config_number != old.config_number;
-            if changed && self.arbiter.lineages.contains(&record.lineage) {
+            if changed && self.membership_store.lineages.contains(&record.lineage) {
                 return self.fail(format!("a record was rebuilt under the lineage {} of another one", record.lineage));
             }
-            self.arbiter.lineages.insert(record.lineage.clone());
-            self.arbiter.record = record;
+            self.membership_store.lineages.insert(record.lineage.clone());
+            self.membership_store.record = record;
             self.note_unknown(None);
         }
         let known = self.replicas.iter().filter_map(|r| r.superblock()).map(|s| s.record.epoch.0).max();
         self.history.record_recovered(known.unwrap_or_default());
-        self.arbiter.recoveries += 1;
+        self.membership_store.recoveries += 1;
         self.outcome.recoveries += 1;
-        (self.arbiter.hold, self.arbiter.gone) = (false, false);
-        self.manager.doubt();
+        (self.membership_store.hold, self.membership_store.gone) = (false, false);
+        self.manager.suspect_engine();
     }
 }

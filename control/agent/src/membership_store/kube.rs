@@ -30,8 +30,8 @@ use addax_api::{NAMESPACE, Volume, VolumeConfig, VolumeStatus};
 use serde_json::json;
 
 use super::{
-    Arbiter, Concluded, Conclusion, History, Judgement, READ_DEADLINE, SWAP_DEADLINE, config_to_record, judge,
-    judge_checkpoints, record_to_config,
+    Conclusion, History, MembershipStore, READ_DEADLINE, SWAP_DEADLINE, UpdateDecision, WriteOutcome, config_to_record,
+    decide_checkpoints, decide_update, record_to_config,
 };
 
 /// Maximum number of concurrent requests.
@@ -41,14 +41,14 @@ const CHECKPOINT_REQUESTS_MAX: usize = 8;
 
 /// Membership store backed by the Kubernetes API.
 #[derive(Clone)]
-pub struct KubeArbiter {
+pub struct KubeStore {
     volumes: Api<DynamicObject>,
     replicas: Api<DynamicObject>,
-    turns: Arc<Semaphore>,
-    checkpoint_turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
+    checkpoint_permits: Arc<Semaphore>,
 }
 
-impl std::fmt::Debug for KubeArbiter {
+impl std::fmt::Debug for KubeStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("KubeArbiter").finish_non_exhaustive()
     }
@@ -61,15 +61,15 @@ enum Attempt {
     Conflict,
 }
 
-impl KubeArbiter {
+impl KubeStore {
     /// Creates a membership store that uses `client`.
     pub fn new(client: kube::Client) -> Self {
         let api = |resource| Api::namespaced_with(client.clone(), NAMESPACE, &resource);
         Self {
             volumes: api(ApiResource::erase::<Volume>(&())),
             replicas: api(ApiResource::erase::<addax_api::Replica>(&())),
-            turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            checkpoint_turns: Arc::new(Semaphore::new(CHECKPOINT_REQUESTS_MAX)),
+            permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            checkpoint_permits: Arc::new(Semaphore::new(CHECKPOINT_REQUESTS_MAX)),
         }
     }
 
@@ -79,7 +79,7 @@ impl KubeArbiter {
 
     async fn object_of(&self, api: &Api<DynamicObject>, name: &str) -> Result<DynamicObject, RecordError> {
         let read = async {
-            let _turn = self.turns.acquire().await;
+            let _turn = self.permits.acquire().await;
             api.get(name).await
         };
         match timeout(READ_DEADLINE, read).await {
@@ -98,7 +98,7 @@ impl KubeArbiter {
 
     /// Writes the status. The caller may cancel at any time, even before the request is sent.
     async fn write(&self, volume: &str, object: &DynamicObject) -> kube::Result<DynamicObject> {
-        let _turn = self.turns.acquire().await;
+        let _turn = self.permits.acquire().await;
         crate::steps::before("record");
         self.volumes.replace_status(volume, &PostParams::default(), object).await
     }
@@ -123,10 +123,10 @@ impl KubeArbiter {
         let Ok((mut object, current)) = self.get(volume).await else {
             return Attempt::Settled(SwapOutcome::Unknown);
         };
-        let next = match judge(&current, expect, next) {
-            Judgement::Done => return Attempt::Settled(SwapOutcome::Committed),
-            Judgement::Refuse => return Attempt::Settled(SwapOutcome::Refused { current }),
-            Judgement::Write(next) => next,
+        let next = match decide_update(&current, expect, next) {
+            UpdateDecision::Done => return Attempt::Settled(SwapOutcome::Committed),
+            UpdateDecision::Refuse => return Attempt::Settled(SwapOutcome::Refused { current }),
+            UpdateDecision::Write(next) => next,
         };
         let Ok(record) = serde_json::to_value(keep_order(&object, config_to_record(&next))) else {
             return Attempt::Settled(SwapOutcome::Unknown);
@@ -147,27 +147,27 @@ impl KubeArbiter {
     }
 }
 
-impl KubeArbiter {
+impl KubeStore {
     /// One attempt to record checkpoints; `None` after a conflict with another writer of the object.
-    async fn record_checkpoints_once(&self, volume: &str, of: &Config) -> Option<Concluded> {
-        let Ok((object, current)) = self.get(volume).await else { return Some(Concluded::Unknown) };
-        let next = match judge_checkpoints(&current, of) {
-            Judgement::Done => return Some(Concluded::Done),
-            Judgement::Refuse => return Some(Concluded::Refused),
-            Judgement::Write(next) => next,
+    async fn record_checkpoints_once(&self, volume: &str, of: &Config) -> Option<WriteOutcome> {
+        let Ok((object, current)) = self.get(volume).await else { return Some(WriteOutcome::Unknown) };
+        let next = match decide_checkpoints(&current, of) {
+            UpdateDecision::Done => return Some(WriteOutcome::Done),
+            UpdateDecision::Refuse => return Some(WriteOutcome::Refused),
+            UpdateDecision::Write(next) => next,
         };
         // This update is frequent, so it sends only what changes. The resource version makes it a compare-and-swap.
         let patch = json!({
             "metadata": {"resourceVersion": object.metadata.resource_version},
             "status": {"config": {"checkpoints": config_to_record(&next).checkpoints}},
         });
-        let _turn = self.turns.acquire().await;
+        let _turn = self.permits.acquire().await;
         match self.volumes.patch_status(volume, &PatchParams::default(), &Patch::Merge(patch)).await {
-            Ok(_) => Some(Concluded::Done),
+            Ok(_) => Some(WriteOutcome::Done),
             Err(kube::Error::Api(status)) if status.code == 409 => None,
             Err(error) => {
                 tracing::warn!(volume, %error, "checkpoints may not have been recorded");
-                Some(Concluded::Unknown)
+                Some(WriteOutcome::Unknown)
             }
         }
     }
@@ -178,30 +178,30 @@ impl KubeArbiter {
         volume: &str,
         expect: Option<&ConfigVersion>,
         conclusion: &Conclusion,
-    ) -> Option<Concluded> {
-        let Ok(mut object) = self.object(volume).await else { return Some(Concluded::Unknown) };
-        let Ok(history) = history_of(volume, &object) else { return Some(Concluded::Unknown) };
+    ) -> Option<WriteOutcome> {
+        let Ok(mut object) = self.object(volume).await else { return Some(WriteOutcome::Unknown) };
+        let Ok(history) = history_of(volume, &object) else { return Some(WriteOutcome::Unknown) };
         if let Some(account) = recovery::find(&history.accounts, &conclusion.account.id) {
             let done = account.outcome == RecoveryOutcome::Done;
-            return Some(if done { Concluded::Done } else { Concluded::Refused });
+            return Some(if done { WriteOutcome::Done } else { WriteOutcome::Refused });
         }
         if history.record.as_ref().map(Config::version).as_ref() != expect {
-            return Some(Concluded::Refused);
+            return Some(WriteOutcome::Refused);
         }
         if let Err(error) = put_conclusion(&mut object, &history, conclusion) {
             tracing::error!(volume, %error, "cannot serialize the recovery result");
-            return Some(Concluded::Refused);
+            return Some(WriteOutcome::Refused);
         }
         match self.write(volume, &object).await {
-            Ok(_) => Some(Concluded::Done),
+            Ok(_) => Some(WriteOutcome::Done),
             Err(kube::Error::Api(status)) if status.code == 409 => None,
             Err(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429 => {
                 tracing::error!(volume, code = status.code, message = %status.message, "the API server rejected the membership record");
-                Some(Concluded::Refused)
+                Some(WriteOutcome::Refused)
             }
             Err(error) => {
                 tracing::warn!(volume, %error, "the outcome of a recovery is unknown");
-                Some(Concluded::Unknown)
+                Some(WriteOutcome::Unknown)
             }
         }
     }
@@ -222,7 +222,7 @@ fn put_conclusion(
     let status = &mut object.data["status"];
     status["config"] = config;
     status["recoveries"] = serde_json::to_value(accounts)?;
-    status["quarantined"] = serde_json::to_value(conclusion.set_aside(&history.quarantined))?;
+    status["quarantined"] = serde_json::to_value(conclusion.quarantined_after(&history.quarantined))?;
     if let Some(status) = status.as_object_mut() {
         status.remove("staleRecord");
     }
@@ -267,7 +267,7 @@ fn parse(record: &serde_json::Value) -> Result<Config, String> {
     record_to_config(&record).map_err(|error| error.to_string())
 }
 
-impl Arbiter for KubeArbiter {
+impl MembershipStore for KubeStore {
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>> {
         Box::pin(async move { self.get(volume).await.map(|(_, config)| config) })
     }
@@ -291,8 +291,8 @@ impl Arbiter for KubeArbiter {
         Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(SwapOutcome::Unknown) })
     }
 
-    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded> {
-        let background = Self { turns: self.checkpoint_turns.clone(), ..self.clone() };
+    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome> {
+        let background = Self { permits: self.checkpoint_permits.clone(), ..self.clone() };
         let attempts = async move {
             loop {
                 if let Some(concluded) = background.record_checkpoints_once(volume, of).await {
@@ -300,7 +300,7 @@ impl Arbiter for KubeArbiter {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(Concluded::Unknown) })
+        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
     }
 
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>> {
@@ -322,25 +322,25 @@ impl Arbiter for KubeArbiter {
         volume: &'a str,
         instance: &'a str,
         next: &'a Reservations,
-    ) -> BoxFuture<'a, Concluded> {
+    ) -> BoxFuture<'a, WriteOutcome> {
         let attempts = async move {
             loop {
-                let Ok((mut object, record)) = self.get(volume).await else { return Concluded::Unknown };
+                let Ok((mut object, record)) = self.get(volume).await else { return WriteOutcome::Unknown };
                 if record.engine_incarnation.as_str() != instance {
-                    return Concluded::Refused;
+                    return WriteOutcome::Refused;
                 }
                 object.data["status"]["reservations"] = json!(next);
                 match self.write(volume, &object).await {
-                    Ok(_) => return Concluded::Done,
+                    Ok(_) => return WriteOutcome::Done,
                     Err(kube::Error::Api(status)) if status.code == 409 => {}
                     Err(error) => {
                         tracing::warn!(volume, %error, "reservations may not have been written");
-                        return Concluded::Unknown;
+                        return WriteOutcome::Unknown;
                     }
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(Concluded::Unknown) })
+        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
     }
 
     fn conclude<'a>(
@@ -348,7 +348,7 @@ impl Arbiter for KubeArbiter {
         volume: &'a str,
         expect: Option<&'a ConfigVersion>,
         conclusion: &'a Conclusion,
-    ) -> BoxFuture<'a, Concluded> {
+    ) -> BoxFuture<'a, WriteOutcome> {
         let attempts = async move {
             loop {
                 if let Some(concluded) = self.conclude_once(volume, expect, conclusion).await {
@@ -356,7 +356,7 @@ impl Arbiter for KubeArbiter {
                 }
             }
         };
-        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(Concluded::Unknown) })
+        Box::pin(async move { timeout(SWAP_DEADLINE, attempts).await.unwrap_or(WriteOutcome::Unknown) })
     }
 }
 
@@ -375,7 +375,7 @@ mod tests {
 
     struct World {
         api: Embedded,
-        arbiter: KubeArbiter,
+        membership_store: KubeStore,
         volumes: Api<Volume>,
         faults: Arc<Mutex<VecDeque<Outcome>>>,
     }
@@ -410,7 +410,7 @@ mod tests {
         };
         volume.status = Some(VolumeStatus { config: Some(record), ..VolumeStatus::default() });
         volumes.replace_status("v", &PostParams::default(), &volume).await.unwrap();
-        World { api, arbiter: KubeArbiter::new(client), volumes, faults }
+        World { api, membership_store: KubeStore::new(client), volumes, faults }
     }
 
     fn next(base: &Config) -> Config {
@@ -427,23 +427,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_swap_changes_the_record_alone_and_only_from_what_was_expected() {
+    async fn update_changes_only_the_record_and_requires_the_expected_version() {
         let world = world().await;
         let patch = json!({"status": {"state": "attached", "ownerID": "n1"}});
         world.volumes.patch_status("v", &PatchParams::default(), &Patch::Merge(&patch)).await.unwrap();
-        let base = world.arbiter.read("v").await.unwrap();
+        let base = world.membership_store.read("v").await.unwrap();
         // Change only the epoch. The sets must keep their order, or the API server would reject the update.
         let mut raised = base.clone();
         raised.epoch = base.epoch.next();
         raised.engine_incarnation = mirror_core::EngineIncarnation::new("e2").unwrap();
-        assert_eq!(world.arbiter.swap("v", &base.version(), &raised).await, SwapOutcome::Committed);
+        assert_eq!(world.membership_store.swap("v", &base.version(), &raised).await, SwapOutcome::Committed);
         assert_eq!(world.config().await.in_sync, ["b", "a"]);
         let next = next(&raised);
-        assert_eq!(world.arbiter.swap("v", &raised.version(), &next).await, SwapOutcome::Committed);
-        assert_eq!(world.arbiter.read("v").await.unwrap(), next);
+        assert_eq!(world.membership_store.swap("v", &raised.version(), &next).await, SwapOutcome::Committed);
+        assert_eq!(world.membership_store.read("v").await.unwrap(), next);
         let status = world.volumes.get("v").await.unwrap().status.unwrap();
         assert_eq!((status.state, status.owner_id.as_str()), (VolumeState::Attached, "n1"));
-        let refused = world.arbiter.swap("v", &base.version(), &raised).await;
+        let refused = world.membership_store.swap("v", &base.version(), &raised).await;
         assert_eq!(refused, SwapOutcome::Refused { current: next });
         world.api.shutdown().await;
     }
@@ -451,53 +451,53 @@ mod tests {
     #[tokio::test]
     async fn reservations_are_written_by_the_engine_of_the_record_alone() {
         let world = world().await;
-        let record = world.arbiter.read("v").await.unwrap();
+        let record = world.membership_store.read("v").await.unwrap();
         let kept = Reservations { generation: u32::MAX, ..Reservations::default() };
-        assert_eq!(world.arbiter.put_reservations("v", "of-before", &kept).await, Concluded::Refused);
-        assert_eq!(world.arbiter.reservations("v").await.unwrap(), Reservations::default());
+        assert_eq!(world.membership_store.put_reservations("v", "of-before", &kept).await, WriteOutcome::Refused);
+        assert_eq!(world.membership_store.reservations("v").await.unwrap(), Reservations::default());
         world.faults.lock().unwrap().extend([Outcome::Conflict]);
         assert_eq!(
-            world.arbiter.put_reservations("v", record.engine_incarnation.as_str(), &kept).await,
-            Concluded::Done
+            world.membership_store.put_reservations("v", record.engine_incarnation.as_str(), &kept).await,
+            WriteOutcome::Done
         );
-        assert_eq!(world.arbiter.reservations("v").await.unwrap(), kept);
-        assert_eq!(world.arbiter.read("v").await.unwrap(), record);
+        assert_eq!(world.membership_store.reservations("v").await.unwrap(), kept);
+        assert_eq!(world.membership_store.read("v").await.unwrap(), record);
         world.api.shutdown().await;
     }
 
     #[tokio::test]
-    async fn another_writer_of_the_object_is_no_refusal() {
+    async fn conflict_with_another_writer_is_retried() {
         let world = world().await;
         world.faults.lock().unwrap().extend([Outcome::Conflict, Outcome::Conflict]);
-        let base = world.arbiter.read("v").await.unwrap();
-        assert_eq!(world.arbiter.swap("v", &base.version(), &next(&base)).await, SwapOutcome::Committed);
+        let base = world.membership_store.read("v").await.unwrap();
+        assert_eq!(world.membership_store.swap("v", &base.version(), &next(&base)).await, SwapOutcome::Committed);
         assert!(world.faults.lock().unwrap().is_empty());
         world.api.shutdown().await;
     }
 
     #[tokio::test]
-    async fn a_lost_answer_is_unknown_and_settled_by_sending_again() {
+    async fn lost_response_is_unknown_until_a_retry_settles_it() {
         for (fault, committed) in [(Outcome::LoseAnswer, true), (Outcome::InternalError, false)] {
             let world = world().await;
             world.faults.lock().unwrap().push_back(fault);
-            let base = world.arbiter.read("v").await.unwrap();
+            let base = world.membership_store.read("v").await.unwrap();
             let next = next(&base);
-            assert_eq!(world.arbiter.swap("v", &base.version(), &next).await, SwapOutcome::Unknown);
+            assert_eq!(world.membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Unknown);
             assert_eq!(world.config().await.config_number == 2, committed);
-            assert_eq!(world.arbiter.swap("v", &base.version(), &next).await, SwapOutcome::Committed);
+            assert_eq!(world.membership_store.swap("v", &base.version(), &next).await, SwapOutcome::Committed);
             assert_eq!(world.config().await.config_number, 2);
             world.api.shutdown().await;
         }
     }
 
     #[tokio::test]
-    async fn what_the_api_refuses_is_a_refusal_with_the_present_record() {
+    async fn api_rejection_returns_the_current_record() {
         let world = world().await;
-        let base = world.arbiter.read("v").await.unwrap();
+        let base = world.membership_store.read("v").await.unwrap();
         let mut bad = base.clone();
         bad.in_sync.insert(mirror_core::ReplicaId::new("stranger").unwrap());
         bad.config_number = base.config_number.next();
-        let refused = world.arbiter.swap("v", &base.version(), &bad).await;
+        let refused = world.membership_store.swap("v", &base.version(), &bad).await;
         assert_eq!(refused, SwapOutcome::Refused { current: base });
         world.api.shutdown().await;
     }
@@ -519,9 +519,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_conclusion_changes_record_account_and_what_is_set_aside_at_once_and_only_once() {
+    async fn recovery_updates_record_history_and_quarantine_atomically_and_once() {
         let world = world().await;
-        let base = world.arbiter.read("v").await.unwrap();
+        let base = world.membership_store.read("v").await.unwrap();
         let doubt = json!({"status": {"staleRecord": true, "state": "detached"}});
         world.volumes.patch_status("v", &PatchParams::default(), &Patch::Merge(&doubt)).await.unwrap();
         let mut forced = base.clone();
@@ -532,8 +532,8 @@ mod tests {
         // The server applies the write but the response is lost. The retry finds its own history entry.
         world.faults.lock().unwrap().push_back(Outcome::LoseAnswer);
         let expect = base.version();
-        assert_eq!(world.arbiter.conclude("v", Some(&expect), &conclusion).await, Concluded::Unknown);
-        assert_eq!(world.arbiter.conclude("v", Some(&expect), &conclusion).await, Concluded::Done);
+        assert_eq!(world.membership_store.conclude("v", Some(&expect), &conclusion).await, WriteOutcome::Unknown);
+        assert_eq!(world.membership_store.conclude("v", Some(&expect), &conclusion).await, WriteOutcome::Done);
         let status = world.volumes.get("v").await.unwrap().status.unwrap();
         assert_eq!(record_to_config(status.config.as_ref().unwrap()).unwrap(), forced);
         assert_eq!((status.recoveries.len(), status.recovery_generation, status.stale_record), (1, 2, false));
@@ -544,43 +544,46 @@ mod tests {
             account: RecoveryHistoryEntry { id: "r2".to_owned(), ..conclusion.account.clone() },
             ..conclusion
         };
-        assert_eq!(world.arbiter.conclude("v", Some(&expect), &late).await, Concluded::Refused);
+        assert_eq!(world.membership_store.conclude("v", Some(&expect), &late).await, WriteOutcome::Refused);
         let mut account = late.account.clone();
         account.outcome = RecoveryOutcome::Rejected;
         let refused = json!({"status": {"recoveries": [account]}});
         world.volumes.patch_status("v", &PatchParams::default(), &Patch::Merge(&refused)).await.unwrap();
-        assert_eq!(world.arbiter.conclude("v", Some(&forced.version()), &late).await, Concluded::Refused);
+        assert_eq!(world.membership_store.conclude("v", Some(&forced.version()), &late).await, WriteOutcome::Refused);
         world.api.shutdown().await;
     }
 
     #[tokio::test]
-    async fn a_record_is_put_where_there_is_none_but_not_over_another() {
+    async fn recovery_creates_a_missing_record_but_does_not_overwrite_one() {
         let world = world().await;
         let fresh = Volume::new("w", VolumeSpec::with_size(1 << 20));
         world.volumes.create(&PostParams::default(), &fresh).await.unwrap();
-        let config = world.arbiter.read("v").await.unwrap();
+        let config = world.membership_store.read("v").await.unwrap();
         let conclusion = conclusion(config.clone(), "r1");
-        assert_eq!(world.arbiter.read_history("w").await.unwrap(), History::default());
-        assert_eq!(world.arbiter.conclude("w", Some(&config.version()), &conclusion).await, Concluded::Refused);
-        assert_eq!(world.arbiter.conclude("w", None, &conclusion).await, Concluded::Done);
-        let history = world.arbiter.read_history("w").await.unwrap();
+        assert_eq!(world.membership_store.read_history("w").await.unwrap(), History::default());
+        assert_eq!(
+            world.membership_store.conclude("w", Some(&config.version()), &conclusion).await,
+            WriteOutcome::Refused
+        );
+        assert_eq!(world.membership_store.conclude("w", None, &conclusion).await, WriteOutcome::Done);
+        let history = world.membership_store.read_history("w").await.unwrap();
         assert_eq!((history.record, history.accounts.len()), (Some(config), 1));
         // In-sync replicas are not quarantined.
         assert!(history.quarantined.is_empty());
-        assert_eq!(world.arbiter.conclude("v", None, &conclusion).await, Concluded::Refused);
-        assert_eq!(world.arbiter.read_history("x").await, Err(RecordError::NotFound));
+        assert_eq!(world.membership_store.conclude("v", None, &conclusion).await, WriteOutcome::Refused);
+        assert_eq!(world.membership_store.read_history("x").await, Err(RecordError::NotFound));
         world.api.shutdown().await;
     }
 
     #[tokio::test]
     async fn no_object_and_no_record_are_not_found() {
         let world = world().await;
-        assert_eq!(world.arbiter.read("w").await, Err(RecordError::NotFound));
+        assert_eq!(world.membership_store.read("w").await, Err(RecordError::NotFound));
         let fresh = Volume::new("w", VolumeSpec::with_size(1 << 20));
         world.volumes.create(&PostParams::default(), &fresh).await.unwrap();
-        assert_eq!(world.arbiter.read("w").await, Err(RecordError::NotFound));
-        let base = world.arbiter.read("v").await.unwrap();
-        assert_eq!(world.arbiter.swap("w", &base.version(), &next(&base)).await, SwapOutcome::Unknown);
+        assert_eq!(world.membership_store.read("w").await, Err(RecordError::NotFound));
+        let base = world.membership_store.read("v").await.unwrap();
+        assert_eq!(world.membership_store.swap("w", &base.version(), &next(&base)).await, SwapOutcome::Unknown);
         world.api.shutdown().await;
     }
 }

@@ -1,7 +1,7 @@
 //! The membership store, which holds and updates each volume's membership record (rules 6, 7, 21 and 23).
 //!
-//! The trait uses the types of the mirror state machine. [`KubeArbiter`] stores the record in the Volume object's
-//! `status.config`. [`MemoryArbiter`] is for tests and can inject faults.
+//! The trait uses the types of the mirror state machine. [`KubeStore`] stores the record in the Volume object's
+//! `status.config`. [`MemoryStore`] is for tests and can inject faults.
 //!
 //! *Invariants.* `Committed` is returned only if this proposal, or an earlier attempt of it, wrote the record.
 //! `Refused` is returned only with the record that was read, and only if no request sent for this call can still
@@ -10,7 +10,7 @@
 //! *Checkpoints* (rule 24) advance without changing the record's version. Only a recovery can lower the checkpoint of a
 //! replica that stays in sync.
 //!
-//! *Recoveries and reservations.* [`Arbiter::conclude`] lets a recovery create a missing record, or replace a record
+//! *Recoveries and reservations.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a record
 //! with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas atomically.
 //! A volume's reservations are stored alongside its record and are fenced by it.
 //!
@@ -20,7 +20,7 @@
 mod kube;
 mod record;
 
-pub use self::kube::KubeArbiter;
+pub use self::kube::KubeStore;
 pub use record::{
     RecordParseError, block_size, checkpoint_from_api, checkpoint_to_api, config_to_mirror, config_to_record,
     describe_rollback, mirror_to_config, record_to_config,
@@ -39,7 +39,7 @@ pub const SWAP_DEADLINE: Duration = Duration::from_secs(5);
 pub const READ_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Storage for membership records.
-pub trait Arbiter: Send + Sync + std::fmt::Debug {
+pub trait MembershipStore: Send + Sync + std::fmt::Debug {
     /// Reads a volume's record.
     fn read<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Config, RecordError>>;
 
@@ -50,7 +50,7 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome>;
 
     /// Merges the checkpoints of an engine's record into the volume's. `Refused` when the record belongs to another engine.
-    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, Concluded>;
+    fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome>;
 
     /// Reads a volume's record, if any, and its recovery history. Returns `NotFound` if the volume does not exist.
     fn read_history<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<History, RecordError>>;
@@ -62,7 +62,7 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
         volume: &'a str,
         expect: Option<&'a ConfigVersion>,
         conclusion: &'a Conclusion,
-    ) -> BoxFuture<'a, Concluded>;
+    ) -> BoxFuture<'a, WriteOutcome>;
 
     /// Reads a volume's reservations.
     fn reservations<'a>(&'a self, volume: &'a str) -> BoxFuture<'a, Result<Reservations, RecordError>>;
@@ -73,7 +73,7 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
         volume: &'a str,
         instance: &'a str,
         next: &'a Reservations,
-    ) -> BoxFuture<'a, Concluded>;
+    ) -> BoxFuture<'a, WriteOutcome>;
 }
 
 /// A volume's membership record and recovery history.
@@ -100,7 +100,7 @@ pub struct Conclusion {
 
 /// Outcome of writing a recovery result, checkpoints or reservations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Concluded {
+pub enum WriteOutcome {
     /// The write is committed.
     Done,
     /// Nothing was written, because the record has changed or the request was already completed.
@@ -112,7 +112,7 @@ pub enum Concluded {
 impl Conclusion {
     /// Returns the replicas that are quarantined after this recovery: previous and new ones, except those in the new
     /// record.
-    pub(crate) fn set_aside(&self, before: &[QuarantinedReplica]) -> Vec<QuarantinedReplica> {
+    pub(crate) fn quarantined_after(&self, before: &[QuarantinedReplica]) -> Vec<QuarantinedReplica> {
         let named = |replica: &str| {
             let sets = self.config.in_sync.iter().chain(&self.config.rebuilding);
             sets.into_iter().any(|name| name.as_str() == replica)
@@ -130,7 +130,7 @@ impl Conclusion {
 
 /// Result of comparing the current record with a proposed update.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Judgement {
+pub(crate) enum UpdateDecision {
     /// The record has the expected version. Write this value.
     Write(Box<Config>),
     /// The record already equals `next`, because an earlier attempt was committed.
@@ -142,24 +142,24 @@ pub(crate) enum Judgement {
 /// Compares the record with the version that an update expects. Only one engine instance writes within an epoch, and
 /// its agent sends one proposal at a time, so a record equal to `next` was written by an earlier attempt of the same
 /// proposal.
-pub(crate) fn judge(current: &Config, expect: &ConfigVersion, next: &Config) -> Judgement {
+pub(crate) fn decide_update(current: &Config, expect: &ConfigVersion, next: &Config) -> UpdateDecision {
     let mut next = next.clone();
     next.keep_checkpoints(current);
     if *current == next {
-        Judgement::Done
+        UpdateDecision::Done
     } else if current.version() == *expect {
-        Judgement::Write(Box::new(next))
+        UpdateDecision::Write(Box::new(next))
     } else {
-        Judgement::Refuse
+        UpdateDecision::Refuse
     }
 }
 
 /// Compares the record with that of an engine whose checkpoints are to be recorded.
-pub(crate) fn judge_checkpoints(current: &Config, of: &Config) -> Judgement {
+pub(crate) fn decide_checkpoints(current: &Config, of: &Config) -> UpdateDecision {
     if current.engine_incarnation != of.engine_incarnation {
-        return Judgement::Refuse;
+        return UpdateDecision::Refuse;
     }
     let mut next = current.clone();
     next.keep_checkpoints(of);
-    judge(current, &current.version(), &next)
+    decide_update(current, &current.version(), &next)
 }

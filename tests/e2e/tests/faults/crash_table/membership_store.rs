@@ -8,12 +8,12 @@ use e2e::cluster::LocalCluster;
 use e2e::door::Catch;
 use nix::sys::signal::Signal;
 
-use super::scene::{MIXED, PATIENCE, Scene, in_sync, node, number, turn};
+use super::scene::{MIXED, Scene, WAIT_TIMEOUT, in_sync, node, number, turn};
 
 /// Row 11: the membership store is unreachable. I/O continues beyond the lease duration, because the replicas grant the
 /// lease. If a replica then fails, I/O stops until the store is reachable again.
 #[test]
-fn row_11_the_arbiter_is_unreachable() {
+fn row_11_the_membership_store_is_unreachable() {
     let cluster = turn();
     let scene = Scene::new(cluster, "row11");
     let load = scene.load(&MIXED);
@@ -23,7 +23,7 @@ fn row_11_the_arbiter_is_unreachable() {
         scene.wait_writes(10);
         std::thread::sleep(Duration::from_secs(1));
     }
-    scene.tell("written for eleven seconds");
+    scene.log_step("written for eleven seconds");
     scene.kill_node("node-3");
     scene.wait_silence(Duration::from_secs(2));
     doors.iter().for_each(|door| door.unlock());
@@ -49,10 +49,10 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     scene.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
     scene.stop_manager("node-1");
     door.catch(Catch::Request);
-    door.wait_caught(PATIENCE).unwrap();
+    door.wait_caught(WAIT_TIMEOUT).unwrap();
     let unsettled = scene.record();
     assert_eq!(in_sync(&unsettled), 2, "{unsettled:#}");
-    scene.tell("the request that adds node-2's copy is on its way");
+    scene.log_step("the request that adds node-2's copy is on its way");
     // Whether another request adds the replica or the attempt is abandoned, the membership record matches the engine's
     // state.
     let settled = scene.wait_mirror("settled", |mirror| {
@@ -67,7 +67,7 @@ fn else_rule_07_a_request_that_arrives_late_changes_nothing() {
     scene.wait_writes(200);
     let without = scene.record();
     door.release();
-    scene.tell("it arrives");
+    scene.log_step("it arrives");
     std::thread::sleep(Duration::from_secs(1));
     let late = scene.record();
     assert_eq!(late["status"]["config"], without["status"]["config"], "a late request was carried out");
@@ -84,11 +84,11 @@ fn else_rule_07_an_answer_that_is_lost_is_settled() {
     let cluster = turn();
     let scene = Scene::new(cluster, "rule07a");
     let load = scene.load(&MIXED);
-    let door = scene.lose_a_member_unheard();
+    let door = scene.lose_replica_and_hold_response();
     scene.wait_silence(Duration::from_millis(300));
     scene.assert_silence(Duration::from_secs(2));
     scene.wait_writes(500);
-    scene.tell("settled");
+    scene.log_step("settled");
     door.release();
     scene.wait_whole();
     scene.finish(load);
@@ -132,7 +132,7 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
     let load = scene.load(&MIXED);
     let (old, new) = (scene.log.with_extension("old"), scene.log.with_extension("new"));
     back_up(&scene.cluster, &old);
-    scene.tell("backed up");
+    scene.log_step("backed up");
     scene.kill_node("node-2");
     scene.wait_writes(500);
     let last = scene.wait("without node-2's copy", |found| in_sync(found) == 2);
@@ -142,14 +142,14 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
     let restored = scene.record();
     assert_eq!(in_sync(&restored), 3, "{restored:#}");
     assert!(number(&restored, "configNumber") < number(&last, "configNumber"));
-    scene.tell("restored");
+    scene.log_step("restored");
     let quick = ["--phase", "check", "--written-only", "--bs", "64k", "--ctrl-loss-timeout", "8s"];
     let done = scene.target.verify(&scene.log, &quick).unwrap().finish().unwrap();
     assert_eq!(done.code, Some(3), "it is served by an old record: {done:#?}");
     scene.wait_log("node-1-agent", "the record is stale");
     // All managers were killed, so the new ones first wait for the old leases to expire.
     scene.wait("not attached any more", |found| found["status"]["robustness"] != "healthy");
-    scene.tell("refused");
+    scene.log_step("refused");
     restore(&scene.cluster, &new);
     scene.check();
     scene.finish_idle();
@@ -160,8 +160,8 @@ fn row_08_and_else_rule_21_a_record_that_is_old_opens_nothing() {
 #[test]
 fn else_rule_22_copies_without_a_record_are_kept() {
     let cluster = turn();
-    let folder = tempfile::tempdir().unwrap();
-    let (old, new) = (folder.path().join("old"), folder.path().join("new"));
+    let directory = tempfile::tempdir().unwrap();
+    let (old, new) = (directory.path().join("old"), directory.path().join("new"));
     back_up(&cluster, &old);
     let scene = Scene::new(cluster, "rule22");
     let load = scene.load(&MIXED);
@@ -171,13 +171,13 @@ fn else_rule_22_copies_without_a_record_are_kept() {
     restore(&scene.cluster, &old);
     let found = scene.cluster.cli(&["volume", "ls"]).unwrap();
     assert!(!found.contains("rule22"), "{found}");
-    scene.tell("forgotten");
+    scene.log_step("forgotten");
     // Longer than managers and agents take for a full reconcile.
     std::thread::sleep(Duration::from_secs(5));
     let images = scene.cluster.images("rule22", &[]).unwrap();
     assert_eq!(images.len(), 3, "a copy is gone");
     restore(&scene.cluster, &new);
-    scene.tell("remembered");
+    scene.log_step("remembered");
     scene.check();
     scene.finish_idle();
 }

@@ -11,17 +11,17 @@ use mirror_sim::Rng;
 use crate::site::Site;
 
 /// The machine that hosts the membership store. It runs no engine.
-pub const ARBITER: usize = 0;
+pub const MEMBERSHIP_STORE: usize = 0;
 /// Timeout of a request.
 const DEADLINE_NS: Nanos = 2 * NANOS_PER_S;
 
 /// The membership store of one volume.
-pub struct Arbiter {
+pub struct MembershipStore {
     record: RefCell<Config>,
     rng: RefCell<Rng>,
 }
 
-impl Arbiter {
+impl MembershipStore {
     #[must_use]
     pub fn new(record: Config, seed: u64) -> Self {
         Self { record: RefCell::new(record), rng: RefCell::new(Rng::new(seed)) }
@@ -33,7 +33,7 @@ impl Arbiter {
         self.record.borrow().clone()
     }
 
-    async fn travel(&self, core: &Core) {
+    async fn network_delay(&self, core: &Core) {
         let takes = self.rng.borrow_mut().range(NANOS_PER_MS / 2, 5 * NANOS_PER_MS);
         core.sleep(takes).await;
     }
@@ -43,13 +43,13 @@ impl Arbiter {
     /// # Errors
     /// Fails if the membership store is unreachable.
     pub async fn read(&self, core: &Core, site: &Site, from: usize) -> Result<Config, RecordError> {
-        self.travel(core).await;
-        if !site.cable.joined(from, ARBITER) {
+        self.network_delay(core).await;
+        if !site.network.joined(from, MEMBERSHIP_STORE) {
             core.sleep(DEADLINE_NS).await;
             return Err(RecordError::Unavailable);
         }
         let record = self.record();
-        self.travel(core).await;
+        self.network_delay(core).await;
         Ok(record)
     }
 
@@ -57,7 +57,7 @@ impl Arbiter {
     /// record.
     pub fn record_checkpoints(&self, site: &Site, from: usize, of: &Config) {
         let mut record = self.record.borrow_mut();
-        if site.cable.joined(from, ARBITER) && record.engine_incarnation == of.engine_incarnation {
+        if site.network.joined(from, MEMBERSHIP_STORE) && record.engine_incarnation == of.engine_incarnation {
             record.keep_checkpoints(of);
         }
     }
@@ -70,8 +70,8 @@ impl Arbiter {
         from: usize,
         (expect, next): (&ConfigVersion, &Config),
     ) -> SwapOutcome {
-        self.travel(core).await;
-        if !site.cable.joined(from, ARBITER) {
+        self.network_delay(core).await;
+        if !site.network.joined(from, MEMBERSHIP_STORE) {
             core.sleep(DEADLINE_NS).await;
             return SwapOutcome::Unknown;
         }
@@ -81,7 +81,7 @@ impl Arbiter {
         }
         let current = self.record();
         let outcome = if current.version() == *expect {
-            site.tell(|| format!("record: {next:?}"));
+            site.log_event(|| format!("record: {next:?}"));
             let mut next = next.clone();
             next.keep_checkpoints(&current);
             *self.record.borrow_mut() = next;
@@ -89,7 +89,7 @@ impl Arbiter {
         } else {
             SwapOutcome::Refused { current }
         };
-        self.travel(core).await;
-        if late || !site.cable.joined(from, ARBITER) { SwapOutcome::Unknown } else { outcome }
+        self.network_delay(core).await;
+        if late || !site.network.joined(from, MEMBERSHIP_STORE) { SwapOutcome::Unknown } else { outcome }
     }
 }

@@ -1,23 +1,23 @@
 //! Every injected bug must be detected within 20 000 seeds. A simulator that cannot fail proves nothing.
 
-use mirror_core::PlantedBug;
+use mirror_core::InjectedBug;
 use mirror_sim::{ModelBug, Scenario, run, shrink};
 
 const SEEDS: u64 = 20_000;
 
 /// A bug that can be injected into the mirror or its simulated environment.
 trait Switch: std::fmt::Debug + Copy {
-    fn plant(self, scenario: Scenario) -> Scenario;
+    fn inject(self, scenario: Scenario) -> Scenario;
 }
 
-impl Switch for PlantedBug {
-    fn plant(self, scenario: Scenario) -> Scenario {
+impl Switch for InjectedBug {
+    fn inject(self, scenario: Scenario) -> Scenario {
         Scenario { bug: Some(self), ..scenario }
     }
 }
 
 impl Switch for ModelBug {
-    fn plant(self, scenario: Scenario) -> Scenario {
+    fn inject(self, scenario: Scenario) -> Scenario {
         Scenario { model_bug: Some(self), ..scenario }
     }
 }
@@ -29,7 +29,7 @@ impl Switch for ModelBug {
 /// close are checked.
 fn first_failure(bug: impl Switch, check_bits: bool, by: &[&str]) -> Option<(u64, Scenario, mirror_sim::Outcome)> {
     (0..SEEDS).find_map(|seed| {
-        let scenario = bug.plant(Scenario { check_bits, ..Scenario::new(seed) });
+        let scenario = bug.inject(Scenario { check_bits, ..Scenario::new(seed) });
         let outcome = run(&scenario);
         let is_expected = outcome.violation.as_ref().is_some_and(|found| by.iter().any(|what| found.contains(what)));
         is_expected.then_some((seed, scenario, outcome))
@@ -61,17 +61,17 @@ const HISTORY_OR_OLD: &[&str] =
 
 #[test]
 fn rule_01_acknowledging_too_early_is_found() {
-    is_found(PlantedBug::Rule01AckFirst, HISTORY);
+    is_found(InjectedBug::Rule01AckFirst, HISTORY);
 }
 
 #[test]
 fn rule_01_a_source_without_its_cache_is_found() {
-    is_found(PlantedBug::Rule01AnySource, HISTORY);
+    is_found(InjectedBug::Rule01AnySource, HISTORY);
 }
 
 #[test]
 fn rule_01_a_lost_cache_that_nobody_notices_is_found() {
-    is_found(PlantedBug::Rule01CacheLossIgnored, HISTORY);
+    is_found(InjectedBug::Rule01CacheLossIgnored, HISTORY);
 }
 
 #[test]
@@ -81,12 +81,12 @@ fn rule_01_hosts_that_are_served_on_though_their_writes_are_lost_are_found() {
 
 #[test]
 fn rule_02_overlapping_writes_at_once_are_found() {
-    is_found(PlantedBug::Rule02NoOverlapOrder, HISTORY);
+    is_found(InjectedBug::Rule02NoOverlapOrder, HISTORY);
 }
 
 #[test]
 fn rule_03_reads_that_do_not_wait_are_found() {
-    is_found(PlantedBug::Rule03ReadsDoNotWait, HISTORY);
+    is_found(InjectedBug::Rule03ReadsDoNotWait, HISTORY);
 }
 
 #[test]
@@ -101,23 +101,23 @@ fn rule_05_holes_that_keep_old_data_are_found() {
 
 #[test]
 fn rule_06_acknowledging_before_the_swap_is_found() {
-    is_found(PlantedBug::Rule06AckBeforeSwap, HISTORY_OR_OLD);
+    is_found(InjectedBug::Rule06AckBeforeSwap, HISTORY_OR_OLD);
 }
 
 #[test]
 fn rule_06_a_strict_set_below_its_minimum_is_found() {
-    is_found(PlantedBug::Rule06StrictShrinks, &["unlawful"]);
+    is_found(InjectedBug::Rule06StrictShrinks, &["unlawful"]);
 }
 
 #[test]
 fn rule_06_a_last_member_that_does_not_carry_the_record_is_found() {
-    is_found(PlantedBug::Rule06BrokenNeedNotCarry, &["does not carry"]);
+    is_found(InjectedBug::Rule06BrokenNeedNotCarry, &["does not carry"]);
 }
 
 #[test]
 fn rule_07_assuming_an_outcome_is_found() {
     is_found(
-        PlantedBug::Rule07AssumeCommitted,
+        InjectedBug::Rule07AssumeCommitted,
         &[
             "a write was lost",
             "is not in the recorded in-sync set",
@@ -130,37 +130,37 @@ fn rule_07_assuming_an_outcome_is_found() {
 
 #[test]
 fn rule_08_a_number_used_twice_is_found() {
-    is_found(PlantedBug::Rule08SameNumber, &["unlawful"]);
+    is_found(InjectedBug::Rule08SameNumber, &["unlawful"]);
 }
 
 #[test]
 fn rule_08_a_resumed_rebuild_that_takes_rewritten_regions_for_copied_ones_is_found() {
-    is_found(PlantedBug::Rule08StampsByNumber, HISTORY);
+    is_found(InjectedBug::Rule08StampsByNumber, HISTORY);
 }
 
 #[test]
 fn rule_09_joining_without_the_stamps_is_found() {
-    is_found(PlantedBug::Rule09JoinWithoutStamps, HISTORY);
+    is_found(InjectedBug::Rule09JoinWithoutStamps, HISTORY);
 }
 
 #[test]
 fn rule_09_regions_that_keep_their_stamps_when_the_record_changes_are_found() {
-    is_found(PlantedBug::Rule09DirtyNotStamped, HISTORY);
+    is_found(InjectedBug::Rule09DirtyNotStamped, HISTORY);
 }
 
 #[test]
 fn rule_09_joining_without_the_bits_is_found() {
-    is_found_on_disk(PlantedBug::Rule09JoinWithoutBits, "its bit is not set");
+    is_found_on_disk(InjectedBug::Rule09JoinWithoutBits, "its bit is not set");
 }
 
 #[test]
 fn rule_10_joining_without_mirroring_is_found() {
-    is_found(PlantedBug::Rule10JoinWithoutMirroring, HISTORY);
+    is_found(InjectedBug::Rule10JoinWithoutMirroring, HISTORY);
 }
 
 #[test]
 fn rule_10_copying_what_differed_a_moment_ago_is_found() {
-    is_found(PlantedBug::Rule10CopiedUnlocked, HISTORY);
+    is_found(InjectedBug::Rule10CopiedUnlocked, HISTORY);
 }
 
 #[test]
@@ -170,22 +170,22 @@ fn rule_11_a_rebuilt_record_of_the_old_lineage_is_found() {
 
 #[test]
 fn rule_12_ejecting_everybody_when_alone_is_found() {
-    is_found(PlantedBug::Rule12EjectAlthoughSuspect, &["although it reaches none itself"]);
+    is_found(InjectedBug::Rule12EjectAlthoughSuspect, &["although it reaches none itself"]);
 }
 
 #[test]
 fn rule_12_losses_that_are_judged_one_by_one_are_found() {
-    is_found(PlantedBug::Rule12OneByOne, &["shortly after others"]);
+    is_found(InjectedBug::Rule12OneByOne, &["shortly after others"]);
 }
 
 #[test]
 fn rule_12_a_slow_member_judged_without_its_peers_is_found() {
-    is_found(PlantedBug::Rule12HungAlone, &["shortly after others"]);
+    is_found(InjectedBug::Rule12HungAlone, &["shortly after others"]);
 }
 
 #[test]
 fn rule_13_going_on_when_fenced_is_found() {
-    is_found(PlantedBug::Rule13FencedCountsAsDone, &["was replaced and acknowledged", "a write was lost"]);
+    is_found(InjectedBug::Rule13FencedCountsAsDone, &["was replaced and acknowledged", "a write was lost"]);
 }
 
 #[test]
@@ -203,17 +203,17 @@ fn rule_14_an_epoch_that_a_restart_forgets_is_found() {
 fn rule_15_keeping_members_that_were_not_promoted_is_found() {
     // A replica that was not fenced also lacks the record in its superblock.
     let seen = ["a write was lost", "differ after a clean close", "unlawful", "does not carry"];
-    is_found(PlantedBug::Rule15OpenKeepsUnpromoted, &seen);
+    is_found(InjectedBug::Rule15OpenKeepsUnpromoted, &seen);
 }
 
 #[test]
 fn rule_16_reading_without_the_members_confirmation_is_found() {
-    is_found(PlantedBug::Rule16NoReadGate, &["a read was stale"]);
+    is_found(InjectedBug::Rule16NoReadGate, &["a read was stale"]);
 }
 
 #[test]
 fn rule_16_starting_before_the_old_lease_is_over_is_found() {
-    is_found(PlantedBug::Rule16NoWait, &["a read was stale"]);
+    is_found(InjectedBug::Rule16NoWait, &["a read was stale"]);
 }
 
 #[test]
@@ -234,57 +234,57 @@ fn rule_17_late_commands_of_a_connection_that_was_replaced_are_found() {
 #[test]
 fn rule_18_data_before_bits_is_found() {
     // A bit that is set after its data was sent may also be cleared after the wrong flush.
-    finds(PlantedBug::Rule18DataBeforeBits, true, &["its bit is not set", "was cleared on"]);
+    finds(InjectedBug::Rule18DataBeforeBits, true, &["its bit is not set", "was cleared on"]);
 }
 
 #[test]
 fn rule_18_reading_an_inherited_region_as_it_is_is_found() {
-    is_found(PlantedBug::Rule18ReadInherited, HISTORY);
+    is_found(InjectedBug::Rule18ReadInherited, HISTORY);
 }
 
 #[test]
 fn rule_18_clearing_before_the_flush_is_found() {
-    is_found_on_disk(PlantedBug::Rule18ClearBeforeFlush, "was flushed");
+    is_found_on_disk(InjectedBug::Rule18ClearBeforeFlush, "was flushed");
 }
 
 #[test]
 fn rule_18_clearing_though_a_write_began_is_found() {
-    is_found_on_disk(PlantedBug::Rule18ClearThoughWritten, "was flushed");
+    is_found_on_disk(InjectedBug::Rule18ClearThoughWritten, "was flushed");
 }
 
 #[test]
 fn rule_19_a_snapshot_of_members_that_may_differ_is_found() {
-    is_found(PlantedBug::Rule19SnapshotWhileInherited, SNAPSHOT);
+    is_found(InjectedBug::Rule19SnapshotWhileInherited, SNAPSHOT);
 }
 
 #[test]
 fn rule_19_a_snapshot_that_hosts_write_under_is_found() {
-    is_found(PlantedBug::Rule19SnapshotUnderWrites, SNAPSHOT);
+    is_found(InjectedBug::Rule19SnapshotUnderWrites, SNAPSHOT);
 }
 
 #[test]
 fn rule_19_a_snapshot_of_what_only_a_cache_holds_is_found() {
-    is_found(PlantedBug::Rule19SnapshotUnflushed, &["has lost what it held", "copies of snapshot"]);
+    is_found(InjectedBug::Rule19SnapshotUnflushed, &["has lost what it held", "copies of snapshot"]);
 }
 
 #[test]
 fn rule_19_a_member_without_the_snapshot_is_found() {
-    is_found(PlantedBug::Rule19MissedStays, &["has not taken it"]);
+    is_found(InjectedBug::Rule19MissedStays, &["has not taken it"]);
 }
 
 #[test]
 fn rule_20_a_size_that_the_record_does_not_have_yet_is_found() {
-    is_found(PlantedBug::Rule20PublishedBeforeSwap, &["shows hosts", "opens"]);
+    is_found(InjectedBug::Rule20PublishedBeforeSwap, &["shows hosts", "opens"]);
 }
 
 #[test]
 fn rule_20_a_size_that_members_do_not_carry_is_found() {
-    is_found(PlantedBug::Rule20PublishedBeforeCarried, &["does not carry that"]);
+    is_found(InjectedBug::Rule20PublishedBeforeCarried, &["does not carry that"]);
 }
 
 #[test]
 fn rule_20_a_member_without_room_is_found() {
-    is_found(PlantedBug::Rule20MemberTooSmall, &["has no room", "has room for"]);
+    is_found(InjectedBug::Rule20MemberTooSmall, &["has no room", "has room for"]);
 }
 
 #[test]
@@ -321,14 +321,14 @@ fn rule_23_swaps_by_a_manager_are_found() {
 
 /// Every injected bug must have a test that detects it.
 #[test]
-fn every_bug_is_planted() {
-    let source: String = include_str!("planted.rs").split_whitespace().collect();
-    let is_planted = |bug: &str| {
+fn every_bug_is_injected() {
+    let source: String = include_str!("injected.rs").split_whitespace().collect();
+    let is_injected = |bug: &str| {
         ["is_found(", "is_found_on_disk(", "finds("].iter().any(|finds| source.contains(&format!("{finds}{bug},")))
     };
-    let core = PlantedBug::ALL.iter().map(|bug| format!("PlantedBug::{bug:?}"));
+    let core = InjectedBug::ALL.iter().map(|bug| format!("PlantedBug::{bug:?}"));
     let all: Vec<String> = core.chain(ModelBug::ALL.iter().map(|bug| format!("ModelBug::{bug:?}"))).collect();
-    let missing: Vec<&String> = all.iter().filter(|bug| !is_planted(bug)).collect();
+    let missing: Vec<&String> = all.iter().filter(|bug| !is_injected(bug)).collect();
     assert!(missing.is_empty(), "no test plants {missing:?}");
     for rule in 1..=24 {
         assert!(all.iter().any(|bug| bug.contains(&format!("Rule{rule:02}"))), "rule {rule} is never broken");
@@ -337,7 +337,7 @@ fn every_bug_is_planted() {
 
 #[test]
 fn a_failing_run_shrinks_to_one_that_still_fails() {
-    let found = first_failure(PlantedBug::Rule06AckBeforeSwap, false, &[""]);
+    let found = first_failure(InjectedBug::Rule06AckBeforeSwap, false, &[""]);
     assert!(found.is_some());
     if let Some((_, scenario, outcome)) = found {
         let small = shrink(&scenario, &outcome);
@@ -349,22 +349,22 @@ fn a_failing_run_shrinks_to_one_that_still_fails() {
 
 #[test]
 fn rule_09_stamps_that_a_revert_does_not_move_are_found() {
-    is_found(PlantedBug::Rule09RevertKeepsStamps, HISTORY);
+    is_found(InjectedBug::Rule09RevertKeepsStamps, HISTORY);
 }
 
 #[test]
 fn rule_19_a_member_that_has_not_prepared_the_head_is_found() {
-    is_found_on_disk(PlantedBug::Rule19UnpreparedStays, "has not prepared it");
+    is_found_on_disk(InjectedBug::Rule19UnpreparedStays, "has not prepared it");
 }
 
 #[test]
 fn rule_19_an_engine_that_goes_on_after_a_revert_is_found() {
-    is_found(PlantedBug::Rule19ServesOldHead, HISTORY);
+    is_found(InjectedBug::Rule19ServesOldHead, HISTORY);
 }
 
 #[test]
 fn rule_19_promotes_to_whatever_head_there_is_are_found() {
-    is_found(PlantedBug::Rule19PromotesAnyHead, HISTORY);
+    is_found(InjectedBug::Rule19PromotesAnyHead, HISTORY);
 }
 
 #[test]
@@ -379,62 +379,62 @@ fn rule_22_a_head_that_is_deleted_before_anything_carries_the_new_one_is_found()
 
 #[test]
 fn rule_21_reads_of_a_revert_that_an_old_record_takes_back_are_found() {
-    is_found(PlantedBug::Rule21ReadsBeforeCarried, &["serves", "a write was lost"]);
+    is_found(InjectedBug::Rule21ReadsBeforeCarried, &["serves", "a write was lost"]);
 }
 
 #[test]
 fn an_old_page_of_checksums_under_a_clear_bit_is_found() {
-    is_found(PlantedBug::SumsClearedBeforeSaved, &["is refused although it holds what was written"]);
+    is_found(InjectedBug::SumsClearedBeforeSaved, &["is refused although it holds what was written"]);
 }
 
 #[test]
 fn a_void_page_of_checksums_that_is_believed_is_found() {
-    is_found(PlantedBug::SumsVoidPageBelieved, &["is refused although it holds what was written"]);
+    is_found(InjectedBug::SumsVoidPageBelieved, &["is refused although it holds what was written"]);
 }
 
 #[test]
 fn rot_that_is_read_because_nobody_compares_is_found() {
-    is_found(PlantedBug::SumsNotCompared, &["has rotten and is answered"]);
+    is_found(InjectedBug::SumsNotCompared, &["has rotten and is answered"]);
 }
 
 #[test]
 fn rule_24_a_clean_open_without_a_check_is_found() {
-    is_found_on_disk(PlantedBug::Rule24CleanOpenUnchecked, "despite the evidence");
+    is_found_on_disk(InjectedBug::Rule24CleanOpenUnchecked, "despite the evidence");
 }
 
 #[test]
 fn rule_24_ignoring_the_evidence_of_peers_is_found() {
-    is_found_on_disk(PlantedBug::Rule24PeersIgnored, "despite the evidence");
+    is_found_on_disk(InjectedBug::Rule24PeersIgnored, "despite the evidence");
 }
 
 #[test]
 fn rule_24_a_reconnection_without_a_check_is_found() {
-    is_found_on_disk(PlantedBug::Rule24ReconnectUnchecked, "despite the evidence");
+    is_found_on_disk(InjectedBug::Rule24ReconnectUnchecked, "despite the evidence");
 }
 
 #[test]
 fn rule_24_a_reconnection_without_a_resync_is_found() {
-    is_found(PlantedBug::Rule24ReconnectWithoutResync, HISTORY);
+    is_found(InjectedBug::Rule24ReconnectWithoutResync, HISTORY);
 }
 
 #[test]
 fn rule_24_a_false_alarm_is_found() {
-    is_found(PlantedBug::Rule24ConfirmedWhenSent, &["a rollback that never happened"]);
+    is_found(InjectedBug::Rule24ConfirmedWhenSent, &["a rollback that never happened"]);
 }
 
 #[test]
 fn rule_24_clearing_bits_without_a_checkpoint_is_found() {
-    is_found(PlantedBug::Rule24ClearedWithoutCheckpoint, HISTORY);
+    is_found(InjectedBug::Rule24ClearedWithoutCheckpoint, HISTORY);
 }
 
 #[test]
 fn rule_24_trusting_rolled_back_generations_is_found() {
-    is_found(PlantedBug::Rule24GenerationsTrusted, HISTORY);
+    is_found(InjectedBug::Rule24GenerationsTrusted, HISTORY);
 }
 
 #[test]
 fn rule_24_a_join_without_a_checkpoint_is_found() {
-    is_found_on_disk(PlantedBug::Rule24JoinWithoutCheckpoint, "joins without a checkpoint");
+    is_found_on_disk(InjectedBug::Rule24JoinWithoutCheckpoint, "joins without a checkpoint");
 }
 
 #[test]
@@ -444,15 +444,15 @@ fn rule_24_a_record_that_is_not_refreshed_is_found() {
 
 #[test]
 fn rule_27_a_full_replica_that_leaves_too_few_others_is_found() {
-    is_found(PlantedBug::Rule27LeavesTooFew, &["although too few replicas took the write"]);
+    is_found(InjectedBug::Rule27LeavesTooFew, &["although too few replicas took the write"]);
 }
 
 #[test]
 fn rule_27_one_full_replica_that_fails_the_write_is_found() {
-    is_found(PlantedBug::Rule27NeverLeaves, &["in-sync replicas took it"]);
+    is_found(InjectedBug::Rule27NeverLeaves, &["in-sync replicas took it"]);
 }
 
 #[test]
 fn rule_27_a_failed_write_that_is_not_resynchronized_is_found() {
-    is_found(PlantedBug::Rule27NotResynchronized, HISTORY);
+    is_found(InjectedBug::Rule27NotResynchronized, HISTORY);
 }

@@ -1,6 +1,6 @@
 //! Injected bugs, used to verify that the tests detect them.
 //!
-//! Without the feature `planted-bugs`, [`is`] is always false and has no cost.
+//! Without the feature `injected-bugs`, [`is`] is always false and has no cost.
 
 /// A step that is left out or done too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,7 +10,7 @@ pub enum Bug {
     /// The root page is written before the chain pages that it names are durable.
     RootBeforeChain,
     /// Clusters are reused before the removal of their references is durable.
-    ReuseBeforeUnnamed,
+    ReuseBeforeUnreferenced,
     /// A commit is reported before it is durable.
     CommitNotDurable,
     /// A snapshot that is being created is not marked.
@@ -36,7 +36,7 @@ impl Bug {
     pub const ALL: [Self; 12] = [
         Self::ExtentBeforeData,
         Self::RootBeforeChain,
-        Self::ReuseBeforeUnnamed,
+        Self::ReuseBeforeUnreferenced,
         Self::CommitNotDurable,
         Self::NoMark,
         Self::NoRepair,
@@ -49,25 +49,25 @@ impl Bug {
     ];
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(feature = "injected-bugs")]
 thread_local! {
-    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+    static INJECTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
 }
 
 /// Injects a bug on this thread, or removes it.
-#[cfg(feature = "planted-bugs")]
+#[cfg(feature = "injected-bugs")]
 pub fn plant(bug: Option<Bug>) {
-    PLANTED.set(bug);
+    INJECTED.set(bug);
 }
 
 /// Whether this bug is injected.
-#[cfg(feature = "planted-bugs")]
+#[cfg(feature = "injected-bugs")]
 pub(crate) fn is(bug: Bug) -> bool {
-    PLANTED.get() == Some(bug)
+    INJECTED.get() == Some(bug)
 }
 
 /// Always false: bug injection is disabled.
-#[cfg(not(feature = "planted-bugs"))]
+#[cfg(not(feature = "injected-bugs"))]
 #[inline]
 pub(crate) const fn is(_bug: Bug) -> bool {
     false

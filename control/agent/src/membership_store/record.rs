@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn all_spellings_read_back() {
+    fn all_representations_round_trip() {
         for instance in ["", "e-1"] {
             let record = VolumeConfig { engine_incarnation: instance.to_owned(), ..record() };
             let config = record_to_config(&record).unwrap();
