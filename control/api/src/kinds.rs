@@ -77,6 +77,8 @@ fn use_known_formats(schema: &mut JSONSchemaProps) {
         "uint64" => "int64".to_owned(),
         _ => format,
     });
+    // An API server drops `nullable: false`, and the installed definition would then differ from this one.
+    schema.nullable = schema.nullable.filter(|nullable| *nullable);
     for property in schema.properties.iter_mut().flat_map(|properties| properties.values_mut()) {
         use_known_formats(property);
     }

@@ -31,6 +31,7 @@ pub mod node;
 pub mod nqn;
 pub mod orphan;
 pub mod placement;
+pub mod quantity;
 pub mod reason;
 pub mod recovery;
 pub mod recurring_job;

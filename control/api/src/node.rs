@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::{self, Condition, ConditionStatus};
 use crate::kubernetes::KubernetesNode;
+use crate::quantity;
 use crate::reason::DiskReason;
 use crate::types::is_default;
 
@@ -182,9 +183,9 @@ pub struct DiskSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nvme: Option<RemoteNamespace>,
 
-    /// Size of the file to create, in bytes. Applies only to type `file`.
-    #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(range(min = 0))]
+    /// Size of the file to create, in bytes or as a quantity such as `100Gi`.
+    #[serde(default, skip_serializing_if = "is_default", deserialize_with = "quantity::deserialize")]
+    #[schemars(schema_with = "quantity::schema")]
     pub size: i64,
 
     /// Whether to format the device if it is empty. If false, the existing lvstore is imported. This never formats a
@@ -216,9 +217,9 @@ pub struct DiskSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub released: bool,
 
-    /// Space reserved for other uses, in bytes. It is not available to replicas.
-    #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(range(min = 0))]
+    /// Space that is not available to replicas, in bytes or as a quantity such as `10Gi`.
+    #[serde(default, skip_serializing_if = "is_default", deserialize_with = "quantity::deserialize")]
+    #[schemars(schema_with = "quantity::schema")]
     pub storage_reserved: i64,
 
     /// Tags that a volume's `diskSelector` can match.

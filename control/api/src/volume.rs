@@ -22,6 +22,7 @@ use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
 use crate::kubernetes::Workload;
 use crate::placement::{AutoBalance, DataLocality, Isolation};
+use crate::quantity;
 use crate::recovery::{QuarantinedReplica, RecoveryHistoryEntry, RecoveryRequest};
 use crate::recurring_job::JobRuns;
 use crate::replica::ReplicaFailure;
@@ -81,13 +82,13 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     doc = "A block device that is replicated across nodes.",
     validation = Rule::new("self.metadata.name.size() <= 52 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 52 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
     validation = Rule::new("!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))").message("status.config cannot be removed once it is set"),
-    validation = Rule::new("self.spec.size >= oldSelf.spec.size || (has(self.status) && has(self.status.config) && self.spec.size >= self.status.config.size)").message("size cannot shrink below the current size (status.config.size)"),
+    validation = Rule::new(no_shrink_rule()).message("size cannot shrink below the current size (status.config.size)"),
     validation = Rule::new("!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync").message("minInSync cannot change once the volume has a membership record (status.config.minInSync)"),
     validation = Rule::new("!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name").message("spec.recovery.confirm must be the volume's name"),
     printcolumn(name = "State", type_ = "string", json_path = ".status.state"),
     printcolumn(name = "Robustness", type_ = "string", json_path = ".status.robustness"),
-    printcolumn(name = "Size", type_ = "integer", json_path = ".status.config.size", description = "in bytes, as hosts see it"),
-    printcolumn(name = "Used", type_ = "integer", json_path = ".status.usedBytes", description = "bytes that one replica occupies, including snapshots"),
+    printcolumn(name = "Size", type_ = "string", json_path = ".status.display.size", description = "Current size of the volume"),
+    printcolumn(name = "Used", type_ = "string", json_path = ".status.display.used", description = "Space that one replica occupies, including snapshots"),
     printcolumn(name = "Replicas", type_ = "integer", json_path = ".spec.numberOfReplicas"),
     printcolumn(name = "Node", type_ = "string", json_path = ".status.currentNodeID", description = "node on which the engine runs"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
@@ -102,10 +103,11 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
 )]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeSpec {
-    /// Size in bytes: a multiple of 1 MiB (1048576), from 1 MiB to 64 TiB. Increase it to expand the volume; it cannot
-    /// be set below the current size, `status.config.size`. The `Expanded` condition explains a pending expansion.
-    #[schemars(range(min = 1048576, max = 70368744177664_i64))]
-    #[x_kube(validation = Rule::new("self % 1048576 == 0").message("size must be a multiple of 1048576 bytes (1 MiB)"))]
+    /// Size of the volume: a whole number of `Mi`, `Gi` or `Ti`, such as `10Gi`, or a number of bytes. It must be a multiple of 1 MiB,
+    /// from 1 MiB to 64 TiB, and can only be increased. `status.config.size` is the current size, and the `Expanded` condition
+    /// explains a pending expansion.
+    #[serde(deserialize_with = "quantity::deserialize")]
+    #[schemars(schema_with = "quantity::volume_size_schema")]
     pub size: i64,
 
     /// Snapshot from which the volume is cloned. If unset, the volume starts empty. Immutable.
@@ -225,9 +227,10 @@ pub struct VolumeSpec {
     #[schemars(range(min = 0, max = 500))]
     pub snapshot_max_count: u32,
 
-    /// Total snapshot space, in bytes, at which no further snapshots are taken. 0 means unlimited.
-    #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(range(min = 0))]
+    /// Limit on the total size of the snapshots, in bytes or as a quantity such as `10Gi`. No snapshot is created once the limit is
+    /// reached. 0 means no limit.
+    #[serde(default, skip_serializing_if = "is_default", deserialize_with = "quantity::deserialize")]
+    #[schemars(schema_with = "quantity::schema")]
     pub snapshot_max_size: i64,
 
     /// One-time request for a recovery operation on the membership record. The result appears in `status.recoveries`
@@ -285,6 +288,11 @@ impl VolumeSpec {
             trim: String::new(),
         }
     }
+}
+
+fn no_shrink_rule() -> String {
+    let (new, old) = (quantity::cel_bytes("self.spec.size"), quantity::cel_bytes("oldSelf.spec.size"));
+    format!("{new} >= {old} || (has(self.status) && has(self.status.config) && {new} >= self.status.config.size)")
 }
 
 fn default_number_of_replicas() -> u32 {
@@ -383,6 +391,10 @@ pub struct VolumeStatus {
     #[schemars(range(min = 0))]
     pub used_bytes: i64,
 
+    /// Rounded sizes for the columns of `kubectl get`. Programs should read `config.size` and `usedBytes` instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub display: Option<Box<DisplaySizes>>,
+
     /// An epoch after which no engine has admitted hosts; absent if the volume was last attached for hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 0, max = 9007199254740991_i64))]
@@ -474,6 +486,15 @@ pub struct VolumeStatus {
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
     pub conditions: Vec<Condition>,
+}
+
+/// The sizes of a volume in human-readable form.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DisplaySizes {
+    /// Current size of the volume, such as `10Gi`.
+    pub size: String,
+    /// Space that one replica occupies, such as `1.5Gi`.
+    pub used: String,
 }
 
 impl VolumeStatus {

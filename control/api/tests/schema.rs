@@ -66,7 +66,10 @@ fn walk(path: &str, schema: &Value, problems: &mut Vec<String>) {
     if object.get("format") == Some(&json!("int32")) && (beyond("minimum") || beyond("maximum")) {
         problems.push(format!("{path}: a bound that its format does not hold: an API server then refuses every value"));
     }
-    if !object.contains_key("type") {
+    if object.contains_key("x-kubernetes-int-or-string") && object.get("nullable") == Some(&json!(true)) {
+        problems.push(format!("{path}: a size that can be null"));
+    }
+    if !object.contains_key("type") && !object.contains_key("x-kubernetes-int-or-string") {
         problems.push(format!("{path}: no type"));
     }
     if object.get("description").is_none() && path.matches('.').count() > 1 && !path.ends_with("[]") {
@@ -134,6 +137,30 @@ fn rules_of_a_volumes_spec() {
     {
         let error = validate_cel_schema::<VolumeSpec>(&spec(change), None).unwrap_err();
         assert!(error.to_string().contains(said), "{error}");
+    }
+}
+
+#[test]
+fn a_quantity_is_read_as_bytes_and_follows_the_same_rules() {
+    let read: VolumeSpec = serde_json::from_value(json!({"size": "10Gi", "snapshotMaxSize": "1Ti"})).unwrap();
+    assert_eq!((read.size, read.snapshot_max_size), (10 << 30, 1 << 40));
+    let disk: DiskSpec = serde_json::from_value(json!({"size": "999999Ti", "storageReserved": "5Mi"})).unwrap();
+    assert_eq!((disk.size, disk.storage_reserved), (999_999 << 40, 5 << 20));
+    let volume = |size: &Value| json!({"metadata": {"name": "v"}, "spec": spec(json!({"size": size}))});
+    for (old, new, is_allowed) in [
+        (json!("1Mi"), json!("64Ti"), true),
+        (json!("1Gi"), json!("1024Mi"), true),
+        (json!("1Gi"), json!(1 << 30), true),
+        (json!(1 << 30), json!("2Gi"), true),
+        (json!("10Gi"), json!("9Gi"), false),
+        (json!("1Gi"), json!(1 << 20), false),
+        (json!(1 << 30), json!("1Mi"), false),
+        (json!("1Gi"), json!("65Ti"), false),
+        (json!("0Mi"), json!("0Mi"), false),
+        (json!("1Mi"), json!(2_097_152.0), false),
+    ] {
+        let checked = validate_cel_schema::<Volume>(&volume(&new), Some(&volume(&old)));
+        assert_eq!(checked.is_ok(), is_allowed, "{old} to {new}: {checked:?}");
     }
 }
 

@@ -104,7 +104,7 @@ pub async fn run(args: DemoArgs) -> Result<()> {
     let left = cluster::processes_using_directory(&dir.to_string_lossy());
     result?;
     cleaned?;
-    ensure!(left.is_empty(), "processes are still running: {left:?}");
+    ensure!(left.is_empty(), "processes are still running: {}", crate::output::list(&left));
     timeline.print("all processes stopped and temporary files cleaned up; the demo has passed");
     Ok(())
 }

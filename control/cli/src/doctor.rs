@@ -52,7 +52,7 @@ type CheckResult = (Verdict, String);
 
 pub fn run(args: &DoctorArgs, format: Format) -> Result<()> {
     let findings = examine(Path::new("/"), args);
-    let row = |one: &Finding| vec![one.check.clone(), format!("{:?}", one.verdict).to_lowercase(), one.message.clone()];
+    let row = |one: &Finding| vec![one.check.clone(), output::word(&one.verdict), one.message.clone()];
     output::print(format, &["check", "verdict", "message"], &findings, row)?;
     let failed: Vec<&str> =
         findings.iter().filter(|one| one.verdict == Verdict::Problem).map(|one| &*one.check).collect();

@@ -26,21 +26,24 @@ use crate::cluster::layout::{DataPlaneChoice, Layout};
 use crate::output::Format;
 use crate::serve::{DataPlaneArgs, NodeArgs};
 
+/// The heading in `--help` of the options that every command accepts.
+const GLOBAL: &str = "Global options";
+
 /// Replicated block storage for Kubernetes and plain Linux hosts.
 #[derive(Debug, Parser)]
 #[command(name = "addax", version, after_help = "Example: addax up && addax volume create data --size 1GiB")]
 struct Cli {
     /// Directory of the local cluster.
-    #[arg(long, global = true, env = "ADDAX_DIR")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "ADDAX_DIR")]
     dir: Option<PathBuf>,
     /// Path of a kubeconfig file to use instead of the local cluster.
-    #[arg(long, global = true, env = "ADDAX_KUBECONFIG")]
+    #[arg(long, global = true, help_heading = GLOBAL, env = "ADDAX_KUBECONFIG")]
     kubeconfig: Option<PathBuf>,
     /// Output format.
-    #[arg(short = 'o', long = "output", global = true, value_enum, default_value_t)]
+    #[arg(short = 'o', long = "output", global = true, help_heading = GLOBAL, value_enum, default_value_t)]
     output: Format,
     /// Suppress progress output.
-    #[arg(short = 'q', long, global = true)]
+    #[arg(short = 'q', long, global = true, help_heading = GLOBAL)]
     quiet: bool,
     #[command(subcommand)]
     command: Command,
@@ -204,22 +207,22 @@ struct AgentArgs {
     node: NodeArgs,
     /// Path of an upstream spdk_tgt to run as the data plane. Defaults to the addax-engine in the directory of this
     /// executable.
-    #[arg(long, value_name = "BINARY")]
+    #[arg(long, value_name = "BINARY", help_heading = "Data plane")]
     data_plane: Option<PathBuf>,
     /// JSON-RPC socket of an externally managed data plane. The agent uses it, but never starts or stops it.
-    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["data_plane", "data_plane_arg"])]
+    #[arg(long, value_name = "SOCKET", conflicts_with_all = ["data_plane", "data_plane_arg"], help_heading = "Data plane")]
     data_plane_socket: Option<PathBuf>,
     /// Additional argument for the data plane. May be repeated.
-    #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true, help_heading = "Data plane")]
     data_plane_arg: Vec<String>,
     /// CPUs of the data plane, as a mask (0x3) or a list in brackets ([0,2-3]). Defaults to one CPU.
-    #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket")]
+    #[arg(long, value_name = "MASK", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     cores: Option<String>,
     /// Data-plane memory for I/O buffers, in MiB. Defaults to 64, or to 1024 for upstream SPDK.
-    #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket")]
+    #[arg(long, value_name = "MIB", conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     memory_mib: Option<u32>,
     /// Allocate the data plane's I/O buffers from hugepages.
-    #[arg(long, conflicts_with = "data_plane_socket")]
+    #[arg(long, conflicts_with = "data_plane_socket", help_heading = "Data plane")]
     hugepages: bool,
     /// Run the agent as a child process and restart it whenever it exits. In a container, this prevents an agent crash
     /// from also stopping the data plane.

@@ -65,10 +65,10 @@ impl std::str::FromStr for MetricsAddress {
 #[derive(Debug, clap::Args)]
 pub struct MetricsArgs {
     /// Address on which metrics are served, or `off`. The default is port 9808 at the agent's IP address.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", help_heading = "Metrics")]
     metrics: Option<MetricsAddress>,
     /// Serve metrics over HTTPS, with the files tls.crt and tls.key of this directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Metrics")]
     metrics_tls_dir: Option<PathBuf>,
 }
 
@@ -77,10 +77,10 @@ pub struct MetricsArgs {
 pub struct TokenArgs {
     /// File with a service account token for the audience addax.io. With it, certificates and host keys come from the cluster
     /// controller, and no access to Secrets is needed.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Credentials")]
     token_file: Option<PathBuf>,
     /// Address of the cluster controller, for a host that cannot reach the pod address in the ConfigMap addax-ca.
-    #[arg(long, value_name = "HOST:PORT", requires = "token_file")]
+    #[arg(long, value_name = "HOST:PORT", requires = "token_file", help_heading = "Credentials")]
     controller_address: Option<String>,
 }
 
@@ -126,7 +126,7 @@ pub struct NodeArgs {
     address: Option<SocketAddr>,
     /// Directory for the certificate. With --token-file, the certificate is obtained and stored there. Otherwise it must contain
     /// ca.crt, tls.key, and a tls.crt with the common name addax:host:NODE and the IP address. Replaced files apply within seconds.
-    #[arg(long, value_name = "DIR", requires = "address")]
+    #[arg(long, value_name = "DIR", requires = "address", help_heading = "Credentials")]
     tls_dir: Option<PathBuf>,
     #[command(flatten)]
     token: TokenArgs,

@@ -11,7 +11,7 @@
 use addax_api::engine_image::CONDITION_IN_USE;
 use addax_api::kubernetes::FIELD_MANAGER;
 use addax_api::node::CONDITION_READY;
-use addax_api::{EngineImage, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, Volume, condition, setting};
+use addax_api::{EngineImage, LABEL_NODE, LABEL_VOLUME, NAMESPACE, Node, Volume, condition, quantity, setting};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -93,7 +93,8 @@ fn faults(object: &Value, other: &Value) -> Vec<String> {
     match text(&object["kind"]) {
         "Volume" => {
             faults.extend(bad_hosts("spec", spec));
-            let sizes = spec["size"].as_i64().zip(other["status"]["size"].as_i64()).filter(|(own, least)| own < least);
+            let sizes =
+                quantity::bytes(&spec["size"]).zip(other["status"]["size"].as_i64()).filter(|(own, least)| own < least);
             faults.extend(sizes.map(|(own, least)| {
                 format!("spec.size: {own} must be at least {least}, the size of the source snapshot")
             }));

@@ -30,6 +30,17 @@ pub enum Role {
     ApiServer,
 }
 
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Manager(node) => write!(f, "manager of {node}"),
+            Self::Agent(node) => write!(f, "agent of {node}"),
+            Self::DataPlane => f.write_str("data plane"),
+            Self::ApiServer => f.write_str("API server"),
+        }
+    }
+}
+
 /// The role that a command line gives its process, and the cluster directory that it names.
 fn role_of<'a>(args: &[&'a OsStr]) -> Option<(Role, &'a Path)> {
     let value = |flag: &str| args.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
@@ -76,7 +87,7 @@ fn running(layout: &Layout) -> Vec<(Role, ProcessId)> {
 pub async fn stop(layout: &Layout, grace: Duration, matches: impl Fn(&Role) -> bool) -> Result<()> {
     let found = running(layout).into_iter().filter(|(role, _)| matches(role));
     let stopped = found.map(async |(role, process)| {
-        ensure!(end(&process, grace).await, "process {} ({role:?}) does not exit after SIGKILL", process.pid);
+        ensure!(end(&process, grace).await, "process {} ({role}) does not exit after SIGKILL", process.pid);
         Ok(())
     });
     let results = futures::future::join_all(stopped).await;

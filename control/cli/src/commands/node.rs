@@ -114,7 +114,7 @@ pub async fn run(client: &Client, verb: NodeCommand, format: Format, quiet: bool
 
 fn condition(node: &Node, type_: &str) -> String {
     let conditions = node.status.as_ref().map(|s| s.conditions.as_slice()).unwrap_or_default();
-    addax_api::condition::get(conditions, type_).map_or_else(|| "Unknown".into(), |c| format!("{:?}", c.status))
+    addax_api::condition::get(conditions, type_).map_or_else(|| "Unknown".into(), |c| output::word(&c.status))
 }
 
 fn row(node: &Node) -> Vec<String> {

@@ -393,17 +393,25 @@ fn add_clones(branches: &mut [Branch], volumes: &[Volume]) {
     }
 }
 
-/// Renders the tree. A single child is drawn directly below its parent; only branches are indented.
+/// The depth from which an only child is not indented further, so that a chain of hundreds of snapshots fits a terminal.
+const INDENT_DEPTH_MAX: usize = 12;
+
+/// Draws the tree, one line per entry. Beyond [`INDENT_DEPTH_MAX`], an only child is marked `↓` in its parent's column.
 fn draw(volume: &str, roots: &[Branch]) -> String {
     let mut out = format!("{volume}\n");
-    draw_below(roots, "", &mut out);
+    draw_below(roots, "", 0, &mut out);
     out
 }
 
-fn draw_below(branches: &[Branch], indent: &str, out: &mut String) {
+fn draw_below(branches: &[Branch], indent: &str, depth: usize, out: &mut String) {
+    let is_chain = depth >= INDENT_DEPTH_MAX && branches.len() == 1;
     for (index, branch) in branches.iter().enumerate() {
         let is_last = index + 1 == branches.len();
-        let corner = if is_last { "└─ " } else { "├─ " };
+        let (corner, more) = match (is_chain, is_last) {
+            (true, _) => ("↓ ", ""),
+            (false, true) => ("└─ ", "   "),
+            (false, false) => ("├─ ", "│  "),
+        };
         // Writing to a string does not fail.
         let _ = match (&branch.name, &branch.volume) {
             (_, Some(volume)) => writeln!(out, "{indent}{corner}(volume {volume})"),
@@ -413,12 +421,7 @@ fn draw_below(branches: &[Branch], indent: &str, out: &mut String) {
             }
             (None, None) => writeln!(out, "{indent}{corner}(volume head)"),
         };
-        if let ([only], true) = (&branch.children[..], is_last) {
-            draw_below(std::slice::from_ref(only), indent, out);
-        } else {
-            let more = if is_last { "   " } else { "│  " };
-            draw_below(&branch.children, &format!("{indent}{more}"), out);
-        }
+        draw_below(&branch.children, &format!("{indent}{more}"), depth + 1, out);
     }
 }
 
@@ -438,15 +441,26 @@ mod tests {
     }
 
     #[test]
+    fn a_long_chain_is_not_indented_without_limit() {
+        let chain: Vec<_> = (1..250).map(|n| taken(&format!("s{n}"), n, &format!("s{}", n - 1))).collect();
+        let text = draw("v", &tree(&chain, &SnapshotTree::default()));
+        assert_eq!(text.lines().count(), 251);
+        assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    }
+
+    #[test]
     fn the_head_follows_the_latest_snapshot() {
         let never = SnapshotTree::default();
         assert_eq!(draw("v", &tree(&[], &never)), "v\n└─ (volume head)\n");
         let chain = [taken("a", 1, ""), taken("b", 2, "a")];
         let text = draw("v", &tree(&chain, &never));
-        assert_eq!(text, "v\n└─ a  Taken, 0 B\n└─ b  Taken, 0 B\n└─ (volume head)\n");
+        assert_eq!(text, "v\n└─ a  Created, 0 B\n   └─ b  Created, 0 B\n      └─ (volume head)\n");
         let fork = [taken("a", 1, ""), taken("b", 2, "a"), taken("c", 3, "a")];
         let text = draw("v", &tree(&fork, &never));
-        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ c  Taken, 0 B\n   └─ (volume head)\n");
+        assert_eq!(
+            text,
+            "v\n└─ a  Created, 0 B\n   ├─ b  Created, 0 B\n   └─ c  Created, 0 B\n      └─ (volume head)\n"
+        );
     }
 
     #[test]
@@ -454,11 +468,11 @@ mod tests {
         let mut record = SnapshotTree { head: "h".to_owned(), head_parent: "a".to_owned(), ..SnapshotTree::default() };
         let mut all = vec![taken("a", 1, ""), taken("b", 2, "a")];
         let text = draw("v", &tree(&all, &record));
-        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ b  Taken, 0 B\n   └─ (volume head)\n");
+        assert_eq!(text, "v\n└─ a  Created, 0 B\n   ├─ b  Created, 0 B\n   └─ (volume head)\n");
         let mut since = taken("c", 4, "a");
         since.status.as_mut().unwrap().head = "h".to_owned();
         all.push(since);
-        assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Taken, 0 B\n   └─ (volume head)\n"));
+        assert!(draw("v", &tree(&all, &record)).ends_with("└─ c  Created, 0 B\n      └─ (volume head)\n"));
         // The snapshot to which the volume was reverted has been deleted.
         record = SnapshotTree { head: "i".to_owned(), head_parent: "gone".to_owned(), ..record };
         assert!(draw("v", &tree(&all, &record)).ends_with("\n└─ (volume head)\n"));
@@ -473,7 +487,7 @@ mod tests {
         };
         add_clones(&mut tree, &[volume("c", Some("a")), volume("v", None), volume("w", Some("other"))]);
         let text = draw("v", &tree);
-        assert_eq!(text, "v\n└─ a  Taken, 0 B\n   ├─ (volume c)\n   └─ b  Taken, 0 B\n   └─ (volume head)\n");
+        assert_eq!(text, "v\n└─ a  Created, 0 B\n   ├─ (volume c)\n   └─ b  Created, 0 B\n      └─ (volume head)\n");
     }
 
     #[test]
@@ -485,7 +499,7 @@ mod tests {
             Snapshot::new("d", SnapshotSpec::default()),
         ];
         let text = draw("v", &tree(&odd, &SnapshotTree::default()));
-        assert!(text.contains("a  Taken") && !text.contains("d  "), "{text}");
+        assert!(text.contains("a  Created") && !text.contains("d  "), "{text}");
     }
 
     #[test]

@@ -29,14 +29,14 @@ pub type Secrets = BTreeMap<String, Option<String>>;
 #[derive(Debug, Default, clap::Args)]
 pub struct HostArgs {
     /// NQN of a host that may connect; may be repeated. The list replaces that of an earlier `attach`.
-    #[arg(long, value_parser = parse_nqn)]
+    #[arg(long, value_parser = parse_nqn, help_heading = "Host access")]
     pub host_nqn: Vec<String>,
     /// Existing Secret with the keys of these hosts; see `addax host-secret create`. By default each host keeps the keys that it
     /// has for this volume, or gets new ones.
-    #[arg(long, requires = "host_nqn", value_name = "NAME")]
+    #[arg(long, requires = "host_nqn", value_name = "NAME", help_heading = "Host access")]
     pub host_secret: Option<String>,
     /// Allow these hosts without authentication. Any process that reaches the port and knows a host's NQN can use the volume.
-    #[arg(long, conflicts_with = "host_secret")]
+    #[arg(long, conflicts_with = "host_secret", help_heading = "Host access")]
     pub no_auth: bool,
 }
 

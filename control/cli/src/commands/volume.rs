@@ -57,12 +57,12 @@ pub enum VolumeCommand {
         #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
         /// Minimum number of replicas that must have a write before it is acknowledged.
-        #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = replica_count_parser())]
+        #[arg(long, default_value_t = 1, allow_hyphen_values = true, value_parser = replica_count_parser(), help_heading = "Data protection")]
         min_in_sync: u32,
         #[command(flatten)]
         choices: VolumeOptions,
         /// Acknowledge a write only when it is durable on all replicas. Cannot be changed later.
-        #[arg(long)]
+        #[arg(long, help_heading = "Data protection")]
         write_through: bool,
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
         #[arg(long)]
@@ -651,12 +651,12 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     let status = found.status.clone().unwrap_or_default();
     if let Some(config) = &status.config {
         println!(
-            "\nrecord: epoch {}, configuration {}, in sync {:?}, rebuilding {:?}, {}",
+            "\nrecord: epoch {}, configuration {}, {}\n  in sync:    {}\n  rebuilding: {}",
             config.epoch,
             config.config_number,
-            config.in_sync,
-            config.rebuilding,
-            if config.clean { "closed cleanly" } else { "open" }
+            if config.clean { "closed cleanly" } else { "open" },
+            output::list(&config.in_sync),
+            output::list(&config.rebuilding),
         );
     }
     if let Some(source) = &found.spec.source {
@@ -706,7 +706,7 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
                 replica.spec.node_id.clone(),
                 replica.spec.disk_id.clone(),
                 replica.status.as_ref().map(|s| s.current_state.as_str()).unwrap_or_default().to_owned(),
-                mode.map(|m| format!("{:?}", m.mode)).unwrap_or_default(),
+                mode.map(|m| output::word(&m.mode)).unwrap_or_default(),
                 mode.and_then(|m| m.progress_percent).map(|p| format!("{p} %")).unwrap_or_default(),
                 output::bytes(replica.status.as_ref().map_or(0, |status| status.used_bytes())),
                 nqn::replica_nqn(&replica.name_any()),
@@ -714,7 +714,13 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         },
     )?;
     for condition in &status.conditions {
-        println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
+        println!(
+            "{}: {} ({}) {}",
+            condition.type_,
+            output::word(&condition.status),
+            condition.reason,
+            condition.message
+        );
     }
     for replica in &replicas.items {
         let conditions = replica.status.as_ref().map_or(&[][..], |status| &status.conditions);

@@ -21,50 +21,50 @@ use super::{given, patch_spec, tags};
 pub struct VolumeOptions {
     /// Store a checksum for each block, so that corrupted data is detected and repaired instead of being returned.
     /// Takes effect at the next attachment.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Data protection")]
     checksums: Option<bool>,
     /// Frontend that exposes the volume: NVMe/TCP (nvmf), or NBD, ublk or vhost-user on the attached node. Takes effect
     /// at the next attachment.
-    #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE")]
+    #[arg(long, value_parser = PossibleValuesParser::new(Frontend::WORDS), value_name = "MODE", help_heading = "Host access")]
     frontend: Option<String>,
     /// Enable NVMe reservations, with which hosts can fence each other. Takes effect at the next attachment.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Host access")]
     reservations: Option<bool>,
     #[command(flatten)]
     #[serde(serialize_with = "given_limits")]
     qos: Limits,
     /// Policy for keeping a replica on the node that serves the volume.
-    #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "MODE")]
+    #[arg(long, value_parser = PossibleValuesParser::new(DataLocality::WORDS), value_name = "MODE", help_heading = "Replica placement")]
     data_locality: Option<String>,
     /// Replica balancing policy: least-effort spreads replicas across failure domains, and best-effort also moves them
     /// off full disks.
-    #[arg(long = "auto-balance", value_parser = PossibleValuesParser::new(AutoBalance::WORDS), value_name = "MODE")]
+    #[arg(long = "auto-balance", value_parser = PossibleValuesParser::new(AutoBalance::WORDS), value_name = "MODE", help_heading = "Replica placement")]
     replica_auto_balance: Option<String>,
     /// Allow replicas to share a node if no other node is eligible.
-    #[arg(long = "share-nodes", value_name = "BOOL")]
+    #[arg(long = "share-nodes", value_name = "BOOL", help_heading = "Replica placement")]
     replica_soft_anti_affinity: Option<bool>,
     /// Allow replicas to share a zone if no other zone is eligible.
-    #[arg(long = "share-zones", value_name = "BOOL")]
+    #[arg(long = "share-zones", value_name = "BOOL", help_heading = "Replica placement")]
     replica_zone_soft_anti_affinity: Option<bool>,
     /// Allow replicas to share a disk if no other disk is eligible.
-    #[arg(long = "share-disks", value_name = "BOOL")]
+    #[arg(long = "share-disks", value_name = "BOOL", help_heading = "Replica placement")]
     replica_disk_soft_anti_affinity: Option<bool>,
     /// Rebuild missing replicas while the volume is detached.
-    #[arg(long = "offline-rebuild", value_name = "BOOL")]
+    #[arg(long = "offline-rebuild", value_name = "BOOL", help_heading = "Data protection")]
     offline_replica_rebuilding: Option<bool>,
     /// Whether the engine runs in the node's shared data-plane process or in a dedicated one. Takes effect at the next
     /// attachment.
-    #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "SCOPE")]
+    #[arg(long, value_parser = PossibleValuesParser::new(Isolation::WORDS), value_name = "SCOPE", help_heading = "Engine")]
     isolation: Option<String>,
     /// Engine image of the volume's dedicated process. Pass '' to use the node's image. A running dedicated process is
     /// upgraded live.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", help_heading = "Engine")]
     engine_image: Option<String>,
     /// Comma-separated tags that a node must have to receive a new replica. Pass '' to clear them.
-    #[arg(long, value_parser = tags, value_name = "TAGS")]
+    #[arg(long, value_parser = tags, value_name = "TAGS", help_heading = "Replica placement")]
     node_selector: Option<Value>,
     /// Comma-separated tags that a disk must have to receive a new replica. Pass '' to clear them.
-    #[arg(long, value_parser = tags, value_name = "TAGS")]
+    #[arg(long, value_parser = tags, value_name = "TAGS", help_heading = "Replica placement")]
     disk_selector: Option<Value>,
 }
 
@@ -73,25 +73,25 @@ pub struct VolumeOptions {
 #[serde(rename_all = "camelCase")]
 struct Limits {
     /// Maximum combined read and write operations per second. 0 means unlimited.
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", help_heading = "I/O limits")]
     iops: Option<u32>,
     /// Maximum read operations per second. 0 means unlimited.
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", help_heading = "I/O limits")]
     read_iops: Option<u32>,
     /// Maximum write operations per second. 0 means unlimited.
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", help_heading = "I/O limits")]
     write_iops: Option<u32>,
     /// Maximum combined read and write throughput, in MiB/s. 0 means unlimited.
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", help_heading = "I/O limits")]
     mib_per_second: Option<u32>,
     /// Maximum read throughput, in MiB/s. 0 means unlimited.
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", help_heading = "I/O limits")]
     read_mib_per_second: Option<u32>,
     /// Maximum write throughput, in MiB/s. 0 means unlimited.
-    #[arg(long, value_name = "MIB")]
+    #[arg(long, value_name = "MIB", help_heading = "I/O limits")]
     write_mib_per_second: Option<u32>,
     /// Seconds of unused I/O allowance that can accumulate and be spent in a burst above the limits.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", help_heading = "I/O limits")]
     burst_seconds: Option<u32>,
 }
 

@@ -22,7 +22,7 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
             return;
         }
         let (severity, reason, message) = match after.status {
-            ConditionStatus::True => (Severity::Normal, reasons.0, format!("{what} can be used again")),
+            ConditionStatus::True => (Severity::Normal, reasons.0, format!("{what} is ready")),
             _ => (Severity::Warning, reasons.1, format!("{what}: {} ({})", after.message, after.reason)),
         };
         events.push(patch::event(old, severity, reason, message));

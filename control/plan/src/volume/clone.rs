@@ -14,8 +14,8 @@ use super::create::{initialise, is_fresh};
 use super::replenish;
 use crate::source;
 
-/// Advances toward the first membership record. `doomed` replicas cannot be created on their disks; `good` ones exist
-/// or are being created.
+/// Advances toward the first membership record. `doomed` lists the replicas that cannot be created on their disks, and
+/// `good` lists those that exist or are being created.
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {
     doomed.iter().for_each(|name| pass.delete_replica(name));
     // All replicas must be cloned from the same snapshot, or their data would differ.
@@ -31,7 +31,10 @@ pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>
         others.iter().partition(|name| pass.replicas.get(*name).and_then(is_fresh) == Some(true));
     known.into_iter().for_each(|name| pass.delete_replica(name));
     if !unknown.is_empty() {
-        let message = format!("waiting for the agents to report the contents of the replicas {unknown:?}");
+        let message = format!(
+            "waiting for the agents to report the contents of the replicas {}",
+            unknown.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ")
+        );
         return pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
     }
     let wanted = pass.new.spec.number_of_replicas as usize;

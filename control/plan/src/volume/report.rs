@@ -1,13 +1,14 @@
-//! What a volume reports about itself: robustness, used space, and what each pending operation waits for.
+//! Reports a volume's robustness, used space, and what each pending operation waits for.
 //!
-//! *Invariants.* A volume is `healthy` only if the requested number of in-sync replicas are healthy, attached or not, and its
-//! engine did not fail to open it (truthful health, rule 26). A message about a wait that does not end by itself names the object,
-//! the root cause and a command. Messages contain points in time but no durations, so that nothing is written in steady state.
+//! *Invariants.* Whether attached or detached, a volume is `healthy` only if it has the requested number of healthy
+//! in-sync replicas and its engine did not fail to open it (truthful health, rule 26). If a wait needs an operator's
+//! action, its message names the object, the root cause and the command to run. Messages contain points in time but no
+//! durations, so that nothing is written in steady state.
 
 use addax_api::setting::{CONCURRENT_REPLICA_REBUILD_PER_NODE_LIMIT, REPLICA_REPLENISHMENT_WAIT_INTERVAL};
 use addax_api::volume::{
     CONDITION_DELETION_BLOCKED, CONDITION_REBUILDING, CONDITION_REDUNDANT, CONDITION_REMOVAL_PENDING,
-    CONDITION_SCHEDULED, Robustness, VolumeConfig,
+    CONDITION_SCHEDULED, DisplaySizes, Robustness, VolumeConfig,
 };
 use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, condition};
 
@@ -47,6 +48,12 @@ pub(super) fn health(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let status = pass.status();
     status.robustness = robustness;
     status.used_bytes = used.unwrap_or(status.used_bytes);
+    status.display = Some(Box::new(DisplaySizes { size: quantity(config.size), used: quantity(status.used_bytes) }));
+}
+
+/// A size in the notation of `kubectl`, such as `1.5Gi`.
+fn quantity(size: i64) -> String {
+    bytes(size).replace([' ', 'B'], "")
 }
 
 /// Why the replica is not a healthy in-sync replica; `None` if it is one, or is new.

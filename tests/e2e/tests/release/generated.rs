@@ -73,6 +73,7 @@ fn kind(field: &Value) -> String {
             format!("map to {}", kind(&field["additionalProperties"]))
         }
         Some(name) => format!("{name}{}{}", bound("minimum", "from"), bound("maximum", "to")),
+        None if field["x-kubernetes-int-or-string"] == true => "bytes or quantity".to_owned(),
         None => "value".to_owned(),
     }
 }

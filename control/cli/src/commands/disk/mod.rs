@@ -156,13 +156,13 @@ pub struct DiskName {
 #[group(id = "place", required = true, multiple = false)]
 pub struct DiskLocation {
     /// Absolute path of a file on the node.
-    #[arg(long, value_name = "PATH", group = "place")]
+    #[arg(long, value_name = "PATH", group = "place", help_heading = "Device (one is required)")]
     file: Option<String>,
     /// Absolute path of a block device on the node, preferably under /dev/disk/by-id.
-    #[arg(long, value_name = "PATH", group = "place")]
+    #[arg(long, value_name = "PATH", group = "place", help_heading = "Device (one is required)")]
     block: Option<String>,
     /// Remote NVMe/TCP namespace. NSID defaults to 1.
-    #[arg(long, value_name = "IP:PORT/NQN[/NSID]", group = "place", value_parser = parse_remote)]
+    #[arg(long, value_name = "IP:PORT/NQN[/NSID]", group = "place", value_parser = parse_remote, help_heading = "Device (one is required)")]
     nvme: Option<RemoteNamespace>,
 }
 
@@ -383,7 +383,13 @@ fn show(disk: &Disk, format: Format) -> Result<()> {
         println!("fingerprint of the contents: {}", status.fingerprint);
     }
     for condition in &status.conditions {
-        println!("{}: {:?} ({}) {}", condition.type_, condition.status, condition.reason, condition.message);
+        println!(
+            "{}: {} ({}) {}",
+            condition.type_,
+            output::word(&condition.status),
+            condition.reason,
+            condition.message
+        );
     }
     if status.storage_snapshots > 0 {
         println!("snapshots: {}", output::bytes(status.storage_snapshots));

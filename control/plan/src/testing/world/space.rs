@@ -283,6 +283,7 @@ fn a_snapshot_that_does_not_fit_says_why_pauses_no_host_again_and_is_taken_when_
     assert!(says.starts_with("NoSpace") && says.contains(NO_SPACE) && says.contains("`addax snapshot list`"), "{says}");
     assert_eq!(world.truth.snapshots.get("s2").unwrap().status.as_ref().unwrap().attempts, 1);
     assert_eq!(world.status("v").used_bytes, 50 * GIB);
+    assert_eq!(world.status("v").display.unwrap().used, "50Gi");
     // The space of the first snapshot is not given to an expansion either.
     world.want_size(50 * GIB);
     world.settle();

@@ -99,7 +99,7 @@ fn manifests() -> Vec<(Value, &'static str)> {
         (with("size", json!(MIB + 1)), "size must be a multiple of 1048576 bytes (1 MiB)"),
         (with("size", json!(-MIB)), "spec.size in body should be greater than or equal to 1048576"),
         (with("size", json!(65_i64 << 40)), "spec.size in body should be less than or equal to"),
-        (with("size", json!("1GiB")), "spec.size in body must be of type integer"),
+        (with("size", json!("1GiB")), "spec.size in body should match"),
         (with("size", json!(1_048_576.5)), "spec.size in body must be of type integer"),
         (volume("x", &json!({})), "spec.size: Required value"),
         (with("numberOfReplicas", json!(0)), "numberOfReplicas in body should be greater than or equal to 1"),

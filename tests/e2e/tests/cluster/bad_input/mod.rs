@@ -44,10 +44,7 @@ const COMMANDS: &[(&[&str], &str)] = &[
     (&["volume", "create", "x", "--size", ""], "\"\" is not a size: expected an integer"),
     (&["volume", "create", "x", "--size", "99999999999999TiB"], "exceeds the maximum size"),
     (&["volume", "create", "x"], "--size"),
-    (
-        &["volume", "create", "x", "--size", "63TiB"],
-        "volume x was not created because replica 1 of 3 cannot be scheduled",
-    ),
+    (&["volume", "create", "x", "--size", "63TiB"], "volume x was not created: replica 1 of 3 cannot be scheduled"),
     (&["volume", "create", "x", "--size", "63TiB"], "must stay free"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "4"], "the cluster has only 3 nodes"),
     (&["volume", "create", "x", "--size", "8MiB", "--replicas", "0"], "0 is not in 1..=20"),
@@ -138,7 +135,8 @@ fn state(cluster: &LocalCluster, api: &Api) -> Value {
 }
 
 fn remove_volatile(value: &mut Value) {
-    const SPACE: [&str; 5] = ["storageAvailable", "storageUsed", "fileSystem", "usedBytes", "allocatedBytes"];
+    const SPACE: [&str; 6] =
+        ["display", "storageAvailable", "storageUsed", "fileSystem", "usedBytes", "allocatedBytes"];
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_volatile),
         Value::Object(fields) => {
@@ -334,8 +332,8 @@ fn commands_without_a_cluster_say_what_to_do() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     assert!(run(&["volume", "ls"]).contains("there is no cluster in"));
-    assert!(run(&["up", "--nodes", "0"]).contains("--nodes 0: 1 to 32 are allowed"));
-    assert!(run(&["up", "--nodes", "33"]).contains("--nodes 33: 1 to 32 are allowed"));
+    assert!(run(&["up", "--nodes", "0"]).contains("--nodes 0: must be in the range 1 to 32"));
+    assert!(run(&["up", "--nodes", "33"]).contains("--nodes 33: must be in the range 1 to 32"));
     assert!(run(&["--kubeconfig", "/none", "volume", "ls"]).contains("/none"));
     std::fs::write(directory.path().join("cluster.json"), "{ half").unwrap();
     for args in [&["volume", "ls"][..], &["up"], &["down"]] {

@@ -37,6 +37,7 @@ pub fn creations() -> Vec<Step> {
     let good = [
         ("smallest size", json!({"size": MIB})),
         ("largest size", json!({"size": 64_i64 << 40})),
+        ("size a quantity", json!({"size": "10Gi"})),
         ("most replicas", json!({"size": MIB, "numberOfReplicas": 20, "minInSync": 20})),
         (
             "every field",
@@ -59,7 +60,8 @@ pub fn creations() -> Vec<Step> {
         ("size beyond 64 bits", json!({"size": 1e20})),
         ("size a whole number written as a float", json!({"size": 2097152.0})),
         ("size a fraction", json!({"size": 1048576.5})),
-        ("size text", json!({"size": "1Mi"})),
+        ("size with a decimal suffix", json!({"size": "1G"})),
+        ("size a quantity above the maximum", json!({"size": "65Ti"})),
         ("replicas 0", json!({"size": MIB, "numberOfReplicas": 0})),
         ("replicas 21", json!({"size": MIB, "numberOfReplicas": 21})),
         ("replicas negative", json!({"size": MIB, "numberOfReplicas": -1})),
