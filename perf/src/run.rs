@@ -46,7 +46,28 @@ pub enum Failure {
 }
 
 /// The workers that a signal stops.
-type Stops = Arc<Mutex<Vec<Arc<Live>>>>;
+type Stops = Arc<Mutex<Workers>>;
+
+/// The running workers. A signal that arrives while there are none stops those that start next.
+#[derive(Default)]
+struct Workers {
+    running: Vec<Arc<Live>>,
+    stop_pending: bool,
+}
+
+impl Workers {
+    fn stop(&mut self) {
+        self.stop_pending = self.running.is_empty();
+        self.running.iter().for_each(|live| live.stop.store(true, Ordering::Relaxed));
+    }
+
+    fn start(&mut self, lives: &[Arc<Live>]) {
+        self.running = lives.to_vec();
+        if self.stop_pending {
+            self.stop();
+        }
+    }
+}
 
 /// Handles the signals that end a run early. They are blocked before any thread starts, so that all threads inherit the
 /// mask.
@@ -65,8 +86,8 @@ fn end_on_signals(stops: &Stops) -> Result<(), Failure> {
                 // On a second signal, exit immediately: the target may never complete the in-flight I/O.
                 std::process::exit(130);
             }
-            if let Ok(lives) = stops.lock() {
-                lives.iter().for_each(|live| live.stop.store(true, Ordering::Relaxed));
+            if let Ok(mut workers) = stops.lock() {
+                workers.stop();
             }
         }
     };
@@ -146,7 +167,7 @@ impl Host {
         let core = self.app.core();
         let lives: Vec<Arc<Live>> = workloads.iter().map(|_| Arc::default()).collect();
         if let Ok(mut stops) = self.stops.lock() {
-            stops.clone_from(&lives);
+            stops.start(&lives);
         }
         let progress = Progress::start(core, what, lives.clone(), load.quiet);
         let mut running = Vec::new();
@@ -177,6 +198,9 @@ impl Host {
                 Ok(report) => worked.reports.push(report),
                 Err(error) => worked.failure = worked.failure.or(Some(Failure::Io(error))),
             }
+        }
+        if let Ok(mut stops) = self.stops.lock() {
+            stops.running.clear();
         }
         drop(progress);
         Ok(worked)
@@ -416,4 +440,20 @@ fn finish(report: &mut VerifyReport, verifier: &Verifier, args: &VerifyArgs) {
     let clean = phases.into_iter().flatten().all(|phase| phase.errors == 0 && phase.aborted.is_none());
     let complete = args.phase == PhaseChoice::Write || report.check_complete;
     report.ok = clean && complete && report.failure.is_none() && report.mismatches_total == 0;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_early_signal_stops_only_the_next_phase() {
+        let mut workers = Workers::default();
+        workers.stop();
+        for stopped in [true, false] {
+            let lives = [Arc::<Live>::default()];
+            workers.start(&lives);
+            assert_eq!(lives[0].stop.load(Ordering::Relaxed), stopped);
+        }
+    }
 }

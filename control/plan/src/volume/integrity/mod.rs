@@ -3,7 +3,7 @@
 //! *States.*
 //! ```text
 //! request, or the interval elapsed ──▶ verifying: the engine checks all replicas ──▶ verified, with the findings
-//!          └─▶ refused: upstream SPDK          └─ detached, or another engine: resumes at `position`
+//!          └─▶ rejected: upstream SPDK         └─ detached, or another engine: resumes at `position`
 //! ```
 //! *Invariants.* One verification runs at a time, and a request waits for the one in progress. Progress is written to
 //! the status in coarse steps. Findings outlive the engine that found them.
@@ -19,7 +19,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::{Pass, members, revert};
 use crate::model::action::{Action, AgentCall, CallTarget, Severity};
 use crate::model::observed::{AgentIntegrity, Tabled};
-use crate::model::patch;
+use crate::model::{hash, patch};
 
 /// Number of steps in which progress is written to the status.
 const STEPS: i64 = 20;
@@ -82,7 +82,14 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
 /// Whether the request was already handled. The ID of a scheduled run includes that of the last handled request.
 fn is_answered(volume: &Volume, id: &str) -> bool {
     let verify = volume.status.as_ref().and_then(|status| status.integrity.as_ref()?.verify.as_ref());
-    verify.is_some_and(|latest| latest.id.split_once('/').is_some_and(|(_, request)| request == id))
+    verify.is_some_and(|latest| latest.id.split_once('/').is_some_and(|(_, request)| request == short_id(id)))
+}
+
+/// Returns the form of a request ID that the ID of a scheduled run includes: the ID itself if it fits, or else its
+/// hash.
+fn short_id(id: &str) -> String {
+    // An ID is limited to 64 bytes, of which the prefix `s<seconds>/` takes 12.
+    if id.len() <= 52 { id.to_owned() } else { hash::uuid(&[id]) }
 }
 
 /// Returns the ID of a scheduled run, if one is due.
@@ -98,10 +105,9 @@ fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<Strin
         pass.actions.push(Action::RequeueAt(due));
         return None;
     }
-    let request = pass.old.spec.verify.as_ref().map(|request| format!("/{}", request.id)).unwrap_or_default();
-    // Like a request ID, this ID is limited to 64 bytes.
-    let name = format!("s{}{request}", pass.now.as_second());
-    Some(if name.len() > 64 { format!("s{}", pass.now.as_second()) } else { name })
+    let request =
+        pass.old.spec.verify.as_ref().map(|request| format!("/{}", short_id(&request.id))).unwrap_or_default();
+    Some(format!("s{}{request}", pass.now.as_second()))
 }
 
 fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus, seen: Option<&AgentIntegrity>) {

@@ -103,6 +103,26 @@ fn attached_volumes_are_verified_when_the_interval_is_over() {
 }
 
 #[test]
+fn a_request_is_not_repeated_after_a_scheduled_run() {
+    for length in [1, 52, 53, 64] {
+        let mut seen = attached();
+        tell(&mut seen, AgentIntegrity::default());
+        change(&mut seen, |v| v.spec.verify = Some(VerifyRequest { id: "x".repeat(length), bytes_per_second: 7 }));
+        let month = 30 * 24 * 3600;
+        // The request runs first, and the scheduled run a month later.
+        for second in [0, month] {
+            let asked;
+            (seen, asked) = step_at(&seen, second);
+            let id = verify(&seen).id;
+            assert!(asked.len() == 1 && id.len() <= 64, "{asked:?}");
+            tell(&mut seen, AgentIntegrity { pass: id, finished: true, ..AgentIntegrity::default() });
+            seen = step_at(&seen, second).0;
+        }
+        assert_eq!(step_at(&seen, month + 1).1, [], "ID of {length} bytes");
+    }
+}
+
+#[test]
 fn corrupted_ranges_are_deduplicated_and_the_oldest_are_dropped() {
     let place = |offset| Corruption { offset, ..Corruption::default() };
     let mut known: Vec<Corruption> = (0..31).map(place).collect();
