@@ -1,8 +1,8 @@
 //! The decision logic of the control plane as pure functions from the observed state and the time to actions.
 //!
-//! *Overview.* [`plan`] evaluates one object in the observed state ([`observed::Observed`]) and returns the actions for
-//! its owner ([`action::Action`]). This crate does not call an API server or an agent, read a clock or use randomness,
-//! so every decision is deterministic and can be tested in microseconds.
+//! *Overview.* [`plan`] evaluates one object in the observed state ([`Observed`]) and returns the actions for its owner
+//! ([`Action`]). This crate does not call an API server or an agent, read a clock or use randomness, so every decision
+//! is deterministic and can be tested in microseconds.
 //!
 //! *Flow.* `ownership` runs first, because a manager acts only on objects that it owns. The module of the object's kind
 //! then plans the actions.
@@ -11,13 +11,14 @@
 //! plan requests nothing. No plan deletes data that a volume's membership record names (deletion, rule 22), or
 //! initializes a record while any replica holds data (missing or stale record, rule 21).
 //!
-//! *Failures.* The executor stops at the first failure and plans again. See the contract in [`action`].
+//! *Failures.* The executor stops at the first failure and plans again. See the contract in [`model::action`].
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod admission;
 pub mod adoption;
 pub mod attachment;
+pub mod capacity;
 mod chain;
 mod description;
 pub mod engine;

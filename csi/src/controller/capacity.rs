@@ -7,7 +7,6 @@ use addax_api::volume::MAX_SIZE_BYTES;
 use addax_api::{MIB, VolumeSpec};
 use addax_plan::model::observed::Observed;
 use addax_plan::scheduler::{Place, Request, Scheduler};
-use addax_plan::source;
 use jiff::Timestamp;
 use tonic::Status;
 
@@ -71,21 +70,12 @@ impl CapacityView {
 
     /// Rejects a volume whose replicas cannot be scheduled.
     pub fn require(&self, volume: &str, spec: &VolumeSpec) -> Result<()> {
-        let settings = self.observed.settings_in_force();
-        let is_linked = |source: &&addax_api::volume::VolumeSource| {
-            !source.full && self.observed.snapshots.get(&source.snapshot).is_some()
-        };
-        let why = match spec.source.as_ref().filter(is_linked) {
-            Some(_) => {
-                source::places(&self.observed, &settings, volume, spec, &[], self.now).err().map(|why| why.message)
-            }
-            None => Scheduler::new(&self.observed, &settings, self.now)
-                .place_all(Request::new(volume, spec, &settings), spec.number_of_replicas as usize)
-                .err()
-                .map(|why| why.to_string()),
-        };
-        let copies = spec.number_of_replicas;
-        why.map_or(Ok(()), |why| Err(Status::resource_exhausted(format!("cannot schedule {copies} replicas: {why}"))))
+        // Only a linked clone of a known snapshot is bound to that snapshot's disks. Others are checked like empty volumes.
+        let mut spec = spec.clone();
+        spec.source.take_if(|source| source.full || self.observed.snapshots.get(&source.snapshot).is_none());
+        addax_plan::capacity::check(&self.observed, volume, &spec, self.now).map_err(|why| {
+            Status::resource_exhausted(format!("cannot schedule {} replicas: {why}", spec.number_of_replicas))
+        })
     }
 
     /// Rejects a size for which the disk of a replica lacks space.

@@ -1,0 +1,28 @@
+//! The capacity check that the CLI and the CSI driver run before they create a volume. It reserves nothing.
+
+use addax_api::VolumeSpec;
+use jiff::Timestamp;
+
+use crate::model::observed::Observed;
+use crate::scheduler::{Request, Scheduler};
+use crate::source;
+
+/// Simulates the placement of a new volume's replicas.
+///
+/// # Errors
+/// Explains why a replica cannot be scheduled, or why the volume's source cannot be used.
+pub fn check(observed: &Observed, volume: &str, spec: &VolumeSpec, now: Timestamp) -> Result<(), String> {
+    let settings = observed.settings_in_force();
+    if spec.source.is_some() {
+        // Replicas that are not created on the snapshot's disks wait for space later, like replacement replicas.
+        return source::places(observed, &settings, volume, spec, &[], now).map(drop).map_err(|why| why.message);
+    }
+    let mut scheduler = Scheduler::new(observed, &settings, now);
+    let mut request = Request::new(volume, spec, &settings);
+    let count = spec.number_of_replicas;
+    for number in 1..=count {
+        let place = scheduler.place(&request);
+        request.beside.push(place.map_err(|why| format!("replica {number} of {count} cannot be scheduled: {why}"))?);
+    }
+    Ok(())
+}
