@@ -78,7 +78,7 @@ impl DiskImage {
             blocks: BTreeMap::new(),
             unflushed: BTreeMap::new(),
             writes: 0,
-            rng: Rng::new(seed),
+            rng: Rng::salted(seed),
             hangs_until: 0,
             ignores_flushes: false,
         })))

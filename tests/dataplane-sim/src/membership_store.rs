@@ -24,7 +24,7 @@ pub struct MembershipStore {
 impl MembershipStore {
     #[must_use]
     pub fn new(record: Config, seed: u64) -> Self {
-        Self { record: RefCell::new(record), rng: RefCell::new(Rng::new(seed)) }
+        Self { record: RefCell::new(record), rng: RefCell::new(Rng::salted(seed)) }
     }
 
     /// Returns the current record without going through the network.

@@ -147,7 +147,7 @@ impl Network {
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             now: 0,
-            rng: Rng::new(seed),
+            rng: Rng::salted(seed),
             next_fd: 0,
             ends: BTreeMap::new(),
             listeners: BTreeMap::new(),

@@ -222,14 +222,14 @@ impl Run {
     }
 
     async fn run_scenario(self: &Rc<Self>, seed: u64) -> Result<(), String> {
-        let mut rng = Rng::new(seed);
+        let mut rng = Rng::salted(seed);
         while self.serving.borrow().is_none() {
             self.core.sleep(10 * NANOS_PER_MS).await;
         }
         for machine in HOSTS {
             let there = self.site.process(machine).ok_or("a host's engine does not run")?.app.core().clone();
             for client in 0..CLIENTS {
-                let rng = Rng::new(seed.rotate_left(17) ^ client ^ ((machine as u64) << 8));
+                let rng = Rng::salted(seed.rotate_left(17) ^ client ^ ((machine as u64) << 8));
                 there.spawn(Rc::clone(&self.hosts).client(machine, there.clone(), rng));
             }
         }

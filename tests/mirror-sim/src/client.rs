@@ -13,10 +13,10 @@
 
 use mirror_core::{HostError, HostId, HostResult, Op};
 
+use crate::Rng;
 use crate::engine::Process;
 use crate::faults::MS;
 use crate::history::{History, Stamp};
-use crate::rng::Rng;
 use crate::world::{CLIENTS, EngineRef, Event, HostConn, ToEngine, World};
 
 /// First ID of the commands that are sent to a superseded engine. They must never be acknowledged as successful.
@@ -89,7 +89,7 @@ impl World {
 
     /// Maps a block into the current write hotspot.
     fn map_to_hotspot(&self, lba: u64) -> u64 {
-        let stretch = Rng::new(self.scenario.seed ^ (self.now / HOTSPOT_NS)).range(0, self.sizes.shown());
+        let stretch = Rng::salted(self.scenario.seed ^ (self.now / HOTSPOT_NS)).range(0, self.sizes.shown());
         (stretch + lba % HOTSPOT_BLOCKS) % self.sizes.shown()
     }
 

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::rng::Rng;
+use crate::Rng;
 
 /// Maximum number of values per block that a power loss chooses from. Older values are dropped, except the durable one.
 const VERSIONS_MAX: usize = 6;
@@ -97,10 +97,10 @@ mod tests {
             disk.write(0, 3, false);
             disk.write(1, 4, true);
             assert_eq!(disk.read(0, 2), [3, 4]);
-            assert!(disk.lose_power(&mut Rng::new(seed)));
+            assert!(disk.lose_power(&mut Rng::salted(seed)));
             assert_eq!(disk.read(1, 1), [4], "force unit access");
             seen.insert(disk.read(0, 1)[0]);
-            assert!(!disk.lose_power(&mut Rng::new(seed)), "nothing is cached any more");
+            assert!(!disk.lose_power(&mut Rng::salted(seed)), "nothing is cached any more");
         }
         assert_eq!(seen.into_iter().collect::<Vec<_>>(), [1, 2, 3]);
     }
@@ -109,7 +109,7 @@ mod tests {
     fn a_disk_without_a_volatile_cache_loses_nothing() {
         let mut disk = Disk::new(1, false);
         disk.write(0, 7, false);
-        assert!(!disk.lose_power(&mut Rng::new(1)));
+        assert!(!disk.lose_power(&mut Rng::salted(1)));
         assert_eq!(disk.blocks(), [7]);
     }
 }

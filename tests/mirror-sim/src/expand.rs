@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 
 use mirror_core::{Config, ExpandError, Input, ReplicaId};
 
+use crate::Rng;
 use crate::engine::Job;
 use crate::faults::MS;
-use crate::rng::Rng;
 use crate::world::{BLOCKS, EngineRef, Event, REPLICAS, ToEngine, World, replica_id, replica_index};
 
 /// Initial size in blocks of a volume that will be expanded.
@@ -39,7 +39,7 @@ pub(crate) struct Sizes {
 impl Sizes {
     /// Uses a separate random number generator, so that runs without expansions are unaffected.
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Rng::new(seed.rotate_left(41) ^ 0x0000_6707);
+        let mut rng = Rng::salted(seed.rotate_left(41) ^ 0x0000_6707);
         let wanted = rng.permille(300);
         let size = if wanted { SMALL_BLOCKS } else { BLOCKS };
         Self { rng, wanted, shown: size, capacity: vec![size; REPLICAS] }

@@ -1,7 +1,7 @@
 //! The fault schedule of a run. It is an explicit list generated from the seed, so that a run can be repeated with
 //! fewer faults.
 
-use crate::rng::Rng;
+use crate::Rng;
 
 /// Nanoseconds per millisecond.
 pub(crate) const MS: u64 = 1_000_000;

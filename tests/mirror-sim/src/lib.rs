@@ -57,7 +57,6 @@ mod meta;
 mod model_bug;
 mod replica;
 mod revert;
-mod rng;
 mod rollback;
 mod rot;
 mod shrink;
@@ -68,6 +67,6 @@ mod world;
 
 pub use faults::{Fault, FaultKind, Restore, Shutdown};
 pub use model_bug::ModelBug;
-pub use rng::Rng;
 pub use shrink::{Shrunk, shrink};
+pub use sim_rng::Rng;
 pub use world::{Outcome, Scenario, run};

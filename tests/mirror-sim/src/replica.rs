@@ -12,10 +12,10 @@ use mirror_core::format::{
 };
 use mirror_core::{Checkpoint, EngineIncarnation, Epoch, HeadId, LegError, MetaOp, Op, ReplicaFacts, SnapshotId};
 
+use crate::Rng;
 use crate::disk::Disk;
 use crate::model_bug::ModelBug;
 use crate::revert::{Serve, SpareHead};
-use crate::rng::Rng;
 use crate::rollback::RollbackState;
 use crate::space::Shortage;
 use crate::world::{ConnId, EngineRef, layout};

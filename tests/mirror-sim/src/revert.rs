@@ -21,13 +21,13 @@ use mirror_core::{
     Checkpoint, Config, EngineIncarnation, Epoch, Head, HeadId, Input, ReplicaId, RevertError, SnapshotId, TreeVersion,
 };
 
+use crate::Rng;
 use crate::disk::Disk;
 use crate::engine::Job;
 use crate::faults::MS;
 use crate::history::History;
 use crate::model_bug::ModelBug;
 use crate::replica::Replica;
-use crate::rng::Rng;
 use crate::world::{BLOCKS, EngineRef, Event, ToEngine, ToReplica, World, name, replica_id, replica_index};
 
 /// Time limit for updating the membership record.
@@ -83,7 +83,7 @@ pub(crate) struct Reverts {
 impl Reverts {
     /// Uses a separate random number generator, as snapshots do.
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Rng::new(seed.rotate_left(23) ^ 0x007e_7e27);
+        let mut rng = Rng::salted(seed.rotate_left(23) ^ 0x007e_7e27);
         let wanted = rng.permille(600);
         Self { rng, wanted, detached: false, head: None, seen: vec![None], answered: false }
     }

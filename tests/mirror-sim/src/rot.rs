@@ -13,12 +13,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mirror_core::{HostId, Input, IoId, LegError, LegId, Op, Payload, SumOptions};
+use mirror_core::{BlockRange, HostId, Input, IoId, LegError, LegId, Op, Payload, ReadToVerify, SumOptions};
 
+use crate::Rng;
 use crate::client::ClientOp;
 use crate::engine::{InFlightIo, Job};
 use crate::replica::{Replica, WIPED};
-use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, ToReplica, World, replica_id};
 
 /// Bit that marks a corrupted value. It is never set in a value that a host writes.
@@ -41,9 +41,9 @@ pub(crate) struct BitRot {
 
 impl BitRot {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Rng::new(seed.rotate_left(29) ^ 0x0bad_b175);
+        let mut rng = Rng::salted(seed.rotate_left(29) ^ 0x0bad_b175);
         let wanted = rng.permille(600);
-        let mut choices = Rng::new(seed.rotate_left(41) ^ 0xc401_ce55);
+        let mut choices = Rng::salted(seed.rotate_left(41) ^ 0xc401_ce55);
         let setting_rng = choices.permille(300).then_some(choices);
         Self { rng, wanted, setting_rng, places: BTreeSet::new(), replays: false }
     }
@@ -128,7 +128,7 @@ impl World {
     pub(crate) fn read_done(&mut self, me: EngineRef, leg: LegId, io: IoId, values: &[u64]) {
         if let Some(process) = self.process(me)
             && let Job::Serving(core) = &process.job
-            && let Some((lba, _, payload)) = core.to_check(leg, io)
+            && let Some(ReadToVerify { range: BlockRange { lba, .. }, payload }) = core.to_check(leg, io)
         {
             let knows_better = |(lba, value): &(u64, &u64)| {
                 *value & CORRUPTION_BIT != 0 && core.claims(*lba, 1) && !core.is_right(*lba, 1, &[sum(**value)])

@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::{Config, EngineIncarnation, Epoch, Input, ReplicaId, SnapshotError, SnapshotId, TreeVersion};
 
+use crate::Rng;
 use crate::engine::Job;
 use crate::faults::MS;
 use crate::history::Stamp;
-use crate::rng::Rng;
 use crate::world::{BLOCKS, EngineRef, Event, ToEngine, ToReplica, World, name, replica_id, replica_index};
 
 /// Maximum time for which the agent asks the mirror to pause host I/O.
@@ -59,7 +59,7 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     /// Uses a separate random number generator, so that runs without snapshots are unaffected.
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = Rng::new(seed.rotate_left(17) ^ 0x0005_4a97);
+        let mut rng = Rng::salted(seed.rotate_left(17) ^ 0x0005_4a97);
         let wanted = rng.permille(400);
         Self { rng, wanted, asked: BTreeMap::new(), recorded: Vec::new() }
     }

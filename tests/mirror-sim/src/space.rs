@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mirror_core::{DropReason, HostError, HostId, HostResult, LegError, LegId, Payload, ReplicaId};
 
+use crate::Rng;
 use crate::engine::{Job, Process};
 use crate::faults::{Fault, FaultKind, MS};
 use crate::replica::DiskIo;
-use crate::rng::Rng;
 use crate::world::{EngineRef, REPLICAS, World, replica_id, replica_index};
 
 /// What a full disk cannot write.
@@ -84,7 +84,7 @@ impl Evidence {
 
 /// Draws the out-of-space faults of a seed. They have a generator of their own, so that they do not change its other faults.
 pub(crate) fn draw(seed: u64, until_ns: u64) -> Vec<Fault> {
-    let mut rng = Rng::new(seed ^ 0x27_27_27_27);
+    let mut rng = Rng::salted(seed ^ 0x27_27_27_27);
     let count = if rng.permille(300) { rng.range(1, 3) } else { 0 };
     let fault = |_| {
         let kind =

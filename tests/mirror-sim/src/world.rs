@@ -17,6 +17,7 @@ use mirror_core::{
 
 use mirror_core::format::{Geometry, SumsArea};
 
+use crate::Rng;
 use crate::client::{Client, ClientOp, DEPTH_MAX};
 use crate::delta::Changes;
 use crate::engine::Node;
@@ -28,7 +29,6 @@ use crate::membership_store::MembershipStore;
 use crate::model_bug::ModelBug;
 use crate::replica::{Admission, Attach, DiskIo, Replica};
 use crate::revert::{Reverts, Serve};
-use crate::rng::Rng;
 use crate::rollback::{Image, Rollbacks};
 use crate::rot::{BitRot, SUM_BLOCKS, clear_corruption};
 use crate::snapshot::Snapshots;
@@ -463,7 +463,7 @@ pub(crate) fn name<T, E: std::fmt::Display>(made: Result<T, E>) -> T {
 
 impl World {
     fn new(scenario: Scenario) -> Self {
-        let mut rng = Rng::new(scenario.seed);
+        let mut rng = Rng::salted(scenario.seed);
         let strict = rng.permille(250);
         let has_hotspots = rng.permille(500);
         // Usually all replicas have a metadata area. In some runs only some do, or none.
@@ -494,7 +494,7 @@ impl World {
         };
         let depth = usize::try_from(rng.range(1, DEPTH_MAX + 1)).unwrap_or(1);
         // Faults use a separate generator, so that omitting some of them changes nothing else in the run.
-        let mut fault_rng = Rng::new(scenario.seed.rotate_left(32) ^ 0x5eed);
+        let mut fault_rng = Rng::salted(scenario.seed.rotate_left(32) ^ 0x5eed);
         let count = fault_rng.index(14);
         let faults = scenario.faults.clone().unwrap_or_else(|| {
             let others = draw(&mut fault_rng, count, scenario.until_ns, (ENGINES, REPLICAS, CLIENTS));

@@ -21,9 +21,9 @@ use super::model::{self, Model, Parent, VolId};
 use super::pattern::{Found, Tag};
 use super::power::{DiskOp, PowerDisk, PowerOptions, Tear, Unmapped};
 use super::program::{Numbers, Op, Shape, generate};
-use super::rng::{Rng, mix};
 use super::world::{Layout, World, check_tree, fill_external, take_allocation};
 use crate::Store;
+use sim_rng::{Rng, mix};
 
 /// Configuration of a disk and of the store on it.
 #[derive(Debug, Clone)]

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 use super::power::{DiskOp, PowerDisk};
-use super::rng::Rng;
+use sim_rng::Rng;
 
 /// Maximum number of steps in a run.
 pub const STEPS: u64 = 200_000_000;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::rng::mix;
+use sim_rng::mix;
 
 /// Granularity of the sparse array in bytes.
 pub const PAGE: usize = 4096;

@@ -8,7 +8,6 @@
 //! | [`model`] | the expected content of a store after a list of calls |
 //! | [`program`] | random operation sequences and their shrinking |
 //! | [`pattern`] | data patterns that reveal misplaced blocks |
-//! | [`rng`] | the seeded random number generator |
 //!
 //! All behavior is determined by the seed.
 
@@ -22,7 +21,6 @@ pub mod model;
 pub mod pattern;
 pub mod power;
 pub mod program;
-pub mod rng;
 pub mod world;
 
 pub use exec::{Exec, Spawner, Stuck};
@@ -30,4 +28,4 @@ pub use image::{Fill, Image};
 pub use model::{Call, Model, VolId};
 pub use power::{DiskFailure, DiskOp, PowerDisk, PowerOptions, Tear, Unmapped};
 pub use program::{Kind, Op, Shape};
-pub use rng::Rng;
+pub use sim_rng::Rng;

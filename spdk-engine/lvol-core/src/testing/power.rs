@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::image::{Fill, Image};
-use super::rng::Rng;
+use sim_rng::Rng;
 
 /// What an unmapped range reads as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

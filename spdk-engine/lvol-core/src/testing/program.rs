@@ -6,7 +6,7 @@
 
 use super::model::{Call, Model, Parent, Verdict, VolId};
 use super::pattern::Tag;
-use super::rng::Rng;
+use sim_rng::Rng;
 
 /// One operation; the numbers are drawn, see [`Op::resolve`].
 #[derive(Debug, Clone, PartialEq, Eq)]
