@@ -10,4 +10,4 @@
 
 pub mod process;
 pub mod procfs;
-pub mod rpc;
+pub use engine_rpc::client as rpc;

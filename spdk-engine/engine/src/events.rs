@@ -6,6 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
+use engine_rpc::{Event, EventBatch};
 use futures::channel::oneshot;
 use serde_json::{Value, json};
 
@@ -38,9 +39,22 @@ impl EventRing {
 
     /// Appends an event consisting of `seq`, `type`, `name` and the members of the JSON object `fields`.
     pub fn push(&self, kind: &str, name: &str, fields: Value) {
+        let mut event = json!({ "type": kind, "name": name });
+        if let (Value::Object(into), Value::Object(from)) = (&mut event, fields) {
+            into.extend(from);
+        }
+        self.append(event);
+    }
+
+    /// Adds an event of a mirror.
+    pub fn publish(&self, event: &Event) {
+        self.append(json!(event));
+    }
+
+    fn append(&self, fields: Value) {
         let seq = self.next.get();
         self.next.set(seq + 1);
-        let mut event = json!({ "seq": seq, "type": kind, "name": name });
+        let mut event = json!({ "seq": seq });
         if let (Value::Object(into), Value::Object(from)) = (&mut event, fields) {
             into.extend(from);
         }
@@ -68,10 +82,6 @@ impl EventRing {
         let oldest = ring.front().map_or(self.next.get(), |(seq, _)| *seq);
         // A reader that last talked to a previous process may request sequence numbers that do not exist yet.
         let lost = after + 1 < oldest || after >= self.next.get();
-        let mut answer = json!({ "events": events, "next": self.next.get() - 1 });
-        if lost {
-            answer["lost"] = json!(true);
-        }
-        answer
+        json!(EventBatch { events, next: self.next.get() - 1, lost })
     }
 }

@@ -10,11 +10,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use addax_engine::bdev::mirror::convert::ConfigJson;
 use addax_engine::reactor::Core;
 use addax_engine::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::{MirrorConfig, RequestConfig};
 use futures::future::LocalBoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
@@ -68,7 +68,7 @@ fn describe(error: &CallError) -> String {
 }
 
 fn parse(record: &Value) -> Result<Config, String> {
-    let json: ConfigJson = serde_json::from_value(record.clone()).map_err(|e| e.to_string())?;
+    let RequestConfig(json) = serde_json::from_value(record.clone()).map_err(|e| e.to_string())?;
     json.parse(BLOCK_BYTES as u32).map_err(|e| e.to_string())
 }
 
@@ -238,7 +238,7 @@ impl Volume {
         let meta = params.meta.as_ref();
         let request = json!({ "name": MIRROR, "uuid": Uuid::from_u128(0xA), "volume": "v",
             "block_size": params.block_size, "size_bytes": params.num_blocks * u64::from(params.block_size),
-            "config": ConfigJson::of(&params.config, params.block_size), "legs": legs,
+            "config": MirrorConfig::of(&params.config, params.block_size), "legs": legs,
             "resync_from": source.map(|leg| leg.replica.as_str()),
             "dirty_regions": meta.map(|meta| BASE64.encode(meta.inherited.to_bytes())),
             "served_epoch": meta.and_then(|meta| meta.served).map(|epoch| epoch.0),
@@ -308,7 +308,7 @@ impl Volume {
             SwapOutcome::Unknown => answer["outcome"] = json!("unknown"),
             SwapOutcome::Refused { current } => {
                 answer["outcome"] = json!("refused");
-                answer["config"] = json!(ConfigJson::of(&current, BLOCK_BYTES as u32));
+                answer["config"] = json!(MirrorConfig::of(&current, BLOCK_BYTES as u32));
             }
         }
         let answered = self.call(serving.machine, "addax_mirror_complete_update", answer).await;

@@ -8,8 +8,8 @@
 //!   [`SETTLE`], and the bytes written to its device have reached the volume's size. SPDK also shows a base device as
 //!   idle before its rebuild starts, and after the rebuild has *failed* until the device is reset and removed.
 //! - Only time during which the array was polled counts. A long gap between two polls proves nothing.
-//! - Lost replicas are recorded first. Only one membership update is pending at a time, and the last in-sync replica is
-//!   never removed.
+//! - The removal of a lost replica from the membership record precedes all other steps. Only one membership update is
+//!   pending at a time, and the last in-sync replica is never removed.
 //!
 //! *Failures.* A rebuild target that is idle but not fully written is removed from the membership record. So is an
 //! in-sync replica that the array is rebuilding, unless it is the last one.
@@ -20,7 +20,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::build::parse_leg;
-use crate::rpc::{MirrorConfig, MirrorLeg, MirrorState, PendingSwap, RaidBdev};
+use crate::rpc::{
+    LegState, LegStatus, MirrorConfig, MirrorState, MirrorStatus, PendingUpdate, RaidBdev, UpdateOutcome, UpdateReason,
+};
 use crate::state::BLOCK_SIZE;
 
 /// Polling interval of an array. It bounds how long a lost replica goes unrecorded.
@@ -35,7 +37,7 @@ const POLL_CREDIT_MAX: Duration = Duration::from_millis(400);
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) config: MirrorConfig,
-    pub(super) pending: Option<PendingSwap>,
+    pub(super) pending: Option<PendingUpdate>,
     next_swap: u64,
     /// Replicas to be added, with their devices.
     pub(super) joining: BTreeMap<String, String>,
@@ -103,7 +105,7 @@ impl View {
 pub(super) enum Step {
     Nothing,
     /// Request this membership update.
-    Swap(MirrorConfig, &'static str),
+    Swap(MirrorConfig, UpdateReason, &'static str),
     /// Add this replica's device, which starts its rebuild.
     Add(String, String),
     /// Remove this device.
@@ -143,18 +145,18 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
     };
     let present = |replica: &String| view.bases.contains_key(replica);
     if let Some(lost) = config.in_sync.iter().find(|replica| !present(replica)) {
-        return Step::Swap(without(config, lost), "an in-sync replica was lost");
+        return Step::Swap(without(config, lost), UpdateReason::Leave, "an in-sync replica was lost");
     }
     if let Some((busy, _)) = view.rebuilding.as_ref().filter(|(busy, _)| member(busy) && config.in_sync.len() > 1) {
-        return Step::Swap(without(config, busy), "an in-sync replica is being rebuilt");
+        return Step::Swap(without(config, busy), UpdateReason::Leave, "an in-sync replica is being rebuilt");
     }
     if let Some(lost) = config.rebuilding.iter().find(|r| !present(r) && !state.joining.contains_key(*r)) {
-        return Step::Swap(without(config, lost), "a rebuild failed");
+        return Step::Swap(without(config, lost), UpdateReason::AbandonRebuild, "a rebuild failed");
     }
     if let Some(replica) = state.leaving.iter().find(|replica| member(replica) || rebuild_target(replica)) {
         let last = config.in_sync.len() == 1 && member(replica);
         if !last {
-            return Step::Swap(without(config, replica), "removal requested");
+            return Step::Swap(without(config, replica), UpdateReason::Leave, "removal requested");
         }
     }
     // Remove devices that the membership record does not list.
@@ -162,7 +164,7 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
         return Step::Remove(bdev.clone());
     }
     if state.closing {
-        return Step::Swap(MirrorConfig { clean: true, ..config.clone() }, "closing");
+        return Step::Swap(MirrorConfig { clean: true, ..config.clone() }, UpdateReason::Close, "closing");
     }
     let joined: Vec<(&String, Rebuild)> =
         config.rebuilding.iter().filter(|replica| present(replica)).map(|r| (r, rebuild_of(state, view, r))).collect();
@@ -170,9 +172,11 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
         Some((replica, Rebuild::Done)) => {
             let mut next = without(config, replica);
             next.in_sync.push((*replica).clone());
-            return Step::Swap(next, "rebuilt");
+            return Step::Swap(next, UpdateReason::Join, "rebuilt");
         }
-        Some((replica, _)) => return Step::Swap(without(config, replica), "a rebuild failed"),
+        Some((replica, _)) => {
+            return Step::Swap(without(config, replica), UpdateReason::AbandonRebuild, "a rebuild failed");
+        }
         None => {}
     }
     let Some((replica, bdev)) = state.joining.iter().find(|(replica, _)| !present(replica)) else {
@@ -183,7 +187,7 @@ pub(super) fn decide(state: &State, seen: Option<&View>) -> Step {
         let mut next = config.clone();
         next.rebuilding.push(replica.clone());
         next.config_number += 1;
-        return Step::Swap(next, "rebuild");
+        return Step::Swap(next, UpdateReason::StartRebuild, "rebuild");
     }
     // The array rebuilds one device at a time, and a running rebuild is not always visible.
     match joined.is_empty() && view.rebuilding.is_none() {
@@ -240,35 +244,34 @@ impl State {
         self.idle = idle.collect();
     }
 
-    pub(super) fn ask(&mut self, next: MirrorConfig, reason: &str) {
+    pub(super) fn ask(&mut self, next: MirrorConfig, reason: UpdateReason) {
         let expect = Some(self.config.config_number);
-        self.pending =
-            Some(PendingSwap { update: self.next_swap, next, expect_config_number: expect, reason: reason.to_owned() });
+        self.pending = Some(PendingUpdate { update: self.next_swap, next, expect_config_number: expect, reason });
         self.next_swap += 1;
     }
 
-    pub(super) fn answer(&mut self, swap: u64, outcome: &str) {
+    pub(super) fn answer(&mut self, swap: u64, outcome: UpdateOutcome) {
         let Some(pending) = self.pending.take_if(|pending| pending.update == swap) else { return };
         match outcome {
-            "committed" => {
+            UpdateOutcome::Committed => {
                 let named = |replica: &String| {
                     pending.next.in_sync.contains(replica) || pending.next.rebuilding.contains(replica)
                 };
                 self.leaving.retain(named);
                 self.config = pending.next;
             }
-            "refused" => self.stopped = true,
+            UpdateOutcome::Refused => self.stopped = true,
             // The outcome is unknown, so retry with a new request number.
-            _ => self.ask(pending.next, &pending.reason),
+            UpdateOutcome::Unknown => self.ask(pending.next, pending.reason),
         }
     }
 
-    pub(super) fn describe(&self, name: &str, volume: &str, num_blocks: u64) -> MirrorState {
+    pub(super) fn describe(&self, name: &str, volume: &str, num_blocks: u64) -> MirrorStatus {
         let state = match () {
-            () if self.stopped => "stopped",
-            () if self.config.clean => "closed",
-            () if self.closing => "closing",
-            () => "open",
+            () if self.stopped => MirrorState::Stopped,
+            () if self.config.clean => MirrorState::Closed,
+            () if self.closing => MirrorState::Closing,
+            () => MirrorState::Open,
         };
         let view = self.seen.clone().unwrap_or_default();
         let leg = |replica: &String, rebuild_target: bool| {
@@ -276,32 +279,26 @@ impl State {
             let running = view.rebuilding.as_ref().filter(|(busy, _)| busy == replica);
             let copied = running.map_or(rested, |(_, blocks)| *blocks);
             let bdev = view.bases.get(replica).or(self.joining.get(replica))?;
-            Some(MirrorLeg {
+            Some(LegStatus {
                 replica: replica.clone(),
                 bdev_name: bdev.clone(),
-                state: if rebuild_target { "rebuilding" } else { "in_sync" }.to_owned(),
+                state: if rebuild_target { LegState::Rebuilding } else { LegState::InSync },
                 copied_blocks: copied,
                 total_blocks: if rebuild_target { num_blocks } else { 0 },
-                boot_id: String::new(),
+                ..LegStatus::default()
             })
         };
         let members = self.config.in_sync.iter().filter_map(|replica| leg(replica, false));
         let rebuild_targets: BTreeSet<&String> = self.config.rebuilding.iter().chain(self.joining.keys()).collect();
         let rebuild_targets = rebuild_targets.into_iter().filter_map(|replica| leg(replica, true));
-        MirrorState {
+        MirrorStatus {
             name: name.to_owned(),
             volume: volume.to_owned(),
-            state: state.to_owned(),
+            state,
             config: self.config.clone(),
             legs: members.chain(rebuild_targets).collect(),
             pending_update: self.pending.clone(),
-            frozen: false,
-            resyncing: false,
-            hosts_must_detach: false,
-            integrity: None,
-            replica_count: None,
-            departures: Vec::new(),
-            rollbacks: BTreeMap::new(),
+            ..MirrorStatus::default()
         }
     }
 }
@@ -366,7 +363,7 @@ mod tests {
             Step::Stop => "stop".to_owned(),
             Step::Add(_, bdev) => format!("add {bdev}"),
             Step::Remove(bdev) => format!("remove {bdev}"),
-            Step::Swap(next, _) => {
+            Step::Swap(next, ..) => {
                 let clean = if next.clean { " clean" } else { "" };
                 format!("{}/{}{clean}", next.in_sync.join(""), next.rebuilding.join(""))
             }
@@ -468,14 +465,14 @@ mod tests {
         state.leaving.insert("b".to_owned());
         let all = view(&["a", "b"], None);
         assert_eq!(step(&state, Some(&all)), "a/");
-        let Step::Swap(next, reason) = decide(&state, Some(&all)) else { panic!() };
+        let Step::Swap(next, reason, _) = decide(&state, Some(&all)) else { panic!() };
         state.ask(next, reason);
         assert_eq!(step(&state, Some(&all)), "nothing");
-        state.answer(1, "unknown");
+        state.answer(1, UpdateOutcome::Unknown);
         assert_eq!(state.pending.as_ref().unwrap().update, 2);
-        state.answer(1, "committed");
+        state.answer(1, UpdateOutcome::Committed);
         assert!(state.pending.is_some(), "an answer to another swap");
-        state.answer(2, "committed");
+        state.answer(2, UpdateOutcome::Committed);
         assert_eq!(step(&state, Some(&all)), "remove m.v.b.1n1");
         assert!(state.leaving.is_empty());
         state.leaving.insert("a".to_owned());
@@ -485,9 +482,9 @@ mod tests {
     #[test]
     fn rejected_membership_update_stops_the_array() {
         let mut state = state(&["a", "b"], &[]);
-        state.ask(config(&["a"], &[]), "loss");
-        state.answer(1, "refused");
-        assert_eq!(state.describe("v.v", "v", 256).state, "stopped");
+        state.ask(config(&["a"], &[]), UpdateReason::Leave);
+        state.answer(1, UpdateOutcome::Refused);
+        assert_eq!(state.describe("v.v", "v", 256).state, MirrorState::Stopped);
         assert_eq!(step(&state, Some(&view(&["a"], None))), "nothing");
     }
 }

@@ -1,4 +1,4 @@
-//! The device of a volume: the bundled data plane's mirror, or upstream SPDK's `raid1`.
+//! The device of a volume: the mirror of `addax-engine`, or upstream SPDK's `raid1`.
 //!
 //! Both have one interface, so the owner task and the membership update task treat them alike. [`super::raid`] lists
 //! the guarantees that `raid1` lacks.
@@ -15,7 +15,7 @@ use super::build::mirror_name;
 use super::raid::{self, Raid};
 use crate::error::AgentError;
 use crate::membership_store::{MembershipStore, config_to_mirror};
-use crate::rpc::{Client, LegParams, MirrorParams, MirrorState, RpcError};
+use crate::rpc::{Client, CreateMirror, LegParams, MirrorState, MirrorStatus, RpcError, UpdateOutcome};
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
@@ -30,7 +30,7 @@ impl Device {
     /// Creates the device.
     pub(super) async fn create(
         plane: &Plane,
-        params: &MirrorParams,
+        params: &CreateMirror,
         signals: Arc<Signals>,
     ) -> Result<Self, AgentError> {
         let client = plane.client.clone();
@@ -47,7 +47,7 @@ impl Device {
         wish: &DesiredEngine,
         membership_store: &dyn MembershipStore,
         signals: Arc<Signals>,
-    ) -> Result<Option<(Self, MirrorState)>, AgentError> {
+    ) -> Result<Option<(Self, MirrorStatus)>, AgentError> {
         let (client, name) = (plane.client.clone(), mirror_name(&wish.volume));
         let device = if plane.has_mirror() {
             Self::Mirror { client, name }
@@ -65,8 +65,8 @@ impl Device {
             }
         };
         let found = device.get().await?;
-        let mine = |state: &MirrorState| {
-            let runs = state.state == "open" || state.state == "closing";
+        let mine = |state: &MirrorStatus| {
+            let runs = state.state == MirrorState::Open || state.state == MirrorState::Closing;
             runs && wish.instances.contains(&state.config.engine_incarnation)
         };
         match found.filter(mine) {
@@ -90,7 +90,7 @@ impl Device {
         }
     }
 
-    pub(super) async fn get(&self) -> Result<Option<MirrorState>, RpcError> {
+    pub(super) async fn get(&self) -> Result<Option<MirrorStatus>, RpcError> {
         match self {
             Self::Mirror { client, name } => client.addax_mirror_get(name).await,
             Self::Raid(raid) => Ok(Some(raid.get())),
@@ -107,8 +107,8 @@ impl Device {
         }
     }
 
-    /// Sets the boot ID that the leg's next session will see (acknowledgement, rule 1). An array never resumes a lost
-    /// leg and ignores it.
+    /// Sets the boot ID that the leg's next session will see (acknowledgement, rule 1). An array ignores the boot ID,
+    /// because it never resumes a lost leg.
     pub(super) async fn set_instance(&self, replica: &str, instance: &str) -> Result<(), RpcError> {
         match self {
             Self::Mirror { client, name } => client.addax_mirror_set_boot_id(name, replica, instance).await,
@@ -137,7 +137,7 @@ impl Device {
     pub(super) async fn swap_answer(
         &self,
         swap: u64,
-        outcome: &str,
+        outcome: UpdateOutcome,
         config: Option<&crate::rpc::MirrorConfig>,
     ) -> Result<(), RpcError> {
         match self {

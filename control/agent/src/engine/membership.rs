@@ -3,12 +3,12 @@
 //! One task runs per open mirror. It reads the mirror's pending update, performs the compare-and-swap in the membership
 //! store, and reports the outcome. Events only wake the task; the mirror's state is authoritative.
 //!
-//! *Invariants.* One proposal is in flight at a time. A proposal with a different lineage, epoch or instance from this
-//! engine's is never sent. The stored record must be this engine's and have the configuration number that the mirror
+//! *Invariants.* One proposal is in flight at a time. A proposal is sent only if its lineage, epoch and incarnation ID
+//! are those of this engine. The stored record must be this engine's and have the configuration number that the mirror
 //! expects.
 //!
-//! *Failures.* A response that does not reach the mirror is harmless: the update stays pending, and the retry finds the
-//! record already as proposed. The task ends when the data plane exits.
+//! *Failures.* A response that does not reach the mirror is harmless: the update stays pending, and the retry finds
+//! that the record already equals the proposal. The task ends when the data plane exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::Signals;
 use super::build::Identity;
 use super::device::Device;
 use crate::membership_store::{MembershipStore, RecordParseError, config_to_mirror, mirror_to_config};
-use crate::rpc::{Client, MirrorState, PendingSwap};
+use crate::rpc::{Client, MirrorStatus, PendingUpdate, UpdateOutcome};
 
 /// Delay before a retry.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -39,7 +39,7 @@ impl MembershipUpdater {
         while !self.client.is_closed() {
             let mut pause = None;
             match self.device.get().await {
-                Ok(Some(MirrorState { config, pending_update: Some(pending), .. })) => {
+                Ok(Some(MirrorStatus { config, pending_update: Some(pending), .. })) => {
                     match self.serve(&config, &pending).await {
                         Ok(()) => continue,
                         Err(reason) => {
@@ -68,22 +68,22 @@ impl MembershipUpdater {
         }
     }
 
-    async fn serve(&self, now: &crate::rpc::MirrorConfig, pending: &PendingSwap) -> Result<(), String> {
+    async fn serve(&self, now: &crate::rpc::MirrorConfig, pending: &PendingUpdate) -> Result<(), String> {
         let next = mirror_to_config(&pending.next).map_err(|error| error.to_string())?;
         let expect = expected(now, pending).map_err(|error| error.to_string())?;
         if !self.is_ours(&next) || expect.lineage != next.lineage || expect.epoch != next.epoch {
             return Err(format!("the proposal does not belong to this engine: {:?}", pending.next));
         }
         let outcome = self.membership_store.swap(&self.identity.volume, &expect, &next).await;
-        let (word, config) = match &outcome {
-            SwapOutcome::Committed => ("committed", Some(config_to_mirror(&next))),
-            SwapOutcome::Refused { current } => ("refused", Some(config_to_mirror(current))),
-            SwapOutcome::Unknown => ("unknown", None),
+        let (result, config) = match &outcome {
+            SwapOutcome::Committed => (UpdateOutcome::Committed, Some(config_to_mirror(&next))),
+            SwapOutcome::Refused { current } => (UpdateOutcome::Refused, Some(config_to_mirror(current))),
+            SwapOutcome::Unknown => (UpdateOutcome::Unknown, None),
         };
-        tracing::info!(volume = %self.identity.volume, swap = pending.update, reason = %pending.reason, outcome = word,
+        tracing::info!(volume = %self.identity.volume, swap = pending.update, reason = %pending.reason, outcome = ?result,
             config_number = next.config_number.0, in_sync = ?pending.next.in_sync, rebuilding = ?pending.next.rebuilding,
             "swap");
-        let answered = self.device.swap_answer(pending.update, word, config.as_ref()).await;
+        let answered = self.device.swap_answer(pending.update, result, config.as_ref()).await;
         self.signals.stale();
         answered.map_err(|error| error.to_string())
     }
@@ -96,7 +96,7 @@ impl MembershipUpdater {
 }
 
 /// Returns the version that the stored record must have: that of the mirror's current record.
-fn expected(now: &crate::rpc::MirrorConfig, pending: &PendingSwap) -> Result<ConfigVersion, RecordParseError> {
+fn expected(now: &crate::rpc::MirrorConfig, pending: &PendingUpdate) -> Result<ConfigVersion, RecordParseError> {
     let mut expect = mirror_to_config(now)?.version();
     if let Some(number) = pending.expect_config_number {
         expect.config_number = ConfigNumber(number);

@@ -5,20 +5,21 @@
 //!
 //! *Invariants.*
 //! - A replica counts as fenced only when it is also connected. An in-sync replica that the data plane cannot reach
-//!   therefore leaves `S` like one that cannot be fenced.
-//! - A replica has a metadata area if the data plane that will run the mirror sees one over this epoch's session. A
-//!   data plane without mirror support keeps no write-intent bitmap, so no metadata areas are reported for it, and the
-//!   next engine does not trust what it leaves.
+//!   therefore leaves the in-sync set, like one that cannot be fenced.
+//! - A replica counts as having a metadata area if the mirror's data plane finds that namespace in this epoch's
+//!   session. A data plane without mirror support keeps no write-intent bitmap, so no metadata areas are reported for
+//!   it, and the next engine does not trust the bitmaps on those replicas.
 //! - An engine is declared dead (read lease, rule 16) only on this agent's own evidence: the engine that last served
-//!   here has ended or is removed first, and all later attempts directly followed it.
+//!   here has ended or is removed first, and no other engine has opened the volume between that engine and this agent's
+//!   later attempts.
 //! - An attempt that fails before a mirror exists reports the epoch that it raised but did not use, so that the next
 //!   attempt trusts the bitmap of the last engine that served. This report is cleared as soon as a mirror may be
 //!   created.
-//! - The caller makes the engine instance durable before it reaches the membership store.
-//! - A replica in `S` that has never admitted an engine holds no data despite the record, because its disk was wiped or
-//!   replaced. It is not used, unless this is the first epoch or no replica in `S` has admitted an engine (the first
-//!   open failed). If the record has a checkpoint for it, a mirror's opener detects it as rolled back instead (rule
-//!   24).
+//! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
+//! - An in-sync replica that has never admitted an engine holds no data, although the membership record lists it,
+//!   because its disk was wiped or replaced. It is not used, unless this is the first epoch or no in-sync replica has
+//!   admitted an engine (the first open failed). If the record has a checkpoint for it, a mirror's opener detects it as
+//!   rolled back instead (rule 24).
 //!
 //! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
 //! failed attempt leaves a raised epoch, which is harmless.
@@ -29,6 +30,10 @@ use std::time::Duration;
 
 use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::RequestConfig;
+use engine_rpc::request::CreateOptions;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use mirror_core::{
@@ -46,7 +51,7 @@ use super::peers::Peers;
 use crate::error::AgentError;
 use crate::membership_store::{MembershipStore, block_size, checkpoint_to_api, config_to_mirror, mirror_to_config};
 use crate::replica::{DesiredHead, Promotion};
-use crate::rpc::{LegParams, MirrorParams};
+use crate::rpc::{CreateMirror, LegParams};
 use crate::state::{DesiredEngine, DesiredMember};
 use crate::supervise::Plane;
 
@@ -64,7 +69,8 @@ pub(super) struct Attempt {
     pub(super) unserved: FailedAttempts,
     /// The record of the last mirror that stopped on its own.
     pub(super) previous: Option<Config>,
-    /// The engine that last served here, if it is known to have ended, or runs in `plane` and will be removed first.
+    /// The incarnation ID of the engine that last served the volume on this node. It is set only if that engine is
+    /// known to have ended, or if it runs in `plane` and will be removed first.
     pub(super) ended: Option<String>,
 }
 
@@ -75,7 +81,7 @@ pub(super) struct FailedAttempts(Arc<Mutex<FailedAttemptsState>>);
 #[derive(Clone, Debug, Default)]
 struct FailedAttemptsState {
     raised: Option<UnservedEpoch>,
-    /// Instances that never served and whose predecessors have all ended.
+    /// Incarnation IDs of engines that never served the volume and whose predecessors have all ended.
     dead: BTreeSet<EngineIncarnation>,
 }
 
@@ -128,10 +134,10 @@ pub(super) enum OpenFailure {
     Agent(#[from] AgentError),
 }
 
-/// What is known of the replicas during one attempt.
+/// Information about the replicas that one attempt has collected.
 #[derive(Debug, Default)]
 struct Known {
-    /// For each replica in `S`, whether it has never admitted an engine.
+    /// For each in-sync replica, whether it has never admitted an engine.
     fresh: BTreeMap<String, bool>,
     planes: BTreeMap<String, String>,
 }
@@ -382,7 +388,7 @@ pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
     }
 }
 
-/// Rejects a replica in `S` that has never admitted an engine if another one has; see the module's invariants.
+/// Rejects an in-sync replica that has never admitted an engine if another one has; see the module's invariants.
 async fn check_not_emptied(
     attempt: &Attempt,
     member: &DesiredMember,
@@ -437,22 +443,26 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     // Upstream SPDK does not guarantee forced unit access.
     let was_durable = wish.options.write_through && !known.planes.values().any(|plane| build::is_stock(plane));
     let hosts_must_detach = params.hosts_must_detach && !was_durable;
-    let mut mirror = MirrorParams {
+    let mut mirror = CreateMirror {
         name: build::mirror_name(&wish.volume),
-        uuid: build::mirror_uuid(&wish.uuid).to_string(),
+        uuid: build::mirror_uuid(&wish.uuid),
         block_size: params.block_size,
         size_bytes: params.num_blocks * u64::from(params.block_size),
         volume: wish.volume.clone(),
-        config: config_to_mirror(config),
+        config: RequestConfig(config_to_mirror(config)),
         legs: params.legs.iter().map(leg).collect(),
         resync_from: params.resync_from.and_then(replica_of),
-        dirty_regions: params.meta.as_ref().map(|meta| meta.inherited.clone()),
+        dirty_regions: params.meta.as_ref().map(|meta| BASE64.encode(meta.inherited.to_bytes())),
         served_epoch: params.meta.as_ref().and_then(|meta| meta.served).map(|epoch| epoch.0),
         reverted: params.meta.as_ref().is_some_and(|meta| meta.reverted),
         outdated: params.meta.as_ref().is_some_and(|meta| meta.outdated),
         flushed: params.flushed,
         hosts_must_detach,
-        options: wish.options,
+        options: CreateOptions {
+            checksums: wish.options.checksums,
+            write_through: wish.options.write_through,
+            ..CreateOptions::default()
+        },
     };
     if !attempt.plane.has_mirror()
         && let Some(source) = mirror.resync_from.take()
@@ -461,9 +471,9 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         // Commit this before the array exists, so that replicas that may differ are out of the in-sync set before any
         // host I/O.
         settle(attempt, config, &next).await?;
-        mirror.config = config_to_mirror(&next);
+        mirror.config.0 = config_to_mirror(&next);
     }
-    let config = mirror_to_config(&mirror.config).map_err(|error| AgentError::Internal(error.to_string()))?;
+    let config = mirror_to_config(&mirror.config.0).map_err(|error| AgentError::Internal(error.to_string()))?;
     let device = Device::create(&attempt.plane, &mirror, attempt.signals.clone()).await?;
     // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();

@@ -5,18 +5,19 @@
 //! device to add or remove. The rest of the agent treats it as a mirror.
 //!
 //! *Missing guarantees.*
-//! - The array acknowledges a write as soon as its remaining base devices have it. A lost replica is recorded
-//!   afterwards instead of before (loss, rule 6), and writes never freeze below `minInSync`. If the array loses a
-//!   replica and fails before the membership update, a replica without the last acknowledged writes may be opened.
-//!   `Volume.status` reports `consistency: bestEffort`.
+//! - The array acknowledges a write as soon as its remaining base devices have it. The loss of a replica is recorded
+//!   after the acknowledgement instead of before it (loss, rule 6), and writes never freeze below `minInSync`. If the
+//!   array loses a replica and fails before the membership update, a replica without the last acknowledged writes may
+//!   be opened. `Volume.status` reports `consistency: bestEffort`.
 //! - A lost session can reconnect for two seconds without fencing, contrary to session rules 13 and 14. With the
 //!   options of [`Client::set_upstream_options`], a write of the lost session is not replayed: it fails, and the array
-//!   drops the base device. Without them, it is a ghost write.
+//!   drops the base device. Without these options, the write is replayed and may overwrite newer data.
 //! - An array cannot be flushed, so a clean shutdown is recorded for replicas that may still diverge on power loss.
 //!
-//! *Remaining guarantees.* Epochs and fencing allow only one engine at a time (rules 13 to 15). A rebuild target counts
-//! only after a full rebuild (join, rule 10). A replica outside the in-sync set is never a source. After an unclean
-//! shutdown, one replica is the source, and the others leave the in-sync set before any host is served.
+//! *Remaining guarantees.* Epochs and fencing allow only one engine at a time (rules 13 to 15). A rebuild target joins
+//! the in-sync set only after a full rebuild (join, rule 10). A replica outside the in-sync set is never a source.
+//! After an unclean shutdown, one replica is the source, and the others leave the in-sync set before any host is
+//! served.
 //!
 //! *Failures.* The array drops a lost base device, and rebuilds it when it is added again. A rejected membership update
 //! stops the array, because a newer engine has the volume.
@@ -34,7 +35,9 @@ use super::Signals;
 use super::array::{POLL, State, Step, View, decide};
 use super::build::mirror_name;
 use crate::error::AgentError;
-use crate::rpc::{Client, LegParams, MirrorConfig, MirrorParams, MirrorState, RaidBdev, RpcError};
+use crate::rpc::{
+    Client, CreateMirror, LegParams, MirrorConfig, MirrorState, MirrorStatus, RaidBdev, RpcError, UpdateOutcome,
+};
 use crate::state::BLOCK_SIZE;
 
 /// Spare base device slots of an array: one for a rebuild and one for a move.
@@ -55,10 +58,10 @@ impl Raid {
     /// Creates the array of a volume. Legs in the record's `rebuilding` set are added one at a time.
     pub(super) async fn create(
         client: Client,
-        params: &MirrorParams,
+        params: &CreateMirror,
         signals: Arc<Signals>,
     ) -> Result<Self, AgentError> {
-        let member = |leg: &&LegParams| params.config.in_sync.contains(&leg.replica);
+        let member = |leg: &&LegParams| params.config.0.in_sync.contains(&leg.replica);
         let (members, rebuild_targets): (Vec<&LegParams>, Vec<&LegParams>) =
             params.legs.iter().partition(|leg| member(leg));
         let num_blocks = params.size_bytes / u64::from(BLOCK_SIZE);
@@ -78,7 +81,7 @@ impl Raid {
             client.bdev_null_delete(pad).await?;
         }
         let joining = rebuild_targets.iter().map(|leg| (leg.replica.clone(), leg.bdev_name.clone())).collect();
-        Ok(Self::over(client, &params.volume, num_blocks, State::new(params.config.clone(), joining), signals))
+        Ok(Self::over(client, &params.volume, num_blocks, State::new(params.config.0.clone(), joining), signals))
     }
 
     /// Adopts a running array under the record for which it was created.
@@ -155,10 +158,10 @@ impl Raid {
             let differs = state.see(view, Instant::now());
             let step = decide(&state, state.seen.as_ref());
             match &step {
-                Step::Swap(next, reason) => {
+                Step::Swap(next, reason, detail) => {
                     let view = state.seen.as_ref();
-                    tracing::info!(volume = %self.volume, reason, ?view, "the array needs a membership update");
-                    state.ask(next.clone(), reason);
+                    tracing::info!(volume = %self.volume, reason = detail, ?view, "the array needs a membership update");
+                    state.ask(next.clone(), *reason);
                 }
                 Step::Stop => state.stopped = true,
                 Step::Nothing | Step::Add(..) | Step::Remove(_) => {}
@@ -205,7 +208,7 @@ impl Raid {
 
     // --- mirror interface ---
 
-    pub(super) fn get(&self) -> MirrorState {
+    pub(super) fn get(&self) -> MirrorStatus {
         self.lock().describe(&mirror_name(&self.volume), &self.volume, self.num_blocks)
     }
 
@@ -225,7 +228,7 @@ impl Raid {
         self.changed.notify_one();
     }
 
-    pub(super) fn swap_answer(&self, swap: u64, outcome: &str) {
+    pub(super) fn swap_answer(&self, swap: u64, outcome: UpdateOutcome) {
         self.lock().answer(swap, outcome);
         self.changed.notify_one();
     }
@@ -236,9 +239,9 @@ impl Raid {
         self.changed.notify_one();
         let end = Instant::now() + deadline;
         loop {
-            match self.get().state.as_str() {
-                "closed" => return Ok(()),
-                "stopped" => {
+            match self.get().state {
+                MirrorState::Closed => return Ok(()),
+                MirrorState::Stopped => {
                     return Err(AgentError::Unavailable("the array stopped before it could be closed".to_owned()));
                 }
                 _ if Instant::now() >= end => {

@@ -46,12 +46,12 @@ fn names(replicas: &std::collections::BTreeSet<ReplicaId>) -> Vec<String> {
     replicas.iter().map(|replica| replica.as_str().to_owned()).collect()
 }
 
-/// Converts a checkpoint of the API.
+/// Converts a checkpoint from its API representation.
 pub fn checkpoint_from_api(checkpoint: api::Checkpoint) -> Checkpoint {
     Checkpoint { epoch: Epoch(checkpoint.epoch), sequence: checkpoint.sequence }
 }
 
-/// Converts a checkpoint of the mirror core.
+/// Converts a checkpoint to its API representation.
 pub fn checkpoint_to_api(checkpoint: Checkpoint) -> api::Checkpoint {
     api::Checkpoint { epoch: checkpoint.epoch.0, sequence: checkpoint.sequence }
 }
@@ -129,19 +129,7 @@ pub fn config_to_record(config: &Config) -> VolumeConfig {
 
 /// Converts a record to its engine RPC representation.
 pub fn config_to_mirror(config: &Config) -> MirrorConfig {
-    MirrorConfig {
-        lineage: config.lineage.as_str().to_owned(),
-        epoch: config.epoch.0,
-        engine_incarnation: config.engine_incarnation.as_str().to_owned(),
-        config_number: config.config_number.0,
-        in_sync: names(&config.in_sync),
-        rebuilding: names(&config.rebuilding),
-        min_in_sync: config.min_in_sync,
-        size: config.size_blocks.saturating_mul(u64::from(BLOCK_SIZE)),
-        clean: config.clean,
-        snapshots: snapshots(&config.tree),
-        checkpoints: checkpoints(config),
-    }
+    MirrorConfig::of(config, BLOCK_SIZE)
 }
 
 /// Converts a record from its engine RPC representation.
@@ -149,6 +137,7 @@ pub fn config_to_mirror(config: &Config) -> MirrorConfig {
 /// # Errors
 /// See [`RecordParseError`].
 pub fn mirror_to_config(mirror: &MirrorConfig) -> Result<Config, RecordParseError> {
+    let engine_rpc::SnapshotTree { version, last, replicas, head, head_parent } = mirror.snapshots.clone();
     record_to_config(&VolumeConfig {
         lineage: mirror.lineage.clone(),
         epoch: mirror.epoch,
@@ -159,12 +148,16 @@ pub fn mirror_to_config(mirror: &MirrorConfig) -> Result<Config, RecordParseErro
         min_in_sync: mirror.min_in_sync,
         size: i64::try_from(mirror.size).unwrap_or(-1),
         clean: mirror.clean,
-        snapshots: mirror.snapshots.clone(),
-        checkpoints: mirror.checkpoints.clone(),
+        snapshots: SnapshotTree { version, last, replicas, head, head_parent },
+        checkpoints: mirror
+            .checkpoints
+            .iter()
+            .map(|(replica, at)| (replica.clone(), checkpoint_to_api((*at).into())))
+            .collect(),
     })
 }
 
-/// Two checkpoints of a replica as the agent's API reports them.
+/// Converts the found and the confirmed checkpoint of a replica to a gRPC message.
 #[must_use]
 pub fn describe_rollback(rollback: addax_api::volume::Rollback) -> pb::Rollback {
     let describe = |addax_api::volume::Checkpoint { epoch, sequence }| Some(pb::Checkpoint { epoch, sequence });

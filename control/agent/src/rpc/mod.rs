@@ -18,9 +18,11 @@ mod lvol;
 mod raid;
 mod spdk;
 
-pub use addax::{
-    CorruptedRange, Departure, Event, EventBatch, LegParams, MirrorConfig, MirrorIntegrity, MirrorLeg, MirrorOptions,
-    MirrorParams, MirrorState, PendingSwap, PlaneInfo, ScrubResults,
+pub use addax::MirrorOptions;
+pub use engine_rpc::request::{CreateMirror, LegParams, UpdateOutcome};
+pub use engine_rpc::{
+    CorruptedRange, CorruptionOutcome, Departure, Event, FailureCause, LegState, LegStatus, MirrorConfig,
+    MirrorIntegrity, MirrorState, MirrorStatus, PendingUpdate, UpdateReason,
 };
 pub use framing::{Framer, FramingError, VALUE_BYTES_MAX};
 pub use lvol::{CopiedPart, Difference, DifferencePart, Lvol, LvolRelatives, Lvstore, NewLvstore};

@@ -5,6 +5,8 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
+use engine_rpc::EngineInfo;
+use engine_rpc::request::WaitEvents;
 use futures::channel::oneshot;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -106,8 +108,12 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
     });
     m.add("addax_get_info", When::Always, |app, params| async move {
         params::none(params.as_ref(), "addax_get_info")?;
-        Ok(json!({ "engine_incarnation": app.instance().to_string(), "version": env!("CARGO_PKG_VERSION"),
-            "pid": std::process::id(), "features": ["mirror"] }))
+        Ok(json!(EngineInfo {
+            engine_incarnation: app.instance().to_string(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            pid: std::process::id(),
+            features: vec!["mirror".to_owned()]
+        }))
     });
     m.add("addax_wait_events", When::Runtime, |app, params| async move {
         let request: WaitEvents = params::decode(params, params::invalid_parameters)?;
@@ -119,13 +125,6 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
 #[derive(Deserialize)]
 struct SetScheduler {
     name: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct WaitEvents {
-    after: u64,
-    timeout_ms: u64,
 }
 
 #[derive(Deserialize)]

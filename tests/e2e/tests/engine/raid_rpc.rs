@@ -3,13 +3,12 @@
 //! between the two in both directions.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use addax_perf::plane::rpc::call;
 use e2e::engine::Engine;
 use e2e::programs::program;
 use e2e::{python, spdk};
@@ -168,21 +167,6 @@ fn assert_same_data(directory: &Path, one: &str, other: &str) {
     assert!(data(one) == data(other), "{one} and {other} differ");
 }
 
-/// Sends one call. The write side stays open until the response arrives, because SPDK drops late responses on
-/// half-closed connections.
-fn call(socket: &Path, method: &str, params: Value) -> Result<Value, String> {
-    let mut request = json!({"jsonrpc": "2.0", "id": 1, "method": method});
-    if !params.is_null() {
-        request["params"] = params;
-    }
-    let mut stream = UnixStream::connect(socket).map_err(|e| e.to_string())?;
-    stream.set_read_timeout(Some(TIMEOUT)).map_err(|e| e.to_string())?;
-    stream.write_all(request.to_string().as_bytes()).map_err(|e| e.to_string())?;
-    let answer = serde_json::Deserializer::from_reader(stream).into_iter::<Value>().next();
-    let answer = answer.ok_or("no answer")?.map_err(|e| e.to_string())?;
-    answer.get("error").map_or_else(|| Ok(answer["result"].clone()), |error| Err(error.to_string()))
-}
-
 enum Process {
     Ours(Engine),
     Upstream(Upstream),
@@ -214,7 +198,7 @@ impl Plane {
     }
 
     fn rpc(&self, method: &str, params: Value) -> Value {
-        call(&self.socket(), method, params).unwrap_or_else(|error| panic!("{method}: {error}\n{}", self.log()))
+        call(&self.socket(), method, &params).unwrap_or_else(|error| panic!("{method}: {error}\n{}", self.log()))
     }
 
     fn log(&self) -> String {
@@ -332,7 +316,7 @@ impl Upstream {
             .unwrap();
         let mut target = Self { process, directory };
         let deadline = Instant::now() + TIMEOUT;
-        while call(&target.socket(), "framework_wait_init", Value::Null).is_err() {
+        while call(&target.socket(), "framework_wait_init", &Value::Null).is_err() {
             let ended = target.process.try_wait().unwrap();
             assert!(ended.is_none() && Instant::now() < deadline, "{}", target.log());
             std::thread::sleep(Duration::from_millis(50));
@@ -349,7 +333,7 @@ impl Upstream {
     }
 
     fn has(&self, method: &str) -> bool {
-        let methods = call(&self.socket(), "rpc_get_methods", Value::Null).unwrap();
+        let methods = call(&self.socket(), "rpc_get_methods", &Value::Null).unwrap();
         methods.as_array().unwrap().contains(&json!(method))
     }
 

@@ -4,7 +4,7 @@
 //!
 //! *Invariants.*
 //! - A change to the desired state is durable before the owner acts on it.
-//! - A replica that has a leg or is in the membership record stays known, even if a manager omits it.
+//! - A replica that has a leg or is in the membership record stays in the desired state, even if a manager omits it.
 //! - Hosts are made to queue their commands before a mirror is closed, and the desired state is deleted only after the
 //!   close.
 //!
@@ -19,7 +19,7 @@ use super::status::is_named;
 use super::{CLOSE_DEADLINE, Command, Owner, Phase, REMOVE_DEADLINE};
 use crate::engine::{build, checkpoints, frontend};
 use crate::error::AgentError;
-use crate::rpc::MirrorState;
+use crate::rpc::{LegState, MirrorState, MirrorStatus};
 use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 
 impl Owner {
@@ -167,7 +167,7 @@ impl Owner {
         }
         self.refresh(true).await;
         if let Phase::Open(open) = &self.phase
-            && open.legs.iter().any(|leg| leg.replica == member.replica && leg.state != "out")
+            && open.legs.iter().any(|leg| leg.replica == member.replica && leg.state != LegState::Out)
         {
             return Ok(());
         }
@@ -267,8 +267,9 @@ impl Owner {
             Phase::Open(open) => {
                 frontend::leave(&open.plane, &self.wish, self.context.data_address).await;
                 let done = open.device.close(&open.plane.client, &self.wish.volume, CLOSE_DEADLINE).await;
-                let is_closed =
-                    |found: &Option<MirrorState>| found.as_ref().is_some_and(|found| found.state == "closed");
+                let is_closed = |found: &Option<MirrorStatus>| {
+                    found.as_ref().is_some_and(|found| found.state == MirrorState::Closed)
+                };
                 if let Err(error) = done
                     && !open.device.get().await.is_ok_and(|found| is_closed(&found))
                 {
@@ -278,7 +279,8 @@ impl Owner {
                     self.schedule_repair();
                     return Err(error);
                 }
-                // A close that leaves dirty regions makes no membership update, which would carry its checkpoint.
+                // Record the checkpoints explicitly, because a close that leaves dirty regions makes no membership
+                // update that would include them.
                 checkpoints::record(&self.wish.volume, &open.device, &*self.context.membership_store).await;
                 open.release();
                 self.phase = closed();

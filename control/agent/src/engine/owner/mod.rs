@@ -1,7 +1,7 @@
 //! The owner task of one engine. It opens the volume, keeps it open, and closes it.
 //!
 //! This file holds the task, its state and its wake-up sources. The steps of each phase are in `opening` and `running`.
-//! Calls are handled in `commands`, `snapshots`, `reverts` and `expansion`, and status is reported in `telling`.
+//! Calls are handled in `commands`, `snapshots`, `reverts` and `expansion`, and status is reported in `status`.
 //!
 //! *States.*
 //! ```text
@@ -19,11 +19,12 @@
 //! - In `Open`, a separate task serves membership updates, so that no call to the owner delays an acknowledgement.
 //! - A closing mirror is not exported again, even if the close call has failed. A closed mirror is never reused: unless
 //!   the stop request is repeated, the volume is reopened.
-//! - Hosts that may have seen acknowledged writes that no replica has are denied until a manager has removed them from
-//!   the allow-list once, which shows that they have detached (acknowledgement, rule 1).
+//! - If all replicas may have lost acknowledged writes, the hosts that may have seen those writes are denied. They stay
+//!   denied until a manager has removed them from the allow-list once, which shows that they have detached
+//!   (acknowledgement, rule 1).
 //!
 //! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
-//! within the mirror's grace period. A replica in `R` without a leg is reconnected. Both are retried with a backoff
+//! within the mirror's grace period. A rebuild target without a leg is reconnected. Both are retried with a backoff
 //! from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`].
 
 mod commands;
@@ -53,7 +54,7 @@ use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
 use super::{DesiredStore, EngineContext, FailedDeletions, RevertRequest, Signals};
 use crate::error::AgentError;
 use crate::replica::DesiredHead;
-use crate::rpc::{Departure, MirrorConfig, MirrorIntegrity, MirrorLeg};
+use crate::rpc::{Departure, LegStatus, MirrorConfig, MirrorIntegrity};
 use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 use crate::supervise::process::ProcessId;
 use crate::supervise::{Plane, PlaneStatus};
@@ -65,7 +66,7 @@ const REMOVE_DEADLINE: Duration = Duration::from_secs(20);
 /// Backoff between attempts to open.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Backoff for reconnecting lost legs and replicas in `R` without a leg.
+/// Backoff for reconnecting lost legs and rebuild targets without a leg.
 const REPAIR_BACKOFF_MIN: Duration = Duration::from_millis(250);
 const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
@@ -109,7 +110,7 @@ struct Open {
     device: Device,
     identity: Identity,
     config: MirrorConfig,
-    legs: Vec<MirrorLeg>,
+    legs: Vec<LegStatus>,
     /// Incarnation ID of each replica's data plane when the replica was last fenced.
     planes: BTreeMap<String, String>,
     frozen: bool,
@@ -157,11 +158,11 @@ pub(super) struct Owner {
     unserved: FailedAttempts,
     /// Whether the last open found a replica that is newer than the record (stale record, rule 21).
     stale_record: bool,
-    /// The latest rollback that an opening or a mirror has found on each replica (rule 24).
+    /// The latest rollback that an open attempt or a mirror has found on each replica (rule 24).
     rollbacks: BTreeMap<String, Rollback>,
     /// The record of the last mirror that stopped on its own. It may have checkpoints that the membership store lacks.
     previous: Option<Config>,
-    /// The process in which `wish.served` ran, if this agent has seen it run.
+    /// The process that hosted the last serving engine (`served` in the desired state), if this agent has seen it run.
     served_by: Option<ProcessId>,
     repair_at: Option<Instant>,
     repair_backoff: Duration,
@@ -288,7 +289,7 @@ impl Owner {
             Phase::Open(_) if self.repair_at.is_some_and(|at| at <= Instant::now()) => {
                 let pause = self.repair_backoff;
                 self.refresh(true).await;
-                // Keep the backoff, which the refresh resets even if the problem is not new.
+                // Restore the backoff, because `refresh` resets it even if the problem is not new.
                 self.repair_backoff = pause;
                 self.repair().await;
             }

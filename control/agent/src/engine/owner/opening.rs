@@ -1,11 +1,12 @@
 //! Opens a volume, from checking the data plane to exporting the mirror.
 //!
-//! These are the owner's steps in the waiting and opening phases. It adopts a running mirror, or checks who owns the
-//! record and opens the volume in a separate task. It then starts serving membership updates and exports the mirror.
+//! These are the owner's steps in the waiting and opening phases. The owner adopts a running mirror, or checks which
+//! engine the membership record names and opens the volume in a separate task. It then starts serving membership
+//! updates and exports the mirror.
 //!
 //! *Invariants.*
 //! - An open that no manager requested continues only if the record is this agent's.
-//! - An engine's instance name is durable before the record can contain it, so that the agent recognizes it later.
+//! - An engine's incarnation ID is durable before the record can contain it, so that the agent recognizes it later.
 //! - The serving engine and the hosts that it denies are persisted before its membership updates are served.
 //!
 //! *Failures.* The open is retried with a backoff from [`PAUSE_MIN`] to [`PAUSE_MAX`], and immediately on a new data
@@ -14,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use engine_rpc::MirrorState;
 use mirror_core::{OpenError, RecordError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -196,7 +198,7 @@ impl Owner {
         };
         tracing::info!(volume = %self.wish.volume, epoch = identity.epoch, "adopting a running mirror");
         self.asked = false;
-        let (closing, hosts_must_detach) = (mirror.state == "closing", mirror.hosts_must_detach);
+        let (closing, hosts_must_detach) = (mirror.state == MirrorState::Closing, mirror.hosts_must_detach);
         let (plane, planes) = (plane.clone(), BTreeMap::new());
         self.hold(Opened { plane, device, identity, config, planes, hosts_must_detach, closing }).await;
         Ok(true)
@@ -213,8 +215,8 @@ impl Owner {
         match result {
             Ok(opened) => self.hold(opened).await,
             Err(OpenFailure::Rule(OpenError::Superseded)) => {
-                // Engines raise the record's epoch before they fence. If the record is still this agent's, a replica is
-                // ahead of it, so it is stale.
+                // Engines raise the record's epoch before they fence. If the record still names an engine of this
+                // agent, a replica has a higher epoch than the record, so the record is stale.
                 self.stale_record = self.is_record_ours().await.unwrap_or(false);
                 self.phase = Phase::Lost(OpenError::Superseded.to_string());
             }

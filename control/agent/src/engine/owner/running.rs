@@ -1,19 +1,21 @@
 //! Monitors an open volume and repairs its connections and export.
 //!
 //! These are the owner's steps in the open phase. It reads the mirror after changes, fences and reconnects lost legs
-//! and replicas in `R` without a leg, retries the export, and detects a takeover by another engine.
+//! and rebuild targets without a leg, retries the export, and detects a takeover by another engine.
 //!
 //! *Invariants.*
-//! - The mirror learns what a lost leg's replica may have lost before that replica is fenced again (acknowledgement,
-//!   rule 1).
+//! - Before the replica of a lost leg is fenced again, the mirror receives its boot ID, which shows whether unflushed
+//!   writes may have been lost (acknowledgement, rule 1).
 //! - A leg that the mirror has dropped is detached, so that it cannot reconnect.
 //! - A stopped mirror is deleted before the volume is reopened.
 //!
-//! *Failures.* Failed repairs are retried with a backoff from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`]. If a replica reports a newer
-//! epoch, the owner checks the membership record, which is authoritative.
+//! *Failures.* Failed repairs are retried with a backoff from [`REPAIR_BACKOFF_MIN`] to [`REPAIR_BACKOFF_MAX`]. If a
+//! replica reports a newer epoch, the owner checks the membership record, which is authoritative.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 
+use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use mirror_core::PromoteError;
 use tokio::time::Instant;
@@ -22,9 +24,10 @@ use super::{Owner, Phase, REPAIR_BACKOFF_MAX, REPAIR_BACKOFF_MIN};
 use crate::engine::build;
 use crate::engine::open::boot_id_of;
 use crate::error::AgentError;
+use crate::membership_store::checkpoint_to_api;
 use crate::membership_store::mirror_to_config;
 use crate::replica::Promotion;
-use crate::rpc::{LegParams, MirrorState};
+use crate::rpc::{LegParams, LegState, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
 
 impl Owner {
@@ -50,7 +53,7 @@ impl Owner {
         }
     }
 
-    async fn seen(&mut self, mirror: MirrorState) {
+    async fn seen(&mut self, mirror: MirrorStatus) {
         let Phase::Open(open) = &mut self.phase else { return };
         open.config = mirror.config;
         open.legs = mirror.legs;
@@ -62,17 +65,21 @@ impl Owner {
         let is_stock = |replica: &String| open.planes.get(replica).is_some_and(|plane| build::is_stock(plane));
         let rollbacks = mirror.rollbacks.into_iter().filter(|(replica, found)| !(found.rebooted && is_stock(replica)));
         for (replica, found) in rollbacks {
-            let known = self.rollbacks.entry(replica).or_insert(found.rollback);
-            if known.confirmed < found.rollback.confirmed {
-                *known = found.rollback;
+            let rollback = Rollback {
+                found: checkpoint_to_api(found.found.into()),
+                confirmed: checkpoint_to_api(found.confirmed.into()),
+            };
+            let known = self.rollbacks.entry(replica).or_insert(rollback);
+            if known.confirmed < rollback.confirmed {
+                *known = rollback;
             }
         }
-        match mirror.state.as_str() {
-            "stopped" => {
+        match mirror.state {
+            MirrorState::Stopped => {
                 return self.end("the mirror stopped: the membership store or a replica rejected this engine").await;
             }
-            "closed" => return self.end("the mirror was closed, but the engine was not stopped").await,
-            "closing" => {
+            MirrorState::Closed => return self.end("the mirror was closed, but the engine was not stopped").await,
+            MirrorState::Closing => {
                 open.closing = true;
                 open.unexported.get_or_insert_with(|| "the volume is being closed".to_owned());
             }
@@ -85,7 +92,7 @@ impl Owner {
         }
         let epoch = open.identity.epoch;
         let legs: BTreeSet<&str> =
-            open.legs.iter().filter(|leg| leg.state != "out").map(|leg| leg.replica.as_str()).collect();
+            open.legs.iter().filter(|leg| leg.state != LegState::Out).map(|leg| leg.replica.as_str()).collect();
         let wanted = |replica: &str, of: u64| of == epoch && legs.contains(replica);
         if let Err(error) = build::detach_others(&open.plane.client, &open.identity.volume, wanted).await {
             tracing::warn!(volume = %self.wish.volume, %error, "cannot detach the legs that the mirror has dropped");
@@ -112,10 +119,10 @@ impl Owner {
             || !self.orphans().is_empty()
     }
 
-    fn unsent_replica_count(&self) -> Option<u32> {
+    fn unsent_replica_count(&self) -> Option<NonZeroU32> {
         let Phase::Open(open) = &self.phase else { return None };
-        let count = self.wish.replica_count;
-        (count > 0 && open.replica_count.is_some_and(|known| known != count)).then_some(count)
+        let count = NonZeroU32::new(self.wish.replica_count)?;
+        open.replica_count.is_some_and(|known| known != count.get()).then_some(count)
     }
 
     /// Sends the requested replica count to the mirror if it differs.
@@ -123,7 +130,7 @@ impl Owner {
         let (Some(count), Phase::Open(open)) = (self.unsent_replica_count(), &mut self.phase) else { return };
         let Some((client, mirror)) = open.device.mirror() else { return };
         match client.addax_mirror_set_replica_count(mirror, count).await {
-            Ok(()) => open.replica_count = Some(count),
+            Ok(()) => open.replica_count = Some(count.get()),
             Err(error) => {
                 tracing::warn!(volume = %self.wish.volume, %error, "cannot set the mirror's replica count yet");
                 self.schedule_repair();
@@ -133,11 +140,11 @@ impl Owner {
 
     fn lost_legs(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
-        let lost = open.legs.iter().filter(|leg| leg.state == "lost");
+        let lost = open.legs.iter().filter(|leg| leg.state == LegState::Lost);
         lost.filter_map(|leg| self.wish.members.get(&leg.replica).cloned()).collect()
     }
 
-    /// Replicas of `R` that have no leg.
+    /// Returns the rebuild targets that have no leg.
     fn orphans(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let has_leg = |replica: &String| open.legs.iter().any(|leg| leg.replica == *replica);
@@ -172,7 +179,7 @@ impl Owner {
             if let Err(error) = self.connect_leg(&member).await {
                 tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot rebuild yet");
                 if matches!(error, AgentError::Superseded(_)) {
-                    // While nothing is written the mirror itself may never notice.
+                    // An idle mirror may never detect that another engine has taken over.
                     self.check_superseded().await;
                 }
             }
@@ -218,8 +225,8 @@ impl Owner {
             }
         }
         let name = build::controller_name(&open.identity, &member.replica);
-        // Reset the controller. Having been rejected until now, it would wait for its full retry delay, which exceeds
-        // the mirror's grace period.
+        // Reset the controller. The replica has rejected its connections until now, so the controller would otherwise
+        // wait for its full retry delay, which exceeds the mirror's grace period.
         if let Err(error) = open.plane.client.bdev_nvme_reset_controller(&name).await {
             tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot reconnect to the replica yet");
         }

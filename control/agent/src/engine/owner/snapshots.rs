@@ -6,8 +6,8 @@
 //! *Invariants.*
 //! - Each attempt has a unique ID. The record shows whether the snapshot exists and which replicas have it, and a
 //!   repeated request reads it.
-//! - A replica that fails to take the snapshot is left behind only if its connection is lost. A replica that is serving
-//!   I/O is not ejected because its agent failed; the snapshot fails instead.
+//! - A replica that fails to take the snapshot is excluded from the snapshot only if its connection is lost. A replica
+//!   that is serving I/O is not ejected because its agent failed; the snapshot fails instead.
 //! - A failed snapshot is deleted from every reachable replica that may have taken it.
 //!
 //! *Failures.* [`AgentError::Forbidden`] and [`AgentError::NoSpace`] give the reason why the snapshot does not exist.
@@ -25,7 +25,7 @@ use uuid::Uuid;
 use super::{Owner, Phase};
 use crate::error::AgentError;
 use crate::replica::SnapshotRequest;
-use crate::rpc::RpcError;
+use crate::rpc::{LegState, RpcError};
 use crate::state::DesiredMember;
 
 /// Maximum time for which host I/O is paused. It is well below the hosts' command timeout.
@@ -118,7 +118,7 @@ impl Owner {
     pub(super) async fn lost_replicas(&mut self) -> BTreeSet<String> {
         self.refresh(true).await;
         let Phase::Open(open) = &self.phase else { return BTreeSet::new() };
-        open.legs.iter().filter(|leg| leg.state != "in_sync").map(|leg| leg.replica.clone()).collect()
+        open.legs.iter().filter(|leg| leg.state != LegState::InSync).map(|leg| leg.replica.clone()).collect()
     }
 
     /// Deletes a failed snapshot. An unreachable replica keeps it, and its agent reports it in the snapshot list.
@@ -154,7 +154,7 @@ fn recorded(volume: &str, record: &Config, snapshot: Uuid) -> Option<pb::Snapsho
     })
 }
 
-/// Returns the replicas that succeeded, or the reason to abort. Replicas whose connection is lost may be left behind.
+/// Returns the replicas that succeeded, or the reason to abort. Replicas whose connection is lost may be excluded.
 pub(super) fn check_responses(answers: Vec<Answer>, lost: &BTreeSet<String>) -> Result<Vec<String>, String> {
     let mut taken = Vec::new();
     for (replica, answer) in answers {

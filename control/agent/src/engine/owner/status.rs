@@ -18,7 +18,7 @@ use crate::engine::build;
 use crate::engine::frontend;
 use crate::hub::Key;
 use crate::membership_store::describe_rollback;
-use crate::rpc::{CorruptedRange, MirrorConfig, MirrorIntegrity};
+use crate::rpc::{CorruptedRange, CorruptionOutcome, FailureCause, LegState, MirrorConfig, MirrorIntegrity};
 use crate::state::{BLOCK_SIZE, DesiredEngine};
 
 /// Maximum number of access problems in one report.
@@ -133,11 +133,11 @@ fn must_detach(wish: &DesiredEngine) -> String {
 }
 
 fn describe_integrity(found: &MirrorIntegrity) -> pb::Integrity {
-    let outcome = |place: &CorruptedRange| match place.outcome.as_str() {
-        "repaired" => pb::CorruptionOutcome::Repaired,
-        "lost" => pb::CorruptionOutcome::Lost,
-        "undecided" => pb::CorruptionOutcome::Undecided,
-        _ => pb::CorruptionOutcome::Unspecified,
+    let outcome = |place: &CorruptedRange| match place.outcome {
+        CorruptionOutcome::Repaired => pb::CorruptionOutcome::Repaired,
+        CorruptionOutcome::Lost => pb::CorruptionOutcome::Lost,
+        CorruptionOutcome::Undecided => pb::CorruptionOutcome::Undecided,
+        CorruptionOutcome::Unknown => pb::CorruptionOutcome::Unspecified,
     };
     let place = |place: &CorruptedRange| pb::Corruption {
         replica: place.replica.clone(),
@@ -167,7 +167,7 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
     let leg = open.legs.iter().find(|leg| leg.replica == replica);
     let member = open.config.in_sync.iter().any(|name| name == replica);
     let rebuilding = open.config.rebuilding.iter().any(|name| name == replica);
-    let lost = leg.is_some_and(|leg| leg.state == "lost");
+    let lost = leg.is_some_and(|leg| leg.state == LegState::Lost);
     // The record determines the replica's role, and the leg determines its connection state.
     let mode = match (member, rebuilding) {
         (true, _) if lost => pb::Mode::Lost,
@@ -178,8 +178,16 @@ fn describe_replica(open: &Open, replica: &str) -> pb::ReplicaMode {
     let block = u64::from(BLOCK_SIZE);
     let (copied, total) = leg.map_or((0, 0), |leg| (leg.copied_blocks, leg.total_blocks));
     let departure = open.departures.iter().find(|departure| departure.replica == replica);
-    let cause = departure
-        .and_then(|left| pb::FailureCause::from_str_name(&format!("FAILURE_CAUSE_{}", left.cause.to_uppercase())));
+    let cause = departure.map(|departure| match departure.cause {
+        FailureCause::OutOfSpace => pb::FailureCause::OutOfSpace,
+        FailureCause::ConnectionLost => pb::FailureCause::ConnectionLost,
+        FailureCause::Unresponsive => pb::FailureCause::Unresponsive,
+        FailureCause::IoError => pb::FailureCause::IoError,
+        FailureCause::DataLost => pb::FailureCause::DataLost,
+        FailureCause::NoSource => pb::FailureCause::NoSource,
+        FailureCause::OperationMissed => pb::FailureCause::OperationMissed,
+        FailureCause::Unknown => pb::FailureCause::Unspecified,
+    });
     let message = match departure {
         Some(departure) => departure.message.clone(),
         None if rebuilding && leg.is_none() => "waiting to be connected".to_owned(),

@@ -52,5 +52,5 @@ pub(super) fn to_rpc_result<T, E: Display>(answer: Option<Result<T, E>>) -> Resu
 /// Formats the replicas that must take part in the operation.
 pub(super) fn members(members: &[ReplicaId]) -> Value {
     let names: Vec<String> = members.iter().map(ToString::to_string).collect();
-    json!({ "in_sync": names })
+    json!(engine_rpc::InSyncReplicas { in_sync: names })
 }

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeSet;
 
+use engine_rpc::request::Expand;
 use mirror_core::ReplicaId;
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::calls::{answer, replica_set, to_rpc_result, wait_ns};
@@ -21,19 +21,6 @@ use super::{Mirror, Mirrors, refuse};
 use crate::app::App;
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Expand {
-    name: String,
-    /// New size of the volume in bytes.
-    size_bytes: u64,
-    /// Replicas whose data and metadata areas have been durably expanded.
-    replicas: Vec<String>,
-    /// Maximum time to hold host I/O before the membership update is requested, in milliseconds. At most
-    /// [`WAIT_MS_MAX`](super::calls::WAIT_MS_MAX).
-    hold_ms: u64,
-}
 
 pub(super) async fn expand(app: &App, params: Option<Value>) -> RpcResult {
     let request: Expand = decode(params, invalid_parameters)?;

@@ -1,7 +1,7 @@
 //! Base bdevs of a mirror's legs: claiming them, opening them, and reading their metadata areas before the mirror
 //! exists.
 //!
-//! This module defines the parameters of a leg ([`LegParams`]) and the RPC method `addax_mirror_read_metadata`. The agent
+//! This module defines the claims on the bdevs of a leg and the RPC method `addax_mirror_read_metadata`. The agent
 //! uses it to read the superblock and the write-intent bitmap over the same session that will carry the data (rule 15).
 //!
 //! *Invariants.* The data and metadata bdevs of a leg are claimed together or not at all.
@@ -14,8 +14,9 @@ use std::sync::Arc;
 use addax_hugepages::Buf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::MetadataBlocks;
+use engine_rpc::request::{LegParams, ReadMetadata};
 use mirror_core::format::{Geometry, META_BLOCK_BYTES};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::device::LegChans;
@@ -34,26 +35,6 @@ use crate::rpc::{RpcError, RpcResult};
 const READ_BLOCKS_MAX: u32 = 256;
 /// Timeout of a metadata read.
 const READ_DEADLINE_NS: Nanos = 5 * NANOS_PER_S;
-
-/// RPC parameters of a leg.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct LegParams {
-    pub(super) replica: String,
-    pub(super) bdev_name: String,
-    pub(super) meta_bdev_name: Option<String>,
-    #[serde(default)]
-    pub(super) local: bool,
-    /// Boot ID of the replica, if its disk has a volatile cache (rule 1).
-    #[serde(default)]
-    pub(super) boot_id: String,
-    /// Whether the replica may lack acknowledged writes. Used only when creating a mirror.
-    #[serde(default)]
-    pub(super) changed: bool,
-    /// Whether the opener found the replica rolled back (rule 24). Used only when creating a mirror.
-    #[serde(default)]
-    pub(super) rolled_back: bool,
-}
 
 /// The mirror's claims on the bdevs of a leg.
 pub(super) struct Claims {
@@ -154,17 +135,9 @@ fn claim_device(app: &App, leg: &LegParams, mirror: &str, device: &str) -> Resul
     Ok(desc)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ReadMeta {
-    bdev_name: String,
-    block: u64,
-    blocks: u32,
-}
-
 /// `addax_mirror_read_metadata`: reads blocks of a metadata area that no mirror uses yet, and returns them as base64.
 pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
-    let request: ReadMeta = decode(params, invalid_parameters)?;
+    let request: ReadMetadata = decode(params, invalid_parameters)?;
     if !(1..=READ_BLOCKS_MAX).contains(&request.blocks) {
         return Err(refuse(format!("blocks {}: 1 to {READ_BLOCKS_MAX} are allowed", request.blocks)));
     }
@@ -184,7 +157,7 @@ pub(super) async fn read_meta(app: &App, params: Option<Value>) -> RpcResult {
     let read = app.core().timeout(READ_DEADLINE_NS, read).await.flatten();
     drop(desc);
     match read {
-        Some(Ok(data)) => Ok(json!({ "data": BASE64.encode(data) })),
+        Some(Ok(data)) => Ok(json!(MetadataBlocks { data: BASE64.encode(data) })),
         Some(Err(errno)) => Err(RpcError::errno(errno)),
         None => Err(RpcError::errno(libc::ETIMEDOUT)),
     }

@@ -30,11 +30,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::MirrorStatus;
+use engine_rpc::request::{
+    AddLeg, CompleteUpdate, CreateMirror, Get, LegParams, Name, RemoveLeg, SetBootId, SetRebuildLimit, SetReplicaCount,
+    UpdateOutcome,
+};
 use mirror_core::format::{Geometry, RegionBits};
 use mirror_core::{Epoch, LegId, LegInit, MetaInit, OpenParams, ReplicaId, SwapOutcome, VolumeId};
-use serde::Deserialize;
 use serde_json::{Value, json};
-use uuid::Uuid;
 
 use crate::app::App;
 use crate::bdev::{Bdev, BdevError, BdevInfo, Channel, Io, IoTypes};
@@ -42,9 +45,8 @@ use crate::reactor::driver::{NANOS_PER_MS, Nanos};
 use crate::reactor::{Core, CoreId};
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
-use convert::ConfigJson;
 use device::{Device, Table};
-use legs::{Claims, LegParams, claim};
+use legs::{Claims, claim};
 use write_through::WriteThrough;
 
 /// Default grace period for a lost connection (rule 12). I/O may stall for at most one second, which must also cover
@@ -166,59 +168,12 @@ fn leg_dropped(core: &Core, name: &str, replica: &str) {
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct CreateOptions {
-    grace_ms: Option<u64>,
-    hung_ms: Option<u64>,
-    /// Whether to store checksums alongside the data and verify reads.
-    checksums: bool,
-    /// Whether every write is durable on all in-sync replicas before it is acknowledged.
-    write_through: bool,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Create {
-    name: String,
-    uuid: Uuid,
-    volume: String,
-    block_size: u32,
-    size_bytes: u64,
-    config: ConfigJson,
-    legs: Vec<LegParams>,
-    resync_from: Option<String>,
-    /// Base64 bitmap of the dirty regions, in which in-sync replicas may differ. The first region is the lowest bit of
-    /// the first byte. Only for legs with metadata areas.
-    dirty_regions: Option<String>,
-    /// Epoch of the last engine that may have served I/O. Region generations are trusted on in-sync replicas whose
-    /// superblock has this epoch.
-    served_epoch: Option<u64>,
-    /// Whether the volume was reverted after the region generations of an in-sync replica were written. If so, all
-    /// regions get a new generation.
-    #[serde(default)]
-    reverted: bool,
-    /// Whether the superblock of an in-sync replica still lists a replica that has left. If so, reads complete only
-    /// once all superblocks carry the membership record.
-    #[serde(default)]
-    outdated: bool,
-    /// Whether the volume was closed cleanly, so that no replica has unflushed data.
-    #[serde(default)]
-    flushed: bool,
-    /// Whether no in-sync replica is certain to have every acknowledged write. If so, the caller rejects hosts until
-    /// they have detached.
-    #[serde(default)]
-    hosts_must_detach: bool,
-    #[serde(default)]
-    options: CreateOptions,
-}
-
 fn refuse(text: impl Into<String>) -> RpcError {
     RpcError::invalid_params(text)
 }
 
 async fn create(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Create = decode(params, invalid_parameters)?;
+    let request: CreateMirror = decode(params, invalid_parameters)?;
     let mirrors = app.module(Mirrors::default);
     if mirrors.by_name.borrow().contains_key(&request.name) || app.registry().find(&request.name).is_some() {
         return Err(RpcError::errno(libc::EEXIST));
@@ -276,12 +231,13 @@ async fn create(app: &App, params: Option<Value>) -> RpcResult {
     Ok(json!(request.name))
 }
 
-fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
+fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
     crate::bdev::malloc::check_geometry(request.block_size, request.size_bytes / u64::from(request.block_size.max(1)))?;
-    if !request.size_bytes.is_multiple_of(u64::from(request.block_size)) || request.size_bytes != request.config.size {
+    if !request.size_bytes.is_multiple_of(u64::from(request.block_size)) || request.size_bytes != request.config.0.size
+    {
         return Err(refuse(format!(
             "size_bytes {}: the record's size {} and a multiple of block_size {} is allowed",
-            request.size_bytes, request.config.size, request.block_size
+            request.size_bytes, request.config.0.size, request.block_size
         )));
     }
     let hash_blocks = device::hash::hash_blocks(request.block_size);
@@ -297,7 +253,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
     let mut legs = Vec::new();
     for (index, leg) in request.legs.iter().enumerate() {
         let replica = ReplicaId::new(&leg.replica).map_err(|e| refuse(e.to_string()))?;
-        let legs::LegParams { local, boot_id: ref instance, changed, rolled_back, .. } = *leg;
+        let LegParams { local, boot_id: ref instance, changed, rolled_back, .. } = *leg;
         let (meta, instance) = (leg.meta_bdev_name.is_some(), instance.clone());
         legs.push(LegInit { leg: LegId(index as u32), replica, local, up: true, meta, instance, changed, rolled_back });
     }
@@ -312,7 +268,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
         volume: VolumeId::new(&request.volume).map_err(|e| refuse(e.to_string()))?,
         block_size: request.block_size,
         num_blocks: request.size_bytes / u64::from(request.block_size),
-        config: request.config.parse(request.block_size).map_err(|e| refuse(e.to_string()))?,
+        config: request.config.0.parse(request.block_size).map_err(|e| refuse(e.to_string()))?,
         legs,
         resync_from,
         meta: meta_init(request)?,
@@ -323,7 +279,7 @@ fn open_params(request: &Create) -> Result<OpenParams, RpcError> {
 }
 
 /// Decodes the dirty-region bitmap according to the geometry for the volume's size.
-fn meta_init(request: &Create) -> Result<Option<MetaInit>, RpcError> {
+fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
     let Some(text) = &request.dirty_regions else { return Ok(None) };
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
     let regions = geometry.map_err(|e| refuse(e.to_string()))?.regions();
@@ -333,12 +289,6 @@ fn meta_init(request: &Create) -> Result<Option<MetaInit>, RpcError> {
     let (inherited, served) = (inherited.ok_or_else(allowed)?, request.served_epoch.map(Epoch));
     let (reverted, outdated) = (request.reverted, request.outdated);
     Ok(Some(MetaInit { inherited, served, reverted, outdated }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Get {
-    name: Option<String>,
 }
 
 async fn get(app: &App, params: Option<Value>) -> RpcResult {
@@ -355,25 +305,11 @@ async fn get(app: &App, params: Option<Value>) -> RpcResult {
     let mut answer = Vec::new();
     for (name, mirror) in list {
         let described = app.core().call(mirror.home, move |core| Table::find(core, &name).map(|d| d.describe())).await;
-        if let Some(Some(mut value)) = described {
-            value["volume"] = json!(mirror.volume);
-            answer.push(value);
+        if let Some(Some(status)) = described {
+            answer.push(MirrorStatus { volume: mirror.volume.clone(), ..status });
         }
     }
-    Ok(Value::Array(answer))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct AddLeg {
-    name: String,
-    replica: String,
-    bdev_name: String,
-    meta_bdev_name: Option<String>,
-    #[serde(default)]
-    local: bool,
-    #[serde(default)]
-    boot_id: String,
+    Ok(json!(answer))
 }
 
 async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
@@ -415,13 +351,6 @@ async fn add_leg(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RemoveLeg {
-    name: String,
-    replica: String,
-}
-
 async fn remove_leg(app: &App, params: Option<Value>) -> RpcResult {
     let request: RemoveLeg = decode(params, invalid_parameters)?;
     drop_leg(app, &request.name, &request.replica).await?;
@@ -437,20 +366,12 @@ async fn drop_leg(app: &App, name: &str, replica: &str) -> Result<(), RpcError> 
     if removed.await == Some(true) { Ok(()) } else { Err(RpcError::errno(libc::ENOENT)) }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetInstance {
-    name: String,
-    replica: String,
-    boot_id: String,
-}
-
 /// `addax_mirror_set_boot_id`: sets the boot ID that the next session of a lost leg will find. The agent calls it
 /// before admitting that session, so that the leg never reconnects as if it had lost no data.
 async fn set_instance(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SetInstance = decode(params, invalid_parameters)?;
+    let request: SetBootId = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
-    let SetInstance { name, replica, boot_id: instance } = request;
+    let SetBootId { name, replica, boot_id: instance } = request;
     let told = app.core().call(mirror.home, move |core| {
         Table::find(core, &name).is_some_and(|device| device.set_instance(core, &replica, &instance))
     });
@@ -470,49 +391,25 @@ async fn hosts_detached(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ReplicaCount {
-    name: String,
-    count: std::num::NonZeroU32,
-}
-
 /// `addax_mirror_set_replica_count`: the number of replicas that the volume should have (rule 27).
 async fn set_replica_count(app: &App, params: Option<Value>) -> RpcResult {
-    let ReplicaCount { name, count } = decode(params, invalid_parameters)?;
+    let SetReplicaCount { name, count } = decode(params, invalid_parameters)?;
     let home = Mirrors::find(app, &name)?.home;
     let set = move |core: &Core| Table::find(core, &name).map(|device| device.set_replica_count(core, count.get()));
     app.core().call(home, set).await.flatten().map(|()| json!(true)).ok_or_else(|| RpcError::errno(libc::ENODEV))
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Outcome {
-    Committed,
-    Refused,
-    Unknown,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SwapAnswer {
-    name: String,
-    update: u64,
-    outcome: Outcome,
-    config: Option<ConfigJson>,
-}
-
 async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
-    let request: SwapAnswer = decode(params, invalid_parameters)?;
+    let request: CompleteUpdate = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let outcome = match (request.outcome, request.config) {
-        (Outcome::Committed, _) => SwapOutcome::Committed,
-        (Outcome::Unknown, _) => SwapOutcome::Unknown,
-        (Outcome::Refused, Some(config)) => {
-            let current = config.parse(mirror.block_size).map_err(|e| refuse(e.to_string()))?;
+        (UpdateOutcome::Committed, _) => SwapOutcome::Committed,
+        (UpdateOutcome::Unknown, _) => SwapOutcome::Unknown,
+        (UpdateOutcome::Refused, Some(config)) => {
+            let current = config.0.parse(mirror.block_size).map_err(|e| refuse(e.to_string()))?;
             SwapOutcome::Refused { current }
         }
-        (Outcome::Refused, None) => {
+        (UpdateOutcome::Refused, None) => {
             return Err(refuse("config is missing: the outcome refused requires the current membership record"));
         }
     };
@@ -527,12 +424,6 @@ async fn swap_answer(app: &App, params: Option<Value>) -> RpcResult {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SetRebuildLimit {
-    bytes_per_second: u64,
-}
-
 /// `addax_set_rebuild_limit`: sets the combined bandwidth limit of all rebuilds and scrubs in this process. 0 means
 /// unlimited.
 fn set_rebuild_limit(app: &App, params: Option<Value>) -> RpcResult {
@@ -543,13 +434,7 @@ fn set_rebuild_limit(app: &App, params: Option<Value>) -> RpcResult {
 
 /// `addax_get_rebuild_limit`: returns the effective limit.
 fn rebuild_limit(app: &App) -> Value {
-    json!({ "bytes_per_second": app.options().rebuild_limit.bytes_per_s().unwrap_or(0) })
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Name {
-    name: String,
+    json!(engine_rpc::RebuildLimit { bytes_per_second: app.options().rebuild_limit.bytes_per_s().unwrap_or(0) })
 }
 
 async fn close(app: &App, params: Option<Value>) -> RpcResult {

@@ -8,8 +8,9 @@
 //! *Failures.* Returns `EBUSY` with a reason if the volume was not reverted, which ends the attempt. Returns `ENODEV`
 //! if the mirror does not exist or was deleted during the call, in which case the membership record has the outcome.
 
+use engine_rpc::Committed;
+use engine_rpc::request::{RevertAbort, RevertBegin, RevertCommit};
 use mirror_core::{Head, HeadId, RevertError, SnapshotId};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::calls::{answer, members, replica_set, wait_ns};
@@ -18,18 +19,6 @@ use super::{Mirrors, calls, refuse};
 use crate::app::App;
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Begin {
-    name: String,
-    /// Name of the new head. It must not have been used before.
-    head: String,
-    /// The snapshot that the new head is created from.
-    snapshot: String,
-    /// Maximum time until the membership update, in milliseconds. At most [`WAIT_MS_MAX`](calls::WAIT_MS_MAX).
-    within_ms: u64,
-}
 
 fn head_id(name: &str) -> Result<HeadId, RpcError> {
     HeadId::new(name).map_err(|error| refuse(error.to_string()))
@@ -42,7 +31,7 @@ fn to_rpc_result<T>(answer: Option<Result<T, RevertError>>) -> Result<T, RpcErro
 }
 
 pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Begin = decode(params, invalid_parameters)?;
+    let request: RevertBegin = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let of = SnapshotId::new(&request.snapshot).map_err(|error| refuse(error.to_string()))?;
     let head = Head { id: head_id(&request.head)?, of };
@@ -53,17 +42,8 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     Ok(members(&to_rpc_result(ready.await.flatten())?))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Commit {
-    name: String,
-    head: String,
-    /// Replicas that have prepared the new head.
-    replicas: Vec<String>,
-}
-
 pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Commit = decode(params, invalid_parameters)?;
+    let request: RevertCommit = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let id = head_id(&request.head)?;
     let replicas = replica_set(&request.replicas)?;
@@ -72,18 +52,11 @@ pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
         answer(Table::find(core, &name).map(|device| device.revert_commit(core, id, replicas)))
     });
     let version = to_rpc_result(done.await.flatten())?;
-    Ok(json!({ "version": version.0 }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Abort {
-    name: String,
-    head: String,
+    Ok(json!(Committed { version: version.0 }))
 }
 
 pub(super) async fn abort(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Abort = decode(params, invalid_parameters)?;
+    let request: RevertAbort = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let id = head_id(&request.head)?;
     let name = request.name;

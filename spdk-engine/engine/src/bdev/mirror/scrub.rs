@@ -5,7 +5,7 @@
 //!
 //! *Failures.* Returns `ENODEV` if the mirror does not exist.
 
-use serde::Deserialize;
+use engine_rpc::request::{Name, ScrubBegin};
 use serde_json::{Value, json};
 
 use super::device::{Device, Table};
@@ -16,41 +16,19 @@ use crate::reactor::Core;
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Begin {
-    name: String,
-    /// Name by which the caller can identify this scrub later.
-    #[serde(default)]
-    scrub: String,
-    /// Start offset in bytes.
-    #[serde(default)]
-    position: u64,
-    /// Maximum scrub rate in bytes of the volume per second. With 0, the rate is limited only by the impact on host
-    /// I/O.
-    #[serde(default)]
-    bytes_per_s: u64,
-}
-
 pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Begin = decode(params, invalid_parameters)?;
+    let request: ScrubBegin = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let size = mirror.bdev.num_blocks().saturating_mul(u64::from(mirror.block_size));
     if request.position > size {
         return Err(refuse(format!("position: {} is not allowed: 0 to {size}", request.position)));
     }
-    let Begin { name, scrub, position, bytes_per_s } = request;
+    let ScrubBegin { name, scrub, position, bytes_per_s } = request;
     on_device(app, &mirror, name, move |core, device| device.scrub_begin(core, scrub, position, bytes_per_s)).await
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct End {
-    name: String,
-}
-
 pub(super) async fn end(app: &App, params: Option<Value>) -> RpcResult {
-    let request: End = decode(params, invalid_parameters)?;
+    let request: Name = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     on_device(app, &mirror, request.name, |core, device| device.scrub_end(core)).await
 }

@@ -9,8 +9,9 @@
 //! mirror does not exist or was deleted during the call, in which case the membership record shows whether the snapshot
 //! is valid.
 
+use engine_rpc::Committed;
+use engine_rpc::request::{SnapshotAbort, SnapshotBegin, SnapshotCommit};
 use mirror_core::SnapshotId;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::calls::{answer, members, replica_set, to_rpc_result, wait_ns};
@@ -20,21 +21,12 @@ use crate::app::App;
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Begin {
-    name: String,
-    snapshot: String,
-    /// Maximum time to hold host writes, in milliseconds. At most [`WAIT_MS_MAX`](super::calls::WAIT_MS_MAX).
-    hold_ms: u64,
-}
-
 fn snapshot_id(name: &str) -> Result<SnapshotId, RpcError> {
     SnapshotId::new(name).map_err(|error| refuse(error.to_string()))
 }
 
 pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Begin = decode(params, invalid_parameters)?;
+    let request: SnapshotBegin = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
     let (name, hold_ns) = (request.name, wait_ns("hold_ms", request.hold_ms)?);
@@ -44,17 +36,8 @@ pub(super) async fn begin(app: &App, params: Option<Value>) -> RpcResult {
     Ok(members(&to_rpc_result(held.await.flatten())?))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Commit {
-    name: String,
-    snapshot: String,
-    /// Replicas that have taken the snapshot.
-    replicas: Vec<String>,
-}
-
 pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Commit = decode(params, invalid_parameters)?;
+    let request: SnapshotCommit = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
     let replicas = replica_set(&request.replicas)?;
@@ -63,18 +46,11 @@ pub(super) async fn commit(app: &App, params: Option<Value>) -> RpcResult {
         answer(Table::find(core, &name).map(|device| device.snapshot_commit(core, id, replicas)))
     });
     let version = to_rpc_result(done.await.flatten())?;
-    Ok(json!({ "version": version.0 }))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Abort {
-    name: String,
-    snapshot: String,
+    Ok(json!(Committed { version: version.0 }))
 }
 
 pub(super) async fn abort(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Abort = decode(params, invalid_parameters)?;
+    let request: SnapshotAbort = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;
     let id = snapshot_id(&request.snapshot)?;
     let name = request.name;

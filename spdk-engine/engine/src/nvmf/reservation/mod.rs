@@ -238,7 +238,7 @@ impl ReservationManager {
         let before = self.confirmed.get();
         self.busy.set(true);
         self.proposed.replace(Some(next));
-        events.push("reservations", &self.name, serde_json::json!({}));
+        events.publish(&engine_rpc::Event::Reservations { name: self.name.clone() });
         core.timeout(WAIT_NS, self.idle.until(|| self.confirmed.get() > before))
             .await
             .ok_or(Status::COMMAND_INTERRUPTED)

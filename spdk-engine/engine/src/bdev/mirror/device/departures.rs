@@ -5,12 +5,12 @@
 
 use std::collections::VecDeque;
 
+use engine_rpc::{Departure, FailureCause};
 use mirror_core::{DropReason, LEGS_MAX, LegError};
-use serde_json::{Value, json};
 
 /// The latest departures, oldest first: replica, cause and message.
 #[derive(Default)]
-pub(super) struct Departures(VecDeque<(String, &'static str, String)>);
+pub(super) struct Departures(VecDeque<Departure>);
 
 impl Departures {
     /// Records why a leg was dropped, unless that was on request. `hung` means that the straggler check had ended its session.
@@ -19,40 +19,44 @@ impl Departures {
         let (cause, message) = match reason {
             R::Removed | R::Stopped | R::Refused => return,
             R::WriteFailed(LegError::NoSpace) | R::MetaFailed(LegError::NoSpace) | R::CopyFailed(LegError::NoSpace) => {
-                ("out_of_space", "the replica's disk is out of space".to_owned())
+                (FailureCause::OutOfSpace, "the replica's disk is out of space".to_owned())
             }
-            R::Lost if hung => {
-                ("unresponsive", "the replica did not complete I/O in time, while the others did".to_owned())
-            }
-            R::Lost => {
-                ("connection_lost", "the connection to the replica was lost and did not return in time".to_owned())
-            }
+            R::Lost if hung => (
+                FailureCause::Unresponsive,
+                "the replica did not complete I/O in time, while the others did".to_owned(),
+            ),
+            R::Lost => (
+                FailureCause::ConnectionLost,
+                "the connection to the replica was lost and did not return in time".to_owned(),
+            ),
             R::WriteFailed(error) | R::CopyFailed(error) => {
-                ("io_error", format!("a write to the replica failed: {error}"))
+                (FailureCause::IoError, format!("a write to the replica failed: {error}"))
             }
-            R::Unusable(error) => ("io_error", format!("a read from the replica failed: {error}")),
-            R::MetaFailed(error) => ("io_error", format!("I/O on the replica's metadata area failed: {error}")),
-            R::CacheLost => ("data_lost", "the replica's disk lost writes that were not flushed".to_owned()),
-            R::RolledBack => ("data_lost", "the replica was rolled back to an earlier image".to_owned()),
-            R::NoSource => ("no_source", "no in-sync replica could read the data to be copied".to_owned()),
+            R::Unusable(error) => (FailureCause::IoError, format!("a read from the replica failed: {error}")),
+            R::MetaFailed(error) => {
+                (FailureCause::IoError, format!("I/O on the replica's metadata area failed: {error}"))
+            }
+            R::CacheLost => (FailureCause::DataLost, "the replica's disk lost writes that were not flushed".to_owned()),
+            R::RolledBack => (FailureCause::DataLost, "the replica was rolled back to an earlier image".to_owned()),
+            R::NoSource => (FailureCause::NoSource, "no in-sync replica could read the data to be copied".to_owned()),
             R::SnapshotMissed => {
-                ("operation_missed", "the replica did not take a snapshot that the others took".to_owned())
+                (FailureCause::OperationMissed, "the replica did not take a snapshot that the others took".to_owned())
             }
-            R::RevertMissed => ("operation_missed", "the replica could not revert to the snapshot".to_owned()),
+            R::RevertMissed => {
+                (FailureCause::OperationMissed, "the replica could not revert to the snapshot".to_owned())
+            }
         };
         if self.0.len() == 2 * LEGS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back((replica.to_owned(), cause, message));
+        self.0.push_back(Departure { replica: replica.to_owned(), cause, message });
     }
 
     pub(super) fn forget(&mut self, replica: &str) {
-        self.0.retain(|(name, ..)| name != replica);
+        self.0.retain(|departure| departure.replica != replica);
     }
 
-    pub(super) fn describe(&self) -> Value {
-        let entry =
-            |(replica, cause, message): &(_, _, _)| json!({ "replica": replica, "cause": cause, "message": message });
-        self.0.iter().map(entry).collect()
+    pub(super) fn describe(&self) -> Vec<Departure> {
+        self.0.iter().cloned().collect()
     }
 }

@@ -107,7 +107,7 @@ impl Device {
 
     /// Updates whether this mirror counts as rebuilding. Called when a rebuild or a scrub starts or ends.
     pub(super) fn count_rebuilds(&self) {
-        let rebuilds = self.legs.borrow().values().any(|leg| leg.state == "rebuilding");
+        let rebuilds = self.legs.borrow().values().any(|leg| leg.state == engine_rpc::LegState::Rebuilding);
         let rebuilds = rebuilds || self.machine.borrow().is_scrubbing();
         self.share.set_rebuilding(rebuilds);
     }

@@ -37,18 +37,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_rpc::{
+    Event as RpcEvent, LegState, LegStatus, MirrorConfig, MirrorState, MirrorStatus, PendingUpdate, RebuildTotals,
+    Rollback, StateReason,
+};
 use mirror_core::{
-    Action, CopySlot, DropReason, Event, HostError, HostId, Input, IoId, LegError, LegId, Op, OpenParams, Payload,
-    Sent, SwapId, SwapOutcome,
+    Action, BlockRange, CopySlot, DropReason, Event, HostError, HostId, Input, IoId, LegError, LegId, LegIo, Op,
+    OpenParams, Payload, SwapId, SwapOutcome,
 };
 use nvme_wire::Status;
-use serde_json::{Value, json};
 use slab::Slab;
 
-use self::fast_path::{Port, leg_op};
+use self::fast_path::{Port, QueuedCommand, leg_op};
 use self::limit::{RebuildLimit, Share};
 pub use self::meta::LegChans;
-use super::convert::{CheckpointJson, ConfigJson, host_status, leg_result};
+use super::convert::{host_status, leg_result};
 use crate::bdev::{Bufs, Chan, Io, IoOp, IoSink, IoStatus, PathState, share};
 use crate::events::EventRing;
 use crate::reactor::driver::{NANOS_PER_S, Nanos};
@@ -91,32 +94,10 @@ impl Table {
     }
 }
 
-/// Lifecycle state of a mirror.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
-    Open,
-    Closing,
-    Closed,
-    Stopped,
-}
-
-impl State {
-    /// Returns the name used in RPC responses.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Open => "open",
-            Self::Closing => "closing",
-            Self::Closed => "closed",
-            Self::Stopped => "stopped",
-        }
-    }
-}
-
 struct Leg {
     replica: String,
     chans: LegChans,
-    state: &'static str,
+    state: LegState,
     /// Boot ID of the replica (rule 1). `next_instance` is the one that the next session will find, if it differs.
     instance: String,
     next_instance: Option<String>,
@@ -129,7 +110,7 @@ struct Leg {
 
 struct PendingSwap {
     swap: SwapId,
-    value: Value,
+    value: PendingUpdate,
     timer: TimerId,
 }
 
@@ -157,6 +138,16 @@ struct LegRun {
     asked: u32,
 }
 
+impl LegRun {
+    fn new(core: &Core, LegIo { leg, io }: LegIo, part: Part) -> Self {
+        Self { leg, io, part, sent: core.now(), asked: 0 }
+    }
+
+    fn target(&self) -> LegIo {
+        LegIo { leg: self.leg, io: self.io }
+    }
+}
+
 /// One mirror.
 pub struct Device {
     name: String,
@@ -166,7 +157,7 @@ pub struct Device {
     machine: RefCell<mirror_core::Mirror>,
     hosts: RefCell<Slab<Io>>,
     /// Host I/Os that the state machine has accepted but that are not submitted yet.
-    decided: RefCell<Vec<(HostId, Op, Sent)>>,
+    decided: RefCell<Vec<QueuedCommand>>,
     /// Host I/Os that wait for capacity in the state machine.
     waiting: RefCell<VecDeque<Io>>,
     /// Set while waiting I/O is being resubmitted, to prevent recursion.
@@ -187,7 +178,7 @@ pub struct Device {
     wake: Cell<Option<TimerId>>,
     /// Blocks written by copies, over all legs.
     copied: Cell<u64>,
-    state: Cell<State>,
+    state: Cell<MirrorState>,
     /// The latest time passed to the state machine. It never decreases.
     latest: Cell<Nanos>,
     /// Reusable buffer for the actions of one input.
@@ -200,7 +191,7 @@ pub struct Device {
     /// Why replicas left.
     departures: RefCell<departures::Departures>,
     /// The latest rollback detected on each replica, formatted for RPC responses.
-    rollbacks: RefCell<BTreeMap<String, Value>>,
+    rollbacks: RefCell<BTreeMap<String, Rollback>>,
     /// Pending snapshot calls.
     snapshots: RefCell<snapshot::Snapshots>,
     /// The pending expansion call.
@@ -248,7 +239,7 @@ impl Device {
             swap: RefCell::new(None),
             wake: Cell::new(None),
             copied: Cell::new(0),
-            state: Cell::new(State::Open),
+            state: Cell::new(MirrorState::Open),
             latest: Cell::new(0),
             actions: RefCell::default(),
             dead: Cell::new(false),
@@ -261,7 +252,7 @@ impl Device {
             reverts: RefCell::default(),
         });
         for (leg, replica, chans) in chans {
-            let state = if in_sync.contains(&replica) { "in_sync" } else { "rebuilding" };
+            let state = if in_sync.contains(&replica) { LegState::InSync } else { LegState::Rebuilding };
             let instance = instances.get(&leg).cloned().unwrap_or_default();
             device.attach(core, leg, (replica, instance), chans, state);
         }
@@ -277,7 +268,7 @@ impl Device {
         leg: LegId,
         (replica, instance): (String, String),
         chans: LegChans,
-        state: &'static str,
+        state: LegState,
     ) {
         let weak = Rc::downgrade(self);
         let watcher = Rc::new(move |core: &Core, path: PathState| {
@@ -328,7 +319,7 @@ impl Device {
             return false;
         };
         let meta = chans.meta.is_some();
-        self.attach(core, leg, (replica.to_string(), instance.clone()), chans, "rebuilding");
+        self.attach(core, leg, (replica.to_string(), instance.clone()), chans, LegState::Rebuilding);
         self.input(core, Input::AddLeg { leg, replica, local, meta });
         self.input(core, Input::LegInstance { leg, instance });
         true
@@ -391,13 +382,13 @@ impl Device {
     /// impossible.
     pub fn close(self: &Rc<Self>, core: &Core) -> futures::channel::oneshot::Receiver<()> {
         let (sender, receiver) = futures::channel::oneshot::channel();
-        if matches!(self.state.get(), State::Closed | State::Stopped) {
+        if matches!(self.state.get(), MirrorState::Closed | MirrorState::Stopped) {
             let _ = sender.send(());
             return receiver;
         }
         self.closing.borrow_mut().push(sender);
-        if self.state.get() == State::Open {
-            self.set_state(core, State::Closing, "closing");
+        if self.state.get() == MirrorState::Open {
+            self.set_state(core, MirrorState::Closing, StateReason::Closing);
         }
         self.input(core, Input::Close);
         receiver
@@ -411,7 +402,7 @@ impl Device {
         if let Some(pending) = self.swap.borrow_mut().take() {
             core.cancel(pending.timer);
         }
-        self.state.set(State::Stopped);
+        self.state.set(MirrorState::Stopped);
         self.dead.set(true);
         let hosts: Vec<Io> = self.hosts.borrow_mut().drain().chain(self.waiting.borrow_mut().drain(..)).collect();
         for io in hosts {
@@ -428,10 +419,11 @@ impl Device {
     }
 
     /// Describes the mirror for RPC responses.
-    pub fn describe(&self) -> Value {
+    /// The caller fills in `volume`.
+    pub fn describe(&self) -> MirrorStatus {
         let machine = self.machine.borrow();
         let status = machine.status();
-        let legs: Vec<Value> = self
+        let legs = self
             .legs
             .borrow()
             .iter()
@@ -441,23 +433,46 @@ impl Device {
                 let total = rebuild.map_or(status.config.size_blocks, |r| r.total);
                 let (copied, skipped) = rebuild.map_or((leg.copied, 0), |r| (r.copied, r.skipped));
                 let equal = rebuild.map_or(0, |r| r.equal);
-                json!({ "replica": leg.replica, "bdev_name": leg.chans.data.bdev().info().name,
-                    "meta_bdev_name": leg.chans.meta.as_ref().map(|meta| meta.bdev().info().name),
-                    "boot_id": leg.next_instance.as_ref().unwrap_or(&leg.instance),
-                    "state": if lost { "lost" } else { leg.state }, "copied_blocks": copied, "total_blocks": total,
-                    "skipped_blocks": skipped, "equal_blocks": equal })
+                LegStatus {
+                    replica: leg.replica.clone(),
+                    bdev_name: leg.chans.data.bdev().info().name,
+                    meta_bdev_name: leg.chans.meta.as_ref().map(|meta| meta.bdev().info().name),
+                    boot_id: leg.next_instance.as_ref().unwrap_or(&leg.instance).clone(),
+                    state: if lost { LegState::Lost } else { leg.state },
+                    copied_blocks: copied,
+                    total_blocks: total,
+                    skipped_blocks: skipped,
+                    equal_blocks: equal,
+                }
             })
             .collect();
-        json!({ "name": self.name, "state": self.state.get().word(),
-            "config": ConfigJson::of(&status.config, self.block_size), "legs": legs,
-            "pending_update": self.swap.borrow().as_ref().map(|p| p.value.clone()), "inflight": status.inflight,
-            "frozen": status.frozen, "resyncing": status.resyncing, "held_reads": status.held_reads,
-            "hosts_must_detach": status.hosts_must_detach, "integrity": self.describe_integrity(&status),
-            "replica_count": status.replica_count.unwrap_or(0), "departures": self.departures.borrow().describe(),
-            "inherited_regions": status.inherited_regions, "live_regions": status.live_regions,
-            "rollbacks": &*self.rollbacks.borrow(), "meta_writes": status.meta_writes, "copied_blocks": self.copied.get(),
-            "healed": { "copied_blocks": status.healed.copied, "skipped_blocks": status.healed.skipped,
-                "equal_blocks": status.healed.equal, "hash_bytes": status.healed.hash_bytes } })
+        MirrorStatus {
+            name: self.name.clone(),
+            state: self.state.get(),
+            config: MirrorConfig::of(&status.config, self.block_size),
+            legs,
+            pending_update: self.swap.borrow().as_ref().map(|p| p.value.clone()),
+            inflight: status.inflight,
+            frozen: status.frozen,
+            resyncing: status.resyncing,
+            held_reads: status.held_reads,
+            hosts_must_detach: status.hosts_must_detach,
+            integrity: Some(self.describe_integrity(&status)),
+            replica_count: Some(status.replica_count.unwrap_or(0)),
+            departures: self.departures.borrow().describe(),
+            inherited_regions: status.inherited_regions,
+            live_regions: status.live_regions,
+            rollbacks: self.rollbacks.borrow().clone(),
+            meta_writes: status.meta_writes,
+            copied_blocks: self.copied.get(),
+            healed: RebuildTotals {
+                copied_blocks: status.healed.copied,
+                skipped_blocks: status.healed.skipped,
+                equal_blocks: status.healed.equal,
+                hash_bytes: status.healed.hash_bytes,
+            },
+            volume: String::new(),
+        }
     }
 
     /// Submits a host I/O.
@@ -479,14 +494,14 @@ impl Device {
             IoOp::Reset => return core.complete(io, Status::SUCCESS),
             IoOp::Compare | IoOp::Hash => return core.complete(io, Status::INVALID_OPCODE.with_dnr()),
         };
-        if self.state.get() == State::Stopped {
+        if self.state.get() == MirrorState::Stopped {
             return core.complete(io, Status::INTERNAL_PATH_ERROR);
         }
         let (lba, Ok(blocks)) = (io.lba, u32::try_from(if op == Op::Flush { 0 } else { io.blocks })) else {
             return core.complete(io, Status::INVALID_FIELD.with_dnr());
         };
         let id = HostId(self.hosts.borrow_mut().insert(io) as u64);
-        self.begin(core, id, op, (lba, blocks));
+        self.begin(core, id, op, BlockRange { lba, blocks });
     }
 
     /// Returns the time to pass to the state machine, clamped so that it never decreases.
@@ -526,7 +541,7 @@ impl Device {
 
     /// Resubmits waiting I/O while the state machine has capacity or the mirror is no longer open.
     fn admit(self: &Rc<Self>, core: &Core) {
-        while self.state.get() != State::Open || self.machine.borrow().has_room() {
+        while self.state.get() != MirrorState::Open || self.machine.borrow().has_room() {
             let Some(io) = self.waiting.borrow_mut().pop_front() else { return };
             self.submit_whole(core, io);
         }
@@ -535,11 +550,15 @@ impl Device {
     fn act(self: &Rc<Self>, core: &Core, action: Action) {
         match action {
             Action::LegIo { leg, io, op, lba, blocks, payload } => {
-                self.leg_io(core, (leg, io), op, (lba, blocks), payload);
+                self.leg_io(core, LegIo { leg, io }, op, BlockRange { lba, blocks }, payload);
             }
-            Action::HashIo { leg, io, lba, blocks } => self.hash_io(core, (leg, io), (lba, blocks)),
-            Action::SumIo { leg, io, lba, blocks } => self.checksum_io(core, (leg, io), (lba, blocks)),
-            Action::MetaIo { leg, io, op } => self.meta_io(core, (leg, io), op),
+            Action::HashIo { leg, io, lba, blocks } => {
+                self.hash_io(core, LegIo { leg, io }, BlockRange { lba, blocks })
+            }
+            Action::SumIo { leg, io, lba, blocks } => {
+                self.checksum_io(core, LegIo { leg, io }, BlockRange { lba, blocks })
+            }
+            Action::MetaIo { leg, io, op } => self.meta_io(core, LegIo { leg, io }, op),
             Action::HostDone { id, result } => {
                 let io = self.hosts.borrow_mut().try_remove(id.0 as usize);
                 let Some(io) = io else { return };
@@ -551,8 +570,12 @@ impl Device {
                 core.complete(io, result.map_or_else(host_status, |()| Status::SUCCESS));
             }
             Action::Swap { swap, expect, next, reason } => {
-                let value = json!({ "update": swap.0, "next": ConfigJson::of(&next, self.block_size),
-                    "expect_config_number": expect.config_number.0, "reason": reason.as_str() });
+                let value = PendingUpdate {
+                    update: swap.0,
+                    next: MirrorConfig::of(&next, self.block_size),
+                    expect_config_number: Some(expect.config_number.0),
+                    reason: (&reason).into(),
+                };
                 self.request_membership_update(core, swap, value);
             }
             Action::WakeAt { at } => self.wake_at(core, at),
@@ -562,9 +585,9 @@ impl Device {
             Action::Event(event) => self.publish_event(core, event),
             Action::Stopped { reason } => {
                 tracing::warn!(mirror = self.name, ?reason, "mirror stopped");
-                self.finish(core, State::Stopped, reason.as_str());
+                self.finish(core, MirrorState::Stopped, (&reason).into());
             }
-            Action::Closed => self.finish(core, State::Closed, "closed"),
+            Action::Closed => self.finish(core, MirrorState::Closed, StateReason::Closed),
             Action::ExpandDone { num_blocks, result } => self.expansions.borrow_mut().done(num_blocks, result),
             Action::SnapshotHeld { id, members } => self.snapshots.borrow_mut().ready(&id, members),
             Action::SnapshotDone { id, result } => self.snapshots.borrow_mut().done(&id, result),
@@ -576,9 +599,9 @@ impl Device {
     fn leg_io(
         self: &Rc<Self>,
         core: &Core,
-        (leg, io): (LegId, IoId),
+        target: LegIo,
         op: Op,
-        (lba, blocks): (u64, u32),
+        BlockRange { lba, blocks }: BlockRange,
         payload: Payload,
     ) {
         let (op, blocks) = (leg_op(op), if op == Op::Flush { 0 } else { blocks });
@@ -593,35 +616,27 @@ impl Device {
             }
             _ => Bufs::new(),
         };
-        let range = (lba, u64::from(blocks));
+        let range = BlockRange { lba, blocks };
         let (IoOp::Write { .. }, Payload::Copy(_), Some(data)) = (op, payload, bufs.first()) else {
-            return self.send_data(core, (leg, io), op, range, bufs);
+            return self.send_data(core, target, op, range, bufs);
         };
         self.copied.set(self.copied.get() + u64::from(blocks));
         self.update_share(core);
-        let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
+        let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
         let part = Part::Copy(data.clone(), lba);
         // Copied data is often a hole. Write-zeroes keeps it sparse and succeeds even on a full disk.
         let (op, bufs) = if is_zero(data) { (IoOp::WriteZeroes, Bufs::new()) } else { (op, bufs) };
-        self.send(core, &chan, (leg, io, part), op, range, bufs);
+        self.send(core, &chan, LegRun::new(core, target, part), op, range, bufs);
     }
 
-    fn send(
-        self: &Rc<Self>,
-        core: &Core,
-        chan: &Chan,
-        (leg, io, part): (LegId, IoId, Part),
-        op: IoOp,
-        (lba, blocks): (u64, u64),
-        bufs: Bufs,
-    ) {
-        let run = LegRun { leg, io, part, sent: core.now(), asked: 0 };
+    fn send(self: &Rc<Self>, core: &Core, chan: &Chan, run: LegRun, op: IoOp, range: BlockRange, bufs: Bufs) {
         let tag = self.runs.borrow_mut().insert(run) as u64;
-        chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as Rc<dyn IoSink>, tag));
+        let sink = Rc::clone(self) as Rc<dyn IoSink>;
+        chan.submit(core, Io::new(op, range.lba, u64::from(range.blocks), bufs, sink, tag));
     }
 
     /// Fails an I/O that cannot be submitted. The completion is deferred to the reactor loop.
-    fn refuse(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), error: LegError) {
+    fn refuse(self: &Rc<Self>, core: &Core, LegIo { leg, io }: LegIo, error: LegError) {
         let device = Rc::clone(self);
         core.defer(move |core| device.input(core, Input::LegDone { leg, io, result: Err(error) }));
     }
@@ -670,7 +685,7 @@ impl Device {
         self.wake.set(Some(timer));
     }
 
-    fn request_membership_update(self: &Rc<Self>, core: &Core, swap: SwapId, value: Value) {
+    fn request_membership_update(self: &Rc<Self>, core: &Core, swap: SwapId, value: PendingUpdate) {
         let device = Rc::clone(self);
         let unknown = Rc::new(move |core: &Core| {
             tracing::warn!(
@@ -681,7 +696,7 @@ impl Device {
             device.swap_answer(core, swap.0, SwapOutcome::Unknown);
         });
         let timer = core.after(SWAP_DEADLINE_NS, unknown);
-        self.event(core, "membership_update", value.clone());
+        self.event(core, |name| RpcEvent::MembershipUpdate { name, update: Box::new(value.clone()) });
         *self.swap.borrow_mut() = Some(PendingSwap { swap, value, timer });
     }
 
@@ -692,8 +707,8 @@ impl Device {
         self.count_rebuilds();
         tracing::warn!(mirror = self.name, replica = dropped.replica, ?reason, "leg dropped");
         self.departures.borrow_mut().record(&dropped.replica, reason, dropped.hung);
-        let fields = json!({ "replica": dropped.replica, "state": "out", "reason": reason.as_str() });
-        self.event(core, "leg", fields);
+        let replica = dropped.replica.clone();
+        self.event(core, |name| RpcEvent::Leg { name, replica, state: LegState::Out, reason: Some((&reason).into()) });
         let (name, replica) = (self.name.clone(), dropped.replica);
         core.post(CONTROL, move |core| super::leg_dropped(core, &name, &replica));
     }
@@ -707,42 +722,40 @@ impl Device {
             return;
         }
         leg.last_progress = core.now();
-        let fields = json!({ "replica": leg.replica, "copied_blocks": copied, "total_blocks": total });
+        let replica = leg.replica.clone();
         drop(legs);
-        self.event(core, "progress", fields);
+        self.event(core, |name| RpcEvent::Progress { name, replica, copied_blocks: copied, total_blocks: total });
     }
 
     fn publish_event(&self, core: &Core, event: Event) {
         let mut legs = self.legs.borrow_mut();
-        let mut leg_event = |leg: LegId, state: &'static str, keep: bool| {
+        let mut leg_event = |leg: LegId, state: LegState, keep: bool| {
             let found = legs.get_mut(&leg)?;
             if keep {
                 found.state = state;
             }
-            found.hung |= state == "hung";
-            Some(json!({ "replica": found.replica, "state": state }))
+            found.hung |= state == LegState::Hung;
+            Some((found.replica.clone(), state))
         };
-        let fields = match event {
-            Event::LegLost { leg } => leg_event(leg, "lost", false),
-            Event::LegHung { leg } => leg_event(leg, "hung", false),
-            Event::LegBack { leg, .. } => leg_event(leg, "back", false),
-            Event::Joined { leg, .. } => leg_event(leg, "in_sync", true),
+        let changed = match event {
+            Event::LegLost { leg } => leg_event(leg, LegState::Lost, false),
+            Event::LegHung { leg } => leg_event(leg, LegState::Hung, false),
+            Event::LegBack { leg, .. } => leg_event(leg, LegState::Back, false),
+            Event::Joined { leg, .. } => leg_event(leg, LegState::InSync, true),
             Event::RebuildStarted { leg, .. } => {
                 self.hash_key.replace(hash::fresh_key());
-                leg_event(leg, "rebuilding", true)
+                leg_event(leg, LegState::Rebuilding, true)
             }
             Event::Rot { leg, lba, blocks, outcome } => {
                 drop(legs);
-                return self.report_corruption(core, leg, (lba, blocks), outcome);
+                return self.report_corruption(core, leg, BlockRange { lba, blocks }, outcome);
             }
-            Event::Checkpointed => return self.event(core, "checkpoint", json!({})),
+            Event::Checkpointed => return self.event(core, |name| RpcEvent::Checkpoint { name }),
             Event::RolledBack { rollback, rebooted } => {
                 tracing::warn!(mirror = self.name, %rollback, rebooted, "a replica is behind its confirmed checkpoint");
-                let (found, confirmed) =
-                    (CheckpointJson::from(rollback.found), CheckpointJson::from(rollback.confirmed));
-                let finding = json!({ "found": found, "confirmed": confirmed, "rebooted": rebooted });
+                let finding = Rollback { found: rollback.found.into(), confirmed: rollback.confirmed.into(), rebooted };
                 self.rollbacks.borrow_mut().insert(rollback.replica.to_string(), finding);
-                Some(json!({ "replica": rollback.replica.as_str(), "state": "rolled_back" }))
+                Some((rollback.replica.to_string(), LegState::RolledBack))
             }
             Event::Scrubbed => {
                 drop(legs);
@@ -751,33 +764,33 @@ impl Device {
             other => {
                 tracing::info!(mirror = self.name, event = ?other, "mirror event");
                 drop(legs);
-                let state = json!({ "state": self.state.get().word(), "reason": other.as_str() });
-                return self.event(core, "mirror_state", state);
+                let (state, reason) = (self.state.get(), (&other).into());
+                return self.event(core, |name| RpcEvent::MirrorState { name, state, reason });
             }
         };
         drop(legs);
         self.count_rebuilds();
-        if let Some(fields) = fields {
-            tracing::info!(mirror = self.name, %fields, "leg event");
-            self.event(core, "leg", fields);
+        if let Some((replica, state)) = changed {
+            tracing::info!(mirror = self.name, replica, %state, "leg event");
+            self.event(core, |name| RpcEvent::Leg { name, replica, state, reason: None });
         }
     }
 
-    fn finish(&self, core: &Core, state: State, reason: &str) {
+    fn finish(&self, core: &Core, state: MirrorState, reason: StateReason) {
         self.set_state(core, state, reason);
         for waiter in self.closing.borrow_mut().drain(..) {
             let _ = waiter.send(());
         }
     }
 
-    fn set_state(&self, core: &Core, state: State, reason: &str) {
+    fn set_state(&self, core: &Core, state: MirrorState, reason: StateReason) {
         self.state.set(state);
-        self.event(core, "mirror_state", json!({ "state": state.word(), "reason": reason }));
+        self.event(core, |name| RpcEvent::MirrorState { name, state, reason });
     }
 
-    fn event(&self, core: &Core, kind: &'static str, fields: Value) {
-        let name = self.name.clone();
-        core.post(CONTROL, move |core| core.local(|| EventRing::new(core.clone())).push(kind, &name, fields));
+    fn event(&self, core: &Core, build: impl FnOnce(String) -> RpcEvent) {
+        let event = build(self.name.clone());
+        core.post(CONTROL, move |core| core.local(|| EventRing::new(core.clone())).publish(&event));
     }
 }
 
@@ -826,7 +839,7 @@ impl IoSink for Device {
 impl Device {
     /// Handles the completion of a leg I/O.
     fn run_done(self: &Rc<Self>, core: &Core, run: LegRun, status: IoStatus) {
-        if status.is_success() && matches!(run.part, Part::MetaWrite) && self.flush_meta(core, run.leg, run.io) {
+        if status.is_success() && matches!(run.part, Part::MetaWrite) && self.flush_meta(core, run.target()) {
             return;
         }
         if let (true, Part::Copy(data, lba)) = (status.is(Status::CAPACITY_EXCEEDED), &run.part) {
@@ -854,7 +867,7 @@ impl Device {
                 self.input_at(core, now, Input::Hashes { leg, io, data: out.to_vec().into() });
             }
             (Part::Sums(into, lba), Ok(())) => {
-                let input = self.checksums_read((leg, io), into, lba);
+                let input = self.checksums_read(LegIo { leg, io }, into, lba);
                 self.input_at(core, now, input);
             }
             (Part::Data, Ok(())) => {

@@ -13,12 +13,15 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
+use engine_rpc::{CorruptedRange, Event, MirrorIntegrity, ScrubResults, ScrubState};
 use mirror_core::format::{SUM_UNIT, sum_blocks};
-use mirror_core::{CorruptionOutcome, HostId, Input, IoId, LegError, LegId, Payload, SumOptions, checksum};
-use serde_json::{Value, json};
+use mirror_core::{
+    BlockRange, CorruptionOutcome, HostId, Input, IoId, LegError, LegId, LegIo, Payload, ReadToVerify, SumOptions,
+    checksum,
+};
 use smallvec::SmallVec;
 
-use super::{Device, Part};
+use super::{Device, LegRun, Part};
 use crate::bdev::IoOp;
 use crate::reactor::Core;
 
@@ -51,11 +54,11 @@ pub(super) struct Findings {
     /// Whether some corruption could not be repaired.
     damaged: bool,
     /// Corrupt ranges, oldest first.
-    places: VecDeque<Value>,
+    places: VecDeque<CorruptedRange>,
 }
 
 impl Findings {
-    fn note(&mut self, place: Value, outcome: CorruptionOutcome) {
+    fn note(&mut self, place: CorruptedRange, outcome: CorruptionOutcome) {
         self.damaged |= outcome != CorruptionOutcome::Repaired;
         if self.places.contains(&place) {
             return;
@@ -67,12 +70,12 @@ impl Findings {
     }
 }
 
-/// Returns the name used in RPC responses.
-pub(super) fn outcome_word(outcome: CorruptionOutcome) -> &'static str {
+/// Converts an outcome for RPC responses.
+fn rpc_outcome(outcome: CorruptionOutcome) -> engine_rpc::CorruptionOutcome {
     match outcome {
-        CorruptionOutcome::Repaired => "repaired",
-        CorruptionOutcome::Lost => "lost",
-        CorruptionOutcome::Undecided => "undecided",
+        CorruptionOutcome::Repaired => engine_rpc::CorruptionOutcome::Repaired,
+        CorruptionOutcome::Lost => engine_rpc::CorruptionOutcome::Lost,
+        CorruptionOutcome::Undecided => engine_rpc::CorruptionOutcome::Undecided,
     }
 }
 
@@ -119,10 +122,10 @@ impl Device {
         let machine = self.machine.borrow();
         match machine.to_check(leg, io) {
             None => true,
-            Some((lba, blocks, Payload::Host(id))) => {
+            Some(ReadToVerify { range, payload: Payload::Host(id) }) => {
                 let hosts = self.hosts.borrow();
                 let Some(host) = hosts.get(id.0 as usize) else { return true };
-                machine.is_right(lba, blocks, &self.checksums_at(&host.bufs, lba))
+                machine.is_right(range.lba, range.blocks, &self.checksums_at(&host.bufs, range.lba))
             }
             Some(_) => false,
         }
@@ -131,26 +134,26 @@ impl Device {
     /// Builds the state machine input for a successful leg I/O.
     pub(super) fn success(&self, leg: LegId, io: IoId) -> Input {
         let checked = self.machine.borrow().to_check(leg, io);
-        let Some((lba, blocks, payload)) = checked else { return Input::LegDone { leg, io, result: Ok(()) } };
+        let Some(ReadToVerify { range, payload }) = checked else { return Input::LegDone { leg, io, result: Ok(()) } };
         let bufs = match payload {
             Payload::Host(id) => self.host_bufs(id),
-            Payload::Copy(slot) => self.copy_bufs(slot, blocks),
+            Payload::Copy(slot) => self.copy_bufs(slot, range.blocks),
             Payload::Probe | Payload::None => return Input::LegDone { leg, io, result: Ok(()) },
         };
-        Input::ReadDone { leg, io, sums: self.checksums_at(&bufs, lba).as_slice().into() }
+        Input::ReadDone { leg, io, sums: self.checksums_at(&bufs, range.lba).as_slice().into() }
     }
 
     /// Reads blocks from a leg to compute their checksums.
-    pub(super) fn checksum_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
+    pub(super) fn checksum_io(self: &Rc<Self>, core: &Core, target: LegIo, range: BlockRange) {
         self.update_share(core);
-        self.report_scrub_progress(core, lba);
-        let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
-        let into = Buf::alloc_unpooled(blocks as usize * self.block_size as usize).into_slice();
+        self.report_scrub_progress(core, range.lba);
+        let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
+        let into = Buf::alloc_unpooled(range.blocks as usize * self.block_size as usize).into_slice();
         let bufs = smallvec::smallvec![into.clone()];
-        self.send(core, &chan, (leg, io, Part::Sums(into, lba)), IoOp::Read, (lba, u64::from(blocks)), bufs);
+        self.send(core, &chan, LegRun::new(core, target, Part::Sums(into, range.lba)), IoOp::Read, range, bufs);
     }
 
-    pub(super) fn checksums_read(&self, (leg, io): (LegId, IoId), into: BufSlice, lba: u64) -> Input {
+    pub(super) fn checksums_read(&self, LegIo { leg, io }: LegIo, into: BufSlice, lba: u64) -> Input {
         Input::Sums { leg, io, sums: self.checksums_at(&[into], lba).as_slice().into() }
     }
 
@@ -177,7 +180,7 @@ impl Device {
         drop(findings);
         tracing::info!(mirror = self.name, ?found, "scrub completed");
         self.count_rebuilds();
-        self.event(core, "scrub", json!({ "state": "over" }));
+        self.event(core, |name| Event::Scrub { name, state: ScrubState::Over });
     }
 
     /// Emits a progress event whenever the scrub advances by one step.
@@ -185,7 +188,7 @@ impl Device {
         let step = lba * PROGRESS_STEPS / self.machine.borrow().config().size_blocks.max(1);
         let last_reported = std::mem::replace(&mut self.findings.borrow_mut().last_reported, step);
         if step > last_reported {
-            self.event(core, "scrub", json!({ "state": "running" }));
+            self.event(core, |name| Event::Scrub { name, state: ScrubState::Running });
         }
     }
 
@@ -194,32 +197,42 @@ impl Device {
         &self,
         core: &Core,
         leg: LegId,
-        (lba, blocks): (u64, u32),
+        BlockRange { lba, blocks }: BlockRange,
         result: CorruptionOutcome,
     ) {
         let replica = self.legs.borrow().get(&leg).map(|l| l.replica.clone()).unwrap_or_default();
         let (offset, length) = (lba * u64::from(self.block_size), u64::from(blocks) * u64::from(self.block_size));
-        let outcome = outcome_word(result);
-        tracing::error!(mirror = self.name, replica, offset, length, outcome, "data corruption detected on a replica");
-        let place = json!({ "replica": replica, "offset": offset, "length": length, "outcome": outcome });
+        let outcome = rpc_outcome(result);
+        tracing::error!(mirror = self.name, replica, offset, length, %outcome, "data corruption detected on a replica");
+        let place = CorruptedRange { replica, offset, length, outcome };
         self.findings.borrow_mut().note(place.clone(), result);
-        self.event(core, "corruption", place);
+        self.event(core, |name| Event::Corruption { name, range: place });
     }
 
     /// What is known of the volume's integrity, for RPC answers.
-    pub(super) fn describe_integrity(&self, status: &mirror_core::Status) -> Value {
+    pub(super) fn describe_integrity(&self, status: &mirror_core::Status) -> MirrorIntegrity {
         let block = u64::from(self.block_size);
-        let found = |found: mirror_core::Found| {
-            json!({ "checked_bytes": found.checked * block, "repaired_bytes": found.repaired * block,
-                "lost_bytes": found.lost * block, "undecided_bytes": found.undecided * block })
+        let found = |found: mirror_core::Found| ScrubResults {
+            checked_bytes: found.checked * block,
+            repaired_bytes: found.repaired * block,
+            lost_bytes: found.lost * block,
+            undecided_bytes: found.undecided * block,
         };
         let legs = self.legs.borrow();
-        let without: Vec<&str> = status.without_sums.iter().filter_map(|l| legs.get(l)).map(|l| &*l.replica).collect();
+        let without = status.without_sums.iter().filter_map(|l| legs.get(l)).map(|l| l.replica.clone()).collect();
         let (scrub, findings) = (&status.scrub, self.findings.borrow());
-        json!({ "checksums": status.keeps_sums, "without_checksums": without, "scrubbing": scrub.running,
-            "position": scrub.next * block, "scrub": findings.scrub, "finished": findings.finished,
-            "pass": found(scrub.pass), "all": found(scrub.all),
-            "corrupted": findings.damaged, "corruptions": findings.places })
+        MirrorIntegrity {
+            checksums: status.keeps_sums,
+            without_checksums: without,
+            scrubbing: scrub.running,
+            position: scrub.next * block,
+            scrub: findings.scrub.clone(),
+            finished: findings.finished,
+            pass: found(scrub.pass),
+            all: found(scrub.all),
+            corrupted: findings.damaged,
+            corruptions: findings.places.iter().cloned().collect(),
+        }
     }
 }
 

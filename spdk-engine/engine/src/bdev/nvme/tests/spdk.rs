@@ -1,6 +1,5 @@
 //! The device against upstream `spdk_tgt`, taken from `$SPDK_DIR/build/bin`.
 
-use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -53,23 +52,9 @@ impl Spdk {
     }
 
     fn rpc(&self, method: &str, params: Value) -> Value {
-        let mut stream = UnixStream::connect(&self.socket).unwrap();
-        let mut call = json!({ "jsonrpc": "2.0", "id": 1, "method": method });
-        if params != json!({}) {
-            call["params"] = params.clone();
-        }
-        stream.write_all(call.to_string().as_bytes()).unwrap();
-        let mut text = Vec::new();
-        let mut part = [0; 4096];
-        loop {
-            let count = stream.read(&mut part).unwrap();
-            assert!(count > 0, "spdk_tgt has closed its RPC socket");
-            text.extend_from_slice(&part[..count]);
-            if let Ok(answer) = serde_json::from_slice::<Value>(&text) {
-                assert!(answer.get("error").is_none(), "{method} {params}: {answer}");
-                return answer["result"].clone();
-            }
-        }
+        let params = if params == json!({}) { Value::Null } else { params };
+        engine_rpc::client::call(&self.socket, method, &params)
+            .unwrap_or_else(|error| panic!("{error} (parameters: {params})"))
     }
 
     fn listener(&self, on: bool) {

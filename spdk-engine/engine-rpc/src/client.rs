@@ -147,6 +147,7 @@ pub fn call(socket: &Path, method: &str, params: &Value) -> Result<Value, RpcErr
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]
