@@ -62,6 +62,40 @@ pub struct SwapId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopySlot(pub u32);
 
+/// Identifies one I/O on one leg.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LegIo {
+    /// The leg that performs the I/O.
+    pub leg: LegId,
+    /// The ID that the mirror gave to the I/O.
+    pub io: IoId,
+}
+
+/// A range of consecutive logical blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockRange {
+    /// The address of the first block.
+    pub lba: u64,
+    /// The number of blocks.
+    pub blocks: u32,
+}
+
+impl BlockRange {
+    /// The range of a command that addresses no blocks, such as a flush.
+    pub const EMPTY: Self = Self { lba: 0, blocks: 0 };
+    /// The range that a probe reads.
+    pub const PROBE: Self = Self { lba: 0, blocks: 1 };
+}
+
+/// A read whose data must be verified against checksums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadToVerify {
+    /// The blocks that are read.
+    pub range: BlockRange,
+    /// The buffer that receives the data.
+    pub payload: Payload,
+}
+
 /// I/O operation of a host or a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 // Forces a separate tag. With the tag packed into `fua`, each of the dozen comparisons per write takes several
@@ -133,6 +167,8 @@ pub enum LegError {
     #[error("media error")]
     Media,
     /// The data that was read does not match its checksum.
+    ///
+    /// Only the mirror produces this error, when it verifies a read for a host, a rebuild or a scrub. A driver must not report it.
     #[error("checksum error")]
     Corrupt,
     /// The replica rejected the session because a newer epoch exists.

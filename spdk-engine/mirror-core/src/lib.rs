@@ -1,8 +1,12 @@
 //! The mirror: replication from one engine to N replicas, as a state machine without I/O, threads or a clock.
 //!
 //! [`Mirror`] takes [`Input`]s (host commands, completions, connection changes, membership store responses, time) and
-//! appends [`Action`]s. [`Opener`] works the same way, and leads from the membership record to a running mirror. The
-//! same code runs on a reactor in the engine's bdev, and on simulated disks and networks in the simulator.
+//! appends [`Action`]s. [`Opener`] works the same way, and turns the membership record into the parameters of a running
+//! mirror. The same code runs on a reactor in the engine's bdev, and on simulated disks and networks in the simulator.
+//!
+//! *Notation.* `S` is the in-sync set of the membership record, `R` is its rebuilding set, and `k` is its configuration
+//! number. A *leg* is the mirror's connection to one replica. To *eject* a replica is to remove it from `S`. The
+//! *driver* performs the actions. Rule numbers refer to `docs/design/consistency.md`.
 //!
 //! *Write path.*
 //! ```text
@@ -10,30 +14,34 @@
 //!                                       │ one failed                                                         ▲ rule 6
 //!                                       └─▶ membership update removes it ─▶ Committed ─▶ superblocks of the survivors
 //! ```
-//! *Read path.* A read takes a shared range lock, so it waits until overlapping writes are acknowledged, and they wait
-//! for it (rule 3). It goes to one replica in `S`, and to another if that fails. It completes only while every in-sync
-//! replica has confirmed within the read lease that no newer engine exists ([`io::read_lease`]).
+//! *Read path.* A read takes a shared range lock, so it waits until earlier overlapping writes are acknowledged, and
+//! later ones wait for it (rule 3). The read is sent to one replica in `S`, and to another if that replica fails it. It
+//! completes only while every in-sync replica has confirmed within the read lease that no newer engine exists
+//! ([`io::read_lease`]).
 //!
-//! *Rebuild.* After `AddLeg`, a membership update adds the replica to `R`. From then on, it receives every write and
-//! must complete it. Its metadata area is read, and regions that differ are copied under a range lock. If it holds an
-//! earlier state, only blocks whose hashes differ are copied ([`rebuild::block_hashes`]). After a flush and the writes of its region
-//! generations, bitmap and superblock, another update adds it to `S`.
+//! *Rebuild.* After `AddLeg`, a membership update adds the replica to `R`. From then on, the replica must complete
+//! every write. Its metadata area is read, and regions that differ are copied under a range lock. If it holds an
+//! earlier state, only blocks whose hashes differ are copied ([`rebuild::block_hashes`]). After a flush and the writes
+//! of its region generations, bitmap and superblock, another update adds it to `S`.
 //!
-//! *Checksums.* The mirror keeps checksums of the volume's data in memory ([`integrity::checksums`]) and alongside the data on each
-//! replica ([`integrity::checksum_io`]). Reads are verified. Corrupt data is read from another replica and repaired ([`integrity::scrub`]).
+//! *Checksums.* The mirror keeps checksums of the volume's data in memory ([`integrity::checksums`]) and alongside the
+//! data on each replica ([`integrity::checksum_io`]). Reads are verified. Corrupt data is read from another replica and
+//! repaired ([`integrity::scrub`]).
 //!
 //! *Crash recovery.* The bitmaps of all in-sync replicas determine the dirty regions. Each is resynchronized before it
 //! is accessed, or else in the background. It then becomes an active region, which is flushed and cleared when idle.
 //!
 //! *Snapshots.* Writes are paused, drained and flushed, and the driver takes the snapshot on every in-sync replica.
-//! Replicas that missed it are ejected, a membership update records it, and writes resume ([`ops::snapshot`]).
+//! Replicas that missed the snapshot are ejected, a membership update records the snapshot, and writes resume
+//! ([`ops::snapshot`]).
 //!
-//! *Reverts.* The driver prepares the new head on every in-sync replica. Replicas without it are ejected, a membership
-//! update records it, and the mirror stops. The next opener activates the replicas with that head ([`ops::revert`]).
+//! *Reverts.* The driver prepares the new head on every in-sync replica. Replicas without that head are ejected, a
+//! membership update records the head, and the mirror stops. The next opener activates the replicas with that head
+//! ([`ops::revert`]).
 //!
-//! *Rollbacks.* Superblocks hold a checkpoint that advances while hosts write ([`rollback::checkpoint`]). A replica that is
-//! behind its confirmed checkpoint is never read and is rebuilt ([`rollback`]). The check runs at every open and every
-//! reconnection ([`rollback::reconnect`]).
+//! *Rollbacks.* Superblocks hold a checkpoint that advances while hosts write ([`rollback::checkpoint`]). A replica
+//! that is behind its confirmed checkpoint is never read and is rebuilt ([`rollback`]). The check runs at every open
+//! and every reconnection ([`rollback::reconnect`]).
 //!
 //! *Invariants.*
 //! 1. A host command gets exactly one `HostDone`.
@@ -45,9 +53,9 @@
 //!
 //! *Failures.*
 //! - *A connection is lost*: its I/O is kept and replayed at `LegBack`. The replica is ejected after the grace window.
-//!   If all in-sync replicas are lost, the engine suspects itself and ejects none (rule 12). If most are lost, the
-//!   longer window applies, so that an engine that still reaches the membership store can eventually continue with the
-//!   rest.
+//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If most are
+//!   lost, the longer window applies, so that an engine that still reaches the membership store can eventually continue
+//!   with the rest.
 //! - *A write fails on some replicas* (media error): a membership update removes them, and then the write is
 //!   acknowledged.
 //! - *A write fails on all replicas*: with the lock still held, the range is copied from one replica to all others, so
@@ -57,8 +65,8 @@
 //! - *A read fails*: it is retried on another replica. The host gets an error only if all fail.
 //! - *The outcome of a membership update is unknown*: dependent acknowledgements wait, and the same update is resent
 //!   until the outcome is known.
-//! - *A replica reports that the engine is fenced*, or the stored record has another epoch, instance or lineage:
-//!   [`Action::Stopped`].
+//! - *A replica reports that the engine is fenced*, or the stored record has another epoch, incarnation ID or lineage:
+//!   the mirror emits [`Action::Stopped`].
 //! - *`S` cannot shrink in strict mode*: the volume freezes. A lost replica may still reconnect at any time. A new
 //!   replica can also be rebuilt and join, because the ranges of frozen writes are *settled* (see [`io::range_lock`]).
 
@@ -81,9 +89,9 @@ mod rebuild;
 pub mod rollback;
 
 pub use crate::events::{
-    Action, CopySlot, CorruptionOutcome, DropReason, Event, ExpandError, HostError, HostId, HostResult, Input, IoId,
-    LegError, LegId, MetaOp, Nanos, Op, Payload, RevertError, SnapshotError, StopReason, SwapId, SwapOutcome,
-    SwapReason,
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, ExpandError, HostError, HostId, HostResult,
+    Input, IoId, LegError, LegId, LegIo, MetaOp, Nanos, Op, Payload, ReadToVerify, RevertError, SnapshotError,
+    StopReason, SwapId, SwapOutcome, SwapReason,
 };
 #[cfg(feature = "injected-bugs")]
 pub use crate::injected_bugs::InjectedBug;

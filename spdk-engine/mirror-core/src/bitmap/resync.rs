@@ -1,6 +1,6 @@
 //! Resync of dirty regions: on demand when a command waits for one, and otherwise in the background (rule 18).
 //!
-//! A fixed number of slots, each with a copy buffer, each process one region window by window:
+//! There is a fixed number of slots. Each has a copy buffer and processes one region, window by window:
 //! ```text
 //! Free ─▶ Locking ─▶ Reading ─▶ Writing ─▶ next window … ─▶ resynchronized: the region becomes active
 //!          (range lock: Resync)      └ a leg is lost or ejected: back to Free, retried later
@@ -17,8 +17,8 @@
 //!
 //! *Invariants.* A resync starts only when all expected legs are connected and the dirty bits are durable on them. No
 //! host command starts in a dirty region, so the lock waits only for copies and for commands that were running when a
-//! reconnection made the region dirty (see [`crate::reconnect`]). A slot never holds its lock while it waits for a leg,
-//! so it cannot block a rebuild.
+//! reconnection made the region dirty (see [`crate::rollback::reconnect`]). A slot never holds its lock while it waits
+//! for a leg, so it cannot block a rebuild.
 //!
 //! *Failures.* If the source cannot be read, another is tried. If none can, the failed replicas are ejected, and the
 //! last one needs no resync. A replica that is out of space becomes the source, because its own data needs no new
@@ -27,7 +27,7 @@
 
 use std::collections::VecDeque;
 
-use crate::events::{Action, CopySlot, DropReason, Event, LegError, LegId, Op, Payload, StopReason};
+use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, LegError, LegId, Op, Payload, StopReason};
 use crate::format::RegionBits;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -86,9 +86,11 @@ pub(crate) struct Regions {
     cursor: u32,
     /// The background resync waits for a free slot in the table of active regions.
     stalled: bool,
-    /// Legs that may lack recent writes, because they have reconnected (rule 24): sources of last resort.
+    /// Legs that may lack recent writes, because they have reconnected (rule 24). They are used as sources only as a
+    /// last resort.
     pub(crate) reconnected: LegMask,
-    /// Only reconnections have made regions dirty. These are few, so a close waits for them and stays clean.
+    /// All dirty regions were caused by reconnections. Such regions are few, so a close waits for their resync and can
+    /// then mark the record as clean.
     pub(crate) delays_close: bool,
 }
 
@@ -210,7 +212,7 @@ impl Mirror {
         }
         // Checked after the urgent regions: only the background resync must leave table space for host writes.
         regions.stalled = wib.is_crowded();
-        // A close also waits for writes, which may wait for all regions.
+        // A close also waits for host commands, and those may be waiting for the resync of all regions.
         let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
         if regions.stalled || (self.life != Lifecycle::Running && !awaited) {
             return None;
@@ -270,7 +272,8 @@ impl Mirror {
         live.next_source = None;
         live.sent = LegMask::of(source);
         let payload = self.region_buffer(slot);
-        self.send(source, Owner::Region { slot }, Op::Read, (window.lba, window.blocks), payload, out);
+        let range = BlockRange { lba: window.lba, blocks: window.blocks };
+        self.send(source, Owner::Region { slot }, Op::Read, range, payload, out);
     }
 
     /// Ejects the replicas that could not read a region. If one cannot be ejected, the rebuild targets are dropped,
@@ -297,7 +300,7 @@ impl Mirror {
         let Slot { need, lba, blocks, .. } = *window;
         let payload = self.region_buffer(slot);
         for leg in need.iter() {
-            self.send(leg, Owner::Region { slot }, Op::Write { fua: false }, (lba, blocks), payload, out);
+            self.send(leg, Owner::Region { slot }, Op::Write { fua: false }, BlockRange { lba, blocks }, payload, out);
         }
         if need.is_empty() {
             self.window_resynced(slot, out);
@@ -386,7 +389,7 @@ impl Mirror {
         self.resume_parked();
         self.rescan = true;
     }
-    /// Trusts replicas that lacked acknowledged writes again, now that the resync is complete.
+    /// Allows replicas that may have lacked acknowledged writes to be sources again, because the resync is complete.
     fn trust_changed(&mut self) {
         (self.regions.reconnected, self.regions.delays_close) = (LegMask::EMPTY, false);
         (self.writes_wait, self.flushes_wait) = (false, false);

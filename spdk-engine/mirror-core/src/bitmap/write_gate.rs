@@ -10,14 +10,14 @@
 //! ```
 //! A command that waits here stays ahead of later commands, because a retry must not overtake what its host sent
 //! earlier (rule 17). Its range lock is on *hold*, however, so rebuilds and resyncs can pass it and no deadlock is
-//! possible (see [`crate::overlap`]). From marking until completion, the command counts as a write of its regions,
-//! which keeps their bits set. A command that waits for its range lock does not count yet, so the table can always
-//! drain.
+//! possible (see [`crate::io::range_lock`]). From marking until completion, the command counts as a write of its
+//! regions, which keeps their bits set. A command that waits for its range lock does not count yet, so the table can
+//! always drain.
 //!
 //! *Clearing.* A *round* begins when active regions have been idle for a while or the table is nearly full. It selects
-//! the idle regions, flushes every expected leg and confirms a checkpoint (see [`crate::checkpoint`]). It then clears
-//! the bits of the regions that were not written in the meantime, with one metadata write per leg. A round also begins
-//! when a checkpoint is due, even if there is no region to clear.
+//! the idle regions, flushes every expected leg and confirms a checkpoint (see [`crate::rollback::checkpoint`]). It
+//! then clears the bits of the regions that were not written in the meantime, with one metadata write per leg. A round
+//! also begins when a checkpoint is due, even if there is no region to clear.
 //!
 //! *Invariants.* The data of a write is sent only when the bits of all its regions are durable on every expected leg.
 //! Only one round runs at a time.
@@ -28,7 +28,7 @@
 
 use std::collections::VecDeque;
 
-use crate::events::{Action, DropReason, LegError, LegId, Nanos, Op, Payload};
+use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload};
 use crate::io::host::Stage;
 use crate::mirror::legs::{Leg, LegMask, Owner};
 use crate::mirror::{Lifecycle, Mirror};
@@ -43,7 +43,7 @@ pub(crate) struct Marks {
     marked: Vec<u32>,
     /// Legs with the round's flush in flight, and legs that have completed it. `None` between rounds.
     round: Option<(LegMask, LegMask)>,
-    /// Counts the rounds: the flush of an abandoned one must not count for the next.
+    /// Number of the current round. It prevents the flush of an abandoned round from counting for the next round.
     number: u32,
     /// The round has regions to clear.
     clears: bool,
@@ -69,13 +69,13 @@ impl Marks {
         self.round.is_none() && self.room.is_empty() && self.marked.is_empty()
     }
 
-    /// A round is in progress and has not advanced the checkpoint yet.
+    /// Whether a round is in progress and has not advanced the checkpoint yet.
     pub(crate) fn precedes_checkpoint(&self) -> bool {
         self.round.is_some() && self.checkpoint.is_none()
     }
 
-    /// Host I/O cannot take the fast path. A round without regions to clear does not prevent that: each of its completions
-    /// requests a full pass by itself.
+    /// Whether host I/O needs a full pass and therefore cannot take the fast path. A round without regions to clear
+    /// leaves the fast path enabled, because each completion of that round requests its own full pass.
     pub(crate) fn needs_full_pass(&self) -> bool {
         (self.round.is_some() && self.clears) || !self.room.is_empty() || !self.marked.is_empty()
     }
@@ -166,8 +166,8 @@ impl Mirror {
             let Some(wib) = self.wib.as_mut() else { return };
             if let Some(op) = self.host.get(slot) {
                 let range = wib.geometry.regions_of(op.lba, op.blocks);
-                // The on-disk checksums of the rest of the region are valid under its current generation, so that must
-                // be known before the write changes it.
+                // The on-disk checksums of the rest of the region are valid under its current generation, so the
+                // generation must be known before the write changes it.
                 let knows_stamps = wib.sums.is_none() || wib.stamps.is_known();
                 if !knows_stamps || !wib.has_room(range) {
                     // Stop at the first command that does not fit, so that later ones cannot starve it.
@@ -222,7 +222,7 @@ impl Mirror {
         self.move_round(out);
     }
 
-    /// Selects the regions whose bits are to be cleared now; false when there are none.
+    /// Selects the regions whose bits are to be cleared now. Returns `false` if there are none.
     fn cool_regions(&mut self) -> bool {
         let fails = self.broken().next().is_some();
         let Some(wib) = self.wib.as_mut() else { return false };
@@ -248,7 +248,8 @@ impl Mirror {
         for leg in self.expected.without(sent.or(done)).iter().filter(|_| !skips) {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
-                self.send(leg, Owner::ClearFlush { round: self.marks.number }, Op::Flush, (0, 0), Payload::None, out);
+                let owner = Owner::ClearFlush { round: self.marks.number };
+                self.send(leg, owner, Op::Flush, BlockRange::EMPTY, Payload::None, out);
             }
         }
         self.marks.round = Some((sent, done));
@@ -262,7 +263,7 @@ impl Mirror {
             self.marks.checkpoint = None; // Pages and checkpoint are repeated for the new leg or the new generations.
             return;
         }
-        // Pages come first, so that a replica which has the checkpoint has them too.
+        // Checksum pages are written first, so that a replica that has the checkpoint also has the pages.
         if self.marks.checkpoint.is_none() && !self.round_is_saved(out) {
             return;
         }

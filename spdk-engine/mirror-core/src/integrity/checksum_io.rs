@@ -25,7 +25,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::events::{Action, IoId, LegError, LegId, MetaOp, Op, Payload};
+use crate::events::{Action, IoId, LegError, LegId, MetaOp, Op, Payload, ReadToVerify};
 use crate::format::{PageId, RegionBits, Stamp, decode_page, page_in_series, page_series};
 use crate::integrity::checksums::{Check, Sums};
 use crate::mirror::legs::{IoEntry, Leg, LegMask, Owner, Role};
@@ -169,29 +169,29 @@ impl Mirror {
 
     /// Returns the range and buffer of an I/O whose data must be verified on completion.
     #[must_use]
-    pub fn to_check(&self, leg: LegId, io: IoId) -> Option<(u64, u32, Payload)> {
+    pub fn to_check(&self, leg: LegId, io: IoId) -> Option<ReadToVerify> {
         self.sums()?;
         let (_, entry) = self.io.get(io, leg)?;
         self.range_to_check(entry)
     }
 
     #[inline]
-    fn range_to_check(&self, entry: &IoEntry) -> Option<(u64, u32, Payload)> {
+    fn range_to_check(&self, entry: &IoEntry) -> Option<ReadToVerify> {
         if !entry.reads {
             return None;
         }
         match entry.owner {
             Owner::Host { slot, generation } => {
                 let op = self.host.get(slot).filter(|o| o.generation == generation)?;
-                Some((op.lba, op.blocks, Payload::Host(op.id)))
+                Some(ReadToVerify { range: op.range(), payload: Payload::Host(op.id) })
             }
             Owner::Copy { slot } => {
-                let (lba, blocks) = self.copies.checked_part(slot)?;
-                Some((lba, blocks, Payload::Copy(slot)))
+                let range = self.copies.checked_part(slot)?;
+                Some(ReadToVerify { range, payload: Payload::Copy(slot) })
             }
             Owner::Scrub => {
-                let (lba, blocks) = self.scrub.read_part()?;
-                Some((lba, blocks, Payload::Copy(self.scrub_slot())))
+                let range = self.scrub.read_part()?;
+                Some(ReadToVerify { range, payload: Payload::Copy(self.scrub_slot()) })
             }
             _ => None,
         }
@@ -211,7 +211,7 @@ impl Mirror {
     fn check_read(&mut self, read: Unchecked, out: &mut Vec<Action>) {
         let Unchecked { leg, entry, ref sums, gone } = read;
         let found = match self.range_to_check(&entry) {
-            Some((lba, blocks, _)) if !gone => self.check_range(lba, blocks, sums),
+            Some(ReadToVerify { range, .. }) if !gone => self.check_range(range.lba, range.blocks, sums),
             _ => Check::Fine,
         };
         match found {

@@ -24,7 +24,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::events::{
-    Action, CopySlot, CorruptionOutcome, DropReason, Event, IoId, LegError, LegId, Nanos, Op, Payload,
+    Action, BlockRange, CopySlot, CorruptionOutcome, DropReason, Event, IoId, LegError, LegId, Nanos, Op, Payload,
 };
 use crate::integrity::checksums::UNKNOWN;
 use crate::io::range_lock::{LockKey, LockKind};
@@ -164,9 +164,9 @@ impl Scrub {
     }
 
     /// Returns the range that is being read for a repair.
-    pub(crate) fn read_part(&self) -> Option<(u64, u32)> {
+    pub(crate) fn read_part(&self) -> Option<BlockRange> {
         let part = self.window.parts.last().filter(|_| self.window.stage == Stage::Reading)?;
-        Some((part.lba, part.blocks))
+        Some(BlockRange { lba: part.lba, blocks: part.blocks })
     }
 
     fn count(&mut self, add: impl Fn(&mut Found)) {
@@ -412,7 +412,7 @@ impl Mirror {
         self.scrub.window.stage = Stage::Reading;
         self.scrub.window.sent = LegMask::of(part.from);
         let payload = Payload::Copy(self.scrub_slot());
-        self.send(part.from, Owner::Scrub, Op::Read, (part.lba, part.blocks), payload, out);
+        self.send(part.from, Owner::Scrub, Op::Read, BlockRange { lba: part.lba, blocks: part.blocks }, payload, out);
     }
 
     fn end_window(&mut self) {
@@ -525,7 +525,8 @@ impl Mirror {
         let payload = Payload::Copy(self.scrub_slot());
         for leg in targets.iter() {
             // Written with FUA, because the region's bit may be clear or about to be cleared.
-            self.send(leg, Owner::Scrub, Op::Write { fua: true }, (part.lba, part.blocks), payload, out);
+            let range = BlockRange { lba: part.lba, blocks: part.blocks };
+            self.send(leg, Owner::Scrub, Op::Write { fua: true }, range, payload, out);
         }
     }
 }

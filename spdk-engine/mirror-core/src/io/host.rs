@@ -2,7 +2,7 @@
 //!
 //! In-flight commands are kept in a slab and pass through these stages:
 //! ```text
-//! (Held, see `snapshot` ─▶) Waiting (for the range lock) ◀─▶ Parked, Marking (see `marks`)
+//! (Held, see `ops::snapshot` ─▶) Waiting (for the range lock) ◀─▶ Parked, Marking (see `bitmap::write_gate`)
 //!    └─▶ Running ─▶ completed
 //!           ├─▶ Repairing (failed write: the range is resynchronized) ─▶ completed
 //!           └─▶ Confirming (read: the in-sync replicas confirm the lease) ─▶ completed
@@ -14,9 +14,11 @@
 //! *Invariants.* At most `max_inflight` commands are in flight. A slot is reused only with a new generation, so a late
 //! completion cannot be attributed to another command.
 //!
-//! *Failures.* See the crate documentation and [`Core::handle_failures`].
+//! *Failures.* See the crate documentation and [`Mirror::handle_failures`].
 
-use crate::events::{Action, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos, Op, Payload};
+use crate::events::{
+    Action, BlockRange, DropReason, Event, HostError, HostId, HostResult, LegError, LegId, Nanos, Op, Payload,
+};
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner};
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
@@ -83,6 +85,18 @@ impl HostOp {
             marked: false,
         }
     }
+
+    #[inline]
+    pub(crate) fn range(&self) -> BlockRange {
+        BlockRange { lba: self.lba, blocks: self.blocks }
+    }
+}
+
+/// Identifies a command in [`HostOps`]. The generation distinguishes it from earlier commands in the same slot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HostKey {
+    pub(crate) slot: u32,
+    pub(crate) generation: u32,
 }
 
 /// The in-flight host commands.
@@ -140,15 +154,15 @@ impl HostOps {
 
     /// Inserts a command and returns its slot and generation.
     #[inline(always)]
-    pub(crate) fn insert(&mut self, fresh: HostOp) -> (u32, u32) {
+    pub(crate) fn insert(&mut self, fresh: HostOp) -> HostKey {
         if let Some(slot) = self.free.pop() {
             let place = &mut self.slots[slot as usize];
             let generation = place.generation.wrapping_add(1);
             *place = HostOp { generation, ..fresh };
-            return (slot, generation);
+            return HostKey { slot, generation };
         }
         self.slots.push(fresh);
-        (self.slots() - 1, fresh.generation)
+        HostKey { slot: self.slots() - 1, generation: fresh.generation }
     }
 
     #[inline(always)]
@@ -203,7 +217,7 @@ impl Mirror {
             return;
         }
         let (lba, blocks) = if op == Op::Flush { (0, 0) } else { (lba, blocks) };
-        let (slot, _) = self.host.insert(HostOp::new(id, op, lba, blocks));
+        let HostKey { slot, .. } = self.host.insert(HostOp::new(id, op, lba, blocks));
         let met = !self.copies.is_idle() || !self.scrub.is_quiesced();
         self.pace.host_began(self.now, slot, met);
         if op != Op::Read && self.snapshot.is_some() && self.holds_changes() {
@@ -272,7 +286,7 @@ impl Mirror {
         // Flushes are registered per leg, because each covers a different number of changes.
         if op.op == Op::Flush {
             for leg in todo.iter() {
-                self.send(leg, owner, op.op, (op.lba, op.blocks), payload, out);
+                self.send(leg, owner, op.op, op.range(), payload, out);
             }
             return;
         }
@@ -289,7 +303,7 @@ impl Mirror {
             return;
         }
         if self.must_park(op.op, op.lba, op.blocks) {
-            // Its regions have come to need a resync since it started.
+            // A region of this read has become dirty since the read started, and must be resynchronized first.
             self.host.set_stage(slot, Stage::Waiting);
             return self.ready.push_back(LockOwner::Host(slot));
         }
@@ -299,7 +313,7 @@ impl Mirror {
                 live.sent.insert(leg);
             }
             let owner = Owner::Host { slot, generation: op.generation };
-            self.send(leg, owner, Op::Read, (op.lba, op.blocks), Payload::Host(op.id), out);
+            self.send(leg, owner, Op::Read, op.range(), Payload::Host(op.id), out);
             return;
         }
         let may_come =
@@ -362,7 +376,7 @@ impl Mirror {
             if !self.meta.carried {
                 return; // The in-sync replicas must store the record first (rule 6).
             }
-            // `need ∩ expected` cannot be empty here: S never is, and its legs stay expected.
+            // `need ∩ expected` cannot be empty here: `S` is never empty, and its legs remain in `expected`.
             self.answer(slot, Ok(()), out);
             return;
         }

@@ -15,6 +15,13 @@ const BUCKET_BITS: u32 = 11;
 /// A range with more granules than this is wide.
 const WIDE: u64 = 64;
 
+/// An inclusive range of granules.
+#[derive(Clone, Copy)]
+struct GranuleRange {
+    first: u64,
+    last: u64,
+}
+
 /// The range filter. See the module documentation.
 #[derive(Debug)]
 pub(crate) struct RangeFilter {
@@ -33,14 +40,14 @@ impl RangeFilter {
 
     /// First and last granule.
     #[inline]
-    fn granules(&self, start: u64, end: u64) -> (u64, u64) {
-        (start >> self.shift, end.saturating_sub(1).max(start) >> self.shift)
+    fn granules(&self, start: u64, end: u64) -> GranuleRange {
+        GranuleRange { first: start >> self.shift, last: end.saturating_sub(1).max(start) >> self.shift }
     }
 
     #[inline(always)]
     pub(crate) fn add(&mut self, start: u64, end: u64) {
         self.live += 1;
-        let (first, last) = self.granules(start, end);
+        let GranuleRange { first, last } = self.granules(start, end);
         if first == last {
             self.buckets[bucket(first)] += 1;
         } else if last - first >= WIDE {
@@ -54,7 +61,7 @@ impl RangeFilter {
     #[inline(always)]
     pub(crate) fn remove(&mut self, start: u64, end: u64) {
         self.live -= 1;
-        let (first, last) = self.granules(start, end);
+        let GranuleRange { first, last } = self.granules(start, end);
         if first == last {
             self.buckets[bucket(first)] -= 1;
         } else if last - first >= WIDE {
@@ -68,7 +75,7 @@ impl RangeFilter {
     /// inconclusive.
     #[inline(always)]
     pub(crate) fn is_free(&self, start: u64, end: u64) -> bool {
-        let (first, last) = self.granules(start, end);
+        let GranuleRange { first, last } = self.granules(start, end);
         if self.wide > 0 || last - first >= WIDE {
             return self.live == 0;
         }

@@ -7,8 +7,8 @@
 //! activation of an in-sync replica (see [`crate::opener`]). The old engine's lease has expired by then.
 //!
 //! *Renewal.* Every completion renews the lease of its leg. An idle replica receives a probe, which is a one-block
-//! read. Probes are sent once half of the lease has elapsed, so that a steady stream of reads never waits, and while
-//! reads wait for an expired lease. A volume without reads sends no probes.
+//! read. Probes are sent once half of the lease has elapsed, so that a steady stream of reads never waits. They are
+//! also sent while reads are waiting because the lease has expired. A volume without reads sends no probes.
 //!
 //! After an open, reads also wait while the superblock of an in-sync replica still lists a removed replica. The removed
 //! replica may lack an unacknowledged write that this engine would return. If the engine, the in-sync replicas and the
@@ -23,7 +23,7 @@
 //! `S`, and fails with a path error after `lease_hold_ns`. A replica whose responses do not confirm the lease is probed
 //! [`FAILED_PROBES_MAX`] times, with pauses, and then ejected. A probe that finds a newer epoch stops the mirror.
 
-use crate::events::{Action, DropReason, HostError, LegError, LegId, Nanos, Op, Payload};
+use crate::events::{Action, BlockRange, DropReason, HostError, LegError, LegId, Nanos, Op, Payload};
 use crate::io::host::Stage;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner};
@@ -105,7 +105,7 @@ impl Mirror {
         self.lease.renew = false;
     }
 
-    /// Completes each waiting read for whose deadline `result` returns a value.
+    /// Calls `result` with the deadline of each waiting read, and completes the read if `result` returns a value.
     fn end_holds(&mut self, result: impl Fn(Nanos) -> Option<crate::HostResult>, out: &mut Vec<Action>) {
         if self.lease.held == 0 {
             return;
@@ -127,7 +127,7 @@ impl Mirror {
             if let Some(leg) = self.legs.get_mut(id) {
                 leg.probing = true;
             }
-            self.send(id, Owner::Probe, Op::Read, (0, 1), Payload::Probe, out);
+            self.send(id, Owner::Probe, Op::Read, BlockRange::PROBE, Payload::Probe, out);
         }
     }
 

@@ -1,14 +1,14 @@
 //! The steady state, in which only host I/O happens.
 //!
 //! Most inputs are host commands and successful completions that arrive while every replica is connected, no membership
-//! update or copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Core::run`]
-//! examines. After each full pass, [`Core::update_steady_state`] determines whether the mirror is in this state and for how
-//! long. Until then, these inputs skip the full pass.
+//! update or copy is in progress, and no deadline has expired. Such inputs cannot change anything that [`Mirror::run`]
+//! examines. After each call of that function (a *full pass*), [`Mirror::update_steady_state`] determines whether the
+//! mirror is in this state and for how long. While the state lasts, these inputs skip the full pass.
 //!
 //! *Invariants.* Only a full pass enters the steady state. Any input other than a host command or a successful
-//! completion ends it, as does any flag with which host I/O requests more work ([`Core::has_pending_work`]).
+//! completion ends it, as does any flag with which host I/O requests more work ([`Mirror::has_pending_work`]).
 
-use crate::events::{Action, Input, Nanos, Payload};
+use crate::events::{Action, Input, LegIo, Nanos, Payload};
 use crate::io::fast_path::Answered;
 use crate::mirror::legs::Role;
 use crate::mirror::{Lifecycle, LockOwner, Mirror};
@@ -51,13 +51,13 @@ impl Mirror {
         None
     }
 
-    /// Tries the fast path (see [`crate::quick`]) and returns whether it handled the input.
+    /// Tries the fast path (see [`crate::io::fast_path`]) and returns whether it handled the input.
     fn apply_fast(&mut self, input: &Input, out: &mut Vec<Action>) -> bool {
         match *input {
             Input::Host { id, op, lba, blocks } => {
                 let Some(sent) = self.submit_fast(self.now, id, op, lba, blocks) else { return false };
                 let payload = Payload::Host(id);
-                out.extend(sent.ios().map(|(leg, io)| Action::LegIo { leg, io, op, lba, blocks, payload }));
+                out.extend(sent.ios().map(|LegIo { leg, io }| Action::LegIo { leg, io, op, lba, blocks, payload }));
             }
             Input::LegDone { leg, io, result: Ok(()) } => match self.complete_fast(self.now, leg, io, Nanos::MAX) {
                 Some(Answered::Host(id)) => out.push(Action::HostDone { id, result: Ok(()) }),

@@ -12,13 +12,13 @@
 //! when every expected leg has the range, so a leg that failed the repair has been removed from the record by then.
 //!
 //! *Failures.* If the source cannot be read, the repair restarts from another replica. If none can be read, all but one
-//! are ejected, so that all reads see the same data. A replica that has no space for a window becomes its source after
-//! writing the blocks that it can, so each block ends up with the content of a replica that cannot change it. A leg
-//! that fails the write otherwise is ejected.
+//! are ejected, so that all reads see the same data. A replica that has no space for a window writes the blocks that
+//! fit and then becomes the source of that window. Each block therefore ends up with the content of a replica that
+//! cannot change it. A leg that fails the write for any other reason is ejected.
 
 use std::collections::VecDeque;
 
-use crate::events::{Action, CopySlot, DropReason, Event, HostError, LegError, LegId, Op, Payload};
+use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, HostError, LegError, LegId, Op, Payload};
 use crate::io::host::host_error;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -115,8 +115,9 @@ impl Mirror {
         self.finish_settled(out);
     }
 
-    /// Returns the legs to exclude as the source of a range that was settled without them. If no other leg remains,
-    /// their data becomes authoritative, and rebuilds are restarted because they may have copied different data.
+    /// Returns the legs that must not be the source of a repair, because they lacked the range when it was settled. If
+    /// no other leg remains, their data becomes authoritative, and rebuilds are restarted because they may have copied
+    /// different data.
     fn excluded_sources(&mut self, without: LegMask) -> LegMask {
         if without.is_empty() || !self.legs.mask(stays).without(without).is_empty() {
             return without;
@@ -151,7 +152,7 @@ impl Mirror {
             return false;
         };
         let window = u64::from(self.copies.window()).min(u64::from(op.blocks) - active.offset);
-        let range = (op.lba + active.offset, u32::try_from(window).unwrap_or(u32::MAX));
+        let range = BlockRange { lba: op.lba + active.offset, blocks: u32::try_from(window).unwrap_or(u32::MAX) };
         match active.stage {
             Stage::Read if self.repair_targets(active.source).is_empty() => self.settle_repair(active),
             Stage::Read => self.repair_read(active, range, out),
@@ -160,7 +161,7 @@ impl Mirror {
         }
     }
 
-    fn repair_read(&mut self, active: Active, range: (u64, u32), out: &mut Vec<Action>) -> bool {
+    fn repair_read(&mut self, active: Active, range: BlockRange, out: &mut Vec<Action>) -> bool {
         if active.tried.contains(active.source) || !self.legs.get(active.source).is_some_and(stays) {
             return self.change_source(active);
         }
@@ -194,13 +195,13 @@ impl Mirror {
         self.settle_repair(Active { source: kept, ..active })
     }
 
-    fn repair_write(&mut self, active: Active, range: (u64, u32), total: u64, out: &mut Vec<Action>) -> bool {
+    fn repair_write(&mut self, active: Active, range: BlockRange, total: u64, out: &mut Vec<Action>) -> bool {
         // Wait for all in-flight writes, which would otherwise race with the next step.
         if active.sent.is_empty()
             && let Some(leg) = active.full.iter().next()
         {
-            // The full replica's own data needs no new space there, and less space elsewhere than the data that did not
-            // fit.
+            // The full replica needs no new space for its own data. On the other replicas, that data needs less space
+            // than the data that did not fit.
             let Active { offset, skipped, .. } = active;
             let sources = active.sources.or(LegMask::of(active.source));
             self.repairs.active = Some(Active { offset, skipped, sources, ..fresh(active.slot, leg, active.tried) });
@@ -219,7 +220,7 @@ impl Mirror {
             self.repairs.active = Some(Active { sent, ..active });
             return false;
         }
-        let offset = active.offset + u64::from(range.1);
+        let offset = active.offset + u64::from(range.blocks);
         if offset < total {
             let skipped = active.skipped.or(self.pending_removals());
             self.repairs.active = Some(Active { offset, skipped, ..fresh(active.slot, active.source, active.tried) });

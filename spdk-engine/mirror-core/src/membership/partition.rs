@@ -4,12 +4,13 @@
 //! an idle connection takes seconds to time out. In isolation, each would look like a single failure, and `S` would
 //! shrink to the last replica. When a connection is lost, every other in-sync replica is therefore probed immediately.
 //! A replica that has not responded by the end of the grace window also counts as unhealthy, as does one that was
-//! recently ejected as lost. If most replicas are unhealthy, the engine suspects itself and applies the long grace
-//! window.
+//! recently ejected as lost. If most replicas are unhealthy, the engine suspects that it is partitioned and applies the
+//! long grace window.
 //!
 //! *Unhealthy replicas.* A replica is
 //! - *lost* if its connection is down;
-//! - *silent* if it is connected but has completed no I/O sent since the last loss whose short window has expired;
+//! - *silent* if it is connected but has completed no I/O that was sent after the latest loss, counting only losses
+//!   whose short grace window has expired;
 //! - *gone* if it left `S` as lost less than `grace_long_ns` before the earliest current loss, and has not returned.
 //!
 //! *Invariants.* A responsive replica causes no delay, so a single failure is handled within `grace_ns`. Each leg has
@@ -20,7 +21,7 @@
 //! and it counts as lost.
 
 use crate::LEGS_MAX;
-use crate::events::{Action, DropReason, LegId, Nanos, Op, Payload};
+use crate::events::{Action, BlockRange, DropReason, LegId, Nanos, Op, Payload};
 use crate::membership::record::ReplicaId;
 use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Link, Owner, Role};
@@ -38,7 +39,7 @@ impl Gone {
         self.0.push((replica.clone(), now));
     }
 
-    /// Counts the replicas that were ejected later than `remembered` before `first`.
+    /// Counts the replicas that were ejected after the time `first - remembered`.
     fn since(&self, first: Nanos, remembered: Nanos) -> usize {
         self.0.iter().filter(|(_, at)| at.saturating_add(remembered) > first).count()
     }
@@ -57,7 +58,7 @@ fn lost_since(leg: &Leg) -> Option<Nanos> {
     }
 }
 
-/// Whether a leg is in sync, or may be as a result of a pending membership update.
+/// Whether a leg is in sync, or may become so through a pending membership update.
 fn is_in(leg: &Leg) -> bool {
     matches!(leg.role, Role::Member | Role::Admitted)
 }
@@ -83,8 +84,8 @@ impl Mirror {
         bad * 2 > counted.len() + gone
     }
 
-    /// Whether most legs are unhealthy, given that the connected legs in `these` have been so since `first`. Rebuild
-    /// targets count too, because they may join before the result is acted on.
+    /// Whether most legs are unhealthy, given that the connected legs in `these` have been unhealthy since `first`.
+    /// Rebuild targets count too, because they may join before the result is acted on.
     pub(crate) fn most_are_unhealthy(&self, first: Nanos, these: LegMask) -> bool {
         let gone = self.gone.since(first, self.options.grace_long_ns);
         let counted = self.legs.mask(|l| is_counted(l) || (l.is_mirrored_rebuild_target() && !l.is_failed()));
@@ -114,11 +115,11 @@ impl Mirror {
             if let Some(leg) = self.legs.get_mut(id) {
                 leg.probing = true;
             }
-            self.send(id, Owner::Probe, Op::Read, (0, 1), Payload::Probe, out);
+            self.send(id, Owner::Probe, Op::Read, BlockRange::PROBE, Payload::Probe, out);
         }
     }
 
-    /// Returns the connected legs that have completed no I/O sent since the last loss whose short window has expired.
+    /// Returns the legs that are *silent*, as defined in the module documentation.
     fn silent(&self, now: Nanos) -> LegMask {
         let over = |since: &Nanos| since.saturating_add(self.options.grace_ns) <= now;
         let last = self.legs.iter().filter_map(lost_since).filter(over).max();

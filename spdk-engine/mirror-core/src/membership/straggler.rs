@@ -6,20 +6,20 @@
 //! are healthy, it is ejected as if its grace window had expired. Its connection is reset, so that none of its I/O can
 //! complete after the drain of its next session (rule 13).
 //!
-//! *Invariants.* A replica is not ejected immediately for being as slow as most others. A peer is *healthy* only if
-//! none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after the hung
-//! one. An idle peer is probed. Lost and recently ejected replicas are not healthy ([`suspicion`]). `S` never shrinks
-//! below its minimum. An engine that was itself suspended restarts the timers. No check runs without in-flight I/O, so
-//! an idle volume causes no wake-ups.
+//! *Invariants.* A slow replica is not ejected immediately if most other replicas are slow too. A peer is *healthy*
+//! only if none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after
+//! the hung one. An idle peer is probed. Lost and recently ejected replicas are not healthy (see [`partition`]). `S`
+//! never shrinks below its minimum. An engine that was itself suspended restarts the timers. No check runs without
+//! in-flight I/O, so an idle volume causes no wake-ups.
 //!
 //! *Failures.* If most replicas are hung, they get an extra `grace_long_ns`, as when most are lost. If all are hung, or
 //! if they may not leave, the mirror waits indefinitely. A rebuild target that nothing else waits for also gets an
 //! extra `grace_long_ns`.
 //!
-//! [`suspicion`]: crate::suspicion
+//! [`partition`]: crate::membership::partition
 
 use crate::LEGS_MAX;
-use crate::events::{Action, DropReason, Event, LegId, Nanos, Op, Payload};
+use crate::events::{Action, BlockRange, DropReason, Event, LegId, Nanos, Op, Payload};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 use crate::mirror::{Lifecycle, Mirror};
 
@@ -38,7 +38,7 @@ pub(crate) struct Stragglers {
 /// Outstanding I/O of a leg.
 #[derive(Debug, Clone, Copy)]
 struct Outstanding {
-    /// Time at which its first I/O becomes overdue.
+    /// Earliest time at which one of the leg's outstanding I/Os becomes overdue.
     due: Nanos,
     /// Send time of its oldest outstanding I/O.
     sent: Nanos,
@@ -115,7 +115,7 @@ impl Mirror {
         for id in unheard.iter() {
             if let Some(leg) = self.legs.get_mut(id).filter(|l| due(l)) {
                 leg.probing = true;
-                self.send(id, Owner::Probe, Op::Read, (0, 1), Payload::Probe, out);
+                self.send(id, Owner::Probe, Op::Read, BlockRange::PROBE, Payload::Probe, out);
             }
         }
     }

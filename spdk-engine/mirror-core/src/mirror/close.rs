@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! Running ─▶ Draining ─▶ ClosingFlush ─▶ ClosingMeta ─▶ ClosingSwap ─▶ Closed
-//!                                             └─ dirty regions remain, or a metadata area fails: Closed, and the record
-//!                                                stays unclean
+//!                                             └─ dirty regions remain, or a metadata area fails: Closed, and the
+//!                                                record stays unclean
 //! ```
 //! *Invariants.* The record is marked clean only when all in-sync replicas are identical and flushed. A close does not
 //! wait for a resync, which may take long. Dirty regions keep their bits, and the next engine resumes the resync.
@@ -13,7 +13,7 @@
 //! the mirror stops and the record stays unclean.
 
 use super::{Lifecycle, Mirror};
-use crate::events::{Action, DropReason, LegError, LegId, Op, Payload, StopReason, SwapReason};
+use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Op, Payload, StopReason, SwapReason};
 use crate::membership::record::Config;
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
 
@@ -40,7 +40,7 @@ impl Mirror {
         }
         if self.life == Lifecycle::ClosingMeta && self.meta.carried && self.meta_is_settled() {
             // Dirty regions keep their bits, and the record stays unclean. It also stays unclean while hosts have to
-            // detach, because the next engine must reject them too.
+            // detach, because the next engine must also reject those hosts.
             if self.inherited_left() > 0 || self.hosts_must_detach || self.has_unsaved_pages() {
                 return self.closed(out);
             }
@@ -51,11 +51,11 @@ impl Mirror {
         for leg in self.expected.without(sent.or(done)).iter() {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
-                self.send(leg, Owner::CloseFlush, Op::Flush, (0, 0), Payload::None, out);
+                self.send(leg, Owner::CloseFlush, Op::Flush, BlockRange::EMPTY, Payload::None, out);
             }
         }
         self.life = Lifecycle::ClosingFlush { sent, done };
-        // Clearing a bit would make an outdated checksum page of its region valid.
+        // Clearing a region's bit would make the region's outdated checksum page count as valid.
         let stuck = self.is_stuck_on_meta() || self.has_unsaved_pages();
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
             self.life = Lifecycle::ClosingMeta;

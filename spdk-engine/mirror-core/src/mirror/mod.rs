@@ -1,12 +1,12 @@
 //! The mirror state machine, which takes one input and appends the resulting actions.
 //!
-//! [`Core`] owns all state. [`Core::apply`] dispatches the input to the responsible module (`host`, `membership`,
-//! `rebuild`, `repair`) and then runs all work that has become possible ([`Core::run`]).
+//! [`Mirror`] owns all state. [`Mirror::apply`] dispatches the input to the responsible module (`io::host`,
+//! `membership`, `rebuild`, `io::write_repair`) and then runs all work that has become possible ([`Mirror::run`]).
 //!
 //! *Invariants.* See the crate documentation. Every loop is bounded by the number of in-flight commands and legs.
 //!
-//! *Failures.* [`Core::open`] rejects inconsistent parameters. `apply` cannot fail: it ignores invalid inputs, such as
-//! an unknown ID.
+//! *Failures.* [`Mirror::open`] rejects inconsistent parameters. `apply` cannot fail: it ignores invalid inputs, such
+//! as an unknown ID.
 
 mod close;
 pub(crate) mod legs;
@@ -21,8 +21,8 @@ use crate::bitmap::persist::MetaState;
 use crate::bitmap::resync::Regions;
 use crate::bitmap::write_gate::Marks;
 use crate::events::{
-    Action, DropReason, Event, ExpandError, HostError, Input, IoId, LegError, LegId, Nanos, Op, Payload, RevertError,
-    SnapshotError, StopReason,
+    Action, BlockRange, DropReason, Event, ExpandError, HostError, Input, IoId, LegError, LegId, Nanos, Op, Payload,
+    RevertError, SnapshotError, StopReason,
 };
 use crate::integrity::checksum_io::Pages;
 use crate::integrity::scrub::Scrub;
@@ -44,7 +44,7 @@ use crate::rebuild::Copies;
 use crate::rebuild::throttle::Throttle;
 use crate::rollback::checkpoint::Checkpointer;
 
-/// Size and alignment of most I/O; see [`crate::crowd`].
+/// Size and alignment of most I/O; see [`crate::io::range_filter`].
 const GRANULE_BYTES: u32 = 4096;
 
 /// Owner of a range lock.
@@ -101,8 +101,8 @@ pub struct Mirror {
     pub(crate) checkpoints: Checkpointer,
     /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rule 24).
     pub(crate) writes_wait: bool,
-    /// A replica that may lack acknowledged writes had to stay in `S`. Flushes wait until it has them, because they would
-    /// otherwise make those writes durable on fewer than `minInSync` replicas (rule 1).
+    /// A replica that may lack acknowledged writes had to stay in `S`. Flushes wait until it has them, because they
+    /// would otherwise make those writes durable on fewer than `minInSync` replicas (rule 1).
     pub(crate) flushes_wait: bool,
     pub(crate) regions: Regions,
     pub(crate) pages: Pages,
@@ -140,7 +140,7 @@ pub struct Mirror {
     pub(crate) stragglers: Stragglers,
     /// No in-sync replica is connected, so none is ejected.
     pub(crate) all_lost: bool,
-    /// End of the steady state, in which only host I/O happens. 0 if unknown.
+    /// Time at which the steady state (only host I/O) ends, or 0 if the mirror is not known to be in that state.
     pub(crate) steady_until: Nanos,
     pub(crate) full_passes: u64,
     armed: Option<Nanos>,
@@ -415,7 +415,7 @@ impl Mirror {
         target: LegId,
         owner: Owner,
         op: Op,
-        range: (u64, u32),
+        range: BlockRange,
         payload: Payload,
         out: &mut Vec<Action>,
     ) {
@@ -423,7 +423,7 @@ impl Mirror {
         // A flush is only known to cover the leg's changes if none of them is still in flight.
         let covers = (op == Op::Flush && leg.changing == 0).then_some(leg.changes);
         let ids = self.record_sent(LegMask::of(target), owner, op, covers);
-        let (lba, blocks) = range;
+        let BlockRange { lba, blocks } = range;
         out.push(Action::LegIo { leg: target, io: ids.on(target), op, lba, blocks, payload });
     }
 

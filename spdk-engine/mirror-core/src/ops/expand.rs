@@ -30,7 +30,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::bitmap::Wib;
 use crate::bitmap::persist::LegMeta;
 use crate::bitmap::resync::Regions;
-use crate::events::{Action, ExpandError, LegError, LegId, Nanos, Op, Payload, SwapReason};
+use crate::events::{Action, BlockRange, ExpandError, LegError, LegId, Nanos, Op, Payload, SwapReason};
 use crate::format::{Geometry, RegionBits};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, ReplicaId};
@@ -192,7 +192,7 @@ impl Mirror {
         for leg in need.without(sent.or(done)).iter() {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
-                self.send(leg, Owner::ExpandFlush, Op::Flush, (0, 0), Payload::None, out);
+                self.send(leg, Owner::ExpandFlush, Op::Flush, BlockRange::EMPTY, Payload::None, out);
             }
         }
         let over = need.without(done).is_empty() && self.no_ejection_pending();

@@ -23,7 +23,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::events::{Action, DropReason, LegError, LegId, Nanos, Op, Payload, SnapshotError, SwapReason};
+use crate::events::{Action, BlockRange, DropReason, LegError, LegId, Nanos, Op, Payload, SnapshotError, SwapReason};
 use crate::io::host::Stage as HostStage;
 use crate::membership::record::{Config, LastSnapshot, ReplicaId, SnapshotId};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -216,7 +216,7 @@ impl Mirror {
         for leg in need.without(sent.or(done)).iter() {
             if self.legs.get(leg).is_some_and(Leg::is_sendable) {
                 sent.insert(leg);
-                self.send(leg, Owner::SnapshotFlush, Op::Flush, (0, 0), Payload::None, out);
+                self.send(leg, Owner::SnapshotFlush, Op::Flush, BlockRange::EMPTY, Payload::None, out);
             }
         }
         self.set_stage(Stage::Flushing { sent, done });

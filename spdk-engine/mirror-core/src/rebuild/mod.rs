@@ -1,32 +1,33 @@
 //! Rebuilds, which copy data to a replica while hosts write (rule 10), and full resyncs after an unclean shutdown.
 //!
-//! Each target leg has a *job* with the set of regions that it lacks (see [`crate::legstamps`]), or all regions if it
-//! has no metadata area. A *run* copies one region to all jobs that lack it, using a fixed pool of copy windows:
+//! Each target leg has a *job* with the set of regions that it lacks (see [`crate::rebuild::generations_io`]), or all
+//! regions if it has no metadata area. A *run* copies one region to all jobs that lack it, using a fixed pool of copy
+//! windows:
 //! ```text
 //! Free ─▶ Locking ─▶ Read ─▶ Reading ─▶ Writing (to each target) ─▶ Free
 //!             (range lock: Copy)   │ read failed: try another source
 //!                                  └ leg lost: wait until it reconnects
 //! ```
 //! If a target holds an earlier state of a region, hashes are compared first. Only the *parts* that differ are then
-//! read and written, sequentially and under the same lock (see [`crate::hashes`]).
+//! read and written, sequentially and under the same lock (see [`crate::rebuild::block_hashes`]).
 //!
 //! One read therefore serves all targets. Sources rotate among the in-sync replicas, preferring those with fewer reads
 //! in flight.
 //!
 //! A target receives every host write from the start of its job. A window holds a *Copy* lock, so no host write can
-//! come between its read and its write, and old data cannot overwrite new data. The driver may write zero blocks as
-//! zeroes. The leg is flushed periodically and at the end of the job. If it has a metadata area, it then takes over the
-//! generations of the copied regions, so that an interrupted rebuild can resume. After the last flush, it may be
-//! admitted (or counts as resynchronized).
+//! come between its read and its write, and old data cannot overwrite new data. The driver may use a write-zeroes
+//! command for blocks that contain only zeroes. The leg is flushed periodically and at the end of the job. If it has a
+//! metadata area, it then takes over the generations of the copied regions, so that an interrupted rebuild can resume.
+//! After the last flush, a rebuild target may join `S`, and the target of a full resync counts as resynchronized.
 //!
-//! [`crate::pace`] controls the rate at which windows start.
+//! [`crate::rebuild::throttle`] controls the rate at which windows start.
 //!
 //! *Invariants.* A slot's buffer serves one window at a time and is not reused until its I/O has completed. Windows are
 //! read only from replicas in `S`. A job outlives neither its leg nor the mirror.
 //!
 //! *Failures.* The windows of a lost target wait until it reconnects or is dropped. With a metadata area, it then
-//! restarts (see [`crate::reconnect`]). A failed read is retried on the next source. If all sources fail, or if a write
-//! fails, the rebuild ends and the target is dropped. The volume stays available.
+//! restarts (see [`crate::rollback::reconnect`]). A failed read is retried on the next source. If all sources fail, or
+//! if a write fails, the rebuild ends and the target is dropped. The volume stays available.
 
 mod block_hashes;
 pub(crate) mod generations;
@@ -35,7 +36,7 @@ pub(crate) mod throttle;
 
 use std::sync::Arc;
 
-use crate::events::{Action, CopySlot, DropReason, Event, LegError, LegId, Op, Payload};
+use crate::events::{Action, BlockRange, CopySlot, DropReason, Event, LegError, LegId, Op, Payload};
 use crate::format::RegionBits;
 use crate::io::range_lock::{LockKey, LockKind};
 use crate::mirror::legs::{Leg, LegMask, Owner, Role};
@@ -284,7 +285,7 @@ impl Copies {
         self.jobs.is_empty() && self.is_idle()
     }
 
-    /// No window is in use.
+    /// Whether no window is in use.
     pub(crate) fn is_idle(&self) -> bool {
         self.windows.iter().all(|w| w.stage == Stage::Free)
     }
@@ -294,9 +295,9 @@ impl Copies {
     }
 
     /// Returns the range that a window is reading, if it must be verified.
-    pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<(u64, u32)> {
+    pub(crate) fn checked_part(&self, slot: CopySlot) -> Option<BlockRange> {
         let window = self.windows.get(slot.0 as usize).filter(|w| w.stage == Stage::Reading && !w.unverified)?;
-        Some((window.lba + u64::from(window.part.0), window.part.1))
+        Some(BlockRange { lba: window.lba + u64::from(window.part.0), blocks: window.part.1 })
     }
 
     /// Completes a run after its last window.
@@ -466,11 +467,8 @@ impl Mirror {
     pub(crate) fn step_copy(&mut self, slot: u32, out: &mut Vec<Action>) {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
         let (offset, blocks) = window.part;
-        let (range, payload, owner) = (
-            (window.lba + u64::from(offset), blocks),
-            Payload::Copy(CopySlot(slot)),
-            Owner::Copy { slot: CopySlot(slot) },
-        );
+        let range = BlockRange { lba: window.lba + u64::from(offset), blocks };
+        let (payload, owner) = (Payload::Copy(CopySlot(slot)), Owner::Copy { slot: CopySlot(slot) });
         match window.stage {
             Stage::Read | Stage::Writing if window.need.is_empty() => self.next_part(slot, out),
             Stage::Hashing => self.step_hashes(slot, window, out),
@@ -631,7 +629,7 @@ impl Mirror {
         // The flush covers only the regions copied so far. Later ones wait for the next flush.
         std::mem::swap(&mut job.unflushed, &mut job.flushing);
         let target = job.leg;
-        self.send(target, Owner::JoinFlush, Op::Flush, (0, 0), Payload::None, out);
+        self.send(target, Owner::JoinFlush, Op::Flush, BlockRange::EMPTY, Payload::None, out);
     }
 
     pub(crate) fn join_flush_done(&mut self, id: LegId, result: Result<(), LegError>, _out: &mut Vec<Action>) {
@@ -657,8 +655,8 @@ impl Mirror {
                     leg.unequal = false;
                     if leg.role == Role::Flushing {
                         leg.role = Role::Admitted;
-                        // The join must record a checkpoint that no image from before the end of the rebuild has (rule
-                        // 24).
+                        // The join must record a new checkpoint, so that a rollback to a disk image from before the end
+                        // of the rebuild is detected (rule 24).
                         if !injected!(self.options, Rule24JoinWithoutCheckpoint) {
                             self.require_checkpoint();
                         }
@@ -682,8 +680,8 @@ impl Mirror {
         let staying = |l: &Leg| l.role == Role::Member && l.eject.is_none();
         if !self.legs.iter().any(|l| staying(l) && !l.unequal) {
             // The source is being ejected. Any other replica can replace it, because all have every acknowledged write
-            // and no host I/O has been served. (One that may lack writes has a metadata area and is resynchronized by
-            // region.) The copy restarts, because its data came from the old source.
+            // and no host I/O has been served. (A replica that may lack writes has a metadata area and is
+            // resynchronized by region.) The copy restarts, because its data came from the old source.
             let unequal = self.legs.mask(|l| l.unequal);
             unequal.iter().for_each(|id| self.end_copy(id));
             // Wait for in-flight writes to the remaining replicas, which could otherwise overwrite data that is read or

@@ -1,18 +1,18 @@
 //! The fast path for common-case host I/O.
 //!
-//! In the steady state (see [`crate::quiet`]), nearly every input is one of two kinds. The first is a read or write
-//! that overlaps nothing and whose regions are active. The second is a successful leg completion that unblocks nothing
-//! but its own command. Neither needs queues or an action list, so [`Core::submit_fast`] and [`Core::complete_fast`] return
-//! the outcome as a single value. A driver may call them directly and fall back to [`Core::apply`], which also tries
-//! them first.
+//! In the steady state (see [`crate::io::steady_state`]), nearly every input is one of two kinds. The first is a read
+//! or write that overlaps nothing and whose regions are active. The second is a successful leg completion that unblocks
+//! nothing but its own command. Neither needs queues or an action list, so [`Mirror::submit_fast`] and
+//! [`Mirror::complete_fast`] return the outcome as a single value. A driver may call them directly and fall back to
+//! [`Mirror::apply`], which also tries them first.
 //!
 //! *Invariants.* Each function either has exactly the effect of the slow path (`tests` compares them), or does nothing
 //! and returns `None`. It checks all conditions before it changes any state.
 //!
 //! *Failures.* Any failure returns `None` and takes the slow path.
 
-use crate::events::{HostId, IoId, LegId, Nanos, Op};
-use crate::io::host::{HostOp, Stage};
+use crate::events::{HostId, IoId, LegId, LegIo, Nanos, Op};
+use crate::io::host::{HostKey, HostOp, Stage};
 use crate::io::range_lock::LockKind;
 use crate::mirror::legs::{IoIds, LegMask, Owner};
 use crate::mirror::{LockOwner, Mirror};
@@ -26,8 +26,8 @@ pub struct Sent {
 
 impl Sent {
     /// Returns the legs and their I/O IDs in submission order.
-    pub fn ios(self) -> impl Iterator<Item = (LegId, IoId)> {
-        self.legs.iter().map(move |leg| (leg, self.ids.on(leg)))
+    pub fn ios(self) -> impl Iterator<Item = LegIo> {
+        self.legs.iter().map(move |leg| LegIo { leg, io: self.ids.on(leg) })
     }
 }
 
@@ -79,7 +79,7 @@ impl Mirror {
         self.now = now;
         let need = if op == Op::Read { LegMask::EMPTY } else { legs };
         let started = HostOp { need, sent: legs, stage: Stage::Running, marked, ..HostOp::new(id, op, lba, blocks) };
-        let (slot, generation) = self.host.insert(started);
+        let HostKey { slot, generation } = self.host.insert(started);
         let key = self.locks.acquire_free(lba, end, kind, LockOwner::Host(slot));
         if let Some(live) = self.host.get_mut(slot) {
             live.lock = Some(key);
@@ -124,8 +124,8 @@ impl Mirror {
         Some(Answered::Waits)
     }
 
-    /// Whether a command can complete on the fast path: nothing waits for its range, and the record is stored (write)
-    /// or half of the lease remains (read).
+    /// Whether a command can complete on the fast path: nothing may be waiting for its range. In addition, a write
+    /// requires that the replicas have stored the record, and a read requires that half of the lease remains.
     #[inline(always)]
     fn may_answer(&self, now: Nanos, op: &HostOp) -> bool {
         let holds = match op.op {

@@ -295,9 +295,9 @@ fn common_io_takes_the_fast_path() {
         assert_eq!(core.submit_fast(2, HostId(102), Op::Read, 16, 0), None);
         let cold = core.submit_fast(2, HostId(102), Op::Write { fua: false }, REGION * 3, 8);
         assert_eq!(cold.is_none(), bits, "bits first");
-        let answers: Vec<_> = write.ios().map(|(leg, io)| core.complete_fast(3, leg, io, Nanos::MAX)).collect();
+        let answers: Vec<_> = write.ios().map(|LegIo { leg, io }| core.complete_fast(3, leg, io, Nanos::MAX)).collect();
         assert_eq!(answers, [Some(Answered::Waits), Some(Answered::Waits), Some(Answered::Host(HostId(100)))]);
-        let (leg, io) = read.ios().next().unwrap();
+        let LegIo { leg, io } = read.ios().next().unwrap();
         assert_eq!(core.complete_fast(300, leg, io, 200), None, "late");
         assert_eq!(core.complete_fast(300, LegId(leg.0 + 1), io, 500), None, "another leg's");
         assert_eq!(core.complete_fast(300, leg, io, 500), Some(Answered::Host(HostId(101))));

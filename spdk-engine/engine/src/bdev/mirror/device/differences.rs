@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
 use futures::future::join_all;
-use mirror_core::{IoId, LegId};
+use mirror_core::LegIo;
 use nvme_wire::Status;
 
 use super::{Device, LegRun, Part};
@@ -22,7 +22,7 @@ impl Device {
     pub(super) fn copy_differences(self: &Rc<Self>, core: &Core, run: LegRun, data: BufSlice, lba: u64) {
         let (device, reactor) = (Rc::clone(self), core.clone());
         core.spawn(async move {
-            let written = device.write_differences(&reactor, (run.leg, run.io), &data, lba).await;
+            let written = device.write_differences(&reactor, run.target(), &data, lba).await;
             device.run_done(&reactor, LegRun { part: Part::Data, ..run }, written.err().unwrap_or(Status::SUCCESS));
         });
     }
@@ -30,7 +30,7 @@ impl Device {
     async fn write_differences(
         &self,
         core: &Core,
-        (leg, io): (LegId, IoId),
+        LegIo { leg, io }: LegIo,
         data: &BufSlice,
         lba: u64,
     ) -> Result<(), IoStatus> {

@@ -14,7 +14,7 @@
 
 use std::rc::Rc;
 
-use mirror_core::{Answered, HostId, Input, IoId, LegError, LegId, Op, Sent};
+use mirror_core::{Answered, BlockRange, HostId, Input, IoId, LegError, LegId, LegIo, Op, Sent};
 use nvme_wire::Status;
 
 use super::{Device, LATE_NS, LegRun, Part, SEND_DECIDED};
@@ -26,6 +26,14 @@ pub(super) struct Port {
     device: Rc<Device>,
     leg: LegId,
     chan: Chan,
+}
+
+/// A host command that the fast path has accepted and that has not been sent to the legs yet.
+#[derive(Clone, Copy)]
+pub(super) struct QueuedCommand {
+    id: HostId,
+    op: Op,
+    sent: Sent,
 }
 
 /// Maps an operation to the one sent to a leg. Holes must read as zeroes on every replica (rule 5), so an unmap becomes
@@ -57,7 +65,7 @@ impl Device {
     }
 
     /// Starts a host I/O that is already stored in `hosts`.
-    pub(super) fn begin(self: &Rc<Self>, core: &Core, id: HostId, op: Op, (lba, blocks): (u64, u32)) {
+    pub(super) fn begin(self: &Rc<Self>, core: &Core, id: HostId, op: Op, BlockRange { lba, blocks }: BlockRange) {
         let now = self.advance(core.now());
         let sent = self.machine.borrow_mut().submit_fast(now, id, op, lba, blocks);
         match sent {
@@ -69,7 +77,7 @@ impl Device {
                 if decided.is_empty() {
                     core.notify(Rc::clone(self) as Rc<dyn IoSink>, SEND_DECIDED);
                 }
-                decided.push((id, op, sent));
+                decided.push(QueuedCommand { id, op, sent });
             }
             None => self.input_at(core, now, Input::Host { id, op, lba, blocks }),
         }
@@ -77,7 +85,7 @@ impl Device {
 
     /// Submits the I/O that the state machine accepted on the fast path.
     pub(super) fn send_decided(self: &Rc<Self>, core: &Core) {
-        for (id, op, sent) in self.decided.borrow_mut().drain(..) {
+        for QueuedCommand { id, op, sent } in self.decided.borrow_mut().drain(..) {
             self.send_host(core, id, op, sent);
         }
     }
@@ -88,33 +96,26 @@ impl Device {
         let Some(host) = hosts.get(id.0 as usize) else { return };
         let op = leg_op(op);
         let has_data = matches!(op, IoOp::Read | IoOp::Write { .. });
-        for (leg, io) in sent.ios() {
-            let Some(port) = ports.get(leg.0 as usize).and_then(Option::as_ref) else {
-                self.refuse(core, (leg, io), LegError::Gone);
+        for target in sent.ios() {
+            let Some(port) = ports.get(target.leg.0 as usize).and_then(Option::as_ref) else {
+                self.refuse(core, target, LegError::Gone);
                 continue;
             };
             let bufs = if has_data { share(&host.bufs) } else { Bufs::new() };
             let sink = Rc::clone(port) as Rc<dyn IoSink>;
-            port.chan.submit(core, Io::new(op, host.lba, host.blocks, bufs, sink, io.0));
+            port.chan.submit(core, Io::new(op, host.lba, host.blocks, bufs, sink, target.io.0));
         }
     }
 
     /// Sends an I/O to one leg.
-    pub(super) fn send_data(
-        self: &Rc<Self>,
-        core: &Core,
-        (leg, io): (LegId, IoId),
-        op: IoOp,
-        (lba, blocks): (u64, u64),
-        bufs: Bufs,
-    ) {
+    pub(super) fn send_data(self: &Rc<Self>, core: &Core, target: LegIo, op: IoOp, range: BlockRange, bufs: Bufs) {
         let ports = self.ports.borrow();
-        match ports.get(leg.0 as usize).and_then(Option::as_ref) {
+        match ports.get(target.leg.0 as usize).and_then(Option::as_ref) {
             Some(port) => {
                 let sink = Rc::clone(port) as Rc<dyn IoSink>;
-                port.chan.submit(core, Io::new(op, lba, blocks, bufs, sink, io.0));
+                port.chan.submit(core, Io::new(op, range.lba, u64::from(range.blocks), bufs, sink, target.io.0));
             }
-            None => self.refuse(core, (leg, io), LegError::Gone),
+            None => self.refuse(core, target, LegError::Gone),
         }
     }
 

@@ -11,11 +11,11 @@
 use std::rc::Rc;
 
 use addax_hugepages::{Buf, BufSlice};
-use mirror_core::{HASH_BYTES, IoId, LegError, LegId};
+use mirror_core::{BlockRange, HASH_BYTES, LegError, LegIo};
 use nvme_wire::hash::{HASH_SIZE, HASH_UNIT, KEY_SIZE, hashes};
 use uuid::Uuid;
 
-use super::{Device, Part};
+use super::{Device, LegRun, Part};
 use crate::bdev::IoOp;
 use crate::reactor::Core;
 
@@ -33,11 +33,11 @@ pub(super) fn fresh_key() -> BufSlice {
 }
 
 impl Device {
-    pub(super) fn hash_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), (lba, blocks): (u64, u32)) {
-        let Some(chan) = self.data_chan(leg) else { return self.refuse(core, (leg, io), LegError::Gone) };
-        let bytes = u64::from(blocks) * u64::from(self.block_size);
+    pub(super) fn hash_io(self: &Rc<Self>, core: &Core, target: LegIo, range: BlockRange) {
+        let Some(chan) = self.data_chan(target.leg) else { return self.refuse(core, target, LegError::Gone) };
+        let bytes = u64::from(range.blocks) * u64::from(self.block_size);
         let out = Buf::alloc_unpooled(hashes(bytes) as usize * HASH_SIZE).into_slice();
         let bufs = smallvec::smallvec![out.clone(), self.hash_key.borrow().clone()];
-        self.send(core, &chan, (leg, io, Part::Hashes(out)), IoOp::Hash, (lba, u64::from(blocks)), bufs);
+        self.send(core, &chan, LegRun::new(core, target, Part::Hashes(out)), IoOp::Hash, range, bufs);
     }
 }

@@ -13,9 +13,9 @@ use std::rc::Rc;
 
 use addax_hugepages::Buf;
 use mirror_core::format::META_BLOCK_BYTES;
-use mirror_core::{IoId, LegError, LegId, MetaOp};
+use mirror_core::{BlockRange, LegError, LegIo, MetaOp};
 
-use super::{Device, Part};
+use super::{Device, LegRun, Part};
 use crate::bdev::{Bufs, Chan, IoOp};
 use crate::reactor::Core;
 
@@ -38,31 +38,39 @@ impl LegChans {
 }
 
 impl Device {
-    pub(super) fn meta_io(self: &Rc<Self>, core: &Core, (leg, io): (LegId, IoId), op: MetaOp) {
-        let chans = self.legs.borrow().get(&leg).map(|l| l.chans.clone());
-        let Some(chans) = chans else { return self.refuse(core, (leg, io), LegError::Gone) };
-        let Some(chan) = chans.meta else { return self.refuse(core, (leg, io), LegError::Other) };
-        let per_block = META_BLOCK_BYTES as u64 / u64::from(chan.bdev().info().block_size);
+    pub(super) fn meta_io(self: &Rc<Self>, core: &Core, target: LegIo, op: MetaOp) {
+        let chans = self.legs.borrow().get(&target.leg).map(|l| l.chans.clone());
+        let Some(chans) = chans else { return self.refuse(core, target, LegError::Gone) };
+        let Some(chan) = chans.meta else { return self.refuse(core, target, LegError::Other) };
+        let per_block = META_BLOCK_BYTES as u32 / chan.bdev().info().block_size;
         match op {
             MetaOp::Read { block, blocks } => {
                 let into = Buf::alloc_unpooled(blocks as usize * META_BLOCK_BYTES).into_slice();
-                let range = (block * per_block, u64::from(blocks) * per_block);
+                let range = BlockRange { lba: block * u64::from(per_block), blocks: blocks * per_block };
                 let bufs = smallvec::smallvec![into.clone()];
-                self.send(core, &chan, (leg, io, Part::MetaRead(into)), IoOp::Read, range, bufs);
+                self.send(core, &chan, LegRun::new(core, target, Part::MetaRead(into)), IoOp::Read, range, bufs);
             }
             MetaOp::Write { block, data } => {
-                let range = (block * per_block, data.len() as u64 / META_BLOCK_BYTES as u64 * per_block);
+                let blocks = (data.len() / META_BLOCK_BYTES) as u32;
+                let range = BlockRange { lba: block * u64::from(per_block), blocks: blocks * per_block };
                 let bufs = smallvec::smallvec![Buf::copy_of(&data).into_slice()];
-                self.send(core, &chan, (leg, io, Part::MetaWrite), IoOp::Write { fua: true }, range, bufs);
+                self.send(
+                    core,
+                    &chan,
+                    LegRun::new(core, target, Part::MetaWrite),
+                    IoOp::Write { fua: true },
+                    range,
+                    bufs,
+                );
             }
         }
     }
 
     /// Flushes a completed metadata write. Returns false if no flush is needed.
-    pub(super) fn flush_meta(self: &Rc<Self>, core: &Core, leg: LegId, io: IoId) -> bool {
-        let chan = self.legs.borrow().get(&leg).and_then(|l| l.chans.meta.clone());
+    pub(super) fn flush_meta(self: &Rc<Self>, core: &Core, target: LegIo) -> bool {
+        let chan = self.legs.borrow().get(&target.leg).and_then(|l| l.chans.meta.clone());
         let Some(chan) = chan.filter(|chan| chan.bdev().info().write_cache) else { return false };
-        self.send(core, &chan, (leg, io, Part::MetaFlush), IoOp::Flush, (0, 0), Bufs::new());
+        self.send(core, &chan, LegRun::new(core, target, Part::MetaFlush), IoOp::Flush, BlockRange::EMPTY, Bufs::new());
         true
     }
 }
