@@ -61,8 +61,8 @@ spec:
             - { name: state, mountPath: {{ quote .Values.stateDir }} }
             - { name: dev, mountPath: /dev }
             - { name: kubelet, mountPath: {{ quote .Values.kubeletDir }}, mountPropagation: HostToContainer }
-            {{- range $place, $folder := .Values.agent.diskDirs }}
-            - { name: disks-{{ $place }}, mountPath: {{ quote $folder }}, mountPropagation: HostToContainer }
+            {{- range $place, $directory := .Values.agent.diskDirs }}
+            - { name: disks-{{ $place }}, mountPath: {{ quote $directory }}, mountPropagation: HostToContainer }
             {{- end }}
       volumes:
         {{- include "addax.tokenVolume" . | nindent 8 }}
@@ -70,6 +70,6 @@ spec:
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         # Contains the mounted file systems that the agent trims.
         - { name: kubelet, hostPath: { path: {{ quote .Values.kubeletDir }}, type: Directory } }
-        {{- range $place, $folder := .Values.agent.diskDirs }}
-        - { name: disks-{{ $place }}, hostPath: { path: {{ quote $folder }}, type: DirectoryOrCreate } }
+        {{- range $place, $directory := .Values.agent.diskDirs }}
+        - { name: disks-{{ $place }}, hostPath: { path: {{ quote $directory }}, type: DirectoryOrCreate } }
         {{- end }}

@@ -80,7 +80,7 @@ impl DataPlaneConfig {
 pub struct AgentConfig {
     /// Name of the node.
     pub node: String,
-    /// Where the gRPC server listens. Port 0 takes a free one; see [`Agent::address`].
+    /// Listen address of the gRPC server. Port 0 selects a free port; see [`Agent::address`].
     pub listen: SocketAddr,
     /// The data plane.
     pub data_plane: DataPlaneConfig,
@@ -129,7 +129,7 @@ pub struct Agent {
     listener: TcpListener,
     services: Services,
     plane: watch::Receiver<PlaneStatus>,
-    /// Stops everything except the server and the supervisor.
+    /// Stops the agent's background tasks, including the supervisor. The gRPC server has its own token.
     shutdown: CancellationToken,
 }
 

@@ -1,7 +1,8 @@
 //! Condition reasons that one component writes and another one acts on.
 //!
-//! A condition stores its reason as a string, as Kubernetes conditions do, so that a client can read reasons that it does not know.
-//! The string is the name of the variant. Code compares reasons through these enums and never inspects a condition's message.
+//! A condition stores its reason as a string, as Kubernetes conditions do, so that a client can read reasons that it
+//! does not know. The string is the name of the variant. Code compares reasons through these enums and never inspects a
+//! condition's message.
 
 use std::fmt;
 
@@ -115,7 +116,7 @@ reasons! {
         DataPlaneDown,
         /// A call to the data plane failed.
         DataPlaneFailed,
-        /// The agent failed to open the disk for a cause of its own.
+        /// The agent failed to open the disk because of an error in the agent itself.
         AgentFailed,
         /// The agent has no disk of this name.
         NotConfigured,
@@ -171,7 +172,7 @@ reasons! {
         Waiting,
         /// The data-plane process is being replaced.
         Replacing,
-        /// The image did not stay up, and the node rolled back.
+        /// The data-plane process did not run stably with the image, and the node rolled back.
         Failed,
     }
 }

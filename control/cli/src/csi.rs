@@ -90,9 +90,9 @@ async fn client(layout: Option<&Layout>, kubeconfig: Option<&Path>) -> Result<ku
     }
 }
 
-pub async fn run(verb: CsiCommand, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
+pub async fn run(command: CsiCommand, layout: Option<Layout>, kubeconfig: Option<&Path>) -> Result<()> {
     let (client, shutdown) = (client(layout.as_ref(), kubeconfig).await?, serve::on_signals()?);
-    let (ended, endpoint) = match verb {
+    let (ended, endpoint) = match command {
         CsiCommand::Controller { endpoint, tls_dir, token } => {
             let local = layout.filter(|_| kubeconfig.is_none()).map(|layout| TlsFiles::named(&layout.pki(), "admin"));
             let controller = token.controller(&client);

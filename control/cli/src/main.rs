@@ -80,27 +80,27 @@ enum Command {
     /// Manage volumes.
     Volume {
         #[command(subcommand)]
-        verb: commands::volume::VolumeCommand,
+        command: commands::volume::VolumeCommand,
     },
     /// Manage volume snapshots.
     Snapshot {
         #[command(subcommand)]
-        verb: commands::snapshot::SnapshotCommand,
+        command: commands::snapshot::SnapshotCommand,
     },
     /// Manage recurring jobs.
     RecurringJob {
         #[command(subcommand)]
-        verb: commands::recurring_job::RecurringJobCommand,
+        command: commands::recurring_job::RecurringJobCommand,
     },
     /// Manage the keys that hosts use to authenticate.
     HostSecret {
         #[command(subcommand)]
-        verb: commands::host_secret::HostSecretCommand,
+        command: commands::host_secret::HostSecretCommand,
     },
     /// View and change cluster-wide settings.
     Setting {
         #[command(subcommand)]
-        verb: commands::setting::SettingCommand,
+        command: commands::setting::SettingCommand,
     },
     /// List recent events, oldest first.
     #[command(after_help = "Example: addax events --warnings")]
@@ -108,22 +108,22 @@ enum Command {
     /// Manage the disks of nodes.
     Disk {
         #[command(subcommand)]
-        verb: commands::disk::DiskOpKind,
+        command: commands::disk::DiskCommand,
     },
     /// Manage nodes.
     Node {
         #[command(subcommand)]
-        verb: commands::node::NodeCommand,
+        command: commands::node::NodeCommand,
     },
     /// Manage data-plane versions and live upgrades.
     EngineImage {
         #[command(subcommand)]
-        verb: commands::engine_image::EngineImageCommand,
+        command: commands::engine_image::EngineImageCommand,
     },
     /// Manage orphans: data on disks that belongs to no replica.
     Orphan {
         #[command(subcommand)]
-        verb: commands::orphan::OrphanCommand,
+        command: commands::orphan::OrphanCommand,
     },
     /// Show live I/O statistics of attached volumes, busiest first.
     #[command(after_help = "Example: addax top --replicas")]
@@ -146,7 +146,7 @@ enum Command {
     /// Manage hugepages for the data plane. Hugepages are optional.
     Hugepages {
         #[command(subcommand)]
-        verb: commands::hugepages::HugepagesCommand,
+        command: commands::hugepages::HugepagesCommand,
     },
     /// Check whether this machine can run a node and attach volumes: kernel, modules, hugepages, multipath, ports and
     /// disks.
@@ -183,7 +183,7 @@ enum Command {
     /// Run a plugin of the CSI driver.
     Csi {
         #[command(subcommand)]
-        verb: csi::CsiCommand,
+        command: csi::CsiCommand,
     },
     /// Run a node's manager.
     #[command(after_help = "Example: addax manager --node node-1")]
@@ -285,44 +285,46 @@ async fn run(cli: Cli) -> Result<()> {
             }
             Ok(())
         }
-        Command::Volume { verb } => {
-            commands::volume::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet)
+        Command::Volume { command } => {
+            commands::volume::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
                 .await
         }
-        Command::Snapshot { verb } => {
-            commands::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet)
+        Command::Snapshot { command } => {
+            commands::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
                 .await
         }
-        Command::RecurringJob { verb } => {
+        Command::RecurringJob { command } => {
             let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
-            commands::recurring_job::run(&client, verb, cli.output, cli.quiet).await
+            commands::recurring_job::run(&client, command, cli.output, cli.quiet).await
         }
-        Command::HostSecret { verb } => {
-            commands::host_secret::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+        Command::HostSecret { command } => {
+            commands::host_secret::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output).await
         }
-        Command::Setting { verb } => {
-            commands::setting::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+        Command::Setting { command } => {
+            commands::setting::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output).await
         }
         Command::Events(args) => {
             commands::events::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, None, &args, cli.output).await
         }
-        Command::Disk { verb } => {
-            commands::disk::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
+        Command::Disk { command } => {
+            commands::disk::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
+                .await
         }
-        Command::Node { verb } => {
-            commands::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output, cli.quiet).await
+        Command::Node { command } => {
+            commands::node::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
+                .await
         }
-        Command::EngineImage { verb } => {
+        Command::EngineImage { command } => {
             commands::engine_image::run(
                 &client(&layout?, cli.kubeconfig.as_deref()).await?,
-                verb,
+                command,
                 cli.output,
                 cli.quiet,
             )
             .await
         }
-        Command::Orphan { verb } => {
-            commands::orphan::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, verb, cli.output).await
+        Command::Orphan { command } => {
+            commands::orphan::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output).await
         }
         Command::Top(args) => {
             commands::top::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output).await
@@ -343,7 +345,7 @@ async fn run(cli: Cli) -> Result<()> {
             commands::uninstall::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, &args, cli.output, cli.quiet)
                 .await
         }
-        Command::Hugepages { verb } => commands::hugepages::run(verb, cli.output),
+        Command::Hugepages { command } => commands::hugepages::run(command, cli.output),
         Command::Doctor(args) => doctor::run(&args, cli.output),
         Command::SupportBundle { file } => {
             let layout = layout?;
@@ -355,7 +357,7 @@ async fn run(cli: Cli) -> Result<()> {
             clap_complete::generate(shell, &mut Cli::command(), "addax", &mut std::io::stdout());
             Ok(())
         }
-        Command::Csi { verb } => csi::run(verb, layout.ok(), cli.kubeconfig.as_deref()).await,
+        Command::Csi { command } => csi::run(command, layout.ok(), cli.kubeconfig.as_deref()).await,
         Command::Apiserver => serve::apiserver(&layout?).await,
         Command::ClusterController(args) => serve::cluster_controller(args, cli.kubeconfig.as_deref()).await,
         Command::Agent(AgentArgs { supervise: true, .. }) => restart::keep().await,

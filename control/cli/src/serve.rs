@@ -258,7 +258,7 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
         // Nodes of a local cluster may have to share cores.
         extra_args.push("--disable-cpumask-locks".to_owned());
     }
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let config = addax_agent::AgentConfig {
         node: name.to_owned(),
         listen: agent,
@@ -266,7 +266,7 @@ pub async fn agent(layout: &Layout, args: &NodeArgs, kubeconfig: Option<&Path>, 
             program: given.socket.is_none().then_some(chosen),
             address: SocketAddr::new(agent.ip(), data_port),
             rpc_socket: given.socket.unwrap_or_else(|| layout.engine_socket(name)),
-            cores: given.cores.unwrap_or_else(|| format!("[{}]", index % processors)),
+            cores: given.cores.unwrap_or_else(|| format!("[{}]", index % cpus)),
             memory_mib: given.memory_mib.unwrap_or(if is_bundled { ENGINE_MEMORY_MIB } else { UPSTREAM_MEMORY_MIB }),
             hugepages: given.hugepages,
             extra_args,

@@ -212,13 +212,13 @@ mod tests {
 
     #[test]
     fn nothing_is_attached_before_the_volume_is_detached_in_full() {
-        let wish = || attachment("v").ticket("a", TicketType::Api, "n2");
-        let creating = seen().with(volume("v")).with(wish());
+        let desired = || attachment("v").ticket("a", TicketType::Api, "n2");
+        let creating = seen().with(volume("v")).with(desired());
         assert_eq!(chosen(&creating), "");
         assert!(message(&creating, "a").contains("being created"));
-        let engine_left = seen().with(detached()).with(wish()).with(engine("v").on("n1"));
+        let engine_left = seen().with(detached()).with(desired()).with(engine("v").on("n1"));
         assert_eq!(chosen(&engine_left), "");
-        let deleting = seen().with(detached().deleting()).with(wish());
+        let deleting = seen().with(detached().deleting()).with(desired());
         assert_eq!(chosen(&deleting), "");
         assert!(message(&deleting, "a").contains("being deleted"));
     }
@@ -237,12 +237,12 @@ mod tests {
         #[test]
         fn no_ticket_outranks_the_winner(tickets in proptest::collection::btree_map("[a-d]{1,2}", (0..3_usize, 1..3_usize), 1..6)) {
             let types = [TicketType::Api, TicketType::CsiAttacher, TicketType::Maintenance];
-            let mut wishes = attachment("v");
+            let mut requests = attachment("v");
             for (id, (type_, node)) in &tickets {
-                wishes = wishes.ticket(id, types[*type_], &format!("n{node}"));
+                requests = requests.ticket(id, types[*type_], &format!("n{node}"));
             }
             let best = tickets.iter().map(|(id, (type_, node))| (std::cmp::Reverse(types[*type_].priority()), id, node)).min().unwrap();
-            prop_assert_eq!(chosen(&seen().with(detached()).with(wishes)), format!("n{}", best.2));
+            prop_assert_eq!(chosen(&seen().with(detached()).with(requests)), format!("n{}", best.2));
         }
     }
 }

@@ -520,7 +520,8 @@ mod tests {
     #[test]
     fn a_start_that_failed_does_not_keep_an_unwanted_engine_from_being_stopped() {
         let target = CallTarget::Engine("v".to_owned());
-        let failed = |wish| seen().with(agent("n1")).with(wish).with(failure("n1", target.clone(), "no member", 10));
+        let failed =
+            |desired| seen().with(agent("n1")).with(desired).with(failure("n1", target.clone(), "no member", 10));
         let state = |seen: &Observed| {
             let after = seen.apply(&plan(seen, "v-e", at(0)));
             after.engines.get("v-e").unwrap().status.as_ref().unwrap().current_state

@@ -127,16 +127,16 @@ impl Controller {
     /// Takes and confirms snapshots. The caller must hold the locks of their volumes.
     pub(super) async fn take(
         &self,
-        wishes: &[SnapshotRequest],
+        requests: &[SnapshotRequest],
         purpose: Purpose<'_>,
         freezes: bool,
     ) -> Result<Vec<Snapshot>> {
         let mut found = Vec::new();
-        for wish in wishes {
-            let Some(snapshot) = self.objects.find::<Snapshot>(&wish.name).await? else { continue };
+        for desired in requests {
+            let Some(snapshot) = self.objects.find::<Snapshot>(&desired.name).await? else { continue };
             let is_for_this = purpose.labels().iter().all(|(name, value)| snapshot.labels().get(name) == Some(value));
-            if snapshot.spec.volume != wish.volume || !is_for_this {
-                let (name, volume) = (&wish.name, &snapshot.spec.volume);
+            if snapshot.spec.volume != desired.volume || !is_for_this {
+                let (name, volume) = (&desired.name, &snapshot.spec.volume);
                 return Err(Status::already_exists(format!(
                     "a different snapshot {name} already exists, of volume {volume}"
                 )));
@@ -145,17 +145,17 @@ impl Controller {
         }
         // Confirmation starts only after all snapshots have succeeded, so one confirmed snapshot vouches for the
         // others.
-        if found.len() < wishes.len() || found.iter().any(is_deleting) || !found.iter().any(is_confirmed) {
-            try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await?;
+        if found.len() < requests.len() || found.iter().any(is_deleting) || !found.iter().any(is_confirmed) {
+            try_join_all(requests.iter().map(|desired| self.volume(&desired.volume))).await?;
             try_join_all(found.iter().map(|left| self.remove(left.name_any()))).await?;
-            let taken = self.attempt(wishes, purpose, freezes).await;
-            for wish in wishes.iter().filter(|_| taken.is_err()) {
-                self.forget(&wish.name).await?;
+            let taken = self.attempt(requests, purpose, freezes).await;
+            for desired in requests.iter().filter(|_| taken.is_err()) {
+                self.forget(&desired.name).await?;
             }
             taken?;
         }
         let confirmed = json!({"metadata": {"annotations": {names::CONFIRMED: "true"}}});
-        try_join_all(wishes.iter().map(|wish| self.objects.patch(&wish.name, confirmed.clone()))).await
+        try_join_all(requests.iter().map(|desired| self.objects.patch(&desired.name, confirmed.clone()))).await
     }
 
     async fn remove(&self, name: String) -> Result<()> {
@@ -168,9 +168,9 @@ impl Controller {
     }
 
     /// Returns the nodes that use each volume. With `strict`, fails if a volume is writable and cannot be frozen.
-    async fn users(&self, wishes: &[SnapshotRequest], strict: bool) -> Result<Users> {
+    async fn users(&self, requests: &[SnapshotRequest], strict: bool) -> Result<Users> {
         let mut all = Vec::new();
-        for SnapshotRequest { volume, .. } in wishes {
+        for SnapshotRequest { volume, .. } in requests {
             let attachment = self.attachment(volume).await?;
             let nodes = tickets::nodes(&attachment);
             let is_raw = nodes.values().any(|terms| terms.block && !terms.read_only);
@@ -184,16 +184,16 @@ impl Controller {
         Ok(all)
     }
 
-    async fn attempt(&self, wishes: &[SnapshotRequest], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
-        let (strict, id) = (wishes.len() > 1, uuid::Uuid::new_v4().to_string());
-        let users = self.users(wishes, strict).await?;
+    async fn attempt(&self, requests: &[SnapshotRequest], purpose: Purpose<'_>, freezes: bool) -> Result<()> {
+        let (strict, id) = (requests.len() > 1, uuid::Uuid::new_v4().to_string());
+        let users = self.users(requests, strict).await?;
         let mut written = Vec::new();
-        for (wish, nodes) in wishes.iter().zip(&users).filter(|_| freezes) {
+        for (desired, nodes) in requests.iter().zip(&users).filter(|_| freezes) {
             let writer = nodes.iter().find(|(_, terms)| !terms.block && !terms.read_only);
-            written.extend(writer.map(|(node, _)| (wish.volume.clone(), node.clone())));
+            written.extend(writer.map(|(node, _)| (desired.volume.clone(), node.clone())));
         }
         let (frozen, others): (Vec<&SnapshotRequest>, Vec<&SnapshotRequest>) =
-            wishes.iter().partition(|wish| written.iter().any(|(volume, _)| *volume == wish.volume));
+            requests.iter().partition(|desired| written.iter().any(|(volume, _)| *volume == desired.volume));
         self.take_all(&others, purpose).await?;
         let taken = async {
             self.ask_all(&written, Step::Freeze, &id).await?;
@@ -203,12 +203,12 @@ impl Controller {
         let taken = taken.await;
         try_join_all(written.iter().map(|(volume, _)| freeze::withdraw(&self.objects, volume))).await?;
         taken?;
-        if strict && self.users(wishes, strict).await? != users {
+        if strict && self.users(requests, strict).await? != users {
             return Err(Status::aborted(
                 "a volume of the group was published or unpublished while the snapshots were being taken",
             ));
         }
-        try_join_all(wishes.iter().map(|wish| self.volume(&wish.volume))).await.map(drop)
+        try_join_all(requests.iter().map(|desired| self.volume(&desired.volume))).await.map(drop)
     }
 
     /// Waits for all requests even if one fails. Otherwise a request in flight could arrive after its withdrawal.
@@ -217,8 +217,8 @@ impl Controller {
         join_all(asked).await.into_iter().collect()
     }
 
-    async fn take_all(&self, wishes: &[&SnapshotRequest], purpose: Purpose<'_>) -> Result<()> {
-        join_all(wishes.iter().map(|wish| self.take_one(wish, purpose))).await.into_iter().collect()
+    async fn take_all(&self, requests: &[&SnapshotRequest], purpose: Purpose<'_>) -> Result<()> {
+        join_all(requests.iter().map(|desired| self.take_one(desired, purpose))).await.into_iter().collect()
     }
 
     async fn take_one(&self, SnapshotRequest { name, volume }: &SnapshotRequest, purpose: Purpose<'_>) -> Result<()> {
@@ -305,12 +305,12 @@ impl Controller {
         {
             return Err(Status::already_exists(format!("group snapshot {id} already exists with different volumes")));
         }
-        let wish = |volume: &&str| SnapshotRequest {
+        let desired = |volume: &&str| SnapshotRequest {
             name: names::derived("member", &format!("{id} {volume}")),
             volume: (*volume).to_owned(),
         };
-        let wishes: Vec<SnapshotRequest> = volumes.iter().map(wish).collect();
-        self.group(&id, &self.take(&wishes, Purpose::Group(&id), true).await?).await
+        let requests: Vec<SnapshotRequest> = volumes.iter().map(desired).collect();
+        self.group(&id, &self.take(&requests, Purpose::Group(&id), true).await?).await
     }
 
     async fn members(&self, group: &str) -> Result<Vec<Snapshot>> {

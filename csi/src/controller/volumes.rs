@@ -126,8 +126,8 @@ impl Controller {
         };
         if let (Some(Source::Volume(from)), None) = (&origin.source, present_size(&volume)) {
             let _turn = self.locks.take(&[from]).await?;
-            let wish = SnapshotRequest { name: clone_snapshot(&name), volume: from.clone() };
-            self.take(&[wish], Purpose::Clone(&name), true).await?;
+            let desired = SnapshotRequest { name: clone_snapshot(&name), volume: from.clone() };
+            self.take(&[desired], Purpose::Clone(&name), true).await?;
         }
         let timeout = Backoff::new();
         while present_size(&volume).is_none() {

@@ -72,12 +72,13 @@ impl Plugin {
         };
         let (read_only, volume) = (how.read_only, name.clone());
         let how = VolumeAccess { read_only: false, ..how };
-        let wish = Stage { path: request.target_path.clone().into(), how, mkfs_options: Vec::new(), passphrases: None };
+        let desired =
+            Stage { path: request.target_path.clone().into(), how, mkfs_options: Vec::new(), passphrases: None };
         let is_new = self.objects.find::<addax_api::Volume>(&name).await?.is_none();
         let published = async {
             controller.create(create).await?;
             controller.publish(publish).await?;
-            self.blocking(move |steps| steps.stage_inline(&volume, &wish, read_only)).await
+            self.blocking(move |steps| steps.stage_inline(&volume, &desired, read_only)).await
         };
         let published = published.await;
         // The kubelet does not unpublish after an error that it considers final, so clean up here. A volume that

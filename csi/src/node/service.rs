@@ -70,8 +70,8 @@ impl pb::node_server::Node for Plugin {
             let (volume, path) =
                 (volume(&request.volume_id)?, absolute("staging_target_path", &request.staging_target_path)?);
             let how = how(request.volume_capability.as_ref(), &request.publish_context, false)?;
-            let wish = Stage::new(path, how, &request.volume_context, &request.secrets)?;
-            this.with_lock(volume, move |steps, volume| steps.stage(volume, &wish)).await?;
+            let desired = Stage::new(path, how, &request.volume_context, &request.secrets)?;
+            this.with_lock(volume, move |steps, volume| steps.stage(volume, &desired)).await?;
             Ok(pb::NodeStageVolumeResponse {})
         })
         .await

@@ -80,7 +80,7 @@ pub struct Steps {
 /// State of a staging operation in progress.
 struct Staging<'a> {
     volume: &'a str,
-    wish: &'a Stage,
+    desired: &'a Stage,
     raw: Device,
     /// Formatting marker of the Volume.
     formatting: Option<String>,
@@ -179,9 +179,9 @@ impl Steps {
         }
     }
 
-    pub fn stage(&self, volume: &str, wish: &Stage) -> Result<()> {
-        let (how, old) = (VolumeAccess { group: None, ..wish.how.clone() }, self.load(volume)?.unwrap_or_default());
-        let record = Record { path: wish.path.clone(), how, ..old.clone() };
+    pub fn stage(&self, volume: &str, desired: &Stage) -> Result<()> {
+        let (how, old) = (VolumeAccess { group: None, ..desired.how.clone() }, self.load(volume)?.unwrap_or_default());
+        let record = Record { path: desired.path.clone(), how, ..old.clone() };
         if old != Record::default() && old != record && self.host.mounted(&old.point())?.is_some() {
             let said = format!(
                 "volume {volume} is already staged at {} as {}",
@@ -199,7 +199,7 @@ impl Steps {
         let mapping = self.host.mapping(&name)?;
         let is_stale =
             mapping.as_ref().is_some_and(|(_, under)| under.as_ref().map(|one| one.number) != Some(raw.number));
-        let top = match &wish.passphrases {
+        let top = match &desired.passphrases {
             Some(_) => mapping.as_ref().filter(|_| !is_stale).map(|(device, _)| device.number),
             None => Some(raw.number),
         };
@@ -210,19 +210,19 @@ impl Steps {
             self.change(Change::Close { name: &name })?;
         }
         if !is_mounted {
-            let read_only = wish.how.read_only && (wish.how.block || wish.how.shared);
+            let read_only = desired.how.read_only && (desired.how.block || desired.how.shared);
             self.change(Change::Protect { device: &raw.path, read_only })?;
         }
         // The mark becomes an argument of mkfs and cryptsetup.
         let formatting = access.formatting.filter(|mark| uuid::Uuid::try_parse(mark).is_ok());
-        let mut staging = Staging { volume, wish, raw, formatting };
-        let device = match &wish.passphrases {
+        let mut staging = Staging { volume, desired, raw, formatting };
+        let device = match &desired.passphrases {
             Some(passphrases) => self.decrypt(&mut staging, passphrases)?,
             None => staging.raw.clone(),
         };
         if !is_mounted {
-            self.change(Change::File(FileChange::Directory(&wish.path)))?;
-            if wish.how.block {
+            self.change(Change::File(FileChange::Directory(&desired.path)))?;
+            if desired.how.block {
                 self.mark(&mut staging, None)?;
                 self.change(Change::File(FileChange::Empty(&point)))?;
                 self.change(Change::Bind { from: &device.path, to: &point })?;
@@ -232,16 +232,16 @@ impl Steps {
         }
         // The volume may be larger than its source, or may have been expanded while it was not staged.
         self.grow(&record, &device)?;
-        self.give_to_group(&wish.path, &wish.how)
+        self.give_to_group(&desired.path, &desired.how)
     }
 
     /// Stages an inline volume directly at its target path. It is formatted even if it will be used read-only.
-    pub fn stage_inline(&self, volume: &str, wish: &Stage, read_only: bool) -> Result<()> {
-        if read_only && self.host.mounted(&wish.path)?.is_some_and(|found| found.read_only) {
+    pub fn stage_inline(&self, volume: &str, desired: &Stage, read_only: bool) -> Result<()> {
+        if read_only && self.host.mounted(&desired.path)?.is_some_and(|found| found.read_only) {
             return Ok(());
         }
-        self.stage(volume, wish)?;
-        if read_only { self.change(Change::Restrict { path: &wish.path }) } else { Ok(()) }
+        self.stage(volume, desired)?;
+        if read_only { self.change(Change::Restrict { path: &desired.path }) } else { Ok(()) }
     }
 
     /// Detects the contents of a device. The check for zeroes reads the raw device from `offset`, because decrypted
@@ -278,7 +278,7 @@ impl Steps {
                 ))),
             };
         }
-        if staging.wish.how.read_only {
+        if staging.desired.how.read_only {
             return Err(Status::failed_precondition(format!(
                 "volume {volume} has no {name} yet, and cannot be formatted because it is read-only on this \
                  node"
@@ -295,7 +295,7 @@ impl Steps {
     /// Opens an encrypted volume and returns its mapping. Creates the LUKS header or rotates the passphrase if
     /// necessary.
     fn decrypt(&self, staging: &mut Staging<'_>, Passphrases { current, previous }: &Passphrases) -> Result<Device> {
-        let (volume, raw, how) = (staging.volume, staging.raw.clone(), &staging.wish.how);
+        let (volume, raw, how) = (staging.volume, staging.raw.clone(), &staging.desired.how);
         let (device, name) = (raw.path.as_path(), &mapping_name(volume));
         let encrypt = |uuid: &str| self.change(Change::Encrypt { device, uuid, key: current });
         let holds = self.format(staging, &self.content(&raw, &raw, 0)?, Format::Luks, encrypt)?;
@@ -359,7 +359,7 @@ impl Steps {
 
     fn mount(&self, staging: &mut Staging<'_>, top: &Device) -> Result<()> {
         let (volume, Stage { path, how, mkfs_options: options, .. }, device) =
-            (staging.volume, staging.wish, top.path.as_path());
+            (staging.volume, staging.desired, top.path.as_path());
         let found = self.content(top, &staging.raw, staging.raw.size.saturating_sub(top.size))?;
         let new = how.file_system.unwrap_or_default();
         let make = |uuid: &str| self.change(Change::Format { device, file_system: new, uuid, options });

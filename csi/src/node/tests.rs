@@ -40,7 +40,7 @@ struct Scene {
     machine: Arc<Machine>,
     cluster: Arc<OneVolume>,
     steps: Steps,
-    wish: Stage,
+    desired: Stage,
     target: PathBuf,
     _directory: tempfile::TempDir,
 }
@@ -78,23 +78,25 @@ impl Scene {
             VolumeAccess { block, group: (!block).then_some(7), ..VolumeAccess::default() },
             map(&[("encrypted", &encrypted.to_string())]),
         );
-        let wish = Stage::new(directory.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
-        Self { machine, cluster, steps, wish, target: directory.path().join("target"), _directory: directory }
+        let desired =
+            Stage::new(directory.path().join("staging"), how, &context, &map(&[("passphrase", "old")])).unwrap();
+        Self { machine, cluster, steps, desired, target: directory.path().join("target"), _directory: directory }
     }
 
     fn stage_with(&self, secrets: &[(&str, &str)]) -> Result<()> {
-        let context = map(&[("encrypted", &self.wish.passphrases.is_some().to_string())]);
-        self.steps.stage("v", &Stage::new(self.wish.path.clone(), self.wish.how.clone(), &context, &map(secrets))?)
+        let context = map(&[("encrypted", &self.desired.passphrases.is_some().to_string())]);
+        self.steps
+            .stage("v", &Stage::new(self.desired.path.clone(), self.desired.how.clone(), &context, &map(secrets))?)
     }
 
     fn call(&self, call: Call) -> Result<()> {
-        let reader = VolumeAccess { read_only: true, ..self.wish.how.clone() };
+        let reader = VolumeAccess { read_only: true, ..self.desired.how.clone() };
         match call {
-            Call::Stage => self.steps.stage("v", &self.wish),
+            Call::Stage => self.steps.stage("v", &self.desired),
             Call::Rotate => self.stage_with(&[("passphrase", "new"), ("previousPassphrase", "old")]),
-            Call::Publish => self.steps.publish("v", &self.wish.path, &self.target, &reader),
+            Call::Publish => self.steps.publish("v", &self.desired.path, &self.target, &reader),
             Call::Unpublish => self.steps.unpublish("v", &self.target),
-            Call::Unstage => self.steps.unstage("v", &self.wish.path),
+            Call::Unstage => self.steps.unstage("v", &self.desired.path),
         }
     }
 
@@ -114,15 +116,15 @@ impl Scene {
             Call::Stage | Call::Rotate => {
                 assert_eq!((state.mounts.len(), state.connections.len()), (1, 1));
                 assert_eq!(self.cluster.1.lock().unwrap().formatting, None);
-                assert!(call == Call::Stage || self.wish.passphrases.is_none() || passphrases == [Key::new("new")]);
+                assert!(call == Call::Stage || self.desired.passphrases.is_none() || passphrases == [Key::new("new")]);
             }
             Call::Publish => {
-                assert!(if self.wish.how.block { is_protected } else { state.mounts[&self.target].read_only })
+                assert!(if self.desired.how.block { is_protected } else { state.mounts[&self.target].read_only })
             }
             Call::Unpublish => assert!(!state.mounts.contains_key(&self.target) && !self.target.exists()),
             Call::Unstage => {
                 assert!(state.is_clean(), "{state:?}");
-                assert_eq!(self.wish.path.read_dir().map_or(0, Iterator::count), 0);
+                assert_eq!(self.desired.path.read_dir().map_or(0, Iterator::count), 0);
                 assert!(!self.steps.state.join("v.json").exists());
             }
         }
@@ -195,7 +197,7 @@ fn a_device_with_data_is_never_formatted() {
         (false, luks, Layer::Zeroes, "needs encrypted"),
     ] {
         let mut scene = Scene::new(false, encrypted);
-        scene.wish.how.file_system = Some(FileSystem::Ext4);
+        scene.desired.how.file_system = Some(FileSystem::Ext4);
         scene.disk(|disk| {
             *disk = Disk { outer, inner, used: true, passphrases: vec![Key::new("old")], read_only: false }
         });
@@ -231,12 +233,12 @@ fn a_volume_is_staged_once_and_stays_while_it_is_published() {
     let scene = Scene::new(false, false);
     assert_eq!(scene.call(Call::Publish).unwrap_err().code(), Code::FailedPrecondition);
     scene.calls(&[Call::Stage, Call::Publish]);
-    let elsewhere = Stage { path: scene.target.with_extension("2"), ..scene.wish.clone() };
+    let elsewhere = Stage { path: scene.target.with_extension("2"), ..scene.desired.clone() };
     assert_eq!(scene.steps.stage("v", &elsewhere).unwrap_err().code(), Code::FailedPrecondition);
-    let otherwise = Stage { how: VolumeAccess { read_only: true, ..VolumeAccess::default() }, ..scene.wish.clone() };
+    let otherwise = Stage { how: VolumeAccess { read_only: true, ..VolumeAccess::default() }, ..scene.desired.clone() };
     assert_eq!(scene.steps.stage("v", &otherwise).unwrap_err().code(), Code::AlreadyExists);
     assert_eq!(
-        scene.steps.publish("v", &scene.wish.path, &scene.target, &scene.wish.how).unwrap_err().code(),
+        scene.steps.publish("v", &scene.desired.path, &scene.target, &scene.desired.how).unwrap_err().code(),
         Code::AlreadyExists
     );
     assert_eq!(scene.call(Call::Unstage).unwrap_err().code(), Code::FailedPrecondition);

@@ -1,8 +1,9 @@
 //! Opens the lvstore of a declared disk, after deciding whether the device may be used or formatted.
 //!
-//! [`Attach`] inspects the device and the data plane, and [`decide_use`] decides. The agent reads local devices itself,
-//! including the lvstore name, and the data plane opens only accepted devices, because opening an lvstore writes to it.
-//! A remote namespace can only be inspected by having the data plane open it.
+//! [`Attach`] inspects the device and the data plane, and [`decide_use`] decides whether to open, format or reject the
+//! device. The agent reads local devices itself, including the lvstore name, and the data plane opens only accepted
+//! devices, because opening an lvstore writes to it. A remote namespace can only be inspected by having the data plane
+//! open it.
 //!
 //! *Invariants.*
 //! - [`Step::Form`] is returned only for a disk that has no recorded identity and may be formatted. Its device must be
@@ -39,8 +40,8 @@ const MD_PAGES_PER_100_CLUSTERS: u32 = 10;
 /// Minimum number of metadata pages, capped at the disk's cluster count. Small disks need it because every snapshot of
 /// every replica is an lvol too.
 const MD_PAGES_MIN: u64 = 2048;
-/// Clusters per metadata page up to which a new lvstore can grow. Growth adds no metadata pages, and one page describes 512 clusters
-/// of one lvol at best.
+/// Growth limit of a new lvstore, in clusters per metadata page. Growth adds no metadata pages, and one page describes
+/// at most 512 clusters of one lvol.
 const GROWTH_CLUSTERS_PER_MD_PAGE: u64 = 100;
 
 /// Why a disk is not used.
@@ -117,26 +118,26 @@ enum UseDecision {
 
 /// Returns the name of a disk's base bdev.
 fn base_bdev(record: &DiskRecord) -> String {
-    match &record.wish.place {
+    match &record.desired.place {
         Place::Nvme { nsid, .. } => format!("{}n{nsid}", controller(record)),
-        _ => format!("d.{}", record.wish.name),
+        _ => format!("d.{}", record.desired.name),
     }
 }
 
 fn controller(record: &DiskRecord) -> String {
-    format!("dn.{}", record.wish.name)
+    format!("dn.{}", record.desired.name)
 }
 
 /// Decides how to handle a disk without a recorded identity. `device` is the identity of its device.
 fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
-    let wish = &record.wish;
-    let may_erase = |print: &str| wish.create && !print.is_empty() && wish.erase == print;
+    let desired = &record.desired;
+    let may_erase = |print: &str| desired.create && !print.is_empty() && desired.erase == print;
     let refuse = |reason, message: String, fingerprint: String| {
         UseDecision::Refuse(Refusal { fingerprint, ..NotReady::lasting(reason, message).into() })
     };
     let is_begun_here = begun(record, device).is_some();
     match seen {
-        Seen::Local(Content::Empty) if wish.create => UseDecision::Form { wipe: false },
+        Seen::Local(Content::Empty) if desired.create => UseDecision::Form { wipe: false },
         Seen::Local(Content::Empty) => refuse(
             DiskReason::NoLvstore,
             "the device is empty: there is no lvstore to import".to_owned(),
@@ -167,7 +168,7 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
             }
         }
         // This agent's format was interrupted. An lvstore that has been in use never looks like this.
-        Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if is_begun_here && wish.create => {
+        Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if is_begun_here && desired.create => {
             UseDecision::Form { wipe: true }
         }
         Seen::Local(Content::Blobstore { fingerprint, .. }) => refuse(
@@ -189,7 +190,7 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
 
 /// Like [`decide_use`], for a device that holds an lvstore.
 fn decide_lvstore_use(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, fingerprint: String) -> UseDecision {
-    if begun(record, device) == Some(name) || !record.wish.create {
+    if begun(record, device) == Some(name) || !record.desired.create {
         return UseDecision::Open { uuid, name: name.to_owned() };
     }
     let text = format!("the device holds the lvstore '{name}' ({uuid}): import it, or erase it");
@@ -206,7 +207,7 @@ pub(super) struct Attach<'a> {
     pub(super) plane: &'a Plane,
     pub(super) record: &'a DiskRecord,
     pub(super) node: &'a str,
-    /// Where a local device is opened, if not at its path.
+    /// An alternative path through which to open a local device. If `None`, the disk's configured path is used.
     pub(super) via: Option<PathBuf>,
 }
 
@@ -260,7 +261,7 @@ impl Attach<'_> {
         if step.as_ref().is_err_and(|refusal| refusal.away.lasting)
             && let Err(error) = self.close().await
         {
-            tracing::warn!(disk = %self.record.wish.name, %error, "cannot close a device that is not used");
+            tracing::warn!(disk = %self.record.desired.name, %error, "cannot close a device that is not used");
         }
         (device, step)
     }
@@ -279,20 +280,21 @@ impl Attach<'_> {
         }
     }
 
-    /// A handle to the local device on which the data plane has the lvstore open.
+    /// Returns a handle to the local device on which the data plane has the lvstore open.
     pub(super) async fn hold_open(&self, lvstore: Uuid) -> Option<Arc<File>> {
         let ((path, _), pid) = (self.local()?, self.plane.process.pid);
         let found = blocking(move || health::find_open(pid, &path, lvstore)).await.ok()??;
         match hold(&found).await {
             Ok(file) => Some(file),
             Err(refusal) => {
-                tracing::warn!(disk = %self.record.wish.name, reason = %refusal.away.reason, "cannot lock the open disk");
+                tracing::warn!(disk = %self.record.desired.name, reason = %refusal.away.reason, "cannot lock the open disk");
                 blocking(move || File::open(found)).await.ok()?.ok().map(Arc::new)
             }
         }
     }
 
-    /// Opens the lvstore through `held` if the disk's path does not lead to it any more. `None` means that `held` can be closed.
+    /// Opens the lvstore through `held` if the disk's path no longer refers to the held device. `None` means that
+    /// `held` can be closed.
     async fn reopen_detached(&self, held: &Arc<File>, lvstore: Uuid) -> Option<Result<Step, Refusal>> {
         let ((path, _), file, via) = (self.local()?, held.clone(), health::handle_path(held));
         let is_needed = move || {
@@ -333,12 +335,13 @@ impl Attach<'_> {
 
     /// Returns the identity of the device. This connects to a remote device.
     async fn device(&self) -> Result<String, Refusal> {
-        let wish = &self.record.wish;
-        match &wish.place {
+        let desired = &self.record.desired;
+        match &desired.place {
             Place::File { path, size } => {
                 let (path, size) = (path.clone(), *size);
-                let never_made = self.record.identity.is_none() && wish.uuid.is_none() && self.record.forming.is_none();
-                let may_make = wish.create && size > 0 && never_made;
+                let never_made =
+                    self.record.identity.is_none() && desired.uuid.is_none() && self.record.forming.is_none();
+                let may_make = desired.create && size > 0 && never_made;
                 Ok(blocking(move || file_identity(&path, may_make.then_some(size))).await??)
             }
             Place::Block { path } => {
@@ -350,7 +353,7 @@ impl Attach<'_> {
     }
 
     fn check_device(&self, device: &str) -> Result<(), Refusal> {
-        let wished = self.record.wish.device.as_str();
+        let wished = self.record.desired.device.as_str();
         let recorded = self.record.identity.as_ref().map_or("", |identity| identity.device.as_str());
         let expected = if wished.is_empty() { recorded } else { wished };
         if expected.is_empty() || expected == device {
@@ -365,7 +368,7 @@ impl Attach<'_> {
     }
 
     fn expected_store(&self) -> Result<Option<Uuid>, Refusal> {
-        let wished = self.record.wish.uuid;
+        let wished = self.record.desired.uuid;
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
         match (recorded, wished) {
             (Some(recorded), Some(wished)) if recorded != wished => {
@@ -398,7 +401,7 @@ impl Attach<'_> {
         self.open(expected, &name).await
     }
 
-    /// Opens a device that has this lvstore.
+    /// Opens the device and checks that it holds the lvstore `expected`.
     async fn open(&self, expected: Uuid, name: &str) -> Result<Step, Refusal> {
         let base = base_bdev(self.record);
         let all = self.plane.client.bdev_lvol_get_lvstores().await?;
@@ -457,7 +460,7 @@ impl Attach<'_> {
 
     /// Returns the device path and whether it is a block device, or `None` for a remote device.
     pub(super) fn local(&self) -> Option<(PathBuf, bool)> {
-        match &self.record.wish.place {
+        match &self.record.desired.place {
             Place::File { path, .. } => Some((self.via.as_ref().unwrap_or(path).clone(), false)),
             Place::Block { path } => Some((self.via.as_ref().unwrap_or(path).clone(), true)),
             Place::Nvme { .. } => None,
@@ -501,7 +504,7 @@ impl Attach<'_> {
 
     /// Fails if a remote device's target is disconnected. Always succeeds for a local device.
     pub(super) async fn require_connection(&self) -> Result<(), Refusal> {
-        let Place::Nvme { traddr, trsvcid, .. } = &self.record.wish.place else { return Ok(()) };
+        let Place::Nvme { traddr, trsvcid, .. } = &self.record.desired.place else { return Ok(()) };
         match self.plane.client.nvme_controller_is_lost(&controller(self.record)).await? {
             true => {
                 Err(NotReady::transient(DiskReason::Unreachable, format!("{traddr}:{trsvcid} is not connected")).into())
@@ -511,7 +514,7 @@ impl Attach<'_> {
     }
 
     async fn connect(&self) -> Result<String, Refusal> {
-        let Place::Nvme { traddr, trsvcid, subnqn, .. } = &self.record.wish.place else {
+        let Place::Nvme { traddr, trsvcid, subnqn, .. } = &self.record.desired.place else {
             return Err(NotReady::lasting(DiskReason::WrongKind, "the disk is not a remote namespace").into());
         };
         let (client, name, bdev) = (&self.plane.client, controller(self.record), base_bdev(self.record));
@@ -526,7 +529,7 @@ impl Attach<'_> {
             traddr: traddr.clone(),
             trsvcid: trsvcid.to_string(),
             subnqn: subnqn.clone(),
-            hostnqn: addax_api::nqn::disk_host_nqn(self.node, &self.record.wish.name),
+            hostnqn: addax_api::nqn::disk_host_nqn(self.node, &self.record.desired.name),
             // Keep the bdev until the target returns, but fail its I/O sooner: a replica that cannot be written blocks
             // its volume until it is ejected.
             ctrlr_loss_timeout_sec: -1,
@@ -597,8 +600,9 @@ impl Attach<'_> {
         })
     }
 
-    /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe that size;
-    /// `addax-engine` has then grown it as far as possible, and upstream SPDK not at all.
+    /// Grows the lvstore to the present size of its device. Returns false if the lvstore's metadata cannot describe
+    /// that size; in that case, `addax-engine` grows the lvstore as far as possible, whereas upstream SPDK leaves it
+    /// unchanged.
     pub(super) async fn grow(&self, lvstore: &Uuid) -> Result<bool, RpcError> {
         let client = &self.plane.client;
         if self.local().is_some() {
@@ -622,7 +626,7 @@ impl Attach<'_> {
     /// Closes the device, and with it the lvstore.
     pub(super) async fn close(&self) -> Result<(), RpcError> {
         let client = &self.plane.client;
-        match &self.record.wish.place {
+        match &self.record.desired.place {
             Place::Nvme { .. } => client.bdev_nvme_detach_controller(&controller(self.record)).await,
             _ => client.delete_base_bdev(self.plane.has_uring(), &base_bdev(self.record)).await,
         }
@@ -675,7 +679,7 @@ mod tests {
 
     /// `forming` is the device on which a format was started.
     fn record(create: bool, erase: &str, forming: Option<&str>) -> DiskRecord {
-        let wish = DesiredDisk {
+        let desired = DesiredDisk {
             name: "d".to_owned(),
             place: Place::Block { path: "/dev/x".into() },
             create,
@@ -686,7 +690,7 @@ mod tests {
             over_provisioning: None,
         };
         let forming = forming.map(|device| PendingFormat { lvstore: "mine".to_owned(), device: device.to_owned() });
-        DiskRecord { wish, identity: None, forming }
+        DiskRecord { desired, identity: None, forming }
     }
 
     fn names(name: &str) -> StoreNames {
@@ -763,7 +767,7 @@ mod tests {
             (&wrong, far(None), "ContentUnknown"),
             (&import_erase, far(None), "ContentUnknown"),
         ] {
-            let asked = format!("{:?} {:?} {seen:?}", record.wish, record.forming);
+            let asked = format!("{:?} {:?} {seen:?}", record.desired, record.forming);
             assert_eq!(verdict(record, seen), expected, "{asked}");
         }
     }

@@ -1,23 +1,24 @@
 //! Health checks of a local device whose lvstore is open (consistency rule 26).
 //!
-//! The data plane notices a bad device only when it does I/O, and never notices that the device was unlinked or overwritten. The
-//! agent therefore checks the device through a handle of its own, which leads to the same inode as the data plane's. One check
-//! reads three pages and writes one, all past the page cache:
+//! The data plane notices a bad device only when it does I/O, and never notices that the device was unlinked or
+//! overwritten. The agent therefore checks the device through its own file handle, which refers to the same inode as
+//! the data plane's handle. One check reads three pages and writes one, bypassing the page cache:
 //!
 //! | Observation | [`Health`] |
 //! |---|---|
 //! | No page can be read | `Lost`: `DeviceFailed` |
-//! | The device is shorter than its lvstore, holds other content, or holds an earlier image | `Lost`: `DeviceOverwritten` |
-//! | The path is gone or leads to another device; a loop device is detached | `AtRisk`: `DeviceUnlinked`, `DeviceReplaced` |
+//! | The device is truncated, or holds other content or an earlier image | `Lost`: `DeviceOverwritten` |
+//! | The path is gone or replaced, or a loop device is detached | `AtRisk`: `DeviceUnlinked`, `DeviceReplaced` |
 //! | A read or the write fails, or the check does not complete | `AtRisk`: `DeviceFailed`, `DeviceReadOnly` |
 //!
-//! *The heartbeat page* is the unused page between the lvstore's metadata and its first data cluster. Each check expects the
-//! random token that the previous check wrote there, which reveals an earlier image of the same lvstore. An lvstore whose
-//! metadata ends exactly at a cluster boundary has no such page, and is checked by reads alone.
+//! *The heartbeat page* is the unused page between the lvstore's metadata and its first data cluster. Each check
+//! expects the random token that the previous check wrote there, which reveals an earlier image of the same lvstore. An
+//! lvstore whose metadata ends exactly at a cluster boundary has no such page, and is checked by reads alone.
 //!
-//! *Invariants.* The heartbeat page is written only right after the device was seen to hold the expected lvstore. A device that
-//! changed under the data plane may mix old and new metadata, so [`Monitor::condemn`] marks it, and [`refuse_condemned`] keeps it
-//! closed until its content is replaced. At most one check of a device runs at a time, on a blocking thread.
+//! *Invariants.* The heartbeat page is written only right after the device was seen to hold the expected lvstore. A
+//! device that changed under the data plane may mix old and new metadata, so [`Monitor::condemn`] marks the device as
+//! overwritten, and [`refuse_condemned`] keeps it closed until its content is replaced. At most one check of a device
+//! runs at a time, on a blocking thread.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Seek, SeekFrom};
@@ -44,10 +45,11 @@ use crate::state::reserve::is_out_of_space;
 
 /// How long one call of [`Monitor::poll`] waits for its check.
 const WAIT: Duration = Duration::from_secs(2);
-/// Polls in a row without a result after which the device counts as hung. Counting polls instead of seconds keeps an agent
-/// that was itself suspended from blaming the device.
+/// The device is considered hung after this many consecutive polls without a result. The monitor counts polls instead
+/// of seconds, so that a suspension of the agent is not mistaken for a hung device.
 const HUNG_POLLS: u32 = 3;
-/// Pause before a bad result is confirmed: a read can race with the data plane's write of the super block, and a path can fail over.
+/// Delay before a failed check is repeated. The failure may be transient: a read can race with the data plane's write
+/// of the super block, and a path can fail over.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
 /// A disk file that has not changed for this long is no longer being copied.
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -59,9 +61,10 @@ const CONDEMNED: &[u8] = b"addax-condemned\0";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Health {
     Healthy,
-    /// The data must be moved off. What can be read is correct, so the replicas keep running as rebuild sources.
+    /// The data must be moved off. Reads that succeed return correct data, so the replicas keep running as rebuild
+    /// sources.
     AtRisk(NotReady),
-    /// Nothing correct can be read: the device must be closed.
+    /// The device no longer returns correct data and must be closed.
     Lost(NotReady),
 }
 
@@ -127,7 +130,8 @@ struct Checker {
     held: Arc<File>,
     path: PathBuf,
     lvstore: Uuid,
-    /// What the heartbeat page may hold: one token, or also the one before if its write failed. Empty before the first write.
+    /// The valid contents of the heartbeat page: the latest token, and also the previous token if the latest write
+    /// failed. The list is empty before the first write.
     tokens: Vec<Vec<u8>>,
     preallocated: bool,
 }
@@ -183,7 +187,7 @@ impl Checker {
         self.tokens = if written.is_ok() { vec![token] } else { vec![token, found] };
         match written {
             Err(error) if is_write_protected(&error) => Ok(Health::AtRisk(read_only(&self.path))),
-            // A full file system is no fault of the disk (rule 27).
+            // A full file system does not count as a disk failure (space, rule 27).
             Err(error) if !is_out_of_space(&error) => Err(error),
             _ => Ok(Health::Healthy),
         }
@@ -222,7 +226,8 @@ impl Direct {
         Ok(Self { size: file.seek(SeekFrom::End(0))?, is_file: file.metadata()?.is_file(), file, is_writable })
     }
 
-    /// The geometry of the lvstore on the device, if that is `lvstore`. The device may be shorter than the geometry says.
+    /// Returns the geometry of the device's lvstore if its UUID is `lvstore`. The device may be smaller than the size
+    /// in the geometry.
     fn layout(&self, lvstore: Uuid) -> io::Result<Option<Geometry>> {
         let Ok(super_block) = SuperBlock::parse(&self.read_page(0)?) else { return Ok(None) };
         let size = self.size.max(super_block.size);
@@ -257,8 +262,9 @@ impl Direct {
         is_protected || !self.is_writable
     }
 
-    /// Allocates the blocks of the metadata region in a sparse file. Deleting a snapshot writes new metadata pages before it
-    /// frees anything, so it would otherwise fail on a full file system (rule 27). Returns false if it is worth another try.
+    /// Allocates the blocks of the metadata region in a sparse file. Deleting a snapshot writes new metadata pages
+    /// before it frees anything, so it would otherwise fail on a full file system (rule 27). Returns false if the
+    /// allocation failed and should be retried.
     fn preallocate_metadata(&self, geometry: &Geometry) -> bool {
         let bytes = geometry.cluster_offset(geometry.md_clusters()).cast_signed();
         matches!(fallocate(&self.file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, bytes), Ok(()) | Err(Errno::EOPNOTSUPP))
@@ -286,7 +292,7 @@ fn is_write_protected(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied)
 }
 
-/// A sysfs attribute of a block device; empty if it has none of that name.
+/// Returns a sysfs attribute of a block device, or an empty string if the attribute does not exist.
 fn block_attribute(meta: &Metadata, name: &str) -> String {
     let path = probe::sysfs_directory(Path::new(probe::SYS_BLOCK), meta.rdev()).join(name);
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
@@ -299,12 +305,13 @@ fn is_same_device(a: &Metadata, b: &Metadata) -> bool {
     }
 }
 
-/// A path by which this and other processes can open the device of `held`, even if it has no name any more.
+/// Returns a path through which any process can open the device of `held`, even after the device was unlinked.
 pub(super) fn handle_path(held: &File) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), held.as_raw_fd()).into()
 }
 
-/// Why the device of `held` could not be opened by `path` again once every handle to it is closed; `None` if it could.
+/// Checks whether `path` would still open the device of `held` after all handles to the device are closed. Returns the
+/// reason if it would not, and `None` otherwise.
 pub(super) fn detachment(held: &File, path: &Path) -> Option<NotReady> {
     let ours = held.metadata().ok()?;
     let is_loop = |attribute, test: fn(&str) -> bool| !ours.is_file() && test(&block_attribute(&ours, attribute));
@@ -313,7 +320,7 @@ pub(super) fn detachment(held: &File, path: &Path) -> Option<NotReady> {
             (DiskReason::DeviceReplaced, "was replaced by another file or device")
         }
         Err(_) => (DiskReason::DeviceUnlinked, "was deleted, renamed or unmounted"),
-        // The kernel defers the detaching of an open loop device to its last close.
+        // The kernel detaches an open loop device only when its last handle is closed.
         Ok(_) if is_loop("loop/autoclear", |flag| flag == "1") => {
             (DiskReason::DeviceUnlinked, "is a loop device that was detached")
         }
@@ -347,8 +354,8 @@ pub(super) fn holds(path: &Path, lvstore: Uuid) -> io::Result<bool> {
     Ok(Direct::open(path)?.layout(lvstore)?.is_some())
 }
 
-/// A path to the device on which the process `pid` has `lvstore` open. That is `path` unless the device was unlinked or replaced
-/// before this agent started.
+/// Returns a path to the device on which the process `pid` has `lvstore` open. The result is `path` unless the device
+/// was unlinked or replaced before this agent started.
 pub(super) fn find_open(pid: i32, path: &Path, lvstore: Uuid) -> Option<PathBuf> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     let devices = descriptors.filter_map(|entry| Some((entry.path(), fs::metadata(entry.path()).ok()?)));
@@ -364,8 +371,8 @@ pub(super) fn find_open(pid: i32, path: &Path, lvstore: Uuid) -> Option<PathBuf>
     found.or_else(|| (is_open || is_intact).then(|| path.to_owned()))
 }
 
-/// Refuses a device that [`Monitor::condemn`] has marked. A file that was truncated while it was closed is marked here, because
-/// it would look intact again after it was extended.
+/// Rejects a device that [`Monitor::condemn`] has marked. A file that was truncated while it was closed is marked here,
+/// because it would look intact again after it was extended.
 pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), NotReady> {
     let mark = page(CONDEMNED, lvstore, Uuid::nil());
     let marked_at = || {

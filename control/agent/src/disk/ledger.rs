@@ -1,14 +1,15 @@
 //! Admission of replicas and snapshots on one disk (space, rule 27; ADR 35).
 //!
-//! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of one, a
-//! previous head) is charged the clusters that it has allocated. An operation that raises the sum of both is admitted only if the
-//! sum stays within the disk's limit.
+//! Each replica reserves its size and its metadata area. Every other lvol of a replica (a snapshot, a partial copy of
+//! one, a previous head) is charged the clusters that it has allocated. An operation that raises the sum of these
+//! reservations and charges is admitted only if the sum stays within the disk's limit.
 //!
-//! *Invariant.* Concurrent operations never exceed the limit together. An admission lists the lvols and then, under the lock, adds
-//! every grant that was outstanding at any time since before the listing began; what a grant allocated is therefore in the listing,
-//! in the grants, or in both.
+//! *Invariant.* Concurrent operations never exceed the limit together. [`Ledger::admit`] lists the lvols and then,
+//! under the lock, adds every grant that has been outstanding at any time since just before the listing. Space
+//! allocated under a grant is therefore counted at least once: in the listing, as a grant, or both.
 //!
-//! *When things fail.* [`AgentError::NoSpace`] names the numbers; nothing is reserved then.
+//! *Failures.* A rejected operation reserves nothing. [`AgentError::NoSpace`] reports the required and the unreserved
+//! space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,9 +24,10 @@ use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::meta_lvol_name;
 
-/// How often an admission is tried while concurrent grants, which may be counted twice, keep it from succeeding.
+/// Maximum number of admission attempts while other grants are outstanding. Such grants may be counted twice, so a
+/// retry can succeed.
 const ATTEMPTS: u32 = 4;
-/// Pause between these attempts. Hosts may be paused for a snapshot meanwhile.
+/// Pause between these attempts. The pause is short because host I/O may be waiting for a snapshot.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The reservations of one disk; cheap to clone.
@@ -35,28 +37,31 @@ pub struct Ledger(Arc<Mutex<State>>);
 /// All sizes are in bytes.
 #[derive(Debug, Default)]
 struct State {
-    /// Names the disk in errors.
+    /// Name of the disk in error messages, as `node/disk`.
     place: String,
     /// `None` if the disk has no limit.
     limit: Option<i64>,
     is_measured: bool,
     /// Unmanaged lvols, which the limit already excludes.
     unmanaged: BTreeSet<String>,
-    /// By replica: the name of its head's lvol, and its size.
+    /// Maps each replica's name to the name of its head lvol and the replica's size.
     replicas: BTreeMap<String, (String, i64)>,
-    /// Totals of all grants, and of those that have ended. They wrap around.
+    /// Running totals of the bytes granted and the bytes released. Both counters wrap around.
     granted: i64,
     released: i64,
 }
 
-/// What an operation needs.
+/// The space that an operation requests.
 #[derive(Clone, Copy, Debug)]
 pub enum Claim<'a> {
-    /// The replica is created with, or expanded to, so many bytes. This stays reserved after the grant is dropped.
+    /// The replica is created with, or expanded to, the given size in bytes. The space stays reserved after the grant
+    /// is dropped.
     Size(&'a str, u64),
-    /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is dropped.
+    /// A snapshot of the replica takes over the clusters of its head. The head must not be written until the grant is
+    /// dropped.
     Snapshot(&'a str),
-    /// Up to so many bytes are copied into a snapshot. The grant may be smaller, but has at least one cluster.
+    /// At most the given number of bytes is copied into a snapshot. The grant may be smaller, but has at least one
+    /// cluster.
     Copy(u64),
 }
 
@@ -93,9 +98,9 @@ impl Ledger {
 
     /// Derives the limit from the disk's reported state, using the scheduler's formula.
     pub(super) fn configure(&self, node: &str, disk: &pb::Disk, usage: &Usage) {
-        let limit = disk.spec.as_ref().and_then(|wish| {
-            let percent = wish.over_provisioning_percent?.min(if disk.no_overcommit { 100 } else { u32::MAX });
-            let excluded = signed(wish.reserved_bytes.saturating_add(disk.unmanaged_bytes));
+        let limit = disk.spec.as_ref().and_then(|desired| {
+            let percent = desired.over_provisioning_percent?.min(if disk.no_overcommit { 100 } else { u32::MAX });
+            let excluded = signed(desired.reserved_bytes.saturating_add(disk.unmanaged_bytes));
             Some(reservation_limit(signed(disk.size_bytes), excluded, percent.into()))
         });
         let mut state = self.lock();
@@ -103,7 +108,7 @@ impl Ledger {
         state.unmanaged = usage.unmanaged.iter().map(|lvol| lvol.name.clone()).collect();
     }
 
-    /// Records a replica that exists, whatever the limit.
+    /// Records the reservation of an existing replica, even if it exceeds the limit.
     pub fn record(&self, replica: &str, head: &str, size: u64) {
         self.lock().replicas.insert(replica.to_owned(), (head.to_owned(), signed(size)));
     }
@@ -140,7 +145,8 @@ impl Ledger {
 }
 
 impl State {
-    /// Decides about a claim, given a listing of the lvols and the bytes of concurrent grants. Returns the bytes that are granted.
+    /// Admits or rejects a claim, given a listing of the lvols and the bytes of concurrent grants. Returns the bytes
+    /// that are granted.
     fn admit(&mut self, lvols: &[Lvol], cluster: i64, concurrent: i64, claim: Claim<'_>) -> Result<i64, AgentError> {
         if self.limit.is_some() && !self.is_measured {
             return Err(AgentError::Unavailable(format!("the space of disk {} has not been measured yet", self.place)));

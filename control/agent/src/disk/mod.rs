@@ -13,9 +13,9 @@
 //!   formatted, and no other disk is mistaken for it.
 //! - A new device is formatted only on request, and only if it is empty or the fingerprint of its current contents was
 //!   given as permission. A local device is read before the data plane opens it. An lvstore created elsewhere is opened
-//!   only by UUID (its reason is `Found` until then), because another node may be using it.
+//!   only by UUID (the disk reports [`DiskReason::LvstoreFound`] until then), because another node may be using it.
 //! - Lvols that are not replicas of this node are counted and listed, but never modified.
-//! - A disk with replicas cannot be removed, only released; see [`Disks::register`]. The owner task makes that
+//! - A disk with replicas cannot be removed, but it can be released; see [`Disks::release`]. The owner task makes that
 //!   decision, so a caller that has timed out changes nothing.
 //! - A disk's location can change, but not to another device while the disk is open. That device would be a duplicate
 //!   without the latest writes.
@@ -345,7 +345,7 @@ impl Disks {
         self.table.lock().iter().filter_map(ready).collect()
     }
 
-    /// A channel that wakes whenever a disk becomes ready.
+    /// Returns a receiver that is notified whenever a disk becomes ready.
     pub fn openings(&self) -> watch::Receiver<()> {
         self.table.openings.subscribe()
     }
@@ -396,18 +396,18 @@ impl Disks {
     /// # Errors
     /// See [`AgentError`].
     pub async fn put(&self, request: pb::PutDiskRequest) -> Result<pb::Disk, AgentError> {
-        let wish = parse(request)?;
-        let name = wish.name.clone();
-        let commands = self.admit(&wish)?;
+        let desired = parse(request)?;
+        let name = desired.name.clone();
+        let commands = self.admit(&desired)?;
         let commands = match commands {
             Some(commands) => commands,
             None => {
-                let record = DiskRecord { wish: wish.clone(), identity: None, forming: None };
+                let record = DiskRecord { desired: desired.clone(), identity: None, forming: None };
                 self.records.put(&record).await?;
                 self.spawn(record)
             }
         };
-        call_owner(&commands, CALL_DEADLINE, |reply| Command::Put { wish, reply }).await?;
+        call_owner(&commands, CALL_DEADLINE, |reply| Command::Put { desired, reply }).await?;
         self.context
             .hub
             .disk(&name)
@@ -416,20 +416,20 @@ impl Disks {
 
     /// Returns the owner of a known disk, or `None` for a new one. Rejects a new disk that duplicates a device or
     /// exceeds the limit.
-    fn admit(&self, wish: &DesiredDisk) -> Result<Option<mpsc::Sender<Command>>, AgentError> {
+    fn admit(&self, desired: &DesiredDisk) -> Result<Option<mpsc::Sender<Command>>, AgentError> {
         let table = self.table.lock();
         // A known disk may move to another disk's path, because two disks that exchange paths are updated one at a
         // time.
-        if let Some(owner) = table.get(&wish.name).and_then(Entry::owner) {
+        if let Some(owner) = table.get(&desired.name).and_then(Entry::owner) {
             return Ok(Some(owner.clone()));
         }
         let declared = table.iter().filter(|(_, entry)| entry.owner().is_some());
-        let is_there = |entry: &Entry| entry.place.as_ref().is_some_and(|place| is_same_place(place, &wish.place));
+        let is_there = |entry: &Entry| entry.place.as_ref().is_some_and(|place| is_same_place(place, &desired.place));
         if let Some((other, _)) = declared.clone().find(|(_, entry)| is_there(entry)) {
-            return Err(AgentError::Exists(format!("disk '{}' is the same device as disk '{other}'", wish.name)));
+            return Err(AgentError::Exists(format!("disk '{}' is the same device as disk '{other}'", desired.name)));
         }
         if declared.count() >= DISKS_MAX {
-            return Err(invalid("name", &wish.name, format!("a node can have at most {DISKS_MAX} disks")));
+            return Err(invalid("name", &desired.name, format!("a node can have at most {DISKS_MAX} disks")));
         }
         Ok(None)
     }
@@ -468,13 +468,13 @@ impl Disks {
 
     fn spawn(&self, record: DiskRecord) -> mpsc::Sender<Command> {
         let mut table = self.table.lock();
-        let entry = table.entry(record.wish.name.clone()).or_default();
+        let entry = table.entry(record.desired.name.clone()).or_default();
         if let Some(commands) = entry.owner() {
             return commands.clone();
         }
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         entry.commands = Some(commands.clone());
-        entry.place = Some(record.wish.place.clone());
+        entry.place = Some(record.desired.place.clone());
         entry
             .state
             .send_replace(DiskState::NotReady(NotReady::transient(DiskReason::Starting, "the disk is being opened")));

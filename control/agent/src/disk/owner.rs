@@ -1,16 +1,16 @@
 //! The owner task of one disk. It opens the lvstore, keeps it open, and reports its usage.
 //!
-//! *States.* `NotReady`, with a reason, is retried every [`RETRY`] while the data plane is up. In `Ready`, health, size and
-//! free space are checked every [`CHECK`].
+//! *States.* `NotReady`, with a reason, is retried every [`RETRY`] while the data plane is up. In `Ready`, health, size
+//! and free space are checked every [`CHECK`].
 //!
 //! *Invariants.* The identity is durable before the disk first becomes `Ready`. The name and device of a new lvstore
 //! are durable before it is created. A disk is removed and its device unlocked only when no data plane can have it
 //! open. This task checks that no replica uses the disk and blocks new replicas in one atomic step.
 //!
-//! *Failures.* The disk becomes `NotReady` if its lvstore disappears (the device was unplugged), is replaced, or is on a
-//! remote namespace whose target is lost. It is used again when the device returns. A device that disappeared and
-//! returned between two checks is detected by exports that lost their namespaces, and counts as reopened. A device at
-//! risk stays open and is reported with its fault. A lost device is closed (see [`Health`]).
+//! *Failures.* The disk becomes `NotReady` if its lvstore disappears (the device was unplugged), is replaced, or is on
+//! a remote namespace whose target is lost. It is used again when the device returns. If the device disappears and
+//! returns between two checks, the task detects this from exports that have lost their namespaces, and treats the disk
+//! as reopened. A device at risk stays open and is reported with its fault. A lost device is closed (see [`Health`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -46,7 +46,7 @@ use crate::supervise::Plane;
 const RETRY: Duration = Duration::from_secs(5);
 /// How often the health of an open disk is checked.
 const CHECK: Duration = Duration::from_secs(5);
-/// Minimum time between two reports of space that hosts have written or freed. It bounds the API writes under load.
+/// Minimum interval between reports of usage changes that host I/O causes. It bounds the API writes under load.
 const REPORT: Duration = Duration::from_secs(10);
 /// How often all exports and lvols of an open disk are listed, even if nothing seems to have changed.
 const FULL_CHECK: Duration = Duration::from_secs(30);
@@ -57,7 +57,7 @@ const REMOTE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// count.
 const LOST_CHECKS: u32 = 2;
 
-/// Measurements take at most one part in this many of the time, even if replicas change constantly.
+/// The task spends at most `1 / MEASURE_SHARE` of its time measuring usage, even if replicas change constantly.
 const MEASURE_SHARE: u32 = 20;
 
 /// Waits until `earliest`, and then for a change.
@@ -91,7 +91,7 @@ impl OwnNames {
 /// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
-    Put { wish: DesiredDisk, reply: oneshot::Sender<Result<(), AgentError>> },
+    Put { desired: DesiredDisk, reply: oneshot::Sender<Result<(), AgentError>> },
     Remove { release: bool, reply: oneshot::Sender<Result<(), AgentError>> },
 }
 
@@ -196,8 +196,8 @@ impl Owner {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 command = commands.recv() => match command {
-                    Some(Command::Put { wish, reply }) => {
-                        let result = self.put(wish).await;
+                    Some(Command::Put { desired, reply }) => {
+                        let result = self.put(desired).await;
                         let _ = reply.send(result);
                         self.settle().await;
                     }
@@ -224,7 +224,7 @@ impl Owner {
     }
 
     fn name(&self) -> &str {
-        &self.record.wish.name
+        &self.record.desired.name
     }
 
     fn plane(&self) -> Result<Arc<Plane>, NotReady> {
@@ -236,13 +236,13 @@ impl Owner {
 
     // --- commands ---
 
-    async fn put(&mut self, wish: DesiredDisk) -> Result<(), AgentError> {
-        if wish == self.record.wish {
+    async fn put(&mut self, desired: DesiredDisk) -> Result<(), AgentError> {
+        if desired == self.record.desired {
             return Ok(());
         }
-        let mut record = DiskRecord { wish, ..self.record.clone() };
-        let is_moved = !is_same_place(&self.record.wish.place, &record.wish.place);
-        if is_moved && !self.is_open_at(&record.wish.place).await {
+        let mut record = DiskRecord { desired, ..self.record.clone() };
+        let is_moved = !is_same_place(&self.record.desired.place, &record.desired.place);
+        if is_moved && !self.is_open_at(&record.desired.place).await {
             self.close_old_location().await?;
             // The lvstore identifies the disk at its new location. The device found there is recorded later.
             record.identity.iter_mut().for_each(|identity| identity.device.clear());
@@ -250,10 +250,10 @@ impl Owner {
         }
         if !matches!(self.state, DiskState::Ready(_)) {
             // The recorded identity may come from an outdated state directory.
-            record.identity.take_if(|identity| record.wish.uuid.is_some_and(|uuid| uuid != identity.lvstore));
+            record.identity.take_if(|identity| record.desired.uuid.is_some_and(|uuid| uuid != identity.lvstore));
         }
         self.records.put(&record).await?;
-        self.table.set_place(self.name(), record.wish.place.clone());
+        self.table.set_place(self.name(), record.desired.place.clone());
         self.record = record;
         // The monitor watches the old path.
         self.monitor.take_if(|_| is_moved);
@@ -326,7 +326,7 @@ impl Owner {
 
     /// Returns whether the device can only be inspected by opening it.
     fn probe_requires_attach(&self) -> bool {
-        matches!(self.record.wish.place, Place::Nvme { .. })
+        matches!(self.record.desired.place, Place::Nvme { .. })
     }
 
     /// Reconciles the disk with its spec as far as currently possible.
@@ -373,7 +373,8 @@ impl Owner {
                 self.fingerprint = refusal.fingerprint;
                 self.found = refusal.found;
                 if [DiskReason::DiskChanged, DiskReason::DeviceChanged].contains(&refusal.away.reason) {
-                    // Unlock the device. It belongs to another disk, whose path may be about to change to this one.
+                    // Unlock the device. The device may belong to another disk, whose spec is about to be updated to
+                    // this path.
                     self.held = None;
                 }
                 self.away(refusal.away);
@@ -548,7 +549,7 @@ impl Owner {
         Some(Report { health, size: attach.size().await.ok(), file_system: None })
     }
 
-    /// Closes a device from which nothing correct can be read. If that fails, the next check of the device tries again.
+    /// Closes a device that no longer returns correct data. If that fails, the next check of the device tries again.
     async fn close_lost(&mut self, plane: &Plane, away: NotReady) {
         let overwritten = self.monitor.take().filter(|_| away.reason == DiskReason::DeviceOverwritten);
         self.away(away);
@@ -558,7 +559,8 @@ impl Owner {
         if let Err(error) = self.attach(plane).close().await {
             return tracing::warn!(disk = %self.name(), %error, "cannot close the lost device");
         }
-        // Closing writes to the device, into which an image may have been copied meanwhile.
+        // Mark the device again. An image may have been copied onto it in the meantime, and closing the lvstore writes
+        // to that image.
         if let Some(monitor) = &overwritten {
             monitor.condemn().await;
         }
@@ -583,7 +585,7 @@ impl Owner {
 
     /// Returns whether the disk has a volatile cache, and whether it is remote.
     async fn cache(&self) -> (bool, bool) {
-        match self.record.wish.place.clone() {
+        match self.record.desired.place.clone() {
             // A file system also caches file metadata in memory.
             Place::File { .. } => (true, false),
             Place::Block { path } => {
@@ -664,7 +666,7 @@ impl Owner {
     fn tell(&self) {
         let mut disk = pb::Disk {
             name: self.name().to_owned(),
-            spec: Some(status::wish(&self.record.wish)),
+            spec: Some(status::desired(&self.record.desired)),
             device: self.device.clone(),
             fingerprint: self.fingerprint.clone(),
             ..pb::Disk::default()

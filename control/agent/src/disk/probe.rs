@@ -245,7 +245,7 @@ fn store(file: &File, ends: &Ends) -> Option<Store> {
 /// Identifies the blobstore with this super block on a device of `size` bytes.
 ///
 /// # Errors
-/// Those of `read_page`, which returns the page at a byte offset.
+/// Returns any error from `read_page`, which reads the page at a byte offset.
 pub fn lvstore(
     super_block: &SuperBlock,
     size: u64,
@@ -370,7 +370,7 @@ pub fn has_cache(path: &Path) -> bool {
 
 fn has_block_cache(sys: &Path, device: u64) -> bool {
     let directory = sysfs_directory(sys, device);
-    // A partition has its disk's queue.
+    // A partition has no `queue` directory in sysfs, so fall back to that of its parent disk.
     let said =
         ["queue/write_cache", "../queue/write_cache"].iter().find_map(|at| fs::read_to_string(directory.join(at)).ok());
     said.is_none_or(|said| said.trim() != "write through")

@@ -1,8 +1,8 @@
-//! The space of a disk: who uses it, and how much is free.
+//! Used and free space of a disk.
 //!
-//! *Invariants.* The values of the lvstore are exact. The free space of the file system under a disk file also changes with
-//! files that are not Addax's, such as logs; [`FileSystem::settled`] ignores small changes of that kind, so that an idle node
-//! causes no API writes.
+//! *Invariants.* The sizes reported for the lvstore are exact. The free space of the file system under a disk file also
+//! changes with unrelated files, such as logs; [`FileSystem::settled`] ignores small changes of that kind, so that an
+//! idle node causes no API writes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -16,20 +16,21 @@ use super::CLUSTER_BYTES;
 pub struct Usage {
     /// Capacity of the lvstore for data.
     pub size: u64,
-    /// Clusters that belong to an lvol.
+    /// Space allocated to all lvols.
     pub used: u64,
     /// The file system under a disk file.
     pub file_system: Option<FileSystem>,
-    /// Clusters of each lvol that belongs to a replica, by the lvol's name.
+    /// Space allocated to each lvol that belongs to a replica, keyed by the lvol's name.
     pub allocated: BTreeMap<String, u64>,
-    /// Clusters of the replicas' snapshots, including partial copies.
+    /// Space allocated to the replicas' snapshots, including partial copies.
     pub snapshots: u64,
     /// Lvols that belong to no replica of this node.
     pub unmanaged: Vec<Unmanaged>,
 }
 
 impl Usage {
-    /// Bytes that can still be written. A sparse file cannot take more than its file system has.
+    /// Returns the number of bytes that can still be written. For a sparse file, the free space of its file system also
+    /// limits the result.
     pub fn available(&self) -> u64 {
         let free = self.size.saturating_sub(self.used);
         self.file_system.map_or(free, |file_system| free.min(file_system.available))
@@ -56,7 +57,7 @@ pub struct Unmanaged {
 pub struct FileSystem {
     /// Capacity.
     pub size: u64,
-    /// Free space for unprivileged users, in whole clusters.
+    /// Free space for unprivileged users in bytes, rounded down to a multiple of the cluster size.
     pub available: u64,
 }
 
@@ -69,7 +70,8 @@ impl FileSystem {
         Some(Self { size: bytes(stat.blocks()), available })
     }
 
-    /// This measurement, or `reported` if both values are within one percent of it.
+    /// Returns `reported` if the measured size and free space are both within one percent of the reported values.
+    /// Otherwise, returns this measurement.
     pub(super) fn settled(self, reported: Option<Self>) -> Self {
         let is_near = |new: u64, old: u64| new.abs_diff(old) <= old / 100;
         reported.filter(|old| is_near(self.size, old.size) && is_near(self.available, old.available)).unwrap_or(self)

@@ -9,18 +9,18 @@ use crate::state::{DesiredDisk, Place};
 const UNMANAGED_MAX: usize = 64;
 
 /// Converts a disk's spec to the request that declares it.
-pub(super) fn wish(wish: &DesiredDisk) -> pb::PutDiskRequest {
+pub(super) fn desired(desired: &DesiredDisk) -> pb::PutDiskRequest {
     let mut request = pb::PutDiskRequest {
-        name: wish.name.clone(),
-        create: wish.create,
-        erase: wish.erase.clone(),
-        uuid: wish.uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
-        device: wish.device.clone(),
-        reserved_bytes: wish.reserved,
-        over_provisioning_percent: wish.over_provisioning,
+        name: desired.name.clone(),
+        create: desired.create,
+        erase: desired.erase.clone(),
+        uuid: desired.uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
+        device: desired.device.clone(),
+        reserved_bytes: desired.reserved,
+        over_provisioning_percent: desired.over_provisioning,
         ..pb::PutDiskRequest::default()
     };
-    match &wish.place {
+    match &desired.place {
         Place::File { path, size } => {
             request.set_kind(pb::DiskKind::File);
             request.path = path.display().to_string();

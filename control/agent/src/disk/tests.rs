@@ -41,7 +41,7 @@ impl Node {
         self.dir.path().join(name)
     }
 
-    fn wish(&self, name: &str, create: bool) -> pb::PutDiskRequest {
+    fn desired(&self, name: &str, create: bool) -> pb::PutDiskRequest {
         pb::PutDiskRequest {
             name: name.to_owned(),
             kind: pb::DiskKind::File.into(),
@@ -114,10 +114,10 @@ impl Node {
     async fn settled_disk(&self, name: &str) {
         // The first command queues behind the check in progress. The second waits for the work that the first
         // triggered.
-        let wish = self.hub.disk(name).unwrap().spec.unwrap();
+        let desired = self.hub.disk(name).unwrap().spec.unwrap();
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            self.disks.put(wish.clone()).await.unwrap();
+            self.disks.put(desired.clone()).await.unwrap();
         }
     }
 
@@ -129,11 +129,11 @@ impl Node {
 #[tokio::test]
 async fn new_file_is_created_formatted_once_and_reopened() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let disk = node.until("d", "").await;
     assert!(!disk.uuid.is_empty() && disk.size_bytes == 64 << 20 && disk.cluster_bytes == CLUSTER_BYTES, "{disk:?}");
     assert!(disk.lvstore.starts_with("addax-"), "{disk:?}");
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.restart().await;
     assert_eq!(node.until("d", "").await.uuid, disk.uuid);
     // The disk survives an agent restart.
@@ -149,9 +149,9 @@ async fn new_file_is_created_formatted_once_and_reopened() {
 #[tokio::test]
 async fn two_agents_cannot_share_a_disk() {
     let (one, other) = (node().await, node().await);
-    one.disks.put(one.wish("d", true)).await.unwrap();
+    one.disks.put(one.desired("d", true)).await.unwrap();
     let made = one.until("d", "").await;
-    let theirs = pb::PutDiskRequest { create: false, ..one.wish("d", true) };
+    let theirs = pb::PutDiskRequest { create: false, ..one.desired("d", true) };
     other.disks.put(theirs).await.unwrap();
     other.until("d", "DeviceInUse").await;
     one.disks.remove("d").await.unwrap();
@@ -164,10 +164,10 @@ async fn non_empty_device_is_formatted_only_with_its_fingerprint() {
     let file = std::fs::File::create(node.file("d")).unwrap();
     file.set_len(32 << 20).unwrap();
     file.write_all_at(b"precious", (32 << 20) - 8).unwrap();
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let refused = node.until("d", "NotEmpty").await;
     assert!(refused.message.contains("data of an unknown kind") && !refused.fingerprint.is_empty(), "{refused:?}");
-    let erase = |print: &str| pb::PutDiskRequest { erase: print.to_owned(), ..node.wish("d", true) };
+    let erase = |print: &str| pb::PutDiskRequest { erase: print.to_owned(), ..node.desired("d", true) };
     node.disks.put(erase("0123456789ab")).await.unwrap();
     node.until("d", "NotEmpty").await;
     // The permission does not cover contents that have since changed.
@@ -192,7 +192,7 @@ async fn non_empty_device_is_formatted_only_with_its_fingerprint() {
 #[tokio::test]
 async fn an_lvstore_that_is_there_is_imported_and_its_lvols_are_counted() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let made = node.until("d", "").await;
     node.disks.remove("d").await.unwrap();
     assert!(node.hub.disk("d").is_none());
@@ -204,21 +204,21 @@ async fn an_lvstore_that_is_there_is_imported_and_its_lvols_are_counted() {
         let lvol = FakeLvol { uuid: Uuid::new_v4().to_string(), size: 10 << 20, clusters: 3, ..FakeLvol::default() };
         store.lvols.insert("pvc-1".to_owned(), lvol);
     }
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let refused = node.until("d", "NotEmpty").await;
     assert!(refused.message.contains("lvstore 'theirs'"), "{refused:?}");
     assert!(!refused.fingerprint.is_empty());
-    node.disks.put(node.wish("d", false)).await.unwrap();
+    node.disks.put(node.desired("d", false)).await.unwrap();
     // The lvstore is reported as found, and is used only once its UUID is given.
     let found = node.until("d", "LvstoreFound").await;
     assert_eq!((&found.uuid, node.calls("bdev_uring_create")), (&made.uuid, 1));
-    node.disks.put(pb::PutDiskRequest { uuid: found.uuid, ..node.wish("d", false) }).await.unwrap();
+    node.disks.put(pb::PutDiskRequest { uuid: found.uuid, ..node.desired("d", false) }).await.unwrap();
     let disk = node.until("d", "").await;
     assert_eq!((disk.uuid, disk.lvstore.as_str()), (made.uuid, "theirs"));
     assert_eq!((disk.unmanaged_count, disk.unmanaged_bytes, disk.unmanaged[0].allocated_bytes), (1, 10 << 20, 3 << 20));
     let empty = std::fs::File::create(node.file("e")).unwrap();
     empty.set_len(32 << 20).unwrap();
-    node.disks.put(node.wish("e", false)).await.unwrap();
+    node.disks.put(node.desired("e", false)).await.unwrap();
     node.until("e", "NoLvstore").await;
     assert_eq!(node.stores(), 1);
 }
@@ -227,7 +227,7 @@ async fn an_lvstore_that_is_there_is_imported_and_its_lvols_are_counted() {
 async fn another_disk_in_its_place_is_neither_used_nor_formatted() {
     let node = node().await;
     for name in ["d", "e"] {
-        node.disks.put(node.wish(name, true)).await.unwrap();
+        node.disks.put(node.desired(name, true)).await.unwrap();
         node.until(name, "").await;
     }
     let mine = node.hub.disk("d").unwrap().uuid;
@@ -256,7 +256,7 @@ async fn another_disk_in_its_place_is_neither_used_nor_formatted() {
 #[tokio::test]
 async fn rule_26_an_unlinked_disk_is_reported_and_stays_open_through_a_restart_of_the_data_plane() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
     let mut state = node.disks.state("d");
     let first = opening(&state);
@@ -277,7 +277,7 @@ async fn rule_26_an_unlinked_disk_is_reported_and_stays_open_through_a_restart_o
 #[tokio::test]
 async fn a_disk_grows_with_its_file_and_reports_the_limit() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
     let enlarge = async |mib: u64| {
         std::fs::File::options().write(true).open(node.file("d")).unwrap().set_len(mib << 20).unwrap();
@@ -295,9 +295,9 @@ async fn a_disk_grows_with_its_file_and_reports_the_limit() {
 #[tokio::test]
 async fn mismatch_with_the_requested_identity_is_reported() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let disk = node.until("d", "").await;
-    let expect = |uuid: &str| pb::PutDiskRequest { uuid: uuid.to_owned(), ..node.wish("d", true) };
+    let expect = |uuid: &str| pb::PutDiskRequest { uuid: uuid.to_owned(), ..node.desired("d", true) };
     node.disks.put(expect(&disk.uuid)).await.unwrap();
     node.restart().await;
     node.until("d", "").await;
@@ -310,17 +310,17 @@ async fn mismatch_with_the_requested_identity_is_reported() {
 async fn bad_requests_name_field_value_and_rule() {
     let node = node().await;
     let refused = |request: pb::PutDiskRequest| async { node.disks.put(request).await.unwrap_err().to_string() };
-    assert!(refused(pb::PutDiskRequest { name: "A".to_owned(), ..node.wish("d", true) }).await.contains("name"));
-    let relative = pb::PutDiskRequest { path: "disk".to_owned(), ..node.wish("d", true) };
+    assert!(refused(pb::PutDiskRequest { name: "A".to_owned(), ..node.desired("d", true) }).await.contains("name"));
+    let relative = pb::PutDiskRequest { path: "disk".to_owned(), ..node.desired("d", true) };
     assert!(refused(relative).await.contains("an absolute path"));
-    let no_kind = pb::PutDiskRequest { kind: 0, ..node.wish("d", true) };
+    let no_kind = pb::PutDiskRequest { kind: 0, ..node.desired("d", true) };
     assert!(refused(no_kind).await.contains("file, block or nvme"));
-    let remote = pb::PutDiskRequest { kind: pb::DiskKind::Nvme.into(), ..node.wish("d", true) };
+    let remote = pb::PutDiskRequest { kind: pb::DiskKind::Nvme.into(), ..node.desired("d", true) };
     assert!(refused(remote).await.contains("nvme_address.traddr"));
-    node.disks.put(node.wish("d", true)).await.unwrap();
-    let twice = pb::PutDiskRequest { name: "e".to_owned(), ..node.wish("d", true) };
+    node.disks.put(node.desired("d", true)).await.unwrap();
+    let twice = pb::PutDiskRequest { name: "e".to_owned(), ..node.desired("d", true) };
     assert!(refused(twice).await.contains("the same device as disk 'd'"));
-    let moved = pb::PutDiskRequest { path: node.file("x").display().to_string(), ..node.wish("d", true) };
+    let moved = pb::PutDiskRequest { path: node.file("x").display().to_string(), ..node.desired("d", true) };
     assert!(refused(moved).await.contains("addax disk release n d"));
     node.disks.remove("absent").await.unwrap();
     assert!(matches!(node.disks.register("absent", "r"), Err(AgentError::NotFound { .. })));
@@ -331,7 +331,7 @@ async fn interrupted_format_is_not_resumed_on_unreadable_contents() {
     let node = node().await;
     let failure = (-32602, "No space".to_owned());
     node.with_plane(|plane| plane.failing.insert("bdev_lvol_create_lvstore".to_owned(), failure));
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "FormatFailed").await;
     // Replace the device with one that starts with a blobstore signature.
     let file = std::fs::File::options().write(true).open(node.file("d")).unwrap();
@@ -343,29 +343,29 @@ async fn interrupted_format_is_not_resumed_on_unreadable_contents() {
     node.restart().await;
     node.until("d", "Corrupted").await;
     // A disk whose spec has changed to import is not formatted either.
-    node.disks.put(node.wish("d", false)).await.unwrap();
+    node.disks.put(node.desired("d", false)).await.unwrap();
     file.write_all_at(&[0; 17], 0).unwrap();
     node.reconnect().await;
     node.until("d", "NoLvstore").await;
     assert_eq!((node.stores(), node.calls("bdev_uring_create")), (0, 0));
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
 }
 
 #[tokio::test]
 async fn rejected_device_is_not_opened() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let known = node.until("d", "").await;
     node.disks.remove("d").await.unwrap();
     let opened = node.calls("bdev_uring_create");
     let wrong = Uuid::from_u128(1).to_string();
-    let named = |uuid: &str| pb::PutDiskRequest { uuid: uuid.to_owned(), ..node.wish("d", false) };
-    for (wish, reason) in [(node.wish("d", true), "NotEmpty"), (named(&wrong), "DiskChanged")] {
-        node.disks.put(wish).await.unwrap();
+    let named = |uuid: &str| pb::PutDiskRequest { uuid: uuid.to_owned(), ..node.desired("d", false) };
+    for (desired, reason) in [(node.desired("d", true), "NotEmpty"), (named(&wrong), "DiskChanged")] {
+        node.disks.put(desired).await.unwrap();
         node.until("d", reason).await;
         node.reconnect().await;
-        node.disks.put(node.wish("d", false)).await.unwrap();
+        node.disks.put(node.desired("d", false)).await.unwrap();
         node.until("d", "LvstoreFound").await;
     }
     assert_eq!(node.calls("bdev_uring_create"), opened);
@@ -374,7 +374,7 @@ async fn rejected_device_is_not_opened() {
     // A duplicate is not opened alongside the original.
     std::fs::copy(node.file("d"), node.file("e")).unwrap();
     let opened = node.calls("bdev_uring_create");
-    node.disks.put(pb::PutDiskRequest { uuid: known.uuid, ..node.wish("e", false) }).await.unwrap();
+    node.disks.put(pb::PutDiskRequest { uuid: known.uuid, ..node.desired("e", false) }).await.unwrap();
     node.until("e", "DuplicateDisk").await;
     assert_eq!(node.calls("bdev_uring_create"), opened);
 }
@@ -382,7 +382,7 @@ async fn rejected_device_is_not_opened() {
 #[tokio::test]
 async fn another_store_under_the_same_device_is_noticed() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     let known = node.until("d", "").await;
     let set = |uuid: &str| {
         let mut disks = node.fabric.disks.lock().unwrap();
@@ -409,7 +409,7 @@ fn opening(state: &watch::Receiver<DiskState>) -> Uuid {
 async fn briefly_missing_device_counts_as_reopened() {
     use crate::testing::data_plane::FakeSubsystem;
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
     node.disks.register("d", "r").unwrap();
     let mut state = node.disks.state("d");
@@ -433,7 +433,7 @@ async fn briefly_missing_device_counts_as_reopened() {
 #[tokio::test]
 async fn the_connection_of_a_disk_is_that_of_its_data_plane() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
     // The incarnation ID is unchanged, but the old connection is closed.
     let old = node.plane.lock().unwrap().clone();
@@ -450,7 +450,7 @@ async fn the_connection_of_a_disk_is_that_of_its_data_plane() {
 #[tokio::test]
 async fn failed_or_cancelled_removal_leaves_the_disk_unchanged() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
     // An unresponsive data plane may still have the disk open.
     let up = node.status.send_replace(PlaneStatus { reason: "silent".to_owned(), ..PlaneStatus::default() });
@@ -474,7 +474,7 @@ async fn failed_or_cancelled_removal_leaves_the_disk_unchanged() {
     let (one, two) = tokio::join!(disks.remove("d"), other.remove("d"));
     assert_eq!((one, two), (Ok(()), Ok(())));
     assert!(node.hub.disk("d").is_none() && node.disks.register("d", "r").is_err());
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "NotEmpty").await;
     // An exited data plane has nothing open.
     node.status.send_replace(PlaneStatus { ended: true, ..PlaneStatus::default() });
@@ -484,7 +484,7 @@ async fn failed_or_cancelled_removal_leaves_the_disk_unchanged() {
 #[tokio::test]
 async fn remote_disk_is_unusable_while_its_target_is_down() {
     let node = node().await;
-    node.disks.put(node.wish("d", true)).await.unwrap();
+    node.disks.put(node.desired("d", true)).await.unwrap();
     node.until("d", "").await;
     node.disks.remove("d").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -497,10 +497,10 @@ async fn remote_disk_is_unusable_while_its_target_is_down() {
     let path = node.file("d").display().to_string();
     node.with_plane(|plane| plane.bases.insert("dn.farn1".to_owned(), path));
     let at = pb::Address { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, nqn: "nqn.far".to_owned() };
-    let mut wish =
+    let mut desired =
         pb::PutDiskRequest { name: "far".to_owned(), nvme_address: Some(at), ..pb::PutDiskRequest::default() };
-    wish.set_kind(pb::DiskKind::Nvme);
-    node.disks.put(wish).await.unwrap();
+    desired.set_kind(pb::DiskKind::Nvme);
+    node.disks.put(desired).await.unwrap();
     let known = node.until("far", "").await;
     node.with_plane(|plane| plane.lost = true);
     // The first check may have coincided with a reconnect.

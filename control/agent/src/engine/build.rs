@@ -128,7 +128,8 @@ pub(super) async fn attach(
         ctrlr_loss_timeout_sec: loss,
         reconnect_delay_sec: delay,
         fast_io_fail_timeout_sec: 0,
-        // The mirror replays the I/O that it still needs. A second replay by the controller would be a ghost write.
+        // The mirror replays the I/O that it still needs. A second replay by the controller would be a ghost write: a
+        // stale write that may overwrite newer data.
         addax_no_replay: plane.has_mirror(),
     };
     let keys = identity.keys.towards(peers.is_local(&member.replica));

@@ -17,7 +17,7 @@ use crate::membership_store::{MembershipStore, WriteOutcome, mirror_to_config};
 const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
 
-/// Runs until it is dropped, or another engine has the volume.
+/// Records the mirror's checkpoints until the future is dropped or another engine takes over the volume.
 pub(super) async fn keep_recorded(
     volume: String,
     device: Device,
@@ -40,7 +40,8 @@ pub(super) async fn keep_recorded(
     }
 }
 
-/// Records the mirror's checkpoints once. A mirror that has none, or whose clean close has recorded them, needs no request.
+/// Records the mirror's checkpoints once. No request is sent if the mirror has no checkpoint in this epoch, or if its
+/// clean close has already recorded them.
 pub(super) async fn record(volume: &str, device: &Device, membership_store: &dyn MembershipStore) -> WriteOutcome {
     let Ok(mirror) = device.get().await else { return WriteOutcome::Unknown };
     let record = mirror.and_then(|mirror| mirror_to_config(&mirror.config).ok());

@@ -44,22 +44,22 @@ impl Device {
     /// Finds a running device that this agent created before it restarted.
     pub(super) async fn find(
         plane: &Plane,
-        wish: &DesiredEngine,
+        desired: &DesiredEngine,
         membership_store: &dyn MembershipStore,
         signals: Arc<Signals>,
     ) -> Result<Option<(Self, MirrorStatus)>, AgentError> {
-        let (client, name) = (plane.client.clone(), mirror_name(&wish.volume));
+        let (client, name) = (plane.client.clone(), mirror_name(&desired.volume));
         let device = if plane.has_mirror() {
             Self::Mirror { client, name }
         } else {
-            let record = match membership_store.read(&wish.volume).await {
+            let record = match membership_store.read(&desired.volume).await {
                 Ok(record) => config_to_mirror(&record),
                 Err(RecordError::NotFound) => return Ok(None),
                 Err(error) => {
                     return Err(AgentError::Unavailable(format!("cannot read the membership record: {error}")));
                 }
             };
-            match Raid::adopt(client, record, &wish.volume, signals).await? {
+            match Raid::adopt(client, record, &desired.volume, signals).await? {
                 Some(raid) => Self::Raid(raid),
                 None => return Ok(None),
             }
@@ -67,7 +67,7 @@ impl Device {
         let found = device.get().await?;
         let mine = |state: &MirrorStatus| {
             let runs = state.state == MirrorState::Open || state.state == MirrorState::Closing;
-            runs && wish.instances.contains(&state.config.engine_incarnation)
+            runs && desired.instances.contains(&state.config.engine_incarnation)
         };
         match found.filter(mine) {
             Some(state) => Ok(Some((device, state))),

@@ -4,7 +4,7 @@
 //! and wakes the owners on data-plane events.
 //!
 //! ```text
-//! StartEngine ─▶ owner ─▶ open (record, CAS g+1, fence, CAS, attach, mirror) ─▶ export ─▶ membership, hosts, replicas
+//! StartEngine ─▶ owner ─▶ open (record, epoch+1, fence, CAS, attach, mirror) ─▶ export ─▶ membership, hosts, replicas
 //!                  ▲                                                                │
 //!                  └── data plane restarted, and the record is still this agent's ──┘
 //! ```
@@ -112,7 +112,7 @@ struct Signals {
     swaps: Notify,
     /// The mirror may have checkpoints that the membership record lacks.
     checkpoints: Notify,
-    /// The namespace may have a change of its reservations pending.
+    /// The namespace may have a pending reservation change.
     reservations: Notify,
     /// The owner should refresh the engine's state.
     changes: Notify,
@@ -179,9 +179,9 @@ impl DesiredStore {
         Ok(())
     }
 
-    async fn put(&self, wish: &DesiredEngine) -> Result<(), AgentError> {
-        let wish = wish.clone();
-        self.change(move |store| store.put(&wish)).await
+    async fn put(&self, desired: &DesiredEngine) -> Result<(), AgentError> {
+        let desired = desired.clone();
+        self.change(move |store| store.put(&desired)).await
     }
 
     async fn remove(&self, volume: &str) -> Result<(), AgentError> {
@@ -194,20 +194,20 @@ impl DesiredStore {
 #[derive(Clone, Debug)]
 pub struct Engines {
     context: EngineContext,
-    wishes: DesiredStore,
+    requests: DesiredStore,
     owners: Arc<Mutex<BTreeMap<String, Handle>>>,
 }
 
 impl Engines {
     /// Restores the engines recorded in the store.
     pub fn open(store: EngineStore, context: EngineContext) -> Self {
-        let wishes: Vec<DesiredEngine> = store.all().cloned().collect();
+        let requests: Vec<DesiredEngine> = store.all().cloned().collect();
         if let Some(isolator) = &context.isolator {
-            isolator.sweep(&wishes.iter().filter_map(|wish| wish.own_port).collect());
+            isolator.sweep(&requests.iter().filter_map(|desired| desired.own_port).collect());
         }
-        let engines = Self { context, wishes: DesiredStore(Arc::new(Mutex::new(store))), owners: Arc::default() };
-        for wish in wishes {
-            engines.spawn(wish, false);
+        let engines = Self { context, requests: DesiredStore(Arc::new(Mutex::new(store))), owners: Arc::default() };
+        for desired in requests {
+            engines.spawn(desired, false);
         }
         let (status, shutdown) = (engines.context.plane.clone(), engines.context.shutdown.clone());
         tokio::spawn(events::run(engines.clone(), status, shutdown));
@@ -250,29 +250,29 @@ impl Engines {
                 })
             })
             .transpose()?;
-        let mut wish = parse_desired(request)?;
-        isolator.map_or(Ok(()), |isolator| isolator.images.require(&wish.image))?;
+        let mut desired = parse_desired(request)?;
+        isolator.map_or(Ok(()), |isolator| isolator.images.require(&desired.image))?;
         let status = self.context.plane.borrow().plane.clone();
         if status.is_some_and(|plane| !plane.can_serve()) {
             let text = "the data plane of this node has neither a mirror nor a raid1, so it can host replicas but not \
              engines";
             return Err(AgentError::Forbidden(text.to_owned()));
         }
-        let volume = wish.volume.clone();
+        let volume = desired.volume.clone();
         let known = self.handle(&volume);
         let handle = match known {
             Some(handle) => handle,
             None => {
                 if let Some(isolator) = isolator {
-                    wish.own_port = Some(isolator.reserve().await?);
+                    desired.own_port = Some(isolator.reserve().await?);
                 }
                 // Persist the request before the owner starts, so that a restarted agent knows about everything the
                 // owner creates.
-                self.wishes.put(&wish).await?;
-                self.spawn(wish.clone(), true)
+                self.requests.put(&desired).await?;
+                self.spawn(desired.clone(), true)
             }
         };
-        self.ask(&handle, |reply| Command::Start { wish: Box::new(wish), reply }).await
+        self.ask(&handle, |reply| Command::Start { desired: Box::new(desired), reply }).await
     }
 
     /// Closes a volume. Succeeds if it has no engine.
@@ -385,14 +385,14 @@ impl Engines {
         self.ask(&handle, |reply| Command::Verify { request, reply }).await
     }
 
-    fn spawn(&self, wish: DesiredEngine, asked: bool) -> Handle {
+    fn spawn(&self, desired: DesiredEngine, asked: bool) -> Handle {
         let mut owners = self.lock();
-        if let Some(handle) = owners.get(&wish.volume).filter(|handle| !handle.commands.is_closed()) {
+        if let Some(handle) = owners.get(&desired.volume).filter(|handle| !handle.commands.is_closed()) {
             return handle.clone();
         }
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
-        let (mut context, image) = (self.context.clone(), watch::Sender::new(wish.image.clone()));
-        let (own, stop) = (wish.own_port.zip(context.isolator.clone()), context.shutdown.child_token());
+        let (mut context, image) = (self.context.clone(), watch::Sender::new(desired.image.clone()));
+        let (own, stop) = (desired.own_port.zip(context.isolator.clone()), context.shutdown.child_token());
         if let Some((port, isolator)) = &own {
             context.plane = isolator.supervise(*port, image.subscribe(), &stop);
             context.data_address.set_port(*port);
@@ -400,9 +400,9 @@ impl Engines {
         }
         let mut plane = context.plane.clone();
         let handle =
-            Handle { commands, uuid: wish.uuid, own: own.is_some().then(|| plane.clone()), signals: Arc::default() };
-        owners.insert(wish.volume.clone(), handle.clone());
-        let owner = Owner::new(wish, asked, context, self.wishes.clone(), handle.signals.clone(), image);
+            Handle { commands, uuid: desired.uuid, own: own.is_some().then(|| plane.clone()), signals: Arc::default() };
+        owners.insert(desired.volume.clone(), handle.clone());
+        let owner = Owner::new(desired, asked, context, self.requests.clone(), handle.signals.clone(), image);
         tokio::spawn(async move {
             let is_closed = owner.run(queue).await;
             stop.cancel();

@@ -62,7 +62,7 @@ pub(super) struct Attempt {
     pub(super) membership_store: Arc<dyn MembershipStore>,
     pub(super) peers: Peers,
     /// The current desired state. Replica addresses may arrive while the attempt runs.
-    pub(super) wish: watch::Receiver<DesiredEngine>,
+    pub(super) desired: watch::Receiver<DesiredEngine>,
     pub(super) instance: String,
     pub(super) signals: Arc<Signals>,
     /// Epochs that earlier attempts raised but did not use. This attempt updates the value.
@@ -144,11 +144,11 @@ struct Known {
 
 impl Attempt {
     fn volume(&self) -> String {
-        self.wish.borrow().volume.clone()
+        self.desired.borrow().volume.clone()
     }
 
     fn member(&self, replica: &str) -> Option<DesiredMember> {
-        self.wish.borrow().members.get(replica).cloned()
+        self.desired.borrow().members.get(replica).cloned()
     }
 }
 
@@ -237,8 +237,8 @@ async fn run(attempt: &Attempt, progress: &watch::Sender<Progress>) -> Result<(O
 }
 
 fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
-    let wish = attempt.wish.borrow();
-    let local = wish.members.keys().filter(|replica| attempt.peers.is_local(replica));
+    let desired = attempt.desired.borrow();
+    let local = desired.members.keys().filter(|replica| attempt.peers.is_local(replica));
     let local = local.map(|replica| ReplicaId::new(replica)).collect::<Result<_, _>>().map_err(OpenError::from)?;
     let FailedAttemptsState { raised: unserved, dead } = attempt.unserved.get();
     let served = attempt.ended.as_ref().map(|instance| EngineIncarnation::new(instance)).transpose();
@@ -246,7 +246,7 @@ fn opener_params(attempt: &Attempt) -> Result<OpenerParams, OpenFailure> {
     // Failed attempts count as dead only if the engine that served before them is dead too.
     let dead_engines = if served.is_some() { dead.into_iter().chain(served).collect() } else { BTreeSet::new() };
     Ok(OpenerParams {
-        volume: VolumeId::new(&wish.volume).map_err(OpenError::from)?,
+        volume: VolumeId::new(&desired.volume).map_err(OpenError::from)?,
         block_size: block_size(),
         engine_incarnation: EngineIncarnation::new(&attempt.instance).map_err(OpenError::from)?,
         lineage: None,
@@ -296,7 +296,7 @@ impl<'a> Run<'a> {
             epoch,
             instance: self.attempt.instance.clone(),
             lineage: config.lineage.as_str().to_owned(),
-            keys: self.attempt.wish.borrow().leg_keys.clone(),
+            keys: self.attempt.desired.borrow().leg_keys.clone(),
         }
     }
 
@@ -420,14 +420,14 @@ async fn check_not_emptied(
 
 /// Creates the mirror that the opener decided on.
 async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result<Opened, AgentError> {
-    let wish = attempt.wish.borrow().clone();
+    let desired = attempt.desired.borrow().clone();
     let config = &params.config;
     let identity = Identity {
-        volume: wish.volume.clone(),
+        volume: desired.volume.clone(),
         epoch: config.epoch.0,
         instance: attempt.instance.clone(),
         lineage: config.lineage.as_str().to_owned(),
-        keys: wish.leg_keys.clone(),
+        keys: desired.leg_keys.clone(),
     };
     let leg = |leg: &mirror_core::LegInit| LegParams {
         replica: leg.replica.as_str().to_owned(),
@@ -441,14 +441,14 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
     // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
     // Upstream SPDK does not guarantee forced unit access.
-    let was_durable = wish.options.write_through && !known.planes.values().any(|plane| build::is_stock(plane));
+    let was_durable = desired.options.write_through && !known.planes.values().any(|plane| build::is_stock(plane));
     let hosts_must_detach = params.hosts_must_detach && !was_durable;
     let mut mirror = CreateMirror {
-        name: build::mirror_name(&wish.volume),
-        uuid: build::mirror_uuid(&wish.uuid),
+        name: build::mirror_name(&desired.volume),
+        uuid: build::mirror_uuid(&desired.uuid),
         block_size: params.block_size,
         size_bytes: params.num_blocks * u64::from(params.block_size),
-        volume: wish.volume.clone(),
+        volume: desired.volume.clone(),
         config: RequestConfig(config_to_mirror(config)),
         legs: params.legs.iter().map(leg).collect(),
         resync_from: params.resync_from.and_then(replica_of),
@@ -459,8 +459,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         flushed: params.flushed,
         hosts_must_detach,
         options: CreateOptions {
-            checksums: wish.options.checksums,
-            write_through: wish.options.write_through,
+            checksums: desired.options.checksums,
+            write_through: desired.options.write_through,
             ..CreateOptions::default()
         },
     };

@@ -65,9 +65,9 @@ impl Peers {
             engine_incarnation: promotion.instance,
             lineage: promotion.lineage,
             expected_boot_id: promotion.expected,
-            head: promotion.head.as_ref().map(|wish| wish.head.clone()),
-            head_parent: promotion.head.as_ref().map(|wish| wish.of.clone()).unwrap_or_default(),
-            in_sync: promotion.head.as_ref().is_some_and(|wish| wish.member),
+            head: promotion.head.as_ref().map(|desired| desired.head.clone()),
+            head_parent: promotion.head.as_ref().map(|desired| desired.of.clone()).unwrap_or_default(),
+            in_sync: promotion.head.as_ref().is_some_and(|desired| desired.member),
             keys: Some(promotion.keys.to_message()),
         };
         let mut client = self.client(&member.agent)?;

@@ -15,11 +15,12 @@
 //! - The record, the history entry and the quarantine list change in one update, and only if the record is still the
 //!   one on which the decision was based. Each request is executed at most once.
 //! - An unreachable older engine may still serve reads from unfenced (quarantined or lost) replicas until its read
-//!   lease expires (rule 16). The new record is committed only after the lease, counted from the last fence, has
-//!   expired, because the next engine will fence all in-sync replicas and not wait. After a clean shutdown, there is no
-//!   such engine.
+//!   lease expires (rule 16). The next engine does not wait for that lease if it can fence all in-sync replicas. The
+//!   recovery therefore commits the new record only after the lease, counted from the last fence, has expired. After a
+//!   clean shutdown, there is no such engine.
 //! - No data is written to a replica, and unused or quarantined replicas are not fenced.
-//! - A replica whose lineage was ended by a history entry is not evidence about the current record.
+//! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
+//!   empty.
 //!
 //! *Failures.* A rejected or failed request leaves the record unchanged, except for the epoch. The caller may retry.
 
@@ -75,7 +76,8 @@ struct Request {
     /// All known replicas, with their addresses if they have any.
     replicas: BTreeMap<ReplicaId, Option<DesiredMember>>,
     lost: BTreeSet<ReplicaId>,
-    /// Known to the manager as rolled back. Reading their superblocks would fence them, which a refused request must not do.
+    /// Replicas that the manager knows to be rolled back. The agent cannot check this in advance: reading a superblock
+    /// fences the replica, and a rejected request must fence nothing.
     rolled_back: Vec<String>,
     requested_by: String,
     generation: u32,
@@ -246,7 +248,7 @@ impl Work<'_> {
         self.conclude(Some(&raised), forced.config, account).await
     }
 
-    /// The head that a replica serves (rule 19).
+    /// Returns the head that a replica serves (snapshots, rule 19).
     async fn head_of(&self, replica: &ReplicaId) -> Result<Option<Head>, AgentError> {
         let place = self.request.replicas.get(replica).and_then(Option::as_ref);
         let found = match place {

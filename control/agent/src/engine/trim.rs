@@ -1,7 +1,9 @@
-//! Trim: finds the file systems that this machine has mounted from a volume, and has `fstrim` discard what they do not use.
+//! Finds the file systems that this machine has mounted from a volume, and runs `fstrim` to discard their unused
+//! blocks.
 //!
-//! A volume's block device is the one with its UUID; file systems may be on it, on its partitions, or on what is stacked on
-//! these (dm-crypt, LVM). Each is trimmed once, however often it is mounted. The agent has to see the machine's mounts.
+//! The agent identifies the volume's block device by the volume's UUID. File systems may be on that device, on its
+//! partitions, or on stacked devices (dm-crypt, LVM). Each file system is trimmed once, even if it has several mount
+//! points. The machine's mounts must be visible in the agent's mount namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -62,12 +64,12 @@ async fn trim(uuid: Uuid, done: &mut pb::Trim) -> io::Result<()> {
     Ok(())
 }
 
-/// The number in "/mnt: 1 GiB (1073741824 bytes) trimmed".
+/// Parses the byte count from `fstrim` output such as "/mnt: 1 GiB (1073741824 bytes) trimmed".
 fn trimmed(said: &str) -> Option<u64> {
     said.rsplit_once(" bytes")?.0.rsplit(['(', ' ']).next()?.parse().ok()
 }
 
-/// One writable mount point of each file system on the volume.
+/// Returns one writable mount point for each file system on the volume.
 fn mounts(root: &Path, uuid: Uuid) -> io::Result<Vec<PathBuf>> {
     let read = |device: &Path, name: &str| Some(fs::read_to_string(device.join(name)).ok()?.trim().to_owned());
     let inside = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -85,7 +87,7 @@ fn mounts(root: &Path, uuid: Uuid) -> io::Result<Vec<PathBuf>> {
     }
     let mut found = BTreeMap::new();
     for line in String::from_utf8_lossy(&fs::read(root.join("proc/self/mountinfo"))?).lines() {
-        // proc_pid_mountinfo(5)
+        // The line format is described in proc_pid_mountinfo(5).
         if let [_, _, number, _, point, options, .., source, _] = line.split(' ').collect::<Vec<_>>()[..]
             && (known.contains(number) || known.contains(source))
             && options.starts_with("rw")

@@ -4,9 +4,9 @@
 //! read. The write therefore succeeds only if nothing changed in between. After a conflict with a write to another part
 //! of the object, the update reads and compares again.
 //!
-//! *Invariants.* Except for `status.config`, the object is written back as it was read, including unknown fields. Once
-//! a `PUT` with an unknown outcome has been sent, the result is `Unknown`, because the request may still be queued
-//! somewhere.
+//! *Invariants.* Except for the status fields that an operation changes, the object is written back as it was read,
+//! including unknown fields. Once a `PUT` with an unknown outcome has been sent, the result is `Unknown`, because the
+//! request may still be queued somewhere.
 //!
 //! *Concurrency.* When a node fails, many volumes lose a replica at the same time. At most [`REQUESTS_MAX`] requests
 //! are in flight, because each needs a connection, and opening a thousand connections takes longer than the requests
@@ -148,7 +148,7 @@ impl KubeStore {
 }
 
 impl KubeStore {
-    /// One attempt to record checkpoints; `None` after a conflict with another writer of the object.
+    /// Makes one attempt to record checkpoints. Returns `None` after a conflict with another writer of the object.
     async fn record_checkpoints_once(&self, volume: &str, of: &Config) -> Option<WriteOutcome> {
         let Ok((object, current)) = self.get(volume).await else { return Some(WriteOutcome::Unknown) };
         let next = match decide_checkpoints(&current, of) {

@@ -1,7 +1,7 @@
 //! The membership store, which holds and updates each volume's membership record (rules 6, 7, 21 and 23).
 //!
 //! The trait uses the types of the mirror state machine. [`KubeStore`] stores the record in the Volume object's
-//! `status.config`. [`MemoryStore`] is for tests and can inject faults.
+//! `status.config`. The `testing` module has an in-memory store that can inject faults.
 //!
 //! *Invariants.* `Committed` is returned only if this proposal, or an earlier attempt of it, wrote the record.
 //! `Refused` is returned only with the record that was read, and only if no request sent for this call can still
@@ -10,9 +10,9 @@
 //! *Checkpoints* (rule 24) advance without changing the record's version. Only a recovery can lower the checkpoint of a
 //! replica that stays in sync.
 //!
-//! *Recoveries and reservations.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a record
-//! with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas atomically.
-//! A volume's reservations are stored alongside its record and are fenced by it.
+//! *Recoveries and reservations.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a
+//! record with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas
+//! atomically. A volume's reservations are stored alongside its record and are fenced by it.
 //!
 //! *Failures.* An unreachable store yields `Unavailable` or `Unknown`. Callers wait and retry, and no write is
 //! acknowledged in the meantime.
@@ -49,7 +49,8 @@ pub trait MembershipStore: Send + Sync + std::fmt::Debug {
     /// Replaces a volume's record by `next` if it has the version `expect`.
     fn swap<'a>(&'a self, volume: &'a str, expect: &'a ConfigVersion, next: &'a Config) -> BoxFuture<'a, SwapOutcome>;
 
-    /// Merges the checkpoints of an engine's record into the volume's. `Refused` when the record belongs to another engine.
+    /// Merges the checkpoints of the engine's record `of` into the stored record. Returns `Refused` if the stored
+    /// record belongs to another engine.
     fn record_checkpoints<'a>(&'a self, volume: &'a str, of: &'a Config) -> BoxFuture<'a, WriteOutcome>;
 
     /// Reads a volume's record, if any, and its recovery history. Returns `NotFound` if the volume does not exist.
@@ -94,7 +95,8 @@ pub struct Conclusion {
     pub config: Config,
     /// The history entry.
     pub account: RecoveryHistoryEntry,
-    /// Generation of the recovery hold that this result ends.
+    /// Generation of the recovery hold that this result releases. The hold blocks opening the volume until its record
+    /// has been checked.
     pub generation: u32,
 }
 

@@ -9,13 +9,13 @@
 //! - The destination lvol has a temporary name. An lvol with the name of a snapshot that the replica record marks as
 //!   copied is complete. Any other such lvol that the volume's record does not list is from an abandoned attempt, and
 //!   is deleted when the copy completes.
-//! - Completion is recorded before the lvol gets its final name. Once the copy is first recorded, no snapshot of that
-//!   name can be taken.
+//! - Completion is recorded before the lvol gets its final name. From the moment that the replica record lists the
+//!   copy, requests to take a snapshot of that name are rejected.
 //! - Progress is recorded only after the data is durable. Unrecorded progress is copied again.
 //!
 //! *Failures.* Leftovers of an attempt are identified by the record or by name, and are reused or deleted. The caller
-//! sees that no copy is running and retries. Upstream SPDK cannot rebase an lvol, so both remain children of the
-//! parent, which can be deleted only after one of them is.
+//! sees that no copy is running and retries. Upstream SPDK cannot rebase an lvol, so the copied snapshot and its
+//! sibling both remain children of the parent. The parent can be deleted only after one of them has been deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

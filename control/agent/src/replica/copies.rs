@@ -5,7 +5,8 @@
 //! lvol.
 //!
 //! *Invariants.*
-//! - A part counts once it is durable here. Any source can resume after it, because all have the same data.
+//! - A part is complete once it is durable on this node. The copy can then continue from any source, because all
+//!   sources have the same data.
 //! - The export is removed before completion is reported, so that nothing can write the lvol afterwards.
 //! - One copy runs per node at a time. Host I/O has priority: the task pauses after each part for as long as the part
 //!   took, and sources obey their node's rebuild rate limit.
@@ -38,7 +39,7 @@ pub(super) const PAUSE: Duration = Duration::from_secs(5);
 /// Deadline of a part at its source, and the extra time allowed on this node.
 const PART_DEADLINE: Duration = Duration::from_secs(30);
 const PART_SLACK: Duration = Duration::from_secs(10);
-/// Limits of a part's size in bytes, and the duration to which the size adapts.
+/// Minimum and maximum size of a part in bytes, and the target duration of copying one part.
 const PART_MIN: u64 = 1 << 20;
 const PART_MAX: u64 = 64 << 20;
 const PART_TIME: Duration = Duration::from_millis(100);

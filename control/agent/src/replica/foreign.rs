@@ -1,11 +1,12 @@
-//! Turning an lvol that another system wrote (SPDK, Longhorn v2, Mayastor) into the data of a replica.
+//! Converts an lvol that another system wrote (SPDK, Longhorn v2, Mayastor) into the data of a replica.
 //!
-//! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if no other writable lvol
-//! depends on it. The others, and all snapshots on upstream SPDK, which cannot rename them, stay unmanaged and keep backing the
-//! replica.
+//! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if no other writable
+//! lvol depends on it. The others, and all snapshots on upstream SPDK, which cannot rename them, stay unmanaged and
+//! keep backing the replica.
 //!
-//! *Invariants.* The record names the lvol and its snapshots before anything is renamed, and every step can be repeated. The lvol
-//! is renamed first and by its original name, so only one replica can take it over.
+//! *Invariants.* The record names the lvol and its snapshots before anything is renamed, and every step can be
+//! repeated. The writable lvol is renamed first, and the rename addresses it by its original name, so only one replica
+//! can take it over.
 
 use addax_api::description::VolumeDescription;
 
@@ -64,7 +65,8 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     Ok(record)
 }
 
-/// Adds `root` and its descendants to `tree`, unless one of them is a writable lvol other than `head`. Returns whether it did.
+/// Adds `root` and its descendants to `tree`, unless one of them is a writable lvol other than `head`. Returns whether
+/// it did.
 async fn add_subtree(
     disk: &ReadyDisk,
     lvols: &[Lvol],
@@ -83,7 +85,7 @@ async fn add_subtree(
     Ok(true)
 }
 
-/// Gives the lvol, and the snapshots that [`plan`] chose, the names of the replica.
+/// Renames the lvol and the snapshots that [`plan`] selected, so that they belong to the replica.
 pub(super) async fn take_over(
     disk: &ReadyDisk,
     record: &ReplicaRecord,

@@ -40,26 +40,28 @@ fn damaged(error: ConfigError) -> AgentError {
 }
 
 /// Updates the record for the head that a new engine requests. Returns whether the served lvol changes.
-pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &DesiredHead, epoch: u64) -> Result<bool, AgentError> {
-    let place = record.heads.iter().position(|spare| spare.head == wish.head && spare.lvol.is_some());
+pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epoch: u64) -> Result<bool, AgentError> {
+    let place = record.heads.iter().position(|spare| spare.head == desired.head && spare.lvol.is_some());
     if std::mem::take(&mut record.head_unconfirmed) {
-        // The name of an lvol does not show that a rebuild has renamed its head, so the only head is the wanted one.
-        if record.heads.is_empty() || record.head == wish.head {
-            (record.head, record.head_parent) = (wish.head.clone(), wish.of.clone());
+        // The head ID was derived from an lvol name, which stays the same when a rebuild assigns a new head ID. If the
+        // replica has only one head, assume that it is the requested one.
+        if record.heads.is_empty() || record.head == desired.head {
+            (record.head, record.head_parent) = (desired.head.clone(), desired.of.clone());
         }
         record.heads.iter_mut().for_each(|spare| spare.epoch = epoch);
     }
-    let (serves, wanted) = (named(&record.head).map_err(damaged)?, named(&wish.head).map_err(damaged)?);
-    match change_over(serves.as_ref(), wanted.as_ref(), place.is_some(), wish.member) {
+    let (serves, wanted) = (named(&record.head).map_err(damaged)?, named(&desired.head).map_err(damaged)?);
+    match change_over(serves.as_ref(), wanted.as_ref(), place.is_some(), desired.member) {
         Over::Stays => return Ok(false),
         Over::Renames => {
-            record.head.clone_from(&wish.head);
-            record.head_parent.clone_from(&wish.of);
+            record.head.clone_from(&desired.head);
+            record.head_parent.clone_from(&desired.of);
             return Ok(false);
         }
         Over::Changes => {}
         Over::Refused => {
-            let text = format!("replica '{}' has the head '{}', and not '{}'", record.replica, record.head, wish.head);
+            let text =
+                format!("replica '{}' has the head '{}', and not '{}'", record.replica, record.head, desired.head);
             return Err(AgentError::Forbidden(text));
         }
     }
@@ -74,7 +76,7 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, wish: &DesiredHead, epoch:
     };
     record.lvol_name = (spare.lvol_name != record.replica).then_some(spare.lvol_name);
     record.heads.push(left);
-    record.head_parent.clone_from(&wish.of);
+    record.head_parent.clone_from(&desired.of);
     Ok(true)
 }
 
@@ -215,22 +217,22 @@ mod tests {
         record
     }
 
-    fn wish(head: &str, member: bool) -> DesiredHead {
+    fn desired(head: &str, member: bool) -> DesiredHead {
         DesiredHead { head: head.to_owned(), of: if head.is_empty() { String::new() } else { "s".to_owned() }, member }
     }
 
     #[test]
     fn rule_19_fencing_switches_to_a_prepared_head_and_back() {
         let mut changed = record();
-        assert!(promoted_to(&mut changed, &wish("h", true), 4).unwrap());
+        assert!(promoted_to(&mut changed, &desired("h", true), 4).unwrap());
         assert_eq!((changed.head.as_str(), changed.head_parent.as_str()), ("h", "s"));
         assert_eq!(changed.lvol, Some(Uuid::from_u128(2)));
         assert_eq!(changed.data_name(), "r-head-x");
         let left = &changed.heads[0];
         assert_eq!((left.head.as_str(), left.lvol, left.left, left.epoch), ("", Some(Uuid::from_u128(1)), true, 4));
         assert_eq!(left.lvol_name, "r");
-        assert!(!promoted_to(&mut changed, &wish("h", true), 5).unwrap());
-        assert!(promoted_to(&mut changed, &wish("", true), 6).unwrap());
+        assert!(!promoted_to(&mut changed, &desired("h", true), 5).unwrap());
+        assert!(promoted_to(&mut changed, &desired("", true), 6).unwrap());
         assert_eq!((changed.data_name(), changed.lvol, changed.lvol_name.as_ref()), ("r", record().lvol, None));
     }
 
@@ -241,9 +243,9 @@ mod tests {
             given.heads[0].lvol = given.heads[0].lvol.filter(|_| !unmade);
             let head = if unmade { "h" } else { "other" };
             let before = given.clone();
-            assert!(matches!(promoted_to(&mut given, &wish(head, true), 4), Err(AgentError::Forbidden(_))));
+            assert!(matches!(promoted_to(&mut given, &desired(head, true), 4), Err(AgentError::Forbidden(_))));
             assert_eq!(given, before);
-            assert!(!promoted_to(&mut given, &wish(head, false), 4).unwrap());
+            assert!(!promoted_to(&mut given, &desired(head, false), 4).unwrap());
             assert_eq!((given.head.as_str(), given.lvol, given.data_name()), (head, before.lvol, "r"));
         }
     }

@@ -1,15 +1,18 @@
-//! Reading and writing a replica's record, and checking a restored record before an engine is admitted (rule 25).
+//! Reads and writes a replica's record, and checks a restored record before an engine is admitted (rule 25).
 //!
-//! The record is stored as the label of the replica's meta lvol, and cached in the agent's state directory. Upstream SPDK cannot
-//! write labels, and a replica has no meta lvol while it is being created; then only the cache has the record.
+//! The record is stored as the label of the replica's meta lvol (the lvol that holds its metadata area), and cached in
+//! the agent's state directory. Upstream SPDK cannot write labels, and a replica has no meta lvol while it is being
+//! created; in both cases, only the cache has the record.
 //!
 //! *Invariants.*
-//! - A saved record is durable in the label or in the cache. A label that could not be written is written again until it succeeds.
+//! - A saved record is durable in the label or in the cache. A label that could not be written is written again until
+//!   it succeeds.
 //! - After each opening of the disk the record is the one that [`restore::choose`] or [`restore::derive`] returns.
-//! - A record that this process did not create may have rolled back with its disk or its node, or may be on a copy of the disk.
-//!   The first engine is therefore checked against the membership record and the Replica object, both freshly read.
+//! - A record that this process did not create may have rolled back with its disk or its node, or may be on a copy of
+//!   the disk. The first engine is therefore checked against the membership record and the Replica object, both freshly
+//!   read.
 //!
-//! *When things fail.* While the API server is unreachable, such a replica admits no new session.
+//! *Failures.* While the API server is unreachable, a replica whose record has not been checked admits no new session.
 
 use mirror_core::RecordError;
 
@@ -27,7 +30,8 @@ impl Owner {
         self.record = cached.map(|record| ReplicaRecord { disk: self.disk.clone(), ..record });
     }
 
-    /// Brings the record in line with the disk, once per opening, and writes a label that is missing.
+    /// Reconciles the record with the disk once each time the disk is opened, and writes the label if it is missing or
+    /// outdated.
     pub(super) async fn restore(&mut self, disk: &ReadyDisk) -> Result<(), AgentError> {
         if self.restored != Some(disk.opening) {
             let found = self.read_record(disk).await?;
@@ -84,7 +88,7 @@ impl Owner {
         Ok(Some(record))
     }
 
-    /// Whether the label is behind the record, although it could be written.
+    /// Returns whether the label is older than the record and the data plane is able to write it.
     pub(super) fn lacks_label(&self) -> bool {
         let lacks = |record: &ReplicaRecord| !record.labeled && record.meta_lvol().is_some() && !record.deleted;
         self.record.as_ref().is_some_and(lacks) && self.require_disk().is_ok_and(|disk| disk.plane.has_labels())
@@ -139,8 +143,8 @@ impl Owner {
         }
     }
 
-    /// Rejects an engine that the membership record has superseded, and any engine if the Replica object names another disk.
-    /// Returns whether there was a membership record to check against; during a recovery there may be none.
+    /// Rejects an engine that the membership record has superseded, and any engine if the Replica object names another
+    /// disk. Returns whether there was a membership record to check against; during a recovery there may be none.
     pub(super) async fn check_membership(&self, promotion: &Promotion) -> Result<bool, AgentError> {
         let (name, membership_store) = (&self.name, &self.context.membership_store);
         let (record, placement) =

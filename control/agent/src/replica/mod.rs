@@ -133,7 +133,7 @@ struct DesiredReplica {
     size: u64,
     /// The snapshot from which the data is initialized. `None` for an empty replica.
     source: Option<ReplicaSource>,
-    /// The unmanaged lvol that becomes its data; empty for none.
+    /// Name of the unmanaged lvol to adopt as the replica's data, or an empty string if there is none.
     adopt_lvol: String,
 }
 
@@ -165,7 +165,8 @@ pub struct Replicas {
 }
 
 impl Replicas {
-    /// Starts an owner for each cached replica of a declared disk, and from then on for each replica that is found on a disk.
+    /// Starts an owner for each cached replica of a declared disk, and from then on for each replica that is found on a
+    /// disk.
     ///
     /// # Errors
     /// [`AgentError::Internal`] when the runtime is shutting down.
@@ -181,7 +182,7 @@ impl Replicas {
         Ok(replicas)
     }
 
-    /// Searches each disk for replicas once per opening (rule 25).
+    /// Searches a disk for replicas each time the disk is opened (rule 25).
     async fn discover(self) {
         let mut openings = self.disks.openings();
         let mut searched: BTreeMap<String, Uuid> = BTreeMap::new();
@@ -247,10 +248,10 @@ impl Replicas {
         }
         let handle = self.owner_on(&request.name, &request.disk)?;
         let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, .. } = request;
-        let wish = DesiredReplica { volume, size, source, adopt_lvol };
+        let desired = DesiredReplica { volume, size, source, adopt_lvol };
         // If nothing is created, the owner frees the name itself, because this call may be cancelled before the
         // response.
-        call_owner(&handle, |reply| Command::Start { wish, create, reply }).await
+        call_owner(&handle, |reply| Command::Start { desired, create, reply }).await
     }
 
     /// Stores the description of a replica's volume in the replica label.
@@ -317,9 +318,9 @@ impl Replicas {
         if promotion.lineage.is_empty() || promotion.lineage.len() > 64 {
             return Err(invalid("lineage", &promotion.lineage, "1 to 64 characters are allowed"));
         }
-        if let Some(wish) = promotion.head.as_ref().filter(|wish| !wish.head.is_empty()) {
-            HeadId::new(&wish.head).map_err(|error| invalid("head", &wish.head, error))?;
-            SnapshotId::new(&wish.of).map_err(|error| invalid("head_parent", &wish.of, error))?;
+        if let Some(desired) = promotion.head.as_ref().filter(|desired| !desired.head.is_empty()) {
+            HeadId::new(&desired.head).map_err(|error| invalid("head", &desired.head, error))?;
+            SnapshotId::new(&desired.of).map_err(|error| invalid("head_parent", &desired.of, error))?;
         }
         let handle = self.owner(name)?;
         call_owner(&handle, |reply| Command::Promote { promotion, reply }).await
@@ -436,7 +437,7 @@ impl Replicas {
         handle.ok_or_else(|| not_found(name))
     }
 
-    /// The owner of a replica on that disk; a new one when the name is not in use.
+    /// Returns the owner task of a replica on the given disk. Starts a new task if the name is not in use.
     fn owner_on(&self, name: &str, disk: &str) -> Result<Handle, AgentError> {
         let mut owners = self.lock();
         if let Some(handle) = owners.get(name).filter(|handle| !handle.commands.is_closed()) {

@@ -5,19 +5,21 @@
 //! when its disk returns.
 //!
 //! *Invariants.*
-//! - Fencing proceeds in this order: validate, end and drain all sessions, make `(g, e)` durable, admit the new host. A
-//!   crash between any two steps leaves either no host admitted, or the old host with the old record.
+//! - Fencing proceeds in this order: validate, end and drain all sessions, persist the engine's epoch and incarnation
+//!   ID, admit the new host. A crash between any two steps leaves either no host admitted, or the old host with the old
+//!   record.
 //! - A fence request that expects another boot ID changes nothing, because the engine must first learn what may have
 //!   been lost (acknowledgement, rule 1).
-//! - A fence request for the same `(g, e)` also drains existing sessions, so every session starts with no I/O in
-//!   flight.
+//! - A fence request for the same epoch and incarnation ID also drains existing sessions, so every session starts with
+//!   no I/O in flight.
 //! - Whether the replica should run is durable, so the agent and data plane can restart without a manager.
 //! - A record is created before its lvol, and only if no lvol has that name. An lvol that its record does not name yet
 //!   was therefore created for it and is empty. An lvol without a record or a meta lvol is unmanaged: it is never used
 //!   as a replica and never deleted (deletion, rule 22).
-//! - A disk is not used until the record has been compared with it, once per opening (see `label`).
-//! - The meta lvol carries the label, so it is created after the data lvol and deleted last. A new one must read as
-//!   zeroes, so one that the record does not name yet is deleted and recreated.
+//! - A disk is not used until the record has been compared with it, which happens each time the disk is opened (see
+//!   `label`).
+//! - The meta lvol carries the label, so it is created after the data lvol and deleted last. A new meta lvol must read
+//!   as zeroes, so an existing one that the record does not name yet is deleted and recreated.
 //! - The replica is registered on its disk before its record is created. An owner without a record exits and frees the
 //!   name, even if the caller has gone.
 //!
@@ -59,7 +61,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "commands are rare, and their queue is short")]
 pub(super) enum Command {
-    Start { wish: DesiredReplica, create: bool, reply: Reply<pb::Replica> },
+    Start { desired: DesiredReplica, create: bool, reply: Reply<pb::Replica> },
     Stop { reply: Reply<()> },
     Delete { permit: Option<Permit>, reply: Reply<()> },
     Find { reply: Reply<()> },
@@ -98,12 +100,12 @@ pub(super) struct Owner {
     disk_usage: watch::Receiver<Arc<Usage>>,
     pub(super) context: ReplicaContext,
     pub(super) record: Option<ReplicaRecord>,
-    /// The opening of the disk with which the record was compared.
+    /// The value of [`ReadyDisk::opening`] when the record was last compared with the disk.
     pub(super) restored: Option<Uuid>,
-    /// The comparison of its checkpoint with the membership record that is in progress, and the result of the last one.
+    /// The running comparison of the replica's checkpoint with the membership record. `checked` holds the last result.
     pub(super) check: Option<rollback::Check>,
     pub(super) checked: Option<Rollback>,
-    /// Whether the promoted epoch is known not to have rolled back (rule 25).
+    /// Whether the activated epoch is known not to have rolled back (rule 25).
     fenced: bool,
     export: Export,
     /// Whether an unwanted export may still exist, because no data plane has confirmed its removal.
@@ -116,7 +118,7 @@ pub(super) struct Owner {
     pub(super) copy_failed: Option<(Instant, String)>,
     /// Pending rebases onto copied snapshots.
     pub(super) over: Vec<Rebase>,
-    /// The opening of the disk in which interrupted copies were last finished.
+    /// The value of [`ReadyDisk::opening`] when interrupted copies were last finished.
     pub(super) copies_checked: Option<Uuid>,
 }
 
@@ -201,8 +203,8 @@ impl Owner {
             self.settle().await;
         }
         match command {
-            Command::Start { wish, create, reply } => {
-                let result = self.start(wish, create).await;
+            Command::Start { desired, create, reply } => {
+                let result = self.start(desired, create).await;
                 self.reply_last(commands, reply, result);
             }
             Command::Delete { permit, reply } => {
@@ -248,7 +250,8 @@ impl Owner {
         }
     }
 
-    /// Replies to a command that may leave no replica. In that case the name is free before the caller has the response.
+    /// Replies to a command that may leave no replica. In that case the name is free before the caller has the
+    /// response.
     fn reply_last<T>(&self, commands: &mut mpsc::Receiver<Command>, reply: Reply<T>, result: Result<T, AgentError>) {
         if self.record.is_none() {
             self.end(commands);
@@ -300,20 +303,20 @@ impl Owner {
 
     // --- commands ---
 
-    async fn start(&mut self, wish: DesiredReplica, create: bool) -> Result<pb::Replica, AgentError> {
+    async fn start(&mut self, desired: DesiredReplica, create: bool) -> Result<pb::Replica, AgentError> {
         if self.is_damaged() {
             // An operator may have repaired the damage.
             self.export = Export::Stopped;
         }
-        let size = wish.size;
+        let size = desired.size;
         let mut record = match &self.record {
             Some(record) if record.deleted => {
                 let text =
                     format!("replica '{}' was deleted; its data will be removed when its disk is back", self.name);
                 return Err(AgentError::Exists(text));
             }
-            Some(record) => self.check_same(record, &wish, create)?.clone(),
-            None if create => self.new_record(wish).await?,
+            Some(record) => self.check_same(record, &desired, create)?.clone(),
+            None if create => self.new_record(desired).await?,
             None => {
                 self.require_disk()?;
                 return Err(AgentError::NotFound { kind: "replica", name: self.name.clone() });
@@ -335,10 +338,10 @@ impl Owner {
     fn check_same<'a>(
         &self,
         record: &'a ReplicaRecord,
-        wish: &DesiredReplica,
+        desired: &DesiredReplica,
         create: bool,
     ) -> Result<&'a ReplicaRecord, AgentError> {
-        let DesiredReplica { volume, source, .. } = wish;
+        let DesiredReplica { volume, source, .. } = desired;
         if record.volume != *volume {
             let text = format!("replica '{}' is of volume '{}', not of '{volume}'", self.name, record.volume);
             return Err(AgentError::Exists(text));
@@ -352,7 +355,7 @@ impl Owner {
     }
 
     /// Builds the record of a new replica. Fails if an lvol has the replica's name or the source snapshot is missing.
-    async fn new_record(&mut self, wish: DesiredReplica) -> Result<ReplicaRecord, AgentError> {
+    async fn new_record(&mut self, desired: DesiredReplica) -> Result<ReplicaRecord, AgentError> {
         let disk = self.require_disk()?;
         if disk.block_bytes != BLOCK_SIZE {
             let text =
@@ -369,7 +372,7 @@ impl Owner {
                 )));
             }
         }
-        let DesiredReplica { volume, size, source, adopt_lvol } = wish;
+        let DesiredReplica { volume, size, source, adopt_lvol } = desired;
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
@@ -539,7 +542,7 @@ impl Owner {
             ..record.clone()
         };
         let changes = match &promotion.head {
-            Some(wish) => promoted_to(&mut next, wish, promotion.epoch)?,
+            Some(desired) => promoted_to(&mut next, desired, promotion.epoch)?,
             None => false,
         };
         // Drain before persisting the epoch, so that no write of an older engine can land once the new epoch is
@@ -584,7 +587,7 @@ impl Owner {
         self.disks.ledger(&self.disk)
     }
 
-    /// Where the data plane listens.
+    /// Returns the NVMe/TCP listen address of the data plane.
     pub(super) fn data_address(&self) -> std::net::SocketAddr {
         self.context.data_address
     }
@@ -653,7 +656,7 @@ impl Owner {
         self.tell();
     }
 
-    /// The opening of the disk from which it is exported now.
+    /// Returns the [`ReadyDisk::opening`] under which the replica is exported, or `None` if it is not exported.
     pub(super) fn opening(&self) -> Option<Uuid> {
         match &self.export {
             Export::Running { opening, .. } => Some(*opening),
@@ -737,7 +740,8 @@ impl Owner {
             (None, None) => {}
         }
         let lvol = client.create_thin_lvol(&disk.store, &name, bytes.div_ceil(CLUSTER_BYTES)).await?;
-        // A volume has to open, close and deallocate on a full disk, and each of these writes metadata (rule 27).
+        // Preallocate the metadata area. Opening, closing and deallocating all write metadata, and must succeed on a
+        // full disk (space, rule 27).
         if disk.plane.has("addax_lvol_preallocate") {
             client.addax_lvol_preallocate(&lvol, least).await?;
         }

@@ -1,11 +1,11 @@
-//! Recognizing replicas among the lvols of a disk, and deciding which record describes them (rule 25).
+//! Recognizes replicas among the lvols of a disk, and decides which record describes them (rule 25).
 //!
-//! A replica is recognized by its meta lvol, `<volume>-r-<suffix>-meta`. Its record is, in order of preference, the label, the
-//! cached record, or one that is derived from the names of its lvols. The last two serve replicas on upstream SPDK, and replicas
-//! that were written before there were labels.
+//! A replica is recognized by its meta lvol, `<volume>-r-<suffix>-meta`. Its record is, in order of preference, the
+//! label, the cached record, or one that is derived from the names of its lvols. The last two are used for replicas on
+//! upstream SPDK and for replicas that predate labels.
 //!
-//! *Invariants.* Nothing here changes the disk. A record that the lvols show to be outdated is never used, because the owner would
-//! recreate or delete lvols by it. The promoted epoch never falls below the cached one.
+//! *Invariants.* Nothing here changes the disk. A record that the lvols show to be outdated is never used, because the
+//! owner would recreate or delete lvols based on it. The activated epoch never falls below the cached one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,13 +32,13 @@ pub(super) fn replica_names(lvols: &[Lvol]) -> BTreeSet<String> {
     candidates.filter(is_replica).map(str::to_owned).collect()
 }
 
-/// Whether an lvol is the data, the meta area, a head or a snapshot of a replica.
+/// Whether an lvol is the data, the metadata area, a head or a snapshot of a replica.
 pub(super) fn belongs_to(replica: &str) -> impl Fn(&str) -> bool {
     let (meta, prefixes) = (meta_lvol_name(replica), lvol_prefixes(replica));
     move |lvol| lvol == replica || lvol == meta || prefixes.iter().any(|prefix| lvol.starts_with(prefix))
 }
 
-/// The lvols that the replica may serve, with the name of each head. The original one comes first.
+/// Returns the lvols that the replica may serve, keyed by head ID. The original head has an empty ID and sorts first.
 fn heads<'a>(replica: &str, lvols: &'a [Lvol]) -> BTreeMap<String, &'a Lvol> {
     let head = |lvol: &'a Lvol| match lvol.name == replica {
         true => Some((String::new(), lvol)),
@@ -71,19 +71,20 @@ fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol], was_opened: bool) -> bool
 /// Whether an engine has written to a replica's meta lvol.
 ///
 /// # Errors
-/// When the meta lvol cannot be read.
+/// Fails if the meta lvol cannot be read.
 pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, AgentError> {
-    // `addax-engine` allocates a meta lvol when it is created, so there only a superblock shows that it was written.
+    // On `addax-engine`, a meta lvol is preallocated, so only a superblock shows that an engine has written to it.
     if meta.num_allocated_clusters == 0 || !disk.plane.has_mirror() {
         return Ok(meta.num_allocated_clusters > 0);
     }
     Ok(superblock_of(disk, meta.uuid).await?.is_some())
 }
 
-/// The record that describes the lvols; `None` if neither does.
+/// Returns the cached record or the label, whichever describes the lvols. Returns `None` if neither does.
 ///
-/// The label wins over a newer cached record that was also written as a label, because the disk has then been restored from an
-/// older image. It loses to one that never reached the disk.
+/// The label takes precedence over a newer cached record that was also written as a label, because the disk has then
+/// been restored from an older image. A newer cached record that was never written to the disk takes precedence over
+/// the label.
 pub(super) fn choose<'a>(
     cached: Option<&'a ReplicaRecord>,
     label: Option<&'a ReplicaRecord>,
@@ -98,9 +99,10 @@ pub(super) fn choose<'a>(
         .find(|record| !is_outdated(record, lvols, was_opened))
 }
 
-/// Adds to a restored record what only this node knows, and drops what the lvols contradict.
+/// Merges node-local state from the cached record into a restored record, and drops a partial copy whose lvol no longer
+/// exists.
 pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, lvols: &[Lvol]) {
-    // A replica that is found may still have a session, so it runs until a manager stops it.
+    // A replica that was discovered on a disk may still have a session, so it stays exported until a manager stops it.
     (record.running, record.deleted) = cached.map_or((true, false), |cached| (cached.running, cached.deleted));
     if let Some(cached) = cached.filter(|cached| cached.activated_epoch > record.activated_epoch) {
         record.activated_epoch = cached.activated_epoch;
@@ -111,7 +113,8 @@ pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, 
     record.part.take_if(|part| lvols.iter().all(|lvol| lvol.uuid != part.lvol));
 }
 
-/// Derives a record from the lvols alone, keeping the identity of an `outdated` one. Returns `None` if they are not a replica.
+/// Derives a record from the lvols alone, keeping the identity of an `outdated` one. Returns `None` if they are not a
+/// replica.
 pub(super) async fn derive(
     disk: &ReadyDisk,
     replica: &str,
@@ -159,7 +162,8 @@ pub(super) async fn derive(
         meta: Some(MetaArea { lvol: Some(meta.uuid) }),
         uuid: outdated.map_or_else(Uuid::new_v4, |old| old.uuid),
         activated_epoch: outdated.map_or(0, |old| old.activated_epoch).max(was_used.into()),
-        // The lvols do not show which snapshot a revert began with, and a head without one cannot be recorded.
+        // The lvols do not show the snapshot to which the volume was reverted. A recorded head needs a parent, so use
+        // the head's own ID as a placeholder.
         head_parent: head.clone(),
         head,
         heads: heads.into_iter().map(spare).collect(),
@@ -170,7 +174,7 @@ pub(super) async fn derive(
     }))
 }
 
-/// Adds the snapshot lvols that the volume description does not mention to it, so that adoption finds them.
+/// Adds any unlisted snapshot lvols to the volume description, so that adoption finds them.
 pub(super) async fn describe_unknown_snapshots(
     disk: &ReadyDisk,
     record: &mut ReplicaRecord,
@@ -212,7 +216,8 @@ pub(super) fn describe_tree(
     let mut tree_version = description.snapshots.values().map(|known| known.tree_version).max().unwrap_or(0);
     for name in names {
         let (id, kin) = &tree[name];
-        // Parents follow from heads. A snapshot on a side branch gets a head of its own, which begins at its parent.
+        // The description derives a snapshot's parent from its head. A snapshot on a side branch therefore gets its own
+        // head, whose parent is the snapshot's parent.
         let (head, head_parent) = match under_head.contains(name) {
             true => (record.head.clone(), record.head_parent.clone()),
             false => (id.to_string(), parent(name).map(|parent| tree[parent].0.to_string()).unwrap_or_default()),

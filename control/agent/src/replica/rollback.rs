@@ -1,10 +1,12 @@
 //! Compares a replica's checkpoint with the membership record whenever its disk is opened (rollback detection, rule
 //! 24).
 //!
-//! An engine makes the same comparison. This one reveals a rollback while the volume is detached.
+//! An engine makes the same comparison. The comparison in this module also detects a rollback while the volume is
+//! detached.
 //!
 //! *Invariants.* The record is read before the superblock, and a checkpoint is recorded only after it is durable. A
-//! replica that was not rolled back is therefore never found behind, whatever an engine does in between.
+//! replica that was not rolled back therefore never appears older than the record, regardless of what an engine does in
+//! between.
 //!
 //! *Failures.* The comparison is retried until it succeeds. It runs in the background, so no command waits for the API
 //! server. It is skipped on upstream SPDK, which cannot read a superblock.
@@ -50,7 +52,7 @@ impl Owner {
     }
 }
 
-/// Waits for the result of a comparison, and forever if none is in progress.
+/// Waits for the result of a comparison. Never completes if no comparison is in progress.
 pub(super) async fn result(check: &mut Option<Check>) -> Option<Rollback> {
     let Some(running) = check else { return std::future::pending().await };
     let found = running.await.ok().flatten();

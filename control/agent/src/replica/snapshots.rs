@@ -5,7 +5,7 @@
 //!
 //! *Invariants.*
 //! - Only the admitted engine can take a snapshot. Late requests of an older engine are rejected.
-//! - A snapshot that is being copied is reported as soon as there is something to delete.
+//! - A snapshot that is being copied is reported as soon as its partial lvol exists, so that the lvol can be deleted.
 //! - A name is used only once. An existing lvol of that name is from an abandoned attempt and captures another point in
 //!   time. Deleting a missing snapshot has no effect.
 //! - The replica does not know whether a snapshot was committed, because an abandoned request may run late (snapshots,
@@ -29,7 +29,7 @@ use crate::state::{ReplicaRecord, part_of_lvol, snapshot_lvol_name, snapshot_of_
 pub(super) struct Listing {
     /// The last result, or `None` before the first listing.
     pub(super) told: Option<pb::ListReplicaSnapshotsResponse>,
-    /// The opening of the disk in which the list was taken, or `None` if the list is outdated.
+    /// The value of [`ReadyDisk::opening`] when the snapshots were listed, or `None` if the list is outdated.
     pub(super) of: Option<Uuid>,
 }
 

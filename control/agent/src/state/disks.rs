@@ -98,7 +98,8 @@ pub struct PendingFormat {
 #[serde(rename_all = "camelCase")]
 pub struct DiskRecord {
     /// The desired state.
-    pub wish: DesiredDisk,
+    #[serde(rename = "wish")]
+    pub desired: DesiredDisk,
     /// The identity, once the disk has been opened.
     #[serde(default)]
     pub identity: Option<DiskIdentity>,
@@ -114,7 +115,7 @@ impl Row for DiskRecord {
     const FILE: &str = "disks";
 
     fn key(&self) -> &str {
-        &self.wish.name
+        &self.desired.name
     }
 }
 
@@ -132,7 +133,7 @@ mod tests {
             _ => Place::Nvme { traddr: "127.0.0.1".to_owned(), trsvcid: 4420, subnqn: "nqn.x".to_owned(), nsid: 1 },
         };
         let record = |n: u32| DiskRecord {
-            wish: DesiredDisk {
+            desired: DesiredDisk {
                 name: format!("d{n}"),
                 place: place(n),
                 create: n == 0,

@@ -140,37 +140,37 @@ mod tests {
 
     #[test]
     fn rule_01_a_host_that_must_detach_is_admitted_after_leaving_the_allow_list() {
-        let mut wish = DesiredEngine {
+        let mut desired = DesiredEngine {
             volume: "v".to_owned(),
             size: 1,
             allowed_hosts: vec!["h1".to_owned(), "h2".to_owned()],
             must_detach: ["h1".to_owned(), "h2".to_owned()].into(),
             ..DesiredEngine::default()
         };
-        wish.allowed_hosts = vec!["h2".to_owned(), "h3".to_owned()];
-        wish.forget_detached();
-        assert!(wish.admitted_hosts().into_keys().eq(["h3"]));
-        wish.allowed_hosts = vec!["h1".to_owned()];
-        wish.forget_detached();
-        assert!(wish.must_detach.is_empty() && wish.admitted_hosts().into_keys().eq(["h1"]));
+        desired.allowed_hosts = vec!["h2".to_owned(), "h3".to_owned()];
+        desired.forget_detached();
+        assert!(desired.admitted_hosts().into_keys().eq(["h3"]));
+        desired.allowed_hosts = vec!["h1".to_owned()];
+        desired.forget_detached();
+        assert!(desired.must_detach.is_empty() && desired.admitted_hosts().into_keys().eq(["h1"]));
     }
 
     #[test]
     fn engines_are_persisted_and_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let mut wish = DesiredEngine {
+        let mut desired = DesiredEngine {
             volume: "v".to_owned(),
             size: 1,
             uuid: uuid::Uuid::new_v4(),
             allowed_hosts: vec!["h".to_owned()],
             ..DesiredEngine::default()
         };
-        (0..20).for_each(|n| wish.remember(&n.to_string()));
-        assert_eq!(wish.instances.len(), INSTANCES_MAX);
-        assert_eq!(wish.instances.last().unwrap(), "19");
+        (0..20).for_each(|n| desired.remember(&n.to_string()));
+        assert_eq!(desired.instances.len(), INSTANCES_MAX);
+        assert_eq!(desired.instances.last().unwrap(), "19");
         let mut store = EngineStore::open(dir.path());
-        store.put(&wish).unwrap();
-        assert_eq!(EngineStore::open(dir.path()).all().collect::<Vec<_>>(), [&wish]);
+        store.put(&desired).unwrap();
+        assert_eq!(EngineStore::open(dir.path()).all().collect::<Vec<_>>(), [&desired]);
         store.remove("v").unwrap();
         store.remove("v").unwrap();
         assert_eq!(EngineStore::open(dir.path()).all().count(), 0);

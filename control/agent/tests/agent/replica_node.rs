@@ -59,12 +59,12 @@ impl Node {
 
     /// Declares the disk and waits until it is ready or reports the given reason.
     async fn put_disk(&mut self, create: bool, reason: &str) -> pb::Disk {
-        let wish = self.disk(create);
-        self.put(wish, reason).await
+        let desired = self.disk(create);
+        self.put(desired, reason).await
     }
 
-    async fn put(&mut self, wish: pb::PutDiskRequest, reason: &str) -> pb::Disk {
-        self.disks.put_disk(wish).await.unwrap();
+    async fn put(&mut self, desired: pb::PutDiskRequest, reason: &str) -> pb::Disk {
+        self.disks.put_disk(desired).await.unwrap();
         let wait = async {
             loop {
                 let list = self.disks.list_disks(pb::ListDisksRequest {}).await.unwrap().into_inner();

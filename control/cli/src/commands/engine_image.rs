@@ -58,9 +58,9 @@ pub enum EngineImageCommand {
     },
 }
 
-pub async fn run(client: &Client, verb: EngineImageCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, command: EngineImageCommand, format: Format, quiet: bool) -> Result<()> {
     let images = api::<EngineImage>(client);
-    match verb {
+    match command {
         EngineImageCommand::Ls => {}
         EngineImageCommand::Add { name, binary, sha256 } => {
             let read = || {

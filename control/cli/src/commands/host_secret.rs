@@ -78,9 +78,9 @@ struct Summary {
     volumes: Vec<String>,
 }
 
-pub async fn run(client: &Client, verb: HostSecretCommand, format: Format) -> Result<()> {
+pub async fn run(client: &Client, command: HostSecretCommand, format: Format) -> Result<()> {
     let secrets = api::<Secret>(client);
-    let shown = match verb {
+    let shown = match command {
         HostSecretCommand::Create { name, tls, one_way } => {
             let entries = [Some(ENTRY_DHCHAP), (!one_way).then_some(ENTRY_DHCHAP_CTRLR), tls.then_some(ENTRY_PSK)];
             let secret = Secret {

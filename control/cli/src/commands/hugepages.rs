@@ -40,14 +40,14 @@ fn parse_page_size(text: &str) -> Result<PageSize, String> {
     PageSize::from_bytes(u64::try_from(bytes).unwrap_or(0)).map_err(|e| e.to_string())
 }
 
-pub fn run(verb: HugepagesCommand, format: Format) -> Result<()> {
+pub fn run(command: HugepagesCommand, format: Format) -> Result<()> {
     let ledger = PathBuf::from(LEDGER);
-    if let (Some(dir), false) = (ledger.parent(), matches!(verb, HugepagesCommand::Status)) {
+    if let (Some(dir), false) = (ledger.parent(), matches!(command, HugepagesCommand::Status)) {
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
         created.with_context(|| format!("cannot create directory {}", dir.display()))?;
     }
     let reserver = Reserver::host(ledger)?;
-    match verb {
+    match command {
         HugepagesCommand::Status => {
             let status = Status::read(&reserver)?;
             match format {

@@ -75,9 +75,9 @@ pub enum NodeCommand {
     },
 }
 
-pub async fn run(client: &Client, verb: NodeCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, command: NodeCommand, format: Format, quiet: bool) -> Result<()> {
     let nodes = api::<Node>(client);
-    match verb {
+    match command {
         NodeCommand::Ls => {
             let list = nodes.list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)

@@ -25,11 +25,11 @@ pub enum OrphanCommand {
     },
 }
 
-pub async fn run(client: &Client, verb: OrphanCommand, format: Format) -> Result<()> {
+pub async fn run(client: &Client, command: OrphanCommand, format: Format) -> Result<()> {
     let orphans = api::<Orphan>(client);
     let kept =
         |orphan: &Orphan| reason_and_message(&orphan.status.clone().unwrap_or_default().conditions, CONDITION_RETAINED);
-    if let OrphanCommand::Delete { name } = verb {
+    if let OrphanCommand::Delete { name } = command {
         patch_spec::<Orphan>(client, &name, given(&json!({"deleteData": true}))?).await?;
         let mut last = None;
         let answer = |orphan: Option<&Orphan>| {

@@ -146,9 +146,9 @@ impl From<TaskChoice> for Task {
     }
 }
 
-pub async fn run(client: &Client, verb: RecurringJobCommand, format: Format, quiet: bool) -> Result<()> {
+pub async fn run(client: &Client, command: RecurringJobCommand, format: Format, quiet: bool) -> Result<()> {
     let jobs = api::<RecurringJob>(client);
-    match verb {
+    match command {
         RecurringJobCommand::Create(args) => {
             let made = create(client, args).await?;
             output::print(format, &HEADER, &[made], row)

@@ -47,9 +47,9 @@ pub enum SettingCommand {
     },
 }
 
-pub async fn run(client: &Client, verb: SettingCommand, format: Format) -> Result<()> {
+pub async fn run(client: &Client, command: SettingCommand, format: Format) -> Result<()> {
     let settings = api::<Setting>(client);
-    match verb {
+    match command {
         SettingCommand::List => {
             let list = settings.list(&ListParams::default()).await.map_err(api_error)?;
             output::print(format, &HEADER, &list.items, row)

@@ -91,8 +91,8 @@ pub enum SnapshotCommand {
     },
 }
 
-pub async fn run(client: &Client, verb: SnapshotCommand, format: Format, quiet: bool) -> Result<()> {
-    match verb {
+pub async fn run(client: &Client, command: SnapshotCommand, format: Format, quiet: bool) -> Result<()> {
+    match command {
         SnapshotCommand::Create { volume, name, description, no_wait, timeout } => {
             let name = name.unwrap_or_else(|| generate_name(&volume));
             create(client, &volume, &name, description).await?;

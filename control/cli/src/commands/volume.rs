@@ -306,8 +306,8 @@ fn replica_count_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=20)
 }
 
-pub async fn run(client: &Client, verb: VolumeCommand, format: Format, quiet: bool) -> Result<()> {
-    match verb {
+pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet: bool) -> Result<()> {
+    match command {
         VolumeCommand::Create {
             name,
             size,

@@ -85,8 +85,8 @@ async fn send(
         };
     }
     Ok(match call.clone() {
-        AgentCall::PutDisk { disk, wish } => {
-            Some(view::disk_change(ask!(DisksClient.put_disk, view::put_disk(disk, wish))))
+        AgentCall::PutDisk { disk, desired } => {
+            Some(view::disk_change(ask!(DisksClient.put_disk, view::put_disk(disk, desired))))
         }
         AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => {
             let message =

@@ -184,7 +184,7 @@ fn integrity(told: pb::Integrity) -> AgentIntegrity {
 pub(crate) fn disk_change(disk: pb::Disk) -> AgentChange {
     let lvol = |lvol: pb::Lvol| (lvol.name, UnmanagedLvol { uuid: lvol.uuid, size: bytes(lvol.size_bytes) });
     let seen = AgentDisk {
-        wish: disk.spec.map(wish).unwrap_or_default(),
+        desired: disk.spec.map(desired).unwrap_or_default(),
         uuid: disk.uuid,
         found_uuid: disk.found_uuid,
         lvstore: disk.lvstore,
@@ -215,7 +215,7 @@ fn bytes(bytes: u64) -> i64 {
 }
 
 /// The inverse of [`put_disk`], so that the reported configuration can be compared with the desired one.
-fn wish(request: pb::PutDiskRequest) -> DesiredDisk {
+fn desired(request: pb::PutDiskRequest) -> DesiredDisk {
     let type_ = match request.kind() {
         pb::DiskKind::Block => DiskType::Block,
         pb::DiskKind::Nvme => DiskType::Nvme,
@@ -242,29 +242,29 @@ fn wish(request: pb::PutDiskRequest) -> DesiredDisk {
 }
 
 /// Builds the request that registers a disk.
-pub(super) fn put_disk(name: String, wish: DesiredDisk) -> pb::PutDiskRequest {
-    let kind = match wish.type_ {
+pub(super) fn put_disk(name: String, desired: DesiredDisk) -> pb::PutDiskRequest {
+    let kind = match desired.type_ {
         DiskType::File => pb::DiskKind::File,
         DiskType::Block => pb::DiskKind::Block,
         DiskType::Nvme => pb::DiskKind::Nvme,
     };
-    let nsid = wish.nvme.as_ref().map_or(0, |at| at.nsid);
+    let nsid = desired.nvme.as_ref().map_or(0, |at| at.nsid);
     let nvme_address =
-        wish.nvme.map(|at| pb::Address { traddr: at.traddr, trsvcid: u32::from(at.trsvcid), nqn: at.nqn });
+        desired.nvme.map(|at| pb::Address { traddr: at.traddr, trsvcid: u32::from(at.trsvcid), nqn: at.nqn });
     pb::PutDiskRequest {
         name,
         kind: kind.into(),
-        path: wish.path,
+        path: desired.path,
         nvme_address,
         nsid,
         // The schema rejects negative sizes.
-        size_bytes: u64::try_from(wish.size).unwrap_or(0),
-        create: wish.create,
-        erase: wish.erase,
-        uuid: wish.uuid,
-        device: wish.device,
-        reserved_bytes: u64::try_from(wish.reserved).unwrap_or(0),
-        over_provisioning_percent: wish.over_provisioning,
+        size_bytes: u64::try_from(desired.size).unwrap_or(0),
+        create: desired.create,
+        erase: desired.erase,
+        uuid: desired.uuid,
+        device: desired.device,
+        reserved_bytes: u64::try_from(desired.reserved).unwrap_or(0),
+        over_provisioning_percent: desired.over_provisioning,
     }
 }
 
@@ -325,7 +325,7 @@ mod tests {
         let remote =
             DesiredDisk { type_: DiskType::Nvme, nvme: Some(at), uuid: "u".to_owned(), ..DesiredDisk::default() };
         for asked in [file, block, remote] {
-            assert_eq!(wish(put_disk("d".to_owned(), asked.clone())), asked);
+            assert_eq!(desired(put_disk("d".to_owned(), asked.clone())), asked);
         }
     }
 }

@@ -250,7 +250,7 @@ pub enum Severity {
 
 /// A call to a node's agent. All calls are idempotent. Sizes are in bytes.
 ///
-/// The executor records a failed call in [`AgentView::failures`](crate::observed::AgentView::failures) under
+/// The executor records a failed call in [`AgentView::failures`](crate::model::observed::AgentView::failures) under
 /// [`AgentCall::target`], and clears the entry when a later call for the same target succeeds. The plan does not repeat
 /// the call before the entry's `retry_at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -260,7 +260,7 @@ pub enum AgentCall {
         /// The disk's name on the node.
         disk: String,
         /// Desired configuration of the disk.
-        wish: DesiredDisk,
+        desired: DesiredDisk,
     },
     /// Unregister a disk and keep its contents. The agent rejects the call while the disk has replicas.
     RemoveDisk {
@@ -482,7 +482,7 @@ pub struct Recovery {
     pub volume: String,
     /// ID of the request. Each request is executed once.
     pub id: String,
-    /// Force or rebuild.
+    /// Whether to force the volume open or to recover its record from the replicas.
     pub action: RecoveryAction,
     /// The replica from which a forced open recovers the volume.
     pub replica: String,

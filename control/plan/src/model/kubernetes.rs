@@ -17,7 +17,7 @@ const PODS_MAX: usize = 32;
 /// The observed Kubernetes state. `None` means not listed yet.
 #[derive(Clone, Debug, Default)]
 pub struct Kubernetes {
-    /// By the nodes' names.
+    /// The state of each node, by node name.
     pub nodes: BTreeMap<String, NodeView>,
     /// The PersistentVolumes of the driver, by the names of their Volumes.
     pub volumes: Option<BTreeMap<String, PersistentVolume>>,

@@ -217,7 +217,7 @@ pub struct DesiredDisk {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AgentDisk {
     /// The configuration that was last requested.
-    pub wish: DesiredDisk,
+    pub desired: DesiredDisk,
     /// UUID of its lvstore; empty when none was ever seen.
     pub uuid: String,
     /// UUID of the lvstore that is on the device while the disk is not used; empty if there is none.
@@ -287,7 +287,8 @@ pub struct AgentReplica {
     pub copying: Option<SnapshotProgress>,
     /// The state that it stores on its disk, without `volume_uuid`; `None` if its agent is too old to report it.
     pub label: Option<ReplicaLabel>,
-    /// Its checkpoint and the membership record's, as compared when its disk was last opened.
+    /// The comparison of the replica's checkpoint with the one in the membership record, made when its disk was last
+    /// opened.
     pub checked: Option<addax_api::volume::Rollback>,
     /// The data-plane process that exports it.
     pub data_plane_incarnation: String,
@@ -583,7 +584,7 @@ pub struct Table<T> {
     by_volume: Index<T>,
     by_node: Index<T>,
     notable: BTreeSet<String>,
-    /// By node: how many objects there are of each disk and size.
+    /// The number of scheduled objects, by node and then by disk and size.
     promised: BTreeMap<String, BTreeMap<(String, i64), i64>>,
 }
 
@@ -700,7 +701,8 @@ impl<T: Tabled> Table<T> {
     }
 }
 
-/// Vectors sorted by name. Most hold one or three objects, whereas a B-tree node would allocate space for eleven.
+/// Maps a volume or node name to its objects, sorted by name. The values are vectors because most hold one or three
+/// objects, whereas a B-tree node would allocate space for eleven.
 type Index<T> = BTreeMap<String, Vec<Arc<T>>>;
 
 fn position<T: Tabled>(objects: &[Arc<T>], name: &str) -> usize {

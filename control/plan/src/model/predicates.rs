@@ -1,4 +1,4 @@
-//! Questions about a volume or a replica that the plans of several kinds ask. They only read the objects.
+//! Read-only predicates on volumes and replicas, shared by the plans of several kinds.
 
 use addax_api::placement::Isolation;
 use addax_api::setting::Settings;

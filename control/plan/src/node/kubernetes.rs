@@ -1,4 +1,4 @@
-//! The steps of a node's plan that follow the Kubernetes node of the same name.
+//! The steps of a node's plan that depend on the Kubernetes Node of the same name.
 
 use addax_api::kubernetes::KubernetesNode;
 use addax_api::{Node, ResourceExt};

@@ -2,7 +2,8 @@
 //! available for scheduling.
 //!
 //! *States.* Ready is True while the lease is valid and the agent responds. The reason is ManagerDown when the lease
-//! has expired (written by the successor), and AgentDown when only the agent does not respond.
+//! has expired (the manager that takes over the Node writes this reason), and AgentDown when only the agent does not
+//! respond.
 //!
 //! *Flow.* The plan registers every disk of the spec with the agent, together with the lvstore first seen under that
 //! name, and unregisters disks that left the spec. The agent's findings are written to the status. If a name was
@@ -38,7 +39,8 @@ use crate::model::observed::{AgentDisk, AgentView, DesiredDisk, Observed};
 use crate::model::patch;
 use crate::scheduler::scheduled_replicas;
 
-/// A disk that was nearly full stays so until its free space exceeds the threshold by this percentage of its capacity.
+/// The `LowSpace` condition of a disk stays true until its free space exceeds the threshold by this percentage of its
+/// capacity.
 const LOW_SPACE_HYSTERESIS_PERCENT: i64 = 2;
 
 /// Plans the actions for a Node.
@@ -123,8 +125,8 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         // Pass only a UUID that is already stored in the status. Another node may still claim one that is about to be
         // written.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
-        let wish = DesiredDisk { over_provisioning, ..wish(spec, uuid) };
-        seen.is_none_or(|seen| seen.wish != wish).then(|| AgentCall::PutDisk { disk: disk.clone(), wish })
+        let desired = DesiredDisk { over_provisioning, ..desired(spec, uuid) };
+        seen.is_none_or(|seen| seen.desired != desired).then(|| AgentCall::PutDisk { disk: disk.clone(), desired })
     });
     let unwanted = agent.disks.keys().filter(|disk| ready && !new.spec.disks.contains_key(*disk));
     let is_unused = |disk: &str| observed.replicas.promised(&name, disk).next().is_none();
@@ -160,14 +162,14 @@ fn twin<'a>(
 
 /// Whether the agent still has the device of an earlier disk of this name, which was removed from the spec.
 fn is_replaced(spec: &DiskSpec, status: &DiskStatus, held: Option<&AgentDisk>) -> bool {
-    was_leaving(status) && !spec.released && held.is_some_and(|held| !is_same_place(spec, &held.wish))
+    was_leaving(status) && !spec.released && held.is_some_and(|held| !is_same_place(spec, &held.desired))
 }
 
 fn was_leaving(status: &DiskStatus) -> bool {
     condition::get(&status.conditions, CONDITION_READY).is_some_and(|ready| ready.reason == DiskReason::Removing)
 }
 
-fn wish(spec: &DiskSpec, uuid: String) -> DesiredDisk {
+fn desired(spec: &DiskSpec, uuid: String) -> DesiredDisk {
     let is_far = spec.type_ == DiskType::Nvme;
     DesiredDisk {
         type_: spec.type_,
@@ -185,7 +187,7 @@ fn wish(spec: &DiskSpec, uuid: String) -> DesiredDisk {
 }
 
 fn is_same_place(spec: &DiskSpec, seen: &DesiredDisk) -> bool {
-    let wanted = wish(spec, String::new());
+    let wanted = desired(spec, String::new());
     (wanted.type_, &wanted.path, &wanted.nvme) == (seen.type_, &seen.path, &seen.nvme)
 }
 
@@ -252,7 +254,7 @@ fn disk_plan(observed: &Observed, node: &str, disk: &str, spec: &DiskSpec, statu
         }
         (None, None) => Some((DiskReason::NoDiskInfo.as_str(), "the agent has not reported this disk".to_owned())),
         (None, Some(failure)) => Some((DiskReason::Rejected.as_str(), failure.message.clone())),
-        (Some(seen), _) if seen.reason == DiskReason::NotEmpty && seen.wish.create && !spec.create => {
+        (Some(seen), _) if seen.reason == DiskReason::NotEmpty && seen.desired.create && !spec.create => {
             Some((DiskReason::Starting.as_str(), "the disk is being imported".to_owned()))
         }
         (Some(seen), _) if !seen.reason.is_empty() => {
@@ -420,19 +422,19 @@ mod tests {
     fn added_and_removed_disks_are_sent_to_the_agent() {
         let observed = observed().with(node("n1").disk("d", GIB)).with(agent("n1").disk("old", GIB));
         let asked = calls(&plan(&observed, "n1", at(0)));
-        let wish = DesiredDisk {
+        let desired = DesiredDisk {
             path: "/disks/d".to_owned(),
             create: true,
             over_provisioning: Some(100),
             ..DesiredDisk::default()
         };
-        let put = AgentCall::PutDisk { disk: "d".to_owned(), wish: wish.clone() };
+        let put = AgentCall::PutDisk { disk: "d".to_owned(), desired: desired.clone() };
         assert_eq!(asked, [put, AgentCall::RemoveDisk { disk: "old".to_owned() }]);
         // The lvstore that was seen first is requested from then on.
         let observed = observed.with(agent("n1").disk("d", GIB));
         let after = observed.apply(&plan(&observed, "n1", at(0)));
-        let wish = DesiredDisk { uuid: "disk-d".to_owned(), ..wish };
-        assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk { disk: "d".to_owned(), wish }]);
+        let desired = DesiredDisk { uuid: "disk-d".to_owned(), ..desired };
+        assert_eq!(calls(&plan(&after, "n1", at(1))), [AgentCall::PutDisk { disk: "d".to_owned(), desired }]);
         // A rejected call is reported, and retried after its backoff.
         let target = CallTarget::Disk("d".to_owned());
         let refused = observed.with(agent("n1")).with(failure("n1", target, "the same device as disk 'e'", 10));
@@ -476,7 +478,7 @@ mod tests {
         // Another node finds the lvstore and waits for its UUID to be passed.
         let mut both = one.with(node("n2").disk("d", GIB)).with(agent("n2").known_disk("d", GIB));
         let seen = both.agents.get_mut("n2").unwrap().disks.get_mut("d").unwrap();
-        (seen.reason, seen.wish.uuid) = (DiskReason::LvstoreFound.to_string(), String::new());
+        (seen.reason, seen.desired.uuid) = (DiskReason::LvstoreFound.to_string(), String::new());
         let actions = plan(&both, "n2", at(0));
         assert!(calls(&actions).is_empty());
         let after = both.apply(&actions);
@@ -496,8 +498,8 @@ mod tests {
         let claimed = freed.apply(&actions);
         let (reason, _, uuid) = ready(&claimed, "n2", "d");
         assert_eq!((reason.as_str(), uuid.as_str()), (DiskReason::LvstoreFound.as_str(), "disk-d"));
-        let [AgentCall::PutDisk { wish, .. }] = &calls(&plan(&claimed, "n2", at(2)))[..] else { panic!() };
-        assert_eq!(wish.uuid, "disk-d");
+        let [AgentCall::PutDisk { desired, .. }] = &calls(&plan(&claimed, "n2", at(2)))[..] else { panic!() };
+        assert_eq!(desired.uuid, "disk-d");
     }
 
     #[test]
@@ -552,8 +554,8 @@ mod tests {
         let failed = after.clone().with(failure("n1", CallTarget::Disk("d".to_owned()), "it holds replicas", 10));
         assert_eq!(ready(&failed.apply(&plan(&failed, "n1", at(2))), "n1", "d").1, "it holds replicas");
         let forgotten = after.with(agent("n1"));
-        let [AgentCall::PutDisk { wish, .. }] = &calls(&plan(&forgotten, "n1", at(3)))[..] else { panic!() };
-        assert_eq!((wish.path.as_str(), wish.uuid.as_str()), ("/disks/other", ""));
+        let [AgentCall::PutDisk { desired, .. }] = &calls(&plan(&forgotten, "n1", at(3)))[..] else { panic!() };
+        assert_eq!((desired.path.as_str(), desired.uuid.as_str()), ("/disks/other", ""));
     }
 
     #[test]
@@ -591,10 +593,10 @@ mod tests {
     fn only_the_fields_of_the_disk_type_are_sent() {
         let mut spec = far("nqn.a");
         (spec.path, spec.size) = ("/x".to_owned(), 5);
-        let asked = wish(&spec, String::new());
+        let asked = desired(&spec, String::new());
         assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("", 0, true));
         spec.type_ = DiskType::Block;
-        let asked = wish(&spec, String::new());
+        let asked = desired(&spec, String::new());
         assert_eq!((asked.path.as_str(), asked.size, asked.nvme.is_some()), ("/x", 0, false));
     }
 

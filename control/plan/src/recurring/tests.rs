@@ -346,8 +346,8 @@ fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_o
     let full = cluster(0).with(volume("v").attached_to("n1")).with(job());
     let mut managers = Managers::new(full.with(by("old", 1, Some("job"))).with(by("new", 2, Some("job"))));
     turn(&mut managers);
-    let wish = managers.truth.snapshots.iter().find(|s| s.status.is_none()).unwrap().clone();
-    let mut limited = wish.clone();
+    let desired = managers.truth.snapshots.iter().find(|s| s.status.is_none()).unwrap().clone();
+    let mut limited = desired.clone();
     let conditions = &mut limited.status.get_or_insert_default().conditions;
     condition::set(conditions, CONDITION_READY, false, SnapshotReason::LimitReached.as_str(), "2 are allowed", at(0));
     managers.truth.snapshots.put(Arc::new(limited));
@@ -360,5 +360,5 @@ fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_o
     assert_eq!(managers.phases("job"), [(1, JobPhase::Failed)]);
     let status = managers.truth.volumes.get("v").unwrap().status.clone().unwrap();
     assert!(status.recurring_jobs["job"].message.contains("2 are allowed"), "{:?}", status.recurring_jobs);
-    assert!(managers.truth.snapshots.get(&wish.name_any()).is_none(), "the wish is taken back");
+    assert!(managers.truth.snapshots.get(&desired.name_any()).is_none(), "the wish is taken back");
 }

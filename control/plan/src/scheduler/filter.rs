@@ -116,7 +116,8 @@ pub(super) fn growth(scheduler: &Scheduler<'_>, copy: &Replica, size: i64) -> Re
     Ok(need.max(0))
 }
 
-/// A snapshot takes over the space that the head occupies, and the head keeps its whole reservation.
+/// Checks that the replica's disk has capacity for a snapshot. The snapshot takes over the space that the head
+/// occupies, while the head keeps its whole reservation.
 pub(super) fn snapshot(scheduler: &Scheduler<'_>, replica: &Replica) -> Result<(), Refusal> {
     match replica.status.as_ref().map_or(0, |status| status.allocated_bytes) {
         0 => Ok(()),
@@ -124,7 +125,7 @@ pub(super) fn snapshot(scheduler: &Scheduler<'_>, replica: &Replica) -> Result<(
     }
 }
 
-/// `available − need > maximum × minimal %`, and [`within_limit`].
+/// Checks that `available − need > maximum × minimal %`, and that the disk stays [`within_limit`].
 fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
     let keep_free = percent(disk.maximum, scheduler.settings.storage_minimal_available_percentage);
     if disk.available.saturating_sub(need) <= keep_free {
@@ -133,7 +134,7 @@ fn capacity(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Resul
     within_limit(scheduler, need, disk)
 }
 
-/// `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
+/// Checks that `need + scheduled ≤ (maximum − reserved) × over-provisioning %`.
 fn within_limit(scheduler: &Scheduler<'_>, need: i64, disk: &Candidate<'_>) -> Result<(), Refusal> {
     let most = if disk.no_overcommit { 100 } else { i64::MAX };
     let percent = scheduler.settings.storage_over_provisioning_percentage.min(most);

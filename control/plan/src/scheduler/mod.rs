@@ -4,13 +4,13 @@
 //! among the rest: the fewest [`Violations`] together with the volume's other replicas, then the emptier node, then the
 //! emptier disk. A hash of the volume's name breaks ties, which spreads volumes.
 //!
-//! *Invariants.* A replica is placed or expanded only where the disk then keeps its share of free space, and where the
+//! *Invariants.* A replica is placed or expanded only where the disk then keeps its minimum free space, and where the
 //! reservations of its replicas plus the space of its snapshots stay within the over-provisioning limit. Each placement
 //! counts toward later placements in the same reconcile. Managers decide concurrently, so the disk's agent enforces the
 //! same limit again (ADR 35).
 //!
-//! *Failures.* If no disk is eligible, the result is [`Unschedulable`], which has a typed reason per disk and displays as one
-//! sentence.
+//! *Failures.* If no disk is eligible, the result is [`Unschedulable`], which has a typed reason per disk and displays
+//! as one sentence.
 
 mod filter;
 mod flaws;
@@ -31,7 +31,7 @@ pub use flaws::Violations;
 pub(crate) use refusal::bytes;
 pub use refusal::{InsufficientSpace, Refusal, Refused, Unschedulable};
 
-/// What to do when no disk is eligible.
+/// The advice that a message gives to the operator when no disk is eligible.
 pub(crate) const MAKE_SPACE: &str = "free space, enable scheduling or add a disk (`addax disk ls` lists the disks)";
 
 /// The scheduling requirements of a replica.

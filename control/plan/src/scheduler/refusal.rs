@@ -12,7 +12,7 @@ pub enum Refusal {
     NodeDeleting,
     /// The node's lease has expired, or its agent does not respond.
     NodeNotReady,
-    /// Scheduling is disabled for the node.
+    /// Scheduling is disabled for the node, or the node is cordoned.
     NodeSchedulingDisabled,
     /// The node lacks tags.
     NodeTagsMissing(Vec<String>),

@@ -132,27 +132,27 @@ fn a_pending_snapshot_reports_why_it_waits() {
         assert_eq!(calls, []);
         ready_reason(&seen, "s")
     };
-    let wish = || snapshot("s", "v").made(5);
-    let detached = seen().with(volume("v").in_sync(&["a", "b"]).state(VolumeState::Detached)).with(wish());
+    let desired = || snapshot("s", "v").made(5);
+    let detached = seen().with(volume("v").in_sync(&["a", "b"]).state(VolumeState::Detached)).with(desired());
     assert_eq!(waits(&detached).0, SnapshotReason::NotAttached.as_str());
-    let mut silent = seen().with(wish());
+    let mut silent = seen().with(desired());
     silent.agents.clear();
     assert_eq!(waits(&silent).0, SnapshotReason::NotAttached.as_str());
-    let orphan = observed().with(wish());
+    let orphan = observed().with(desired());
     assert_eq!(waits(&orphan).0, "NoVolume");
-    let mut upstream = seen().with(wish());
+    let mut upstream = seen().with(desired());
     let mut object = upstream.volumes.get("v").unwrap().clone();
     object.status.as_mut().unwrap().consistency_reason = Some(ConsistencyReason::Raid1Engine);
     upstream.volumes.put(std::sync::Arc::new(object));
     assert_eq!(waits(&upstream).0, "NotSupported");
-    let second = seen().with(wish()).with(snapshot("older", "v").made(4));
+    let second = seen().with(desired()).with(snapshot("older", "v").made(4));
     assert_eq!(
         waits(&second),
         (SnapshotReason::Waiting.to_string(), "snapshot older of the volume comes first".to_owned())
     );
     let pending = snapshot("younger", "v").made(6).status(|status| status.attempt = Some(Attempt::default()));
-    assert_eq!(waits(&seen().with(wish()).with(pending)).0, SnapshotReason::Waiting.as_str());
-    let younger = seen().with(wish()).with(snapshot("younger", "v").made(6));
+    assert_eq!(waits(&seen().with(desired()).with(pending)).0, SnapshotReason::Waiting.as_str());
+    let younger = seen().with(desired()).with(snapshot("younger", "v").made(6));
     asked(&step(&younger, "s", 0).1);
 }
 
@@ -236,30 +236,30 @@ proptest! {
 
     /// At most one snapshot is attempted, regardless of how many are waiting and of their histories.
     #[test]
-    fn one_is_attempted_at_a_time(wishes in proptest::collection::vec((0..5_i64, 0..4_u8), 1..8)) {
+    fn one_is_attempted_at_a_time(requests in proptest::collection::vec((0..5_i64, 0..4_u8), 1..8)) {
         let mut seen = seen();
-        for (index, (made, history)) in wishes.iter().enumerate() {
-            let wish = snapshot(&format!("s{index}"), "v").made(*made);
+        for (index, (made, history)) in requests.iter().enumerate() {
+            let desired = snapshot(&format!("s{index}"), "v").made(*made);
             let attempt = || Some(Attempt { uuid: format!("attempt-{index}"), after_version: 0 });
             seen = match history {
-                0 => seen.with(wish),
+                0 => seen.with(desired),
                 // Only one can have reached this state.
-                1 if !wishes[..index].iter().any(|(_, before)| *before == 1) => {
-                    seen.with(wish.status(|status| status.attempt = attempt()))
+                1 if !requests[..index].iter().any(|(_, before)| *before == 1) => {
+                    seen.with(desired.status(|status| status.attempt = attempt()))
                 }
-                2 => seen.with(wish.taken(index as u64 + 1, &["a"])),
-                _ => seen.with(wish.status(|status| status.abandoned = vec!["x".to_owned()])),
+                2 => seen.with(desired.taken(index as u64 + 1, &["a"])),
+                _ => seen.with(desired.status(|status| status.abandoned = vec!["x".to_owned()])),
             };
         }
         let mut asking = std::collections::BTreeSet::new();
         for _ in 0..2 {
-            for index in 0..wishes.len() {
+            for index in 0..requests.len() {
                 let (after, calls) = step(&seen, &format!("s{index}"), 1);
                 seen = after;
                 asking.extend(calls.iter().map(|call| format!("{call:?}")));
             }
         }
-        let waiting = wishes.iter().filter(|(_, history)| *history != 2).count();
+        let waiting = requests.iter().filter(|(_, history)| *history != 2).count();
         prop_assert_eq!(asking.len(), waiting.min(1), "{:?}", asking);
     }
 }

@@ -237,7 +237,7 @@ impl AgentBuilder {
             size_bytes: size,
             available_bytes: size,
             block_bytes: 4096,
-            wish: DesiredDisk {
+            desired: DesiredDisk {
                 path: format!("/disks/{name}"),
                 over_provisioning: Some(100),
                 ..DesiredDisk::default()
@@ -253,8 +253,8 @@ impl AgentBuilder {
     pub(crate) fn known_disk(self, name: &str, size: i64) -> Self {
         let mut known = self.disk(name, size);
         if let Some(disk) = known.view.disks.get_mut(name) {
-            disk.wish.create = true;
-            disk.wish.uuid = disk.uuid.clone();
+            disk.desired.create = true;
+            disk.desired.uuid = disk.uuid.clone();
         }
         known
     }

@@ -35,10 +35,12 @@ use crate::model::predicates::record_names;
 use crate::model::predicates::state_of;
 use crate::model::{hash, patch};
 
-/// How far a forced record's epoch is above all that were found: an engine of the lost record may have raised it unseen.
+/// The margin by which a forced record's epoch exceeds the highest epoch on the replicas that were found. An engine
+/// that used the lost record may have raised the epoch without writing it to these replicas.
 const FORCED_EPOCH_MARGIN: u64 = 1 << 16;
 
-/// Recreates the Replica objects that the status of a volume names, and makes the spec of an adopted volume fit its record.
+/// Recreates the Replica objects that the status of a volume names, and adjusts the spec of an adopted volume to match
+/// its membership record.
 pub(super) fn reclaim(pass: &mut Pass<'_>) {
     let (observed, volume) = (pass.observed, pass.old);
     let status = volume.status.as_ref();
@@ -278,7 +280,7 @@ fn restore_status(
 
 /// Asks the agent to recover the record from the superblocks, without the `excluded` replicas.
 fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BTreeSet<&str>) -> Stop {
-    // Each attempt fences the replicas, so one that was rejected is repeated only when the replicas have changed.
+    // Each attempt fences the replicas, so a rejected attempt is repeated only when the replicas have changed.
     let names: Vec<&str> = pass.replicas.keys().map(String::as_str).chain([pass.old.uuid()]).collect();
     let mut call = recovery::unrequested(pass, format!("adopt-{}", hash::suffix(&names, 10)), "the adoption");
     match (request, recovery::failure(pass, &call.id)) {
@@ -303,7 +305,8 @@ fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BT
     Stop::Waiting("recovering the membership record from the replicas".to_owned())
 }
 
-/// Makes one replica the volume without reading superblocks, which replicas that only upstream SPDK has served do not have.
+/// Forces the volume open from one replica. This function reads no superblocks, because a replica that only upstream
+/// SPDK has served has none.
 fn force(
     pass: &mut Pass<'_>,
     found: &FoundVolume<'_>,

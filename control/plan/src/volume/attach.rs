@@ -32,7 +32,7 @@ use crate::model::predicates::wants_own_process;
 
 /// Time in seconds that an engine's start waits for replicas that are still starting.
 const REPLICAS_GRACE_SECONDS: i64 = 10;
-/// Time in which an agent checks a disk and a failure is reported, in seconds.
+/// Time in seconds that an agent needs to check a disk and report a failure.
 const DISK_CHECK_SECONDS: i64 = 8;
 /// How long an engine may take to open the volume before that is reported as a failure, in seconds.
 const OPEN_WITHIN_SECONDS: i64 = 10;
@@ -52,8 +52,8 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
 }
 
-/// Whether an in-sync replica runs at another address than the engine was given, because its disk has moved. The engine keeps
-/// waiting for it at the old address, so the engine is replaced.
+/// Whether an in-sync replica has a different address from the one that the engine was given, because its disk has
+/// moved. The engine keeps waiting for it at the old address, so the engine is replaced.
 fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> bool {
     config.in_sync.iter().any(|name| {
         let given = engine.spec.replica_addresses.get(name);
@@ -62,7 +62,7 @@ fn has_moved_replica(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) ->
     })
 }
 
-/// Whether a maintenance engine has to make way for one that serves hosts. A revert is completed first.
+/// Whether a maintenance engine must be replaced by an engine that serves hosts. A revert is completed first.
 fn must_be_replaced(pass: &Pass<'_>, engine: &Engine) -> bool {
     let has_hosts = || hosts::tickets(pass, &engine.spec.node_id).any(|ticket| ticket.type_.is_for_hosts());
     engine.spec.maintenance && has_hosts() && !revert::is_under_way(pass)
@@ -289,8 +289,9 @@ fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BT
     addresses
 }
 
-/// Whether an in-sync replica may be taken out of the record: as many other in-sync replicas as acknowledgements need must remain. They must
-/// be readable and not be deleted themselves, and a healthy replica does not leave the data to one on a failed disk.
+/// Whether an in-sync replica may be removed from the membership record. At least `minInSync` other in-sync replicas
+/// must remain. They must be readable and must not be in the process of being deleted. An unhealthy replica, such as
+/// one on a failed disk, counts only if the replica to remove is unreadable.
 pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let is_connected =
         |other: &Replica| !members::serving(pass) || pass.mode(other).is_some_and(|mode| mode.mode == Mode::RW);
@@ -303,8 +304,9 @@ pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
     remaining >= config.min_in_sync.max(1) as usize && !is_too_early
 }
 
-/// When every disk has had a health check since the deletion of a sound replica was requested. Until then the replica does not
-/// leave the data to a single other one, whose disk may have failed unnoticed just before.
+/// Returns the time by which every disk will have had a health check since the deletion of this healthy replica was
+/// requested. Until then, the replica is not removed if only one other replica would remain, because that replica's
+/// disk may have an undetected failure.
 pub(super) fn last_disk_checked_at(pass: &Pass<'_>, replica: &Replica) -> Option<Timestamp> {
     let is_sound = pass.is_healthy(replica) && !crate::volume::evict::is_evicting(pass.observed, replica);
     let requested = replica.metadata.deletion_timestamp.as_ref().filter(|_| is_sound)?;
@@ -319,7 +321,7 @@ fn recorded_addresses(pass: &Pass<'_>, config: &VolumeConfig) -> BTreeMap<String
 /// The address of a replica, if both its data address and its agent's address are known.
 pub(crate) fn address_of(pass: &Pass<'_>, replica: &str) -> Option<ReplicaAddress> {
     let object = pass.replicas.get(replica)?;
-    // After its disk has moved, the status is that of the old node until the new one has reported.
+    // After the replica's disk has moved, the status describes the old node until the new node has reported.
     let is_current =
         |status: &&ReplicaStatus| ["", &object.spec.node_id].contains(&status.instance_manager_name.as_str());
     let data = object.status.as_ref().filter(is_current)?.address.as_ref()?;

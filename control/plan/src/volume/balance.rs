@@ -6,9 +6,9 @@
 //! `replenish` then removes the surplus replica whose removal leaves the best placement. A move has no stored state: it
 //! is derived from the objects.
 //!
-//! *Invariants.* A move never reduces redundancy. A volume has one move at a time, and each move lowers its [`Violations`],
-//! so replicas do not oscillate. Replicas that share data with clones are not moved, unless hosts are waiting for a
-//! local replica.
+//! *Invariants.* A move never reduces redundancy. A volume has one move at a time, and each move lowers its
+//! [`Violations`], so replicas do not oscillate. Replicas that share data with clones are not moved, unless hosts are
+//! waiting for a local replica.
 //!
 //! *Failures.* A failed rebuild is retried with the usual backoff. A new replica that is no longer an improvement is
 //! removed like any surplus replica. One that has exhausted its retries is removed only after a delay, so the same move

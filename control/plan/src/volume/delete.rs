@@ -26,7 +26,8 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
         condition::remove(&mut status.conditions, CONDITION_DELETION_BLOCKED);
         return true;
     }
-    // The garbage collector is still removing the owner references by which the replicas know that their data stays.
+    // The volume is being deleted with orphan propagation. Wait until the garbage collector has removed the replicas'
+    // owner references, because a replica without one keeps its data.
     if pass.old.finalizers().iter().any(|finalizer| finalizer == "orphan") {
         return true;
     }

@@ -1,7 +1,9 @@
-//! Which replicas have to leave their disks: those whose eviction was requested, and those on a disk that has failed.
+//! Determines which replicas have to leave their disks: those whose eviction was requested, and those on a disk that
+//! has failed.
 //!
-//! *Rules.* The volume treats such a replica as missing: `replenish` first rebuilds a replacement elsewhere, and removes the
-//! replica only when the volume is complete without it. A detached volume is attached for that by `maintenance`.
+//! *Rules.* The volume treats such a replica as missing: `replenish` first rebuilds a replacement elsewhere, and
+//! removes the replica only when the volume has the requested number of replicas without it. `maintenance` attaches a
+//! detached volume for this purpose.
 //!
 //! *Invariant.* No replica is removed before the volume has the requested number of other healthy replicas in sync.
 

@@ -1,12 +1,13 @@
-//! Work on a detached volume. Only an engine takes snapshots, changes the membership record and rebuilds replicas, so the volume
-//! is attached for that work, without hosts, and detached again afterwards (ADR 36).
+//! Attaches a detached volume for maintenance. Only an engine takes snapshots, changes the membership record and
+//! rebuilds replicas, so the volume is attached for that work, without hosts, and detached again afterwards (ADR 36).
 //!
-//! *Rules.* The volume gets this module's ticket while there is work that can make progress: a snapshot, an expansion, the removal
-//! of a replica, or a rebuild. A rebuild counts if a replica is being evicted or deleted, if its disk has failed and can still be
-//! read, if it was rolled back, if earlier maintenance left a replica behind, or if offline rebuilding is enabled.
+//! *Rules.* The volume gets this module's ticket while there is work that can make progress: a snapshot, an expansion,
+//! the removal of a replica, or a rebuild. A rebuild counts as work if offline rebuilding is enabled, if earlier
+//! maintenance left the volume with too few in-sync replicas, or if a replica is being evicted or deleted, was rolled
+//! back, or is on a failed disk that is still readable.
 //!
-//! *Invariants.* The ticket is removed as soon as another ticket can be served, so a user waits only for the engine to close. A
-//! volume without a readable in-sync replica is not attached.
+//! *Invariants.* The ticket is removed as soon as another ticket can be served, so a user waits only for the engine to
+//! close. A volume without a readable in-sync replica is not attached.
 
 use addax_api::volume::{VolumeConfig, VolumeState};
 use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
@@ -31,7 +32,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     };
     let is_own = |ticket: &Ticket| ticket.type_ == TicketType::Maintenance;
     let present = old.spec.tickets.values().find(|ticket| is_own(ticket));
-    // A request for a node that is down must not keep data on a failing disk.
+    // Ignore tickets for nodes that are down, so that they cannot block the move of data off a failing disk.
     let is_viable = |ticket: &&Ticket| ticket.node_id == pass.old.spec.node_id || pass.is_node_up(&ticket.node_id);
     let others = || old.spec.tickets.values().filter(|ticket| !is_own(ticket)).filter(is_viable);
     let is_idle = others().next().is_none() && !pass.old.is_deleting();
@@ -88,12 +89,14 @@ pub(crate) fn rebuilds_offline(pass: &Pass<'_>, config: &VolumeConfig) -> bool {
         || pass.replicas.values().any(must_move)
 }
 
-/// Whether the volume lacks a replica that can be rebuilt now. Sets the condition `Scheduled` if there is no disk for it.
+/// Whether the volume lacks a replica that can be rebuilt now. Sets the condition `Scheduled` if there is no disk for
+/// it.
 fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     if !rebuilds_offline(pass, config) {
         return false;
     }
-    // The record of a detached volume names unavailable replicas too. They count until the replenishment interval is over.
+    // The record of a detached volume names unavailable replicas too. These replicas count as present until the
+    // replenishment interval has elapsed.
     let counts = |replica: &&Replica| match pass.is_readable(replica) {
         true => !evict::is_leaving(pass.observed, replica),
         false => replenish::awaited_until(pass, config, replica).is_some(),
@@ -110,7 +113,8 @@ fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     can_join || (awaited.is_none() && replenish::find_place(pass, config, places).is_some())
 }
 
-/// Chooses the node of the engine: one whose data plane supports snapshots, preferably with a replica that stays.
+/// Chooses the node for the engine. It prefers, in this order, a node that runs `addax-engine`, that is not cordoned,
+/// and that has an in-sync replica which is not leaving.
 fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let rank = |(name, node): &(&str, &Node)| {
         let manager = pass.observed.instance_managers.get(name).and_then(|manager| manager.status.as_ref());

@@ -1,8 +1,9 @@
 //! Tracks which replicas are in use: writes the engine's view and the membership record into the replicas' specs.
 //!
 //! *Rules.* A replica that the record lists as in sync is healthy. A replica that the engine has ejected, and that the
-//! record no longer names, has failed. So has one that went down before the engine added it, or whose rebuild was
-//! aborted; these cases count against its retries. A new replica that cannot be started has used up all its retries.
+//! record no longer names, has failed. A replica has also failed if it stopped before the engine added it, or if its
+//! rebuild was aborted. These two cases count against its rebuild retries. A new replica that cannot be started has
+//! used up all its retries.
 //!
 //! *Invariant.* A replica is marked failed only while it is in the engine's list. It is then removed from the list, and
 //! can be reused only after the engine has released it, so a failure is never counted twice.

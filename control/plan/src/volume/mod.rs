@@ -25,9 +25,10 @@
 //!    is waiting for.
 //! 9. Recurring jobs run last, regardless of the outcome.
 //!
-//! *Invariants.* The record is initialized here once, when all requested replicas are running and fresh. Afterwards
-//! only the agent of the engine's node changes it (membership updates, rule 23). No step removes a replica that the
-//! record names if that would leave the volume with fewer than requested.
+//! *Invariants.* The record is initialized here once, when all requested replicas are running and fresh. Adoption can
+//! also write the first record. Afterwards only the agent of the engine's node, or the agent that executes a recovery,
+//! changes it (membership updates, rule 23). No step removes a replica that the record names if that would leave the
+//! volume with fewer replicas than requested.
 //!
 //! *Failures.* A reconcile may end at any point. Every step works from the current state, so the next reconcile
 //! continues from there.
@@ -216,7 +217,7 @@ impl<'a> Pass<'a> {
         config.in_sync.iter().filter_map(|name| self.replicas.get(name))
     }
 
-    /// What is wrong with the replica, by its node, its disk and its own status.
+    /// Returns the replica's fault, if any, based on the state of its node, its disk and the replica itself.
     pub(crate) fn fault<'p>(&'p self, replica: &'p Replica) -> Option<Fault<'p>> {
         health::fault(self.observed, replica, self.now)
     }

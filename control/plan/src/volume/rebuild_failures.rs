@@ -1,9 +1,10 @@
-//! Failed rebuilds by disk (`status.rebuildFailures`), and when a disk may be tried again (space, rule 27).
+//! Records failed rebuilds by disk in `status.rebuildFailures`, and determines when a disk may be tried again (space,
+//! rule 27).
 //!
-//! A partial replica is deleted after it ran out of space, so the memory of the failure has to be in the volume. Each
-//! consecutive failure on a disk doubles the time before the volume uses that disk again.
+//! A partially rebuilt replica is deleted when it runs out of space, so the failure must be recorded in the Volume.
+//! Each consecutive failure on a disk doubles the time before the volume uses that disk again.
 //!
-//! *When things fail.* Entries are derived from the Replica objects in every reconcile, and are written before the replica is
+//! *Failures.* Entries are derived from the Replica objects in every reconcile, and are written before the replica is
 //! deleted, so a conflict neither loses nor repeats one.
 
 use addax_api::volume::{REBUILD_FAILURES_MAX, RebuildFailure, VolumeConfig};

@@ -3,13 +3,13 @@
 //!
 //! *Flow of one reconcile.* History entries that have not been reported yet become events, and purged replicas are
 //! deleted. A pending request is then either rejected here or passed to this node's agent, which executes it and writes
-//! the record and the history entry in one update. While the record is in doubt, the hold prevents the volume from
-//! being opened or initialized.
+//! the record and the history entry in one update. While the record is missing or may be stale, the hold prevents the
+//! volume from being opened or initialized.
 //!
 //! | Hold | Cause | Ends when |
 //! |---|---|---|
 //! | `RecordMissing` | there is no record, but a replica has been used | an operator recovers the record (rule 21) |
-//! | `ClusterRestored` | the setting `recovery-generation` was raised since the record was last checked against the replicas | all known replicas have been read automatically, or an operator names the lost ones |
+//! | `ClusterRestored` | the `recovery-generation` setting was raised | all replicas are checked or declared lost |
 //! | `StaleRecord` | an engine found a replica with newer metadata than the record | as above |
 //!
 //! *Invariants.* A request is passed to the agent only while there is no Engine object, and no engine is created in the
@@ -40,7 +40,7 @@ const AGENT_POLL_SECONDS: i64 = 1;
 pub(super) enum Flow {
     /// Continue normally.
     Go,
-    /// Stop, because the membership record is in doubt or being replaced.
+    /// Stop, because the membership record is missing, may be stale, or is being replaced.
     Held,
 }
 
@@ -107,7 +107,7 @@ fn judge(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
         return Verdict::Refuse(why);
     }
     if pass.engine.is_some() {
-        // A maintenance engine, which the hold closes.
+        // Only a maintenance engine can exist here. Wait until `keep_closed` has stopped it.
         return Verdict::Wait;
     }
     if let Some(failure) = failure(pass, &request.id) {
@@ -366,7 +366,7 @@ fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;
-    // Its advice was derived from the record that is in doubt.
+    // The message of the `Rebuilding` condition was derived from a membership record that may be stale.
     condition::remove(&mut pass.status().conditions, CONDITION_REBUILDING);
     if matches!(hold, Hold::Missing(_)) {
         pass.set_condition(CONDITION_INITIALIZED, false, reason, &message);

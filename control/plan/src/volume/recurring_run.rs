@@ -91,8 +91,9 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
     Some(run)
 }
 
-/// Why the job needs no new snapshot: one of its own holds exactly the volume's current data. Snapshots of others do not count,
-/// because they are not subject to the job's retention.
+/// Returns why the job needs no new snapshot: the volume is still being created, or one of the job's snapshots already
+/// holds the volume's current data. Snapshots that the job did not take do not count, because they are not subject to
+/// the job's retention.
 fn nothing_to_take(pass: &Pass<'_>, job: &RecurringJob) -> Option<String> {
     if pass.state() == VolumeState::Creating {
         return Some("the volume is still being created".to_owned());
@@ -115,26 +116,26 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         return follow_trim(pass, job, run, until);
     }
     let observed = pass.observed;
-    let wish = observed.snapshots.get(&run.snapshot).filter(|_| !run.snapshot.is_empty());
-    let taken = wish.is_some_and(|wish| wish.status.as_ref().is_some_and(SnapshotStatus::is_taken));
+    let desired = observed.snapshots.get(&run.snapshot).filter(|_| !run.snapshot.is_empty());
+    let taken = desired.is_some_and(|desired| desired.status.as_ref().is_some_and(SnapshotStatus::is_taken));
     let mut room_for = 0;
     if !run.snapshot.is_empty() && !taken {
-        let why = wish.and_then(|wish| condition::get(&wish.status.as_ref()?.conditions, CONDITION_READY));
+        let why = desired.and_then(|desired| condition::get(&desired.status.as_ref()?.conditions, CONDITION_READY));
         if pass.now >= until {
-            let Some(wish) = wish.filter(|wish| !wish.is_deleting()) else {
+            let Some(desired) = desired.filter(|desired| !desired.is_deleting()) else {
                 let message = std::mem::take(&mut run.message);
                 let message = if message.is_empty() { too_late("") } else { message };
                 return end(pass, job, run, JobPhase::Failed, message);
             };
             // The run continues until the Snapshot object is deleted, because nothing else would clean it up.
             run.message = too_late(why.map_or("", |ready| ready.message.as_str()));
-            return pass.actions.push(Action::Delete { object: wish.reference() });
+            return pass.actions.push(Action::Delete { object: desired.reference() });
         }
-        if wish.is_some_and(Tabled::is_deleting) {
+        if desired.is_some_and(Tabled::is_deleting) {
             return end(pass, job, run, JobPhase::Failed, "its snapshot was deleted before it was taken".to_owned());
         }
         pass.actions.push(Action::RequeueAt(until));
-        if wish.is_none() {
+        if desired.is_none() {
             pass.actions.push(Action::Create(Box::new(Object::Snapshot(wanted(pass, job, run)))));
         }
         if why

@@ -2,9 +2,10 @@
 //!
 //! *Rules.* A failed replica that runs again is reused first, because most of its data is valid; a new replica is
 //! created only if none has returned within the replenishment interval. All missing replicas are rebuilt together, so
-//! that one read feeds them, but each node receives a limited number of rebuilds. A replica that has to leave its disk
-//! (see [`evict`]) counts as missing. A complete volume may have one extra replica while it moves to a better placement
-//! (see [`balance`]).
+//! that the source data is read only once for all of them, but each node receives a limited number of rebuilds. A
+//! replica that has to leave its disk (see [`evict`]) counts as missing. A *complete* volume, which has the requested
+//! number of healthy in-sync replicas, may have one extra replica while a replica moves to a better placement (see
+//! [`balance`]).
 //!
 //! *Invariants.*
 //! - A replica that was once in sync is removed only if the requested number of healthy in-sync replicas remain, and if
@@ -94,7 +95,8 @@ fn is_out_of_space(replica: &Replica) -> bool {
     replica.spec.failed_at.is_some() && replica.spec.last_failure.as_ref().is_some_and(|cause| cause.out_of_space)
 }
 
-/// Bytes that must become free on the disk of a replica that ran out of space before it is rebuilt in place; 0 for any other.
+/// Returns how many more bytes must be free on the disk before a replica that ran out of space is rebuilt in place.
+/// Returns 0 for any other replica.
 pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> i64 {
     let Some(disk) = pass.observed.disk_of(replica).filter(|_| is_out_of_space(replica)) else { return 0 };
     let own = replica.status.clone().unwrap_or_default();
@@ -104,7 +106,8 @@ pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
     (behind + disk.storage_maximum / 100 - disk.storage_available).max(0)
 }
 
-/// Until when the volume waits for a failed or unavailable replica instead of replacing it; `None` if it does not.
+/// Returns the time until which the volume waits for a failed or unavailable replica before replacing it, or `None` if
+/// the volume does not wait for this replica.
 pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<Timestamp> {
     let (name, fault) = (replica.name_any(), pass.fault(replica));
     let is_missing = match config.is_in_sync(&name) {
@@ -124,8 +127,9 @@ pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
     (is_missing && !is_hopeless && due > pass.now).then_some(due)
 }
 
-/// The replica for which the creation of a new one is delayed longest, and until when. Nothing is delayed while an in-sync replica
-/// is on a disk whose data may vanish, or while the volume only has to move a replica.
+/// Returns the missing replica that the volume waits for longest before creating a replacement, and the end of that
+/// wait. The volume does not wait while an in-sync replica is on a failed disk that is still readable, or while it only
+/// has to move a replica.
 pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(&'p Replica, Timestamp)> {
     let readable = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).count();
     if readable >= pass.new.spec.number_of_replicas as usize
@@ -137,8 +141,8 @@ pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(
     all.max_by_key(|(_, due)| *due)
 }
 
-/// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must have space for the volume's snapshots too,
-/// unless there is no such disk and the volume lacks a healthy replica.
+/// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must have space for the volume's
+/// snapshots too, unless there is no such disk and the volume lacks a healthy replica.
 pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<Place> {
     let request = request(pass, beside);
     let place = |request: &Request<'_>| Scheduler::new(pass.observed, &pass.settings, pass.now).place(request);
@@ -359,8 +363,9 @@ pub(crate) fn removable<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'
     found
 }
 
-/// The replicas that the volume does not need, snapshots aside: useless ones, and, if the volume is complete, those outside the
-/// record and one surplus in-sync replica.
+/// Returns the replicas that the volume does not need, without considering their snapshots. These are the replicas that
+/// were never in sync and cannot be rebuilt. If the volume is complete, they also include the replicas that the
+/// membership record does not name, and one surplus in-sync replica.
 pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p Replica> {
     let wanted = pass.new.spec.number_of_replicas as usize;
     let is_sound = |replica: &Replica| !evict::is_leaving(pass.observed, replica) && pass.fault(replica).is_none();
@@ -377,8 +382,9 @@ pub(crate) fn unneeded<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Vec<&'p
     let members: Vec<&Replica> = pass.in_sync(config).collect();
     let is_changing = members.iter().any(|replica| replica.is_deleting()) || !config.rebuilding.is_empty();
     if is_complete && !is_changing && members.len() > wanted {
-        // Unhealthy replicas first, then evicted ones, then the one without which the others are placed best. The replica on the
-        // engine's node stays longest.
+        // Remove an unhealthy replica first, then an evicted one, and then the one whose removal leaves the best
+        // placement. In a tie, prefer to keep a replica that shares data with clones, and then the replica on the
+        // engine's node.
         let engine_node = pass.engine.map_or("", |engine| &engine.spec.node_id);
         found.extend(members.iter().copied().min_by_key(|replica| {
             let rest = Violations::of(pass.observed, &balance::without(pass, &members, replica));

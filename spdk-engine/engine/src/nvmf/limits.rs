@@ -36,12 +36,12 @@ pub struct ConnectionLimits {
     /// Maximum number of queues on one listen address, across all hosts and subsystems.
     pub connections_per_listener: u32,
     /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched accepts.
-    pub strangers_per_sec: u32,
+    pub unauthenticated_per_sec: u32,
 }
 
 impl Default for ConnectionLimits {
     fn default() -> Self {
-        Self { connections_per_host: 1024, connections_per_listener: 65_536, strangers_per_sec: 1000 }
+        Self { connections_per_host: 1024, connections_per_listener: 65_536, unauthenticated_per_sec: 1000 }
     }
 }
 

@@ -396,13 +396,13 @@ impl Subsystem {
         Ok((nsid, using))
     }
 
-    fn choose_nsid(&self, wish: u32) -> Result<u32, SubsystemError> {
+    fn choose_nsid(&self, desired: u32) -> Result<u32, SubsystemError> {
         if self.is_discovery() {
             return Err(SubsystemError::Discovery("namespaces"));
         }
         let max = self.config.max_namespaces;
         let namespaces = self.namespaces.borrow();
-        match wish {
+        match desired {
             0 => (1..=max).find(|n| !namespaces.contains_key(n)).ok_or(SubsystemError::NamespacesFull(max)),
             nsid if nsid > max => Err(SubsystemError::NsidRange { nsid, max }),
             nsid if namespaces.contains_key(&nsid) => Err(SubsystemError::NsidUsed(nsid)),

@@ -428,7 +428,7 @@ impl Target {
         let wait = self.discovery_limiter.spend(
             conn.peer.map(|peer| peer.ip()),
             self.core.now(),
-            self.limits.get().strangers_per_sec,
+            self.limits.get().unauthenticated_per_sec,
         );
         if wait > 0 {
             conn.pause(&self.core, wait);
@@ -479,7 +479,7 @@ impl ListenSocket {
                 Some(listener) => listener.accept(),
                 None => return,
             };
-            if accepted.is_ok() && target.limits.get().strangers_per_sec > 0 {
+            if accepted.is_ok() && target.limits.get().unauthenticated_per_sec > 0 {
                 self.arrivals.accepted(core.now());
             }
             let is_stormy = self.arrivals.is_stormy(core.now());

@@ -14,6 +14,9 @@
 //!   └────────────────────────────────────────────────────────┘
 //! dirty ──(resynchronized on all)──▶ ready
 //! ```
+//! A *cold* region has no table entry. A *cooling* region has been selected to have its bit cleared at the end of the
+//! current round (see [`write_gate`]).
+//!
 //! Each bitmap block has a version that increases with every change, and each leg tracks its durable version. A region
 //! is ready when every expected leg has the version in which its bit was set.
 //!
@@ -35,16 +38,16 @@ use crate::rebuild::generations::Stamps;
 
 /// The region's bit is cleared when the current round ends. A write resets this flag and those below.
 const COOLING: u8 = 1;
-/// The round in progress covers its writes (see [`crate::rollback::checkpoint`]).
+/// The round in progress covers the region's writes (see [`crate::rollback::checkpoint`]).
 const COVERING: u8 = 2;
-/// A checkpoint covers its writes.
+/// A confirmed checkpoint covers the region's writes.
 const COVERED: u8 = 4;
 
 /// An active region.
 #[derive(Debug, Clone, Copy)]
 struct ActiveRegion {
     region: u32,
-    /// Writes that wait for its bit or are in flight.
+    /// Number of writes that wait for the region's bit or are in flight.
     writes: u32,
     /// Version of the bitmap block in which the bit was set.
     needs: u64,
@@ -269,12 +272,12 @@ impl Wib {
         place
     }
 
-    /// All regions of a range are ready.
+    /// Whether all regions of a range are ready.
     pub(crate) fn is_ready(&self, (first, last): (u32, u32)) -> bool {
         (first..=last).all(|r| self.place(r).is_some_and(|p| self.live[p].ready))
     }
 
-    /// Marks regions as ready whose bit and generation are durable. `durable` and `stamped` return the version of a
+    /// Marks a region as ready once its bit and generation are durable. `durable` and `stamped` return the version of a
     /// bitmap block and of a generation block that all legs have. Returns `true` if any region became ready.
     pub(crate) fn settle(&mut self, durable: impl Fn(u32) -> u64, stamped: impl Fn(u32) -> u64) -> bool {
         let before = self.pending.len();
@@ -329,23 +332,25 @@ impl Wib {
         }
     }
 
-    /// Whether a region has writes that no checkpoint covers.
+    /// Whether any active region has writes that no checkpoint covers.
     pub(crate) fn has_uncovered(&self) -> bool {
         self.entries().any(|live| !live.is(COVERED))
     }
 
-    /// A round begins, which covers the regions without a write in flight. Returns whether any of them was uncovered.
+    /// Marks the regions without an in-flight write as part of the round that is starting. Returns whether any of them
+    /// has writes that no checkpoint covers yet.
     pub(crate) fn begin_covering(&mut self) -> bool {
         self.live.iter_mut().filter(|live| live.writes == 0).for_each(|live| live.flags |= COVERING);
         self.entries().any(|live| live.is(COVERING) && !live.is(COVERED))
     }
 
-    /// The round's checkpoint is confirmed.
+    /// Marks the regions of the round as covered. Call it when the round's checkpoint is confirmed.
     pub(crate) fn end_covering(&mut self) {
         self.live.iter_mut().filter(|live| live.is(COVERING)).for_each(|live| live.flags |= COVERED);
     }
 
-    /// Marks regions with uncovered writes as dirty. They also stay active. Returns whether there are any.
+    /// Marks ready regions as dirty if they have writes that no checkpoint covers. They also stay active. Returns
+    /// whether there are any.
     pub(crate) fn inherit_uncovered(&mut self) -> bool {
         let uncovered = self.entries().filter(|live| live.ready && !live.is(COVERED));
         let regions: Vec<u32> = uncovered.map(|live| live.region).collect();
@@ -390,7 +395,7 @@ impl Wib {
         self.cooling.len()
     }
 
-    /// The regions that are still cooling, and whose bits will clear.
+    /// Returns the regions that are still cooling, whose bits will be cleared.
     pub(crate) fn cooling_regions(&self) -> impl Iterator<Item = u32> + '_ {
         self.cooling.iter().map(|place| self.live[*place as usize].region).filter(|region| self.is_cooling(*region))
     }

@@ -1,8 +1,8 @@
 //! Writes the write-intent bitmap and superblocks to the legs (rules 6, 9 and 18).
 //!
 //! For each leg with a metadata area, this module tracks what is durable and what is in flight. The desired content is
-//! versioned: each bitmap block has a version ([`crate::wib`]), and so does the superblock, whose version increases
-//! when the record changes. [`Core::pump_meta`] sends whatever a leg lacks:
+//! versioned: each bitmap block has a version ([`crate::bitmap`]), and so does the superblock, whose version increases
+//! when the record changes. [`Mirror::pump_meta`] sends whatever a leg lacks:
 //! ```text
 //! Unread ─▶ Reading (superblock, bitmap) ─▶ Ready: bitmap and generations, then superblock, then later changes
 //!      ▲                                              └─ error: the leg is ejected, unless it is the last (Broken)
@@ -21,8 +21,8 @@
 //! ejected. Its bitmap is then meaningless, which is safe because it has no peer to differ from, and a rebuild target
 //! receives the bitmap from memory. However, a record that it has not stored could be undone by a stale record (rule
 //! 21), so the volume is frozen until the write succeeds. The write is retried after each grace window and as soon as
-//! another replica is in sync. If it fails then, the replica is ejected. [`crate::space`] handles replicas that are
-//! merely out of space.
+//! another replica is in sync. If the write still fails once another replica is in sync, the failing replica is
+//! ejected. [`crate::io::space`] handles replicas that are merely out of space.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ enum Stage {
     Unread,
     Reading,
     Ready,
-    /// Failed on an in-sync replica that cannot be ejected. Contains the time of the next attempt.
+    /// The metadata area has failed on an in-sync replica that cannot be ejected. Contains the time of the next
+    /// attempt.
     Broken(Nanos),
 }
 
@@ -100,7 +101,8 @@ impl LegMeta {
         self.blocks.iter().all(|b| b.durable > 0)
     }
 
-    /// Returns the series of the leg's checksum pages, once it is known whether its metadata is trusted.
+    /// Returns the series number that valid checksum pages on this leg carry (see [`crate::rollback::reconnect`]), or
+    /// `None` until it is known whether the leg's metadata is trusted.
     pub(crate) fn page_series(&self) -> Option<u32> {
         (self.stage == Stage::Ready && self.stamps.is_settled()).then_some(self.found.page_series)
     }
@@ -113,12 +115,12 @@ impl LegMeta {
         self.full.is_some()
     }
 
-    /// Its latest write failed for lack of space, and the next attempt is not due yet.
+    /// Whether the latest write to the area failed for lack of space, and the next attempt is not due yet.
     pub(crate) fn is_paused(&self, now: Nanos) -> bool {
         self.full.is_some_and(|at| at > now)
     }
 
-    /// Every write that was sent to it has succeeded.
+    /// Whether every write that was sent to the area has succeeded.
     pub(crate) fn is_current(&self) -> bool {
         self.is_synced() && self.is_quiet()
     }
@@ -142,7 +144,7 @@ impl LegMeta {
 pub(crate) struct MetaState {
     /// Version of the desired superblock content.
     pub(crate) version: u64,
-    /// The version with the latest record. Later ones differ only in their checkpoints.
+    /// The first superblock version that contains the latest record. Later versions differ only in their checkpoints.
     required: u64,
     /// Every remaining in-sync replica has stored the required version, so acknowledgements may proceed.
     pub(crate) carried: bool,
@@ -189,7 +191,7 @@ impl MetaState {
         self.carried = false;
     }
 
-    /// Superblocks are to be written again, but nothing waits for that. Returns their version.
+    /// Schedules new superblocks without blocking acknowledgements, and returns their version.
     pub(crate) fn refresh(&mut self) -> u64 {
         self.version += 1;
         self.pump = true;
@@ -297,7 +299,8 @@ impl Mirror {
         })
     }
 
-    /// Whether these legs hold this version of the superblock, apart from those without a working meta area.
+    /// Whether all of `legs` hold at least this version of the superblock. Legs without a working metadata area are
+    /// ignored.
     pub(crate) fn have_superblock(&self, legs: LegMask, version: u64) -> bool {
         legs.iter().filter_map(|id| self.legs.get(id)).filter_map(usable).all(|m| m.superblock.durable >= version)
     }
@@ -323,7 +326,7 @@ impl Mirror {
         self.wib.as_ref().map(|w| &w.bits)
     }
 
-    /// Marks regions as ready whose bit is durable on all expected legs.
+    /// Marks a region as ready once its bit is durable on all expected legs.
     fn settle_bits(&mut self) {
         let Some(wib) = self.wib.as_mut().filter(|w| w.has_pending()) else { return };
         let (legs, expected) = (&self.legs, self.expected);
@@ -444,7 +447,8 @@ impl Mirror {
     fn superblock(&self, id: LegId, sequence: u64) -> Option<Superblock> {
         let (leg, config, wib) = (self.legs.get(id)?, &self.gate.config, self.wib.as_ref()?);
         let found = &leg.meta.as_deref()?.found;
-        // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener finds it too.
+        // A rolled-back replica that stays in `S` keeps its checkpoint until it is rebuilt, so that the next opener
+        // also detects the rollback.
         let behind = leg.rolled_back && leg.changed;
         let state = match config.in_sync.contains(&leg.replica) && !behind {
             true if self.meta.closing => ReplicaState::ClosedClean,

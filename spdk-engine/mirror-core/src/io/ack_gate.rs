@@ -24,7 +24,7 @@ pub(crate) struct PendingSwap {
     pub(crate) id: SwapId,
     pub(crate) next: Config,
     pub(crate) reason: SwapReason,
-    /// When to try again; `None` while a request is in flight.
+    /// Time of the next retry, or `None` while a request is in flight.
     pub(crate) retry_at: Option<Nanos>,
 }
 

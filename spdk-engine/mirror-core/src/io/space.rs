@@ -1,17 +1,20 @@
 //! In-sync replicas that run out of space (rule 27).
 //!
 //! A full replica leaves the in-sync set, and the host sees no error, only if enough other replicas took the write (see
-//! [`Mirror::may_go_on_with`]). Otherwise it stays, and the write fails with [`HostError::NoSpace`]:
+//! [`Mirror::may_go_on_with`]). Otherwise it stays, and the write fails with [`HostError::NoSpace`].
+//! The details depend on the kind of write:
 //!
-//! | The write that hit the full disk | The replica may leave | It may not |
-//! |---|---|---|
-//! | Data of a host ([`crate::io::host`]) | It leaves; the write is acknowledged after the membership update | The range is resynchronized ([`crate::io::write_repair`]), then the write fails |
-//! | The metadata area (here) | It leaves once the others hold all metadata | Changes that need new metadata fail before any data is sent; the metadata write is retried after each grace window |
-//! | A resync ([`crate::io::write_repair`], [`crate::bitmap::resync`]) | It becomes the source, because its own content needs no space | The same |
-//! | A rebuild ([`crate::rebuild`]) | The rebuild ends; its target is not in sync | The same |
+//! - *Host data* ([`crate::io::host`]): if the replica may leave, the write is acknowledged after the membership
+//!   update. Otherwise the range is resynchronized ([`crate::io::write_repair`]), and then the write fails.
+//! - *The metadata area* (this module): if the replica may leave, it does so once the others hold all metadata.
+//!   Otherwise changes that need new metadata fail before any data is sent, and the metadata write is retried after
+//!   each grace window.
+//! - *A resync* ([`crate::io::write_repair`], [`crate::bitmap::resync`]): the full replica becomes the source in either
+//!   case, because its own content needs no space.
+//! - *A rebuild* ([`crate::rebuild`]): the rebuild ends in either case, because its target is not in sync.
 //!
-//! *Invariants.* Nothing here delays a read. A full metadata area is never treated as up to date, so no data is sent, and no change
-//! is acknowledged, without the write-intent bits and the superblock that rules 6 and 18 require.
+//! *Invariants.* Nothing here delays a read. A full metadata area is never treated as up to date, so no data is sent,
+//! and no change is acknowledged, without the write-intent bits and the superblock that rules 6 and 18 require.
 
 use crate::bitmap::persist::LegMeta;
 use crate::events::{Action, DropReason, HostError, LegError};
@@ -20,8 +23,8 @@ use crate::mirror::Mirror;
 use crate::mirror::legs::{Leg, LegMask, Role};
 
 impl Mirror {
-    /// Whether full replicas may leave when `holders`, in-sync replicas that stay, have the write: these must number at least
-    /// `minInSync` and at least half of the requested replica count.
+    /// Whether full replicas may leave the in-sync set. `holders` are the remaining in-sync replicas that have the
+    /// write. Their number must be at least `minInSync` and at least half of the requested replica count.
     pub(crate) fn may_go_on_with(&self, holders: LegMask) -> bool {
         #[cfg(feature = "injected-bugs")]
         match self.options.bug {
@@ -69,7 +72,8 @@ impl Mirror {
         }
     }
 
-    /// Whether a change could not be acknowledged, because a full replica that may not leave lacks the membership record.
+    /// Whether acknowledgements are blocked because a full replica can neither store the membership record nor leave
+    /// the in-sync set.
     #[inline]
     pub(crate) fn is_blocked_by_space(&self) -> bool {
         self.meta.blocked && !self.meta.carried

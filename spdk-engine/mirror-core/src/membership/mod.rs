@@ -1,6 +1,6 @@
 //! Membership: connection state, grace windows, ejection, joining and membership updates (rules 6, 7, 8, 10, 12).
 //!
-//! Inputs about legs and from the membership store set flags on the legs. [`Core::pump_swap`] compares the flags with
+//! Inputs about legs and from the membership store set flags on the legs. [`Mirror::pump_swap`] compares the flags with
 //! the record and requests one update at a time, most urgent first: leave, snapshot, revert, expand, abandon a rebuild,
 //! start a rebuild, join, close. An update takes effect only when it is committed.
 //!
@@ -8,21 +8,22 @@
 //!
 //! | other in-sync replicas | after | result |
 //! |---|---|---|
-//! | all lost too | – | wait indefinitely (the engine suspects itself) |
-//! | most appear unhealthy (see [`suspicion`]) | `grace_long_ns` | ejected, if `S` may shrink |
+//! | all lost too | – | wait indefinitely (the engine assumes that it is partitioned) |
+//! | most appear unhealthy (see [`partition`]) | `grace_long_ns` | ejected, if `S` may shrink |
 //! | healthy | `grace_ns` (`grace_long_ns` if announced) | ejected, if `S` may shrink |
 //! | healthy, `S` is at `minInSync` | – | frozen; the replica may reconnect at any time |
 //!
 //! A lost rebuild target is also dropped after `grace_ns`, but only once something waits for it. Until then,
 //! `grace_long_ns` applies.
 //!
-//! [`suspicion`]: crate::suspicion
+//! [`partition`]: crate::membership::partition
 //!
 //! *Invariants.* The last remaining in-sync replica is never marked for ejection. `k` increases with every update of a
 //! set.
 //!
 //! *Failures.* The mirror stops if an update reveals another owner. A rebuild target that fails before its join is sent
-//! is dropped immediately. After that, it counts as in sync and is removed by a separate update.
+//! is dropped immediately. If it fails after the join is sent, it counts as in sync and is removed by a separate
+//! update.
 
 pub(crate) mod partition;
 pub mod record;
@@ -67,7 +68,7 @@ impl Mirror {
         }
     }
 
-    /// Completes all in-flight I/O of a leg with an unknown outcome.
+    /// Completes all in-flight I/O of a leg, and reports the outcome of each as unknown.
     fn fail_inflight(&mut self, leg: LegId, out: &mut Vec<Action>) {
         let mut found = std::mem::take(&mut self.found);
         self.io.list(leg, &mut found);
@@ -123,7 +124,7 @@ impl Mirror {
             return false; // Already dropped, or will be when the membership update commits.
         }
         let Some(leg) = self.legs.get(id) else { return false };
-        // Checked before the replay, which restores only in-flight writes and not acknowledged ones that the cache lost
+        // Checked before the replay, which restores in-flight writes but not acknowledged writes that the cache lost
         // (rule 1).
         let lost =
             cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.injects_ignored_cache_loss();
@@ -134,7 +135,8 @@ impl Mirror {
         true
     }
 
-    /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see [`crate::reconnect`]).
+    /// Restarts the rebuild of a target that has reconnected, based on its metadata area (see
+    /// [`crate::rollback::reconnect`]).
     fn restart_rebuild(&mut self, id: LegId) {
         let Some(geometry) = self.wib.as_ref().map(|w| w.geometry) else { return };
         let restarts = |l: &&mut Leg| l.is_mirrored_rebuild_target() && l.meta.is_some() && l.eject.is_none();
@@ -342,8 +344,8 @@ impl Mirror {
         Some(since.saturating_add(window))
     }
 
-    /// Whether a leg is a rebuild target that nothing else waits for. The short windows bound the latency of hosts; without that
-    /// need, they would only make every stall of a busy node cost a rebuild attempt.
+    /// Whether a leg is a rebuild target that nothing else waits for. The short timeouts exist to bound host latency.
+    /// If no host is waiting, they would only abort a rebuild whenever a busy node stalls.
     pub(crate) fn delays_only_its_rebuild(&self, id: LegId) -> bool {
         let is_served = |op: &HostOp| op.op == Op::Read && matches!(op.stage, Stage::Running | Stage::Confirming);
         self.legs.get(id).is_some_and(|l| matches!(l.role, Role::Announced | Role::Copying | Role::Flushing))

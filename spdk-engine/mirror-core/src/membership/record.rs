@@ -1,6 +1,6 @@
 //! The membership record of a volume, which the membership store keeps and each membership update replaces.
 //!
-//! The record consists of plain values: lineage, epoch, engine instance, configuration number `k`, in-sync set `S`,
+//! The record consists of plain values: lineage, epoch, incarnation ID, configuration number `k`, in-sync set `S`,
 //! rebuilding set `R`, `minInSync`, size, snapshot tree version, clean-close flag and confirmed checkpoints. Its only
 //! behavior is validation.
 //!
@@ -104,7 +104,7 @@ macro_rules! name_type {
             /// Parses a name.
             ///
             /// # Errors
-            /// [`ConfigError::Name`] unless it is 1 to 63 letters, digits, `-`, `.` or `_`.
+            /// Returns [`ConfigError::Name`] unless `value` consists of 1 to 63 letters, digits, `-`, `.` or `_`.
             pub fn new(value: &str) -> Result<Self, ConfigError> {
                 let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
                 if value.is_empty() || value.len() > NAME_BYTES_MAX || !value.bytes().all(legal) {
@@ -264,7 +264,7 @@ pub struct Config {
     pub lineage: Lineage,
     /// Epoch `g`.
     pub epoch: Epoch,
-    /// Engine instance `e` that raised the record to this epoch.
+    /// Incarnation ID of the engine that raised the record to this epoch.
     pub engine_incarnation: EngineIncarnation,
     /// Configuration number `k`.
     pub config_number: ConfigNumber,
@@ -272,7 +272,8 @@ pub struct Config {
     pub in_sync: BTreeSet<ReplicaId>,
     /// Rebuilding set `R`: the rebuild targets, which are never used as a source.
     pub rebuilding: BTreeSet<ReplicaId>,
-    /// Minimum size of `S`. 0 or 1 selects available mode, and a larger value selects strict mode.
+    /// Minimum size of `S`. 0 or 1 selects available mode, in which one in-sync replica is enough. A larger value
+    /// selects strict mode.
     pub min_in_sync: u32,
     /// Size of the volume in blocks.
     pub size_blocks: u64,
@@ -298,8 +299,8 @@ impl Config {
         }
     }
 
-    /// Raises the checkpoints of the in-sync replicas to those in `other`, unless that is of another lineage, and drops those of
-    /// all other replicas.
+    /// Raises the checkpoints of the in-sync replicas to those in `other`, provided that `other` has the same lineage.
+    /// Drops the checkpoints of all other replicas.
     pub fn keep_checkpoints(&mut self, other: &Config) {
         self.checkpoints.retain(|replica, _| self.in_sync.contains(replica));
         if other.lineage == self.lineage {
@@ -316,7 +317,7 @@ impl Config {
     /// Checks the record by itself.
     ///
     /// # Errors
-    /// The first broken invariant.
+    /// Returns the first violated invariant.
     pub fn check(&self) -> Result<(), ConfigError> {
         if self.in_sync.is_empty() {
             return Err(ConfigError::EmptyInSync);

@@ -81,7 +81,7 @@ const _: () = assert!(LEGS_MAX <= u32::BITS as usize, "a leg mask has one bit pe
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Its replica is in `S`.
+    /// The leg's replica is in `S`.
     Member,
     /// Waits for the membership update that adds its replica to `R`.
     Announced,
@@ -89,7 +89,7 @@ pub(crate) enum Role {
     Copying,
     /// The copy is complete, and the flush is in flight.
     Flushing,
-    /// Flushed. The membership update that adds it to `S` may be sent.
+    /// The replica is flushed, so the membership update that adds it to `S` may be sent.
     Admitted,
     /// Removed, and kept only until its I/O has completed.
     Dropped,
@@ -113,11 +113,11 @@ pub(crate) struct Leg {
     pub(crate) instance: String,
     /// The replica may lack acknowledged writes (rule 1) until it is resynchronized.
     pub(crate) changed: bool,
-    /// The opener found it rolled back (rule 24), and it has not been rebuilt yet.
+    /// The opener found that the replica was rolled back (rule 24), and the replica has not been rebuilt yet.
     pub(crate) rolled_back: bool,
-    /// A session since the leg was last used reported that its cache may be lost (rule 1).
+    /// Since the leg was last used, a new session has reported that the replica may have lost its cache (rule 1).
     pub(crate) cache_lost: bool,
-    /// When to repeat a failed read of its superblock over a new session.
+    /// Time at which to retry a failed read of the replica's superblock over a new session.
     pub(crate) verify_at: Option<Nanos>,
     /// The leg does not support hash requests.
     pub(crate) hashless: bool,
@@ -130,7 +130,7 @@ pub(crate) struct Leg {
     /// Number of writes sent that need a flush, and how many of them a flush has covered.
     pub(crate) changes: u64,
     pub(crate) changes_flushed: u64,
-    /// I/O in flight of any kind.
+    /// Number of in-flight I/Os of any kind.
     pub(crate) inflight: u32,
     /// Send time of the latest I/O that the leg has completed. No newer engine had been activated on the replica by
     /// then.
@@ -188,7 +188,7 @@ impl Leg {
         self.role == Role::Dropped || self.eject.is_some_and(|reason| reason != DropReason::Removed)
     }
 
-    /// I/O can be sent now.
+    /// Whether I/O can be sent to the leg now.
     pub(crate) fn is_sendable(&self) -> bool {
         self.is_up() && !self.is_failed()
     }
@@ -410,9 +410,9 @@ pub(crate) struct IoEntry {
     pub(crate) owner: Owner,
     pub(crate) reads: bool,
     pub(crate) changes: bool,
-    /// For a flush, which is sent to one leg: how many changes it covers when it succeeds.
+    /// Number of writes that this I/O makes durable, if it is a flush. Each flush is sent to a single leg.
     pub(crate) covers: Option<u64>,
-    /// When it was sent.
+    /// Time at which the I/O was sent.
     pub(crate) sent: Nanos,
 }
 
@@ -503,7 +503,8 @@ impl IoTable {
         self.slots.iter().map(|slot| &slot.entry).filter(|entry| !entry.legs.is_empty())
     }
 
-    /// [`Self::get`] and [`Self::answered`].
+    /// Records that a leg has completed an I/O and returns the entry, or `None` if the I/O is not in flight on this
+    /// leg.
     pub(crate) fn take(&mut self, io: IoId, leg: LegId) -> Option<IoEntry> {
         let place = self.place(io, leg)?;
         Some(*self.answered(place, leg))

@@ -42,7 +42,7 @@ pub enum CoreError {
     /// An in-sync replica has no leg.
     #[error("in-sync replica {0} has no leg: every in-sync replica needs one")]
     MemberWithoutLeg(ReplicaId),
-    /// A leg's replica is in neither set or has another leg, or its ID is too large or in use.
+    /// A leg's replica is in neither set or already has a leg, or the leg's ID is too large or in use.
     #[error(
         "leg {leg} for replica {replica} is invalid: the replica must be in in_sync or rebuilding and have \
          no other leg, and the leg ID must be unused and below {LEGS_MAX}"

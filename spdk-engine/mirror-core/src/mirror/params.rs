@@ -1,4 +1,4 @@
-//! Open parameters of a mirror: legs, limits and timeouts. [`crate::Core::open`] validates these plain values.
+//! Open parameters of a mirror: legs, limits and timeouts. [`crate::Mirror::open`] validates these plain values.
 
 use crate::events::{LegId, Nanos};
 use crate::format::RegionBits;
@@ -22,7 +22,8 @@ pub struct LegInit {
     pub instance: String,
     /// The replica may lack acknowledged writes (rule 1), and is not a source until it is resynchronized.
     pub changed: bool,
-    /// It was rolled back (rule 24): its metadata is not trusted. If it is in sync, writes wait until it is rebuilt.
+    /// The replica was rolled back (rule 24), so its metadata is not trusted. If the replica is in `S`, writes wait
+    /// until it is rebuilt.
     pub rolled_back: bool,
 }
 
@@ -37,8 +38,9 @@ pub struct MetaInit {
     /// The volume was reverted after some in-sync replica's generations were written, so all regions get a new
     /// generation (rule 9).
     pub reverted: bool,
-    /// The superblock of an in-sync replica still lists a removed replica. Reads wait until all have stored the record,
-    /// because recovery could otherwise trust a replica that lacks the data that was read (rules 6 and 21).
+    /// The superblock of an in-sync replica still lists a removed replica. Reads wait until all in-sync replicas have
+    /// stored the record, because recovery could otherwise trust a replica that lacks the data that was read (rules 6
+    /// and 21).
     pub outdated: bool,
 }
 
@@ -65,7 +67,7 @@ pub struct Options {
     /// Block checksum options. Checksums are stored only with metadata areas. `None` disables all verification,
     /// including scrubs.
     pub sums: Option<SumOptions>,
-    /// Throttles rebuilds to protect host latency (see [`crate::pace`]).
+    /// Throttles rebuilds to protect host latency (see [`crate::rebuild::throttle`]).
     pub paced: bool,
     /// Prefers an in-sync replica on this node for reads.
     pub prefer_local: bool,
@@ -113,7 +115,8 @@ impl Default for Options {
             // 8 GiB in 1 MiB regions: enough to keep random writes in active regions, and resynchronized in seconds.
             live_regions_max: 8192,
             clear_idle_ns: 5_000_000_000,
-            // Half of the 10 s for which a rollback may go unnoticed; the rest is for the flush and the membership store.
+            // Half of the 10 s for which a rollback may go unnoticed; the rest is for the flush and the membership
+            // store.
             checkpoint_interval_ns: 5_000_000_000,
             // Shorter than the typical command timeout, after which a host resets the path itself.
             snapshot_hold_max_ns: 20_000_000_000,

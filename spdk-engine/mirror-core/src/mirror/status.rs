@@ -48,9 +48,9 @@ pub struct Status {
     pub without_sums: Vec<LegId>,
     /// Total number of metadata writes on all legs.
     pub meta_writes: u64,
-    /// Number of inputs that required a full pass.
+    /// Number of inputs that required a full pass, which is a call of `Mirror::run`.
     pub full_passes: u64,
-    /// Stopped or closed.
+    /// Whether the mirror has stopped or closed.
     pub finished: bool,
 }
 

@@ -235,7 +235,7 @@ impl Opener {
         usable
     }
 
-    /// Returns the replicas that did not connect or respond, and may therefore be unchanged.
+    /// Returns the replicas that did not connect or respond. They may still hold every acknowledged write.
     pub(super) fn unread(&self, members: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let is_up = |r: &ReplicaId| self.legs.iter().any(|l| l.up && l.replica == *r);
         let read = |r: &ReplicaId| {

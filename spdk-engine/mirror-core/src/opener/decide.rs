@@ -62,7 +62,8 @@ impl Opener {
         if self.skips_drop() {
             next = base.clone();
         }
-        // The evidence against a rolled-back replica that stays must outlive the peer that supplied it.
+        // If a rolled-back replica stays in `S`, the record must be updated. Otherwise the evidence of the rollback
+        // could be lost with the peer that supplied it.
         let accuses = self.legs.iter().any(|leg| leg.rolled_back);
         if next.in_sync == base.in_sync && next.rebuilding == base.rebuilding && !accuses {
             self.config = Some(next.clone());
@@ -78,8 +79,8 @@ impl Opener {
         self.phase = Phase::Deciding(cas);
     }
 
-    /// Keeps all `members` in sync because the set may not shrink to `sources`. The others are not read until they are
-    /// fully resynchronized.
+    /// Keeps all `members` in sync because the set may not shrink to `sources`. Replicas outside `sources` are not read
+    /// until they are fully resynchronized.
     pub(super) fn keep_unread(&mut self, sources: &BTreeSet<ReplicaId>, members: &BTreeSet<ReplicaId>) {
         for leg in self.legs.iter_mut().filter(|l| members.contains(&l.replica) && !sources.contains(&l.replica)) {
             leg.changed = true;

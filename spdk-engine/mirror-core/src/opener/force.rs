@@ -30,7 +30,7 @@ pub enum Found {
         promoted: Epoch,
         /// Its superblock shows an unfinished rebuild, so its data is inconsistent.
         incomplete: bool,
-        /// It is behind its checkpoint in the record.
+        /// The replica is behind the checkpoint that the record lists for it.
         rolled_back: bool,
     },
     /// The replica is reachable and was never used.
@@ -138,7 +138,7 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
     let reachable: BTreeSet<&ReplicaId> = record.in_sync.iter().filter(is_current).collect();
     let needed = record.members_min().min(record.in_sync.len());
     if let Some(member) = reachable.first().copied() {
-        // With one good replica the opener rebuilds those that were rolled back.
+        // If one good replica is reachable, a normal open succeeds and the rolled-back replicas are rebuilt.
         if record.in_sync.iter().filter(is_reachable).count() >= needed {
             return Err(ForceRefusal::NotNeeded(member.clone()));
         }

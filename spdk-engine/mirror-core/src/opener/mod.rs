@@ -1,8 +1,9 @@
-//! Opens a volume: leads from the membership record to a mirror that may serve I/O (rules 8, 11, 15, 21).
+//! Opens a volume: turns the membership record into the parameters of a mirror that may serve I/O (rules 8, 11, 15,
+//! 21).
 //!
 //! *Flow.*
 //! ```text
-//! Start ─▶ read record ─▶ CAS epoch g+1, clean=false ─▶ activate S (and R) ─▶ connect ─▶ bitmaps ─▶ CAS the sets ─▶ Ready
+//! Start ─▶ read record ─▶ CAS epoch g+1, clean=false ─▶ activate S (and R) ─▶ connect ─▶ bitmaps ─▶ CAS sets ─▶ Ready
 //!              ▲  rejected: record changed  │                  │ retry until enough or timeout
 //!              └────────────────────────────┘                  ▼
 //!                                                            Failed
@@ -24,20 +25,20 @@
 //! Superblocks are read at every open, and a rolled-back replica is not used as a source (rule 24; see [`verify`]).
 //!
 //! *The old engine's read lease* (rule 16). An old engine may still serve reads from a replica on which it was not
-//! fenced, but only while every replica in `S` confirms its lease. An activated replica no longer does. No wait is
-//! needed if all of `S` is activated, after a clean close, or if all older engines are known to have terminated.
-//! Otherwise, the sets are decided only after the lease and a margin have elapsed since the first activation of an
-//! in-sync replica. The wait comes *before* the update of the sets. If a smaller `S` were recorded first and this
-//! engine were replaced, the next one could activate all of that `S` and would not wait for the oldest engine. The wait
-//! ends early if the remaining replicas are activated.
+//! fenced, but only while every replica in `S` confirms its lease. An activated replica no longer confirms that lease.
+//! No wait is needed if all of `S` is activated, after a clean close, or if all older engines are known to have
+//! terminated. Otherwise, the sets are decided only after the lease and a margin have elapsed since the first
+//! activation of an in-sync replica. The wait comes *before* the update of the sets. If a smaller `S` were recorded
+//! first and this engine were replaced, the next one could activate all of that `S` and would not wait for the oldest
+//! engine. The wait ends early if the remaining replicas are activated.
 //!
 //! *Invariants.* At most one membership update is in flight. An update with an unknown outcome is resent unchanged
 //! until the membership store responds (rule 7). `Ready` or `Failed` is emitted once, as the last action.
 //!
-//! *Failures.* A missing record results in `Failed(NoMembershipRecord)`, because it does not imply a new volume (rule 21). A
-//! newer epoch anywhere results in `Failed(Superseded)`. Too few replicas within `give_up_ns` result in
+//! *Failures.* A missing record results in `Failed(NoMembershipRecord)`, because it does not imply a new volume
+//! (rule 21). A newer epoch anywhere results in `Failed(Superseded)`. Too few replicas within `give_up_ns` result in
 //! `Failed(NoMember)`. The epoch stays raised, which is harmless because the next opener raises it again. The driver
-//! retries with a new engine instance or reports the error.
+//! retries with a new incarnation ID or reports the error.
 //!
 //! *Driver requirements.* Every request gets one response within the driver's own timeout. The driver reconnects a leg
 //! that has `up: false` in `Ready`, and reports it to the mirror with `LegBack`.
@@ -211,7 +212,7 @@ impl Opener {
         }
     }
 
-    /// Requests epoch g+1 on top of `record`, which must be the first step of an open (rule 15).
+    /// Requests an update that raises the epoch of `record` by one. This must be the first step of an open (rule 15).
     fn raise(&mut self, record: Config, out: &mut Vec<OpenAction>) {
         if let Err(error) = self.check_record(&record) {
             self.fail(error, out);
@@ -425,7 +426,7 @@ impl Opener {
         }
     }
 
-    /// Returns the numbers of in-sync replicas that are activated and that may still be.
+    /// Returns how many in-sync replicas are activated, and how many may still be activated.
     fn count_members(&self, config: &Config) -> (usize, usize) {
         let mut counts = (0, 0);
         for replica in &config.in_sync {

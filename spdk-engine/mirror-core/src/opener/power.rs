@@ -9,11 +9,11 @@
 //! | activated replicas of `S` | sources | hosts |
 //! |---|---|---|
 //! | some unchanged | those; the changed ones are rebuilt in full | served |
-//! | all changed | any | previously attached hosts must detach first, because they may have seen writes that no replica has |
+//! | all changed | any | previously attached hosts must detach first, because they may have seen lost writes |
 //!
 //! A replica whose superblock records a clean close was flushed then and has received no acknowledged write since, so
 //! it is unchanged regardless of its boot ID. This matters if an open after the close failed partway. A replica that
-//! ignores flushes still counts as changed (see [`crate::flushes`]), but does not require hosts to detach.
+//! ignores flushes still counts as changed (see [`crate::io::flushes`]), but does not require hosts to detach.
 //!
 //! A replica that was not activated in time is not considered. If no replica is known to be unchanged and an activated
 //! one could not be read, the open fails and is retried.

@@ -11,8 +11,8 @@
 //! its `S` has every acknowledged write. Any unread replica may hold a newer record.
 //!
 //! *Fence first.* As during an open, every replica is fenced with the recovery's own epoch and drained *before* its
-//! superblock is read. Otherwise, a running engine could write an update that was committed before the record was lost
-//! to replicas that were already read, and acknowledge writes under it.
+//! superblock is read. Otherwise, a running engine could still hold an update that was committed before the record was
+//! lost. The engine could store that update on replicas that were already read, and acknowledge writes under it.
 //!
 //! The fencing epoch ([`fence_epoch`]) is far above all known epochs. An earlier engine may have raised the epoch in
 //! the lost record without activating any replica. Replicas fenced with a lower epoch would admit that engine, and it

@@ -55,14 +55,14 @@ pub struct OpenerParams {
     /// Replicas on this node.
     pub local: BTreeSet<ReplicaId>,
     /// Engines that are known to have terminated, *together with all engines before them*. If one of them owns the
-    /// record, no read lease is waited for (rule 16). A terminated engine qualifies if it served I/O, because all older
-    /// engines were then fenced everywhere or their lease had expired. It also qualifies if it never served but
-    /// directly followed a qualifying engine ([`crate::Opener::follows_dead`]). Any other engine does not, because one
-    /// before it may still be serving reads.
+    /// record, the opener does not wait for a read lease to expire (rule 16). A terminated engine qualifies if it
+    /// served I/O, because all older engines were then fenced everywhere or their lease had expired. It also qualifies
+    /// if it never served but directly followed a qualifying engine ([`crate::Opener::follows_dead`]). No other engine
+    /// qualifies, because one of its predecessors may still be serving reads.
     pub dead_engines: BTreeSet<EngineIncarnation>,
     /// Epoch that the driver's previous attempts raised without serving I/O; see [`UnservedEpoch`].
     pub unserved: Option<UnservedEpoch>,
-    /// [`crate::Core::record`] of the driver's previous mirror, whose checkpoints the membership store may lack (rule
+    /// [`crate::Mirror::record`] of the driver's previous mirror, whose checkpoints the membership store may lack (rule
     /// 24).
     pub previous: Option<Config>,
     /// Limits and timeouts of the mirror.
@@ -121,7 +121,7 @@ pub struct ReplicaFacts {
     /// Whether its disk has a volatile cache, so that unflushed writes are lost with power (rule 1).
     pub volatile: bool,
     /// Boot ID, which changes whenever unflushed writes may have been lost. It identifies the boot of the node and, for
-    /// in-process devices, the process. At most [`crate::meta::INSTANCE_BYTES_MAX`] bytes.
+    /// in-process devices, the process. At most [`crate::format::INSTANCE_BYTES_MAX`] bytes.
     pub instance: String,
 }
 
@@ -203,14 +203,15 @@ pub enum OpenInput {
     Promoted {
         /// The replica.
         replica: ReplicaId,
-        /// `Ok` when epoch and instance are durable and older sessions ended and drained (rule 13).
+        /// `Ok` once the epoch and the incarnation ID are durable and older sessions have been ended and drained
+        /// (rule 13).
         result: Result<ReplicaFacts, PromoteError>,
     },
     /// Response to [`OpenAction::Connect`].
     Connected {
         /// The leg.
         leg: LegId,
-        /// Whether it is up.
+        /// Whether the leg is connected.
         up: bool,
     },
     /// Response to [`OpenAction::ReadMeta`].
@@ -246,13 +247,14 @@ pub enum OpenAction {
         epoch: Epoch,
         /// The new owner.
         engine_incarnation: EngineIncarnation,
-        /// Head to serve from now on, or `None` if the volume was never reverted. An in-sync replica switches to it,
-        /// and fails with [`PromoteError::Unusable`] if it has not prepared it.
+        /// Head to serve from now on, or `None` if the volume was never reverted. An in-sync replica switches to this
+        /// head, or fails with [`PromoteError::Unusable`] if it has not prepared the head.
         head: Option<Head>,
         /// Whether the replica is in `S`. Any other replica is overwritten by its rebuild, so it may rename its current
         /// head if it lacks the requested one.
         member: bool,
-        /// Its checkpoint in the record. A replica that is behind it will be rebuilt (rule 24), so it may rename its head too.
+        /// The checkpoint that the record lists for the replica. A replica that is behind this checkpoint will be
+        /// rebuilt (rule 24), so it may also rename its head.
         confirmed: Option<Checkpoint>,
     },
     /// Open a session at the new epoch. The activation has ended any earlier session on this leg.
@@ -262,7 +264,7 @@ pub enum OpenAction {
         /// The replica.
         replica: ReplicaId,
     },
-    /// Read the metadata area of a connected leg, in blocks of [`crate::meta::META_BLOCK_BYTES`].
+    /// Read the metadata area of a connected leg, in blocks of [`crate::format::META_BLOCK_BYTES`].
     ReadMeta {
         /// The leg.
         leg: LegId,

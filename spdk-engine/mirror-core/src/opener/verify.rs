@@ -24,7 +24,8 @@ use crate::membership::record::{Config, ReplicaId};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
 impl Opener {
-    /// Returns the replicas among `promoted` that may be sources, and gives `next` the evidence that the superblocks add.
+    /// Returns the replicas among `promoted` that may be sources, and adds the confirmed checkpoints from their
+    /// superblocks to `next`.
     pub(super) fn verify(
         &mut self,
         next: &mut Config,

@@ -4,17 +4,18 @@
 //! ```text
 //! Unread ─▶ Reading, in chunks ─▶ Read ──all reachable in-sync replicas are read──▶ settled: differences are written,
 //!   ▲            └ connection lost: restart                                          then later changes
-//!   └─ error: the leg is ejected, or its whole metadata area is retried later (`legmeta`)
+//!   └─ error: the leg is ejected, or its whole metadata area is retried later (`bitmap::persist`)
 //! ```
 //! The current generations come from in-sync replicas whose superblock was written by the last engine that served I/O
-//! (see [`crate::stamps`]).
+//! (see [`crate::rebuild::generations`]).
 //!
 //! *A rebuild target* holds the generations from the time when it left. It *lacks* a region if its generation differs,
 //! if its own bit is set, or if the region is active or dirty in this engine. It lacks all regions if its superblock
-//! belongs to another volume, lineage or layout, or if its generations are not trusted (see [`crate::reconnect`]). Only
-//! the regions that it lacks are copied. While it lacks a region, its on-disk generation there matches that of no other
-//! replica, and this is durable *before* its bitmap is overwritten. It takes over the generations of copied regions
-//! after they are flushed. An interrupted rebuild therefore resumes by comparing again, even after an engine crash.
+//! belongs to another volume, lineage or layout, or if its generations are not trusted (see
+//! [`crate::rollback::reconnect`]). Only the regions that it lacks are copied. While the target lacks a region, it
+//! stores a generation for that region that no other replica has. That generation is durable *before* the target's
+//! bitmap is overwritten. The target takes over the generations of copied regions after they are flushed. An
+//! interrupted rebuild therefore resumes by comparing again, even after an engine crash.
 //!
 //! *Invariants.* At most one write is in flight per block and leg. A superblock with this engine's epoch is written
 //! only after all generations. A rebuild target joins only when all its generations are durable.
@@ -325,7 +326,8 @@ impl Mirror {
             && self.legs.get(id).is_some_and(|l| l.role == Role::Member)
             && let Some(wib) = self.wib.as_mut()
         {
-            // Merged only after the whole area is read, and only from in-sync replicas that the last engine wrote.
+            // Merged only after the whole area is read, and only from in-sync replicas whose superblock the last engine
+            // wrote.
             wib.stamps.merge(&held);
         }
         if let Some(meta) = self.meta_of(id) {
@@ -383,7 +385,7 @@ impl Mirror {
         mine.lacking = lacking.clone();
         mine.floor = stamps.clock();
         let known = mine.origin != Origin::Foreign;
-        self.rescan |= wib.sums.is_some(); // Checksum pages wait for the leg's series.
+        self.rescan |= wib.sums.is_some(); // Checksum page I/O waits for `page_series`.
         if joins {
             self.copies.plan(id, lacking, known);
         }

@@ -27,8 +27,8 @@ const WORSE_PERCENT: Nanos = 150;
 const GAP_MIN: Nanos = MS / 10;
 /// Maximum gap. With [`BUSY_WINDOW_BYTES`], it corresponds to 16 MiB/s.
 const GAP_MAX: Nanos = 4 * MS;
-/// Window size in bytes while hosts are active. The time that a command waits in its socket while a window is processed
-/// is not sampled, so only the window size bounds it.
+/// Window size in bytes while hosts are active. The throttle cannot measure how long a command waits in its socket
+/// while a window is processed, so only the window size bounds that delay.
 const BUSY_WINDOW_BYTES: u64 = 64 << 10;
 /// Time without commands after which hosts count as idle.
 const IDLE_AFTER: Nanos = 100 * MS;

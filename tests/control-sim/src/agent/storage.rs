@@ -8,19 +8,19 @@ use tonic::Status;
 use super::{Agent, RpcResult, address};
 
 impl Agent {
-    pub(super) async fn put_disk(self, wish: pb::PutDiskRequest) -> RpcResult<pb::Disk> {
+    pub(super) async fn put_disk(self, desired: pb::PutDiskRequest) -> RpcResult<pb::Disk> {
         let new = pb::Disk {
-            name: wish.name.clone(),
-            uuid: format!("{}-{}", self.node, wish.name),
-            size_bytes: wish.size_bytes,
-            available_bytes: wish.size_bytes,
+            name: desired.name.clone(),
+            uuid: format!("{}-{}", self.node, desired.name),
+            size_bytes: desired.size_bytes,
+            available_bytes: desired.size_bytes,
             cluster_bytes: 1 << 20,
             block_bytes: 4096,
             ..pb::Disk::default()
         };
         self.change(|machine| {
-            let disk = machine.disks.entry(wish.name.clone()).or_insert(new);
-            disk.spec = Some(wish);
+            let disk = machine.disks.entry(desired.name.clone()).or_insert(new);
+            disk.spec = Some(desired);
             Ok(disk.clone())
         })
     }

@@ -51,7 +51,7 @@ fn kubectl_declares_waits_looks_and_removes() {
     );
 
     let explained = kubectl.run(&["explain", "volume.spec"], "").unwrap();
-    for word in ["numberOfReplicas", "minInSync", "Size in bytes", "-required-"] {
+    for word in ["numberOfReplicas", "minInSync", "Size of the volume", "-required-"] {
         assert!(explained.contains(word), "{word} is missing in\n{explained}");
     }
     let explained = kubectl.run(&["explain", "volume.status.config.inSync"], "").unwrap();

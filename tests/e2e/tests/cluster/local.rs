@@ -61,7 +61,7 @@ fn commands_take_turns_and_act_only_on_their_own_cluster() {
         serde_json::from_slice(&fs::read(cluster.dir().join("cluster.json")).unwrap()).unwrap();
     let port = std::net::TcpListener::bind(format!("127.0.0.1:{}", plan["agentPort"])).unwrap();
     let error = cluster.cli(up).unwrap_err().to_string();
-    assert!(error.contains("node-1 has ended"), "{error}");
+    assert!(error.contains("node-1 exited"), "{error}");
     drop(port);
     race(&cluster, &[up]);
 

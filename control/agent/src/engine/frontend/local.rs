@@ -13,16 +13,16 @@ use crate::error::AgentError;
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
-fn socket(plane: &Plane, wish: &DesiredEngine) -> String {
+fn socket(plane: &Plane, desired: &DesiredEngine) -> String {
     let own = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone());
-    let kind = if wish.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
-    own.with_extension(format!("{}.{kind}", wish.volume)).display().to_string()
+    let kind = if desired.frontend == Frontend::Nbd { "nbd" } else { "vhost" };
+    own.with_extension(format!("{}.{kind}", desired.volume)).display().to_string()
 }
 
 /// Creates the frontend if the local host is allowed, and removes it otherwise. Returns its path.
-pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<String, AgentError> {
-    if !wish.admitted_hosts().contains_key(LOCAL_HOST) {
-        return withdraw(Some(plane), wish).await.map(|()| String::new());
+pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<String, AgentError> {
+    if !desired.admitted_hosts().contains_key(LOCAL_HOST) {
+        return withdraw(Some(plane), desired).await.map(|()| String::new());
     }
     if !plane.is_own() {
         return Err(AgentError::Forbidden(format!(
@@ -30,8 +30,8 @@ pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<String,
             plane.version
         )));
     }
-    let (client, device, socket) = (&plane.client, mirror_name(&wish.volume), socket(plane, wish));
-    Ok(match wish.frontend {
+    let (client, device, socket) = (&plane.client, mirror_name(&desired.volume), socket(plane, desired));
+    Ok(match desired.frontend {
         Frontend::Nbd => {
             client.ensure_nbd_export(&socket, &device).await?;
             format!("nbd+unix:///?socket={socket}")
@@ -43,8 +43,8 @@ pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<String,
 }
 
 /// Removes the volume's node-local frontend, if any. `plane` is `None` while the data plane is down.
-pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, wish: &DesiredEngine) -> Result<(), AgentError> {
-    match (wish.frontend, plane) {
+pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, desired: &DesiredEngine) -> Result<(), AgentError> {
+    match (desired.frontend, plane) {
         // The kernel keeps the device and its cache. A later attachment would reuse the cache and miss writes made
         // since.
         (Frontend::Ublk, None) => Err(AgentError::Unavailable(
@@ -52,8 +52,10 @@ pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, wish: &DesiredEng
         )),
         (_, None) | (Frontend::Nvmf | Frontend::None, _) => Ok(()),
         (_, Some(plane)) if !plane.is_own() => Ok(()),
-        (Frontend::Nbd, Some(plane)) => Ok(plane.client.addax_nbd_remove_export(&socket(plane, wish)).await?),
-        (Frontend::Ublk, Some(plane)) => Ok(plane.client.addax_ublk_detach_disk(mirror_uuid(&wish.uuid)).await?),
-        (Frontend::Vhost, Some(plane)) => Ok(plane.client.addax_vhost_detach_controller(&socket(plane, wish)).await?),
+        (Frontend::Nbd, Some(plane)) => Ok(plane.client.addax_nbd_remove_export(&socket(plane, desired)).await?),
+        (Frontend::Ublk, Some(plane)) => Ok(plane.client.addax_ublk_detach_disk(mirror_uuid(&desired.uuid)).await?),
+        (Frontend::Vhost, Some(plane)) => {
+            Ok(plane.client.addax_vhost_detach_controller(&socket(plane, desired)).await?)
+        }
     }
 }

@@ -2,7 +2,8 @@
 //! limits.
 //!
 //! *Invariants.* Limits apply before any host is admitted. A node-local frontend exists only while
-//! [`addax_api::nqn::LOCAL_HOST`] is admitted, so anything that denies hosts (a revert, rule 1) also denies its client.
+//! [`addax_api::nqn::LOCAL_HOST`] is admitted, so anything that denies hosts also denies the local client. Examples are
+//! a revert and the loss of acknowledged writes (rule 1).
 //!
 //! *Failures.* All steps are idempotent.
 
@@ -21,52 +22,52 @@ use crate::supervise::Plane;
 /// Creates the frontend of an open mirror. Returns the path of a node-local frontend, or an empty string.
 pub(super) async fn export(
     plane: &Plane,
-    wish: &DesiredEngine,
+    desired: &DesiredEngine,
     epoch: u64,
     context: &EngineContext,
 ) -> Result<String, AgentError> {
-    if wish.frontend.is_local() {
-        return admit(plane, wish).await;
+    if desired.frontend.is_local() {
+        return admit(plane, desired).await;
     }
-    limit(plane, wish).await?;
-    nvmf::export(plane, wish, epoch, context).await.map(|()| String::new())
+    limit(plane, desired).await?;
+    nvmf::export(plane, desired, epoch, context).await.map(|()| String::new())
 }
 
 /// Applies the allow-list and access policy to an existing frontend. Returns the same as [`export`].
-pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<String, AgentError> {
-    limit(plane, wish).await?;
-    match wish.frontend.is_local() {
-        true => local::admit(plane, wish).await,
-        false => nvmf::admit(plane, wish).await.map(|()| String::new()),
+pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<String, AgentError> {
+    limit(plane, desired).await?;
+    match desired.frontend.is_local() {
+        true => local::admit(plane, desired).await,
+        false => nvmf::admit(plane, desired).await.map(|()| String::new()),
     }
 }
 
 /// Makes hosts queue their commands before a mirror is closed, because the volume may reappear on another node.
-pub(super) async fn leave(plane: &Plane, wish: &DesiredEngine, address: SocketAddr) {
-    if !wish.frontend.is_local() {
-        nvmf::leave(&plane.client, &wish.volume, address).await;
+pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: SocketAddr) {
+    if !desired.frontend.is_local() {
+        nvmf::leave(&plane.client, &desired.volume, address).await;
     }
 }
 
 pub(super) use local::withdraw;
 
 /// Describes the parts of the access policy that this data plane cannot enforce.
-pub(super) fn problems(plane: &Plane, wish: &DesiredEngine) -> Vec<String> {
+pub(super) fn problems(plane: &Plane, desired: &DesiredEngine) -> Vec<String> {
     let refused = |(host, keys)| Some(format!("{}; host {host} is denied", plane.check_can_enforce(&keys).err()?));
-    let mut problems: Vec<String> = wish.admitted_hosts().into_iter().filter_map(refused).collect();
-    let limits = &wish.access_policy.limits;
+    let mut problems: Vec<String> = desired.admitted_hosts().into_iter().filter_map(refused).collect();
+    let limits = &desired.access_policy.limits;
     if !plane.is_own() && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
         problems
             .push(format!("the data plane ({}) does not enforce readIops, writeIops and burstSeconds", plane.version));
     }
-    if !plane.is_own() && wish.reservations {
+    if !plane.is_own() && desired.reservations {
         problems.push(format!("the data plane ({}) loses reservations when the engine moves", plane.version));
     }
     problems
 }
 
-async fn limit(plane: &Plane, wish: &DesiredEngine) -> Result<(), AgentError> {
-    let (client, device, limits) = (&plane.client, mirror_name(&wish.volume), &wish.access_policy.limits);
+async fn limit(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
+    let (client, device, limits) = (&plane.client, mirror_name(&desired.volume), &desired.access_policy.limits);
     match plane.is_own() {
         true => Ok(client.addax_set_qos(&device, limits).await?),
         false => Ok(client.bdev_set_qos_limit(&device, limits).await?),

@@ -38,13 +38,13 @@ fn controller_numbers(epoch: u64) -> RangeInclusive<u16> {
 /// Exports the mirror to the allowed hosts as an optimized path.
 pub(super) async fn export(
     plane: &Plane,
-    wish: &DesiredEngine,
+    desired: &DesiredEngine,
     epoch: u64,
     context: &EngineContext,
 ) -> Result<(), AgentError> {
-    let (client, nqn) = (&plane.client, volume_nqn(&wish.volume));
+    let (client, nqn) = (&plane.client, volume_nqn(&desired.volume));
     if client.find_subsystem(&nqn).await?.is_none() {
-        let (serial, path) = (serial(&wish.uuid), Some(controller_numbers(epoch)));
+        let (serial, path) = (serial(&desired.uuid), Some(controller_numbers(epoch)));
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model: "Addax Volume", max_namespaces: 1, path };
         client.nvmf_create_subsystem(&new).await?;
     }
@@ -52,16 +52,16 @@ pub(super) async fn export(
     let found =
         found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))?;
     if found.namespaces.is_empty() {
-        let kept = match wish.reservations && plane.is_own() {
-            true => Some(context.membership_store.reservations(&wish.volume).await),
+        let kept = match desired.reservations && plane.is_own() {
+            true => Some(context.membership_store.reservations(&desired.volume).await),
             false => None,
         };
         let kept = kept
             .transpose()
             .map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))?;
-        client.add_namespace(&nqn, 1, &mirror_name(&wish.volume), wish.uuid, kept).await?;
+        client.add_namespace(&nqn, 1, &mirror_name(&desired.volume), desired.uuid, kept).await?;
     }
-    set_hosts(plane, &found, wish.admitted_hosts()).await?;
+    set_hosts(plane, &found, desired.admitted_hosts()).await?;
     let listener = Listener::tcp(context.data_address);
     if found.listens(&listener) {
         // A failed close may have left the path inaccessible.
@@ -82,11 +82,11 @@ pub(super) async fn leave(client: &Client, volume: &str, address: SocketAddr) {
 }
 
 /// Reconciles the volume's allow-list. Sessions of removed hosts are closed and drained.
-pub(super) async fn admit(plane: &Plane, wish: &DesiredEngine) -> Result<(), AgentError> {
-    let found = plane.client.find_subsystem(&volume_nqn(&wish.volume)).await?;
+pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
+    let found = plane.client.find_subsystem(&volume_nqn(&desired.volume)).await?;
     let found =
-        found.ok_or_else(|| AgentError::Unavailable(format!("volume '{}' is not exported now", wish.volume)))?;
-    set_hosts(plane, &found, wish.admitted_hosts()).await
+        found.ok_or_else(|| AgentError::Unavailable(format!("volume '{}' is not exported now", desired.volume)))?;
+    set_hosts(plane, &found, desired.admitted_hosts()).await
 }
 
 async fn set_hosts(plane: &Plane, subsystem: &Subsystem, mut wanted: BTreeMap<&str, Keys>) -> Result<(), AgentError> {

@@ -1,8 +1,8 @@
 //! Persists a volume's reservations alongside its membership record, so that fenced hosts stay fenced under the next
 //! engine.
 //!
-//! One task runs per open mirror that offers reservations. Events only wake the task; the namespace's proposal is
-//! authoritative.
+//! One task runs per open mirror that offers reservations. Events only wake the task; the task then reads the proposed
+//! reservations from the namespace.
 //!
 //! *Invariants.* A change takes effect only after it is written, and it is written only while the record names this
 //! engine. The next engine reads the reservations after raising the epoch in the same object, so it sees every change
@@ -25,7 +25,7 @@ use crate::rpc::Client;
 /// Pause after a failure.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Runs until it is dropped, or another engine has the volume.
+/// Persists reservation changes until the future is dropped or another engine takes over the volume.
 pub(in crate::engine) async fn keep(
     client: Client,
     membership_store: Arc<dyn MembershipStore>,

@@ -25,8 +25,8 @@ use crate::state::{AccessPolicy, DesiredEngine, DesiredMember};
 impl Owner {
     pub(super) async fn apply(&mut self, command: Command) {
         match command {
-            Command::Start { wish, reply } => {
-                let result = self.start(*wish).await;
+            Command::Start { desired, reply } => {
+                let result = self.start(*desired).await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::AddReplica { member, reply } => {
@@ -42,7 +42,7 @@ impl Owner {
                 let _ = reply.send(result.map(|()| self.describe()));
             }
             Command::SetReplicaCount { count, reply } => {
-                let result = self.keep(DesiredEngine { replica_count: count, ..self.wish.clone() }).await;
+                let result = self.keep(DesiredEngine { replica_count: count, ..self.desired.clone() }).await;
                 self.settle_replica_count().await;
                 let _ = reply.send(result.map(|()| self.describe()));
             }
@@ -68,47 +68,47 @@ impl Owner {
     }
 
     /// Persists a new desired state and passes it to an open in progress.
-    async fn keep(&mut self, wish: DesiredEngine) -> Result<(), AgentError> {
-        self.wishes.put(&wish).await?;
-        self.wish = wish;
-        self.published.send_replace(self.wish.clone());
+    async fn keep(&mut self, desired: DesiredEngine) -> Result<(), AgentError> {
+        self.requests.put(&desired).await?;
+        self.desired = desired;
+        self.published.send_replace(self.desired.clone());
         Ok(())
     }
 
     async fn start(&mut self, asked: DesiredEngine) -> Result<(), AgentError> {
-        if asked.uuid != self.wish.uuid {
-            let text = format!("volume '{}' has the UUID {}, not {}", asked.volume, self.wish.uuid, asked.uuid);
+        if asked.uuid != self.desired.uuid {
+            let text = format!("volume '{}' has the UUID {}, not {}", asked.volume, self.desired.uuid, asked.uuid);
             return Err(AgentError::Exists(text));
         }
-        let DesiredEngine { instances, served, must_detach, own_port, .. } = self.wish.clone();
-        let access_policy = asked.access_policy.clone().after(&self.wish.access_policy);
-        let mut wish = DesiredEngine { instances, served, must_detach, own_port, access_policy, ..asked };
+        let DesiredEngine { instances, served, must_detach, own_port, .. } = self.desired.clone();
+        let access_policy = asked.access_policy.clone().after(&self.desired.access_policy);
+        let mut desired = DesiredEngine { instances, served, must_detach, own_port, access_policy, ..asked };
         if matches!(self.phase, Phase::Lost(_)) {
             // The volume has been served elsewhere, so a client waiting at the old frontend must not resume with its
             // stale cache.
             let plane = self.context.plane.borrow().plane.clone();
-            frontend::withdraw(plane.as_deref(), &self.wish).await?;
+            frontend::withdraw(plane.as_deref(), &self.desired).await?;
         } else {
             // A running or adoptable mirror reconnects with its existing keys and keeps its frontend.
-            (wish.leg_keys, wish.frontend) = (self.wish.leg_keys.clone(), self.wish.frontend);
+            (desired.leg_keys, desired.frontend) = (self.desired.leg_keys.clone(), self.desired.frontend);
         }
-        wish.forget_detached();
+        desired.forget_detached();
         // Keep replicas that still have a leg, even if the manager omits them.
         if let Phase::Open(open) = &self.phase {
             for replica in open.legs.iter().map(|leg| &leg.replica) {
-                if let Some(member) = self.wish.members.get(replica) {
-                    wish.members.entry(replica.clone()).or_insert_with(|| member.clone());
+                if let Some(member) = self.desired.members.get(replica) {
+                    desired.members.entry(replica.clone()).or_insert_with(|| member.clone());
                 }
             }
         }
-        let hosts_changed = wish.allowed_hosts != self.wish.allowed_hosts;
-        let terms_changed = wish.access_policy != self.wish.access_policy;
-        self.keep(wish).await?;
+        let hosts_changed = desired.allowed_hosts != self.desired.allowed_hosts;
+        let terms_changed = desired.access_policy != self.desired.access_policy;
+        self.keep(desired).await?;
         self.settle_replica_count().await;
         if terms_changed && !hosts_changed {
             self.allow_hosts().await?;
         }
-        if self.image.send_replace(self.wish.image.clone()) != self.wish.image && !hosts_changed {
+        if self.image.send_replace(self.desired.image.clone()) != self.desired.image && !hosts_changed {
             // An image change alone must not take the volume from an engine that has opened it since.
             return Ok(());
         }
@@ -132,13 +132,13 @@ impl Owner {
     }
 
     async fn set_hosts(&mut self, hosts: Vec<String>, access_policy: AccessPolicy) -> Result<(), AgentError> {
-        let mut wish = DesiredEngine {
+        let mut desired = DesiredEngine {
             allowed_hosts: hosts,
-            access_policy: access_policy.after(&self.wish.access_policy),
-            ..self.wish.clone()
+            access_policy: access_policy.after(&self.desired.access_policy),
+            ..self.desired.clone()
         };
-        wish.forget_detached();
-        self.keep(wish).await?;
+        desired.forget_detached();
+        self.keep(desired).await?;
         self.allow_hosts().await?;
         self.settle_hosts().await;
         Ok(())
@@ -147,7 +147,7 @@ impl Owner {
     async fn allow_hosts(&mut self) -> Result<(), AgentError> {
         // The allow-list is applied when the volume is exported.
         let Phase::Open(open) = &mut self.phase else { return Ok(()) };
-        match frontend::admit(&open.plane, &self.wish).await {
+        match frontend::admit(&open.plane, &self.desired).await {
             Ok(path) => open.path = path,
             Err(error) => {
                 // The status reports the desired hosts, so no manager would repeat the request. Retry here instead.
@@ -160,10 +160,10 @@ impl Owner {
     }
 
     async fn add_replica(&mut self, member: DesiredMember) -> Result<(), AgentError> {
-        let mut wish = self.wish.clone();
-        wish.members.insert(member.replica.clone(), member.clone());
-        if wish != self.wish {
-            self.keep(wish).await?;
+        let mut desired = self.desired.clone();
+        desired.members.insert(member.replica.clone(), member.clone());
+        if desired != self.desired {
+            self.keep(desired).await?;
         }
         self.refresh(true).await;
         if let Phase::Open(open) = &self.phase
@@ -179,7 +179,7 @@ impl Owner {
     async fn remove_replica(&mut self, replica: &str) -> Result<(), AgentError> {
         self.refresh(true).await;
         let Phase::Open(open) = &self.phase else {
-            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
+            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
         let (client, identity) = (open.plane.client.clone(), open.identity.clone());
         let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
@@ -195,15 +195,15 @@ impl Owner {
         }
         // Disconnect only after the replica has left the record, so that the mirror does not see a lost leg.
         build::detach(&client, &identity, replica).await?;
-        let mut wish = self.wish.clone();
-        wish.members.remove(replica);
-        self.keep(wish).await
+        let mut desired = self.desired.clone();
+        desired.members.remove(replica);
+        self.keep(desired).await
     }
 
     /// Starts a scrub of all replicas. A scrub with the same ID continues.
     async fn verify(&mut self, request: &pb::VerifyVolumeRequest) -> Result<(), AgentError> {
         let Phase::Open(open) = &self.phase else {
-            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
+            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
         let Some((client, mirror)) = open.device.mirror() else {
             let text = "upstream SPDK serves the volume and keeps no checksums";
@@ -224,7 +224,7 @@ impl Owner {
         loop {
             self.refresh(true).await;
             let Phase::Open(open) = &self.phase else {
-                return Err(AgentError::Unavailable(format!("volume '{}' is not open any more", self.wish.volume)));
+                return Err(AgentError::Unavailable(format!("volume '{}' is not open any more", self.desired.volume)));
             };
             if !is_named(&open.config, replica) && !open.legs.iter().any(|leg| leg.replica == replica) {
                 return Ok(());
@@ -265,8 +265,8 @@ impl Owner {
                 self.phase = closed();
             }
             Phase::Open(open) => {
-                frontend::leave(&open.plane, &self.wish, self.context.data_address).await;
-                let done = open.device.close(&open.plane.client, &self.wish.volume, CLOSE_DEADLINE).await;
+                frontend::leave(&open.plane, &self.desired, self.context.data_address).await;
+                let done = open.device.close(&open.plane.client, &self.desired.volume, CLOSE_DEADLINE).await;
                 let is_closed = |found: &Option<MirrorStatus>| {
                     found.as_ref().is_some_and(|found| found.state == MirrorState::Closed)
                 };
@@ -281,20 +281,20 @@ impl Owner {
                 }
                 // Record the checkpoints explicitly, because a close that leaves dirty regions makes no membership
                 // update that would include them.
-                checkpoints::record(&self.wish.volume, &open.device, &*self.context.membership_store).await;
+                checkpoints::record(&self.desired.volume, &open.device, &*self.context.membership_store).await;
                 open.release();
                 self.phase = closed();
             }
             Phase::Waiting { .. } | Phase::Lost(_) => {}
         }
         let plane = self.context.plane.borrow().plane.clone().filter(|plane| plane.can_serve());
-        frontend::withdraw(plane.as_deref(), &self.wish).await?;
+        frontend::withdraw(plane.as_deref(), &self.desired).await?;
         if let Some(plane) = plane {
-            build::sweep(&plane, &self.wish.volume).await?;
+            build::sweep(&plane, &self.desired.volume).await?;
         }
         // Delete the desired state last, so that after a crash the agent still knows the volume and can clean it up.
-        self.wishes.remove(&self.wish.volume).await?;
-        tracing::info!(volume = %self.wish.volume, "closed");
+        self.requests.remove(&self.desired.volume).await?;
+        tracing::info!(volume = %self.desired.volume, "closed");
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Online expansion of a volume (expansion, rule 20; ADR 15).
 //!
-//! The agent checks with their agents that all in-sync replicas have been durably resized, and that this data plane
-//! sees the new sizes. The mirror does the rest atomically.
+//! The agent queries the agents of all in-sync replicas to check that the replicas have been durably resized. It also
+//! checks that this data plane sees the new sizes. The mirror then commits the new size atomically.
 //!
 //! *Invariants.* The membership record is authoritative for the volume's size, including for repeated requests.
 //!
@@ -38,7 +38,7 @@ impl Owner {
         }
         self.refresh(true).await;
         let Phase::Open(open) = &self.phase else {
-            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
+            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
         let Some((client, mirror)) = open.device.mirror() else {
             let text = "upstream SPDK serves the volume as best effort and cannot expand it";
@@ -48,7 +48,7 @@ impl Owner {
         self.require_grown(&members, size).await?;
         wait_for_resize(client, open, &members, size).await?;
         client.addax_mirror_expand(mirror, size, &members, HOLD, COMMIT_DEADLINE).await.map_err(none)?;
-        tracing::info!(volume = %self.wish.volume, size, "larger");
+        tracing::info!(volume = %self.desired.volume, size, "larger");
         self.refresh(true).await;
         let recorded = self.recorded_size().await?.filter(|has| *has >= size);
         recorded
@@ -57,16 +57,16 @@ impl Owner {
 
     /// Returns the size in the membership record, or `None` if there is no record yet.
     async fn recorded_size(&self) -> Result<Option<u64>, AgentError> {
-        match self.context.membership_store.read(&self.wish.volume).await {
+        match self.context.membership_store.read(&self.desired.volume).await {
             Ok(record) => Ok(Some(record.size_blocks.saturating_mul(u64::from(BLOCK_SIZE)))),
             Err(mirror_core::RecordError::NotFound) => Ok(None),
             Err(error) => Err(AgentError::Unavailable(format!("cannot read the membership record: {error}"))),
         }
     }
 
-    /// Checks with their agents that all in-sync replicas have been resized.
+    /// Queries the agents of all in-sync replicas to check that the replicas have been resized.
     async fn require_grown(&self, members: &[String], size: u64) -> Result<(), AgentError> {
-        let known = |name: &String| self.wish.members.get(name).cloned();
+        let known = |name: &String| self.desired.members.get(name).cloned();
         let asked = members.iter().map(|name| async move {
             let member: Option<DesiredMember> = known(name);
             let found = match &member {

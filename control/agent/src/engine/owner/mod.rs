@@ -75,7 +75,7 @@ type Reply<T> = oneshot::Sender<Result<T, AgentError>>;
 /// A request to the owner task.
 #[derive(Debug)]
 pub(super) enum Command {
-    Start { wish: Box<DesiredEngine>, reply: Reply<pb::Engine> },
+    Start { desired: Box<DesiredEngine>, reply: Reply<pb::Engine> },
     Stop { reply: Reply<u64> },
     AddReplica { member: DesiredMember, reply: Reply<pb::Engine> },
     RemoveReplica { replica: String, reply: Reply<pb::Engine> },
@@ -148,7 +148,7 @@ impl Open {
 }
 
 pub(super) struct Owner {
-    wish: DesiredEngine,
+    desired: DesiredEngine,
     /// The desired state, as seen by an open in progress.
     published: watch::Sender<DesiredEngine>,
     /// Whether a manager has requested an open and no epoch has been raised since.
@@ -168,7 +168,7 @@ pub(super) struct Owner {
     repair_backoff: Duration,
     stopping: bool,
     context: EngineContext,
-    wishes: DesiredStore,
+    requests: DesiredStore,
     signals: Arc<Signals>,
     /// The desired engine image, watched by the supervisor of a dedicated process.
     image: watch::Sender<String>,
@@ -188,17 +188,17 @@ enum Wake {
 
 impl Owner {
     pub(super) fn new(
-        wish: DesiredEngine,
+        desired: DesiredEngine,
         asked: bool,
         context: EngineContext,
-        wishes: DesiredStore,
+        requests: DesiredStore,
         signals: Arc<Signals>,
         image: watch::Sender<String>,
     ) -> Self {
-        let published = watch::Sender::new(wish.clone());
+        let published = watch::Sender::new(desired.clone());
         let phase = Phase::Waiting { reason: "starting".to_owned(), until: Instant::now() };
         Self {
-            wish,
+            desired,
             published,
             asked,
             phase,
@@ -212,7 +212,7 @@ impl Owner {
             repair_backoff: REPAIR_BACKOFF_MIN,
             stopping: false,
             context,
-            wishes,
+            requests,
             signals,
             image,
         }

@@ -67,7 +67,7 @@ impl Owner {
     }
 
     pub(super) fn retry_open_later(&mut self, reason: String) {
-        tracing::warn!(volume = %self.wish.volume, %reason, "the volume is not open");
+        tracing::warn!(volume = %self.desired.volume, %reason, "the volume is not open");
         self.phase = Phase::Waiting { reason, until: Instant::now() + self.pause };
         self.pause = (self.pause * 2).min(PAUSE_MAX);
     }
@@ -83,7 +83,7 @@ impl Owner {
             self.phase = Phase::Lost(format!("the data plane ({}) cannot serve volumes", plane.version));
             return;
         }
-        if self.wish.options.write_through && !plane.has_mirror() {
+        if self.desired.options.write_through && !plane.has_mirror() {
             self.phase =
                 Phase::Lost(format!("the data plane ({}) cannot serve a volume with writeThrough", plane.version));
             return;
@@ -106,9 +106,9 @@ impl Owner {
         let instance = Uuid::new_v4().to_string();
         // Persist the instance before the record can name it, so that a restarted agent recognizes the record as its
         // own.
-        self.wish.remember(&instance);
-        self.published.send_replace(self.wish.clone());
-        if let Err(error) = self.wishes.put(&self.wish).await {
+        self.desired.remember(&instance);
+        self.published.send_replace(self.desired.clone());
+        if let Err(error) = self.requests.put(&self.desired).await {
             return self.retry_open_later(error.to_string());
         }
         let ended = self.ended_engine(&plane);
@@ -117,7 +117,7 @@ impl Owner {
             ended,
             membership_store: self.context.membership_store.clone(),
             peers: self.context.peers.clone(),
-            wish: self.published.subscribe(),
+            desired: self.published.subscribe(),
             instance,
             signals: self.signals.clone(),
             unserved: self.unserved.clone(),
@@ -131,7 +131,7 @@ impl Owner {
     /// Returns the engine that last served here if it can no longer respond: its machine has rebooted, its process has
     /// exited, or it runs in the process of the next engine, which removes it first.
     fn ended_engine(&self, plane: &Plane) -> Option<String> {
-        let served = self.wish.served.as_ref()?;
+        let served = self.desired.served.as_ref()?;
         let process_ended = self.served_by.is_some_and(|by| by == plane.process || !by.is_alive());
         let restarted = self.context.machine.has_restarted_since(&served.machine, &served.boot);
         (process_ended || restarted).then(|| served.instance.clone())
@@ -143,60 +143,60 @@ impl Owner {
         self.served_by = Some(process).filter(ProcessId::is_alive);
         let (instance, machine) = (opened.identity.instance.clone(), &self.context.machine);
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
-        let mut wish = DesiredEngine { served: Some(served), ..self.wish.clone() };
+        let mut desired = DesiredEngine { served: Some(served), ..self.desired.clone() };
         // An adopted mirror keeps its list of hosts that must detach.
-        let goes_on = self.wish.served == wish.served && !wish.must_detach.is_empty();
+        let goes_on = self.desired.served == desired.served && !desired.must_detach.is_empty();
         match (opened.hosts_must_detach, goes_on) {
             (true, true) => {}
-            (true, false) => wish.must_detach = wish.allowed_hosts.iter().cloned().collect(),
-            (false, _) => wish.must_detach.clear(),
+            (true, false) => desired.must_detach = desired.allowed_hosts.iter().cloned().collect(),
+            (false, _) => desired.must_detach.clear(),
         }
-        if !wish.must_detach.is_empty() {
-            tracing::error!(volume = %wish.volume, hosts = ?wish.must_detach,
+        if !desired.must_detach.is_empty() {
+            tracing::error!(volume = %desired.volume, hosts = ?desired.must_detach,
                 "all replicas may lack acknowledged writes: these hosts are denied until they have detached");
         }
-        self.wish = wish;
-        self.published.send_replace(self.wish.clone());
-        if let Err(error) = self.wishes.put(&self.wish).await {
+        self.desired = desired;
+        self.published.send_replace(self.desired.clone());
+        if let Err(error) = self.requests.put(&self.desired).await {
             // If the agent restarts now, it errs on the safe side: it denies all hosts, or waits for a lease
             // unnecessarily.
-            tracing::error!(volume = %self.wish.volume, %error, "cannot persist the serving engine");
+            tracing::error!(volume = %self.desired.volume, %error, "cannot persist the serving engine");
         }
     }
 
     /// Notifies the mirror once all hosts that were attached before its creation have detached.
     pub(super) async fn settle_hosts(&mut self) {
         let Phase::Open(open) = &mut self.phase else { return };
-        if !open.hosts_must_detach || !self.wish.must_detach.is_empty() {
+        if !open.hosts_must_detach || !self.desired.must_detach.is_empty() {
             return;
         }
         match open.device.hosts_detached().await {
             Ok(()) => open.hosts_must_detach = false,
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, %error, "cannot notify the mirror that all hosts have detached");
+                tracing::warn!(volume = %self.desired.volume, %error, "cannot notify the mirror that all hosts have detached");
                 self.schedule_repair();
             }
         }
     }
 
     async fn is_record_ours(&self) -> Result<bool, RecordError> {
-        let record = self.context.membership_store.read(&self.wish.volume).await?;
-        Ok(self.wish.instances.iter().any(|instance| instance == record.engine_incarnation.as_str()))
+        let record = self.context.membership_store.read(&self.desired.volume).await?;
+        Ok(self.desired.instances.iter().any(|instance| instance == record.engine_incarnation.as_str()))
     }
 
     /// Adopts a running mirror that this agent created before it restarted.
     async fn adopt(&mut self, plane: &Arc<Plane>) -> Result<bool, AgentError> {
-        let found = Device::find(plane, &self.wish, &*self.context.membership_store, self.signals.clone()).await?;
+        let found = Device::find(plane, &self.desired, &*self.context.membership_store, self.signals.clone()).await?;
         let Some((device, mirror)) = found else { return Ok(false) };
         let Ok(config) = mirror_to_config(&mirror.config) else { return Ok(false) };
         let identity = Identity {
-            volume: self.wish.volume.clone(),
+            volume: self.desired.volume.clone(),
             epoch: config.epoch.0,
             instance: config.engine_incarnation.as_str().to_owned(),
             lineage: config.lineage.as_str().to_owned(),
-            keys: self.wish.leg_keys.clone(),
+            keys: self.desired.leg_keys.clone(),
         };
-        tracing::info!(volume = %self.wish.volume, epoch = identity.epoch, "adopting a running mirror");
+        tracing::info!(volume = %self.desired.volume, epoch = identity.epoch, "adopting a running mirror");
         self.asked = false;
         let (closing, hosts_must_detach) = (mirror.state == MirrorState::Closing, mirror.hosts_must_detach);
         let (plane, planes) = (plane.clone(), BTreeMap::new());
@@ -222,7 +222,7 @@ impl Owner {
             }
             Err(failure) => {
                 let again = self.context.plane.borrow().plane.is_some();
-                let volume = &self.wish.volume;
+                let volume = &self.desired.volume;
                 self.retry_open_later(match failure {
                     OpenFailure::Rule(OpenError::RolledBack(_)) => format!(
                         "{failure}; bring a current replica back, or detach the volume and run \
@@ -250,14 +250,14 @@ impl Owner {
             signals: self.signals.clone(),
             stop: stop_swaps.clone(),
         };
-        if self.wish.reservations && opened.plane.is_own() {
+        if self.desired.reservations && opened.plane.is_own() {
             let (client, membership_store) = (server.client.clone(), server.membership_store.clone());
             let keep =
                 frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
         }
         if opened.device.mirror().is_some() {
-            let (volume, device) = (self.wish.volume.clone(), opened.device.clone());
+            let (volume, device) = (self.desired.volume.clone(), opened.device.clone());
             let keep =
                 checkpoints::keep_recorded(volume, device, server.membership_store.clone(), self.signals.clone());
             tokio::spawn(stop_swaps.clone().run_until_cancelled_owned(keep));
@@ -296,10 +296,10 @@ impl Owner {
         if open.closing {
             return;
         }
-        let result = frontend::export(&open.plane, &self.wish, open.identity.epoch, &self.context).await;
+        let result = frontend::export(&open.plane, &self.desired, open.identity.epoch, &self.context).await;
         open.unexported = result.map(|path| open.path = path).err().map(|error| error.to_string());
         if let Some(reason) = &open.unexported {
-            tracing::warn!(volume = %self.wish.volume, %reason, "cannot export the volume yet");
+            tracing::warn!(volume = %self.desired.volume, %reason, "cannot export the volume yet");
             self.schedule_repair();
         }
     }

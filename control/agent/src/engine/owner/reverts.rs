@@ -8,7 +8,7 @@
 //! - No host is allowed during a revert, because its cache would be stale afterwards.
 //! - Each attempt has a unique ID. The record is authoritative for the outcome, and a repeated request reads it.
 //! - If a connected in-sync replica has the snapshot but cannot prepare the head, the attempt fails and the replica is
-//!   not ejected. A replica that lacks the snapshot or is disconnected is left behind.
+//!   not ejected. A replica that lacks the snapshot or is disconnected is excluded from the revert.
 //! - A prepared head is deleted only if the revert has definitely failed.
 //!
 //! *Failures.* [`AgentError::Forbidden`] gives the reason why the volume is unchanged. After
@@ -38,7 +38,7 @@ const COMMIT_DEADLINE: Duration = Duration::from_secs(40);
 
 impl Owner {
     pub(super) async fn revert(&mut self, request: &RevertRequest) -> Result<pb::RevertedVolume, AgentError> {
-        let volume = self.wish.volume.clone();
+        let volume = self.desired.volume.clone();
         let record = self.context.membership_store.read(&volume).await;
         let record =
             record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
@@ -48,8 +48,8 @@ impl Owner {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{volume}' is not open now")));
         };
-        if !self.wish.allowed_hosts.is_empty() {
-            let hosts = self.wish.allowed_hosts.join(", ");
+        if !self.desired.allowed_hosts.is_empty() {
+            let hosts = self.desired.allowed_hosts.join(", ");
             let text = format!("hosts are allowed: {hosts}; detach the volume before reverting it");
             return Err(AgentError::Forbidden(text));
         }
@@ -98,7 +98,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let (epoch, instance) = (open.identity.epoch, &open.identity.instance);
         let ask = |name: &String| {
-            let (name, member) = (name.clone(), self.wish.members.get(name).cloned());
+            let (name, member) = (name.clone(), self.desired.members.get(name).cloned());
             let (head, snapshot, instance) = (request.head, request.snapshot, instance.clone());
             let request = HeadRequest { head, snapshot, epoch, instance };
             async move {
@@ -113,10 +113,10 @@ impl Owner {
         join_all(holders.iter().map(ask)).await
     }
 
-    /// Deletes a prepared head. An unreachable replica deletes it itself in the next epoch.
+    /// Deletes a prepared head. If a replica is unreachable, its own agent deletes the head in the next epoch.
     async fn discard_on(&self, members: &[String], head: Uuid) {
         let members: Vec<DesiredMember> =
-            members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
+            members.iter().filter_map(|name| self.desired.members.get(name).cloned()).collect();
         let discards = members.iter().map(|member| self.context.peers.discard_head(member, head));
         for (member, discarded) in members.iter().zip(join_all(discards).await) {
             if let Err(error) = discarded {
@@ -127,7 +127,7 @@ impl Owner {
 
     /// Deletes a snapshot on every known replica. Returns the replicas that may still have it, with their errors.
     pub(super) async fn delete_snapshot(&self, snapshot: Uuid) -> Vec<(String, AgentError)> {
-        let members: Vec<&DesiredMember> = self.wish.members.values().collect();
+        let members: Vec<&DesiredMember> = self.desired.members.values().collect();
         let deletions = members.iter().map(|member| self.context.peers.delete_snapshot(member, snapshot));
         let named = |(member, deleted): (&&DesiredMember, Result<(), AgentError>)| match deleted {
             Ok(()) => None,

@@ -47,7 +47,7 @@ impl Owner {
             Ok(Some(mirror)) => self.seen(mirror).await,
             Ok(None) => self.end("the mirror no longer exists in the data plane").await,
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, %error, "cannot read the mirror");
+                tracing::warn!(volume = %self.desired.volume, %error, "cannot read the mirror");
                 self.schedule_repair();
             }
         }
@@ -95,7 +95,7 @@ impl Owner {
             open.legs.iter().filter(|leg| leg.state != LegState::Out).map(|leg| leg.replica.as_str()).collect();
         let wanted = |replica: &str, of: u64| of == epoch && legs.contains(replica);
         if let Err(error) = build::detach_others(&open.plane.client, &open.identity.volume, wanted).await {
-            tracing::warn!(volume = %self.wish.volume, %error, "cannot detach the legs that the mirror has dropped");
+            tracing::warn!(volume = %self.desired.volume, %error, "cannot detach the legs that the mirror has dropped");
         }
         if self.needs_repair() {
             self.repair_backoff = REPAIR_BACKOFF_MIN;
@@ -111,7 +111,7 @@ impl Owner {
 
     fn needs_repair(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
-        let undetached = open.hosts_must_detach && self.wish.must_detach.is_empty();
+        let undetached = open.hosts_must_detach && self.desired.must_detach.is_empty();
         open.unexported.is_some()
             || undetached
             || self.unsent_replica_count().is_some()
@@ -121,7 +121,7 @@ impl Owner {
 
     fn unsent_replica_count(&self) -> Option<NonZeroU32> {
         let Phase::Open(open) = &self.phase else { return None };
-        let count = NonZeroU32::new(self.wish.replica_count)?;
+        let count = NonZeroU32::new(self.desired.replica_count)?;
         open.replica_count.is_some_and(|known| known != count.get()).then_some(count)
     }
 
@@ -132,7 +132,7 @@ impl Owner {
         match client.addax_mirror_set_replica_count(mirror, count).await {
             Ok(()) => open.replica_count = Some(count.get()),
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, %error, "cannot set the mirror's replica count yet");
+                tracing::warn!(volume = %self.desired.volume, %error, "cannot set the mirror's replica count yet");
                 self.schedule_repair();
             }
         }
@@ -141,7 +141,7 @@ impl Owner {
     fn lost_legs(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let lost = open.legs.iter().filter(|leg| leg.state == LegState::Lost);
-        lost.filter_map(|leg| self.wish.members.get(&leg.replica).cloned()).collect()
+        lost.filter_map(|leg| self.desired.members.get(&leg.replica).cloned()).collect()
     }
 
     /// Returns the rebuild targets that have no leg.
@@ -149,7 +149,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let has_leg = |replica: &String| open.legs.iter().any(|leg| leg.replica == *replica);
         let orphans = open.config.rebuilding.iter().filter(|replica| !has_leg(replica));
-        orphans.filter_map(|replica| self.wish.members.get(replica).cloned()).collect()
+        orphans.filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
     }
 
     /// Deletes a mirror that is no longer usable. The volume is reopened if the record is still this agent's.
@@ -158,8 +158,8 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return };
         open.release();
         self.previous = mirror_to_config(&open.config).ok();
-        if let Err(error) = build::sweep(&open.plane, &self.wish.volume).await {
-            tracing::warn!(volume = %self.wish.volume, %error, "cannot remove the stopped mirror");
+        if let Err(error) = build::sweep(&open.plane, &self.desired.volume).await {
+            tracing::warn!(volume = %self.desired.volume, %error, "cannot remove the stopped mirror");
         }
         self.repair_at = None;
         self.retry_open_later(reason.to_owned());
@@ -177,7 +177,7 @@ impl Owner {
         }
         for member in self.orphans() {
             if let Err(error) = self.connect_leg(&member).await {
-                tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot rebuild yet");
+                tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot rebuild yet");
                 if matches!(error, AgentError::Superseded(_)) {
                     // An idle mirror may never detect that another engine has taken over.
                     self.check_superseded().await;
@@ -210,7 +210,7 @@ impl Owner {
         }
         let instance = boot_id_of(&found);
         if let Err(error) = open.device.set_instance(&member.replica, &instance).await {
-            tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot pass the replica's boot ID to the mirror");
+            tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot pass the replica's boot ID to the mirror");
             return;
         }
         let head = Some(open.head_desired(&member.replica));
@@ -220,7 +220,7 @@ impl Owner {
                 open.planes.insert(member.replica.clone(), promoted.data_plane_incarnation);
             }
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot fence the replica again");
+                tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot fence the replica again");
                 return;
             }
         }
@@ -228,7 +228,7 @@ impl Owner {
         // Reset the controller. The replica has rejected its connections until now, so the controller would otherwise
         // wait for its full retry delay, which exceeds the mirror's grace period.
         if let Err(error) = open.plane.client.bdev_nvme_reset_controller(&name).await {
-            tracing::warn!(volume = %self.wish.volume, replica = %member.replica, %error, "cannot reconnect to the replica yet");
+            tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot reconnect to the replica yet");
         }
     }
 
@@ -244,10 +244,10 @@ impl Owner {
     /// cannot be read.
     pub(super) async fn is_superseded(&self) -> bool {
         let Phase::Open(open) = &self.phase else { return false };
-        match self.context.membership_store.read(&self.wish.volume).await {
+        match self.context.membership_store.read(&self.desired.volume).await {
             Ok(record) => record.epoch.0 > open.identity.epoch,
             Err(error) => {
-                tracing::warn!(volume = %self.wish.volume, %error, "cannot read the epoch from the membership record");
+                tracing::warn!(volume = %self.desired.volume, %error, "cannot read the epoch from the membership record");
                 false
             }
         }
@@ -256,7 +256,7 @@ impl Owner {
     /// Fences and connects a replica, and adds it to the mirror as a rebuild target.
     pub(super) async fn connect_leg(&mut self, member: &DesiredMember) -> Result<(), AgentError> {
         let Phase::Open(open) = &mut self.phase else {
-            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
+            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
         let promotion = Promotion { head: Some(open.head_desired(&member.replica)), ..open.identity.promotion() };
         let promoted = self.context.peers.promote(member, promotion).await;

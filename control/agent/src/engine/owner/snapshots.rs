@@ -41,12 +41,12 @@ pub(super) type Answer = (String, Result<(), AgentError>);
 impl Owner {
     pub(super) async fn snapshot(&mut self, snapshot: Uuid) -> Result<pb::Snapshot, AgentError> {
         let Phase::Open(open) = &self.phase else {
-            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.wish.volume)));
+            return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));
         };
-        let record = self.context.membership_store.read(&self.wish.volume).await;
+        let record = self.context.membership_store.read(&self.desired.volume).await;
         let record =
             record.map_err(|error| AgentError::Unavailable(format!("cannot read the membership record: {error}")))?;
-        if let Some(found) = recorded(&self.wish.volume, &record, snapshot) {
+        if let Some(found) = recorded(&self.desired.volume, &record, snapshot) {
             return Ok(found);
         }
         let Some((client, mirror)) = open.device.mirror() else {
@@ -69,14 +69,14 @@ impl Owner {
             Ok(taken) => taken,
             Err(reason) => {
                 if let Err(error) = client.addax_mirror_snapshot_abort(&mirror, &id).await {
-                    tracing::warn!(volume = %self.wish.volume, %error, "cannot abort the snapshot; host I/O stays paused until it times out");
+                    tracing::warn!(volume = %self.desired.volume, %error, "cannot abort the snapshot; host I/O stays paused until it times out");
                 }
                 self.delete_on(&mine, snapshot).await;
                 return Err(no_space.unwrap_or(AgentError::Forbidden(reason)));
             }
         };
         match client.addax_mirror_snapshot_commit(&mirror, &id, &taken, COMMIT_DEADLINE).await {
-            Ok(version) => tracing::info!(volume = %self.wish.volume, %snapshot, version, "recorded"),
+            Ok(version) => tracing::info!(volume = %self.desired.volume, %snapshot, version, "recorded"),
             Err(error) => {
                 let error = none(error);
                 if matches!(error, AgentError::Forbidden(_)) {
@@ -86,8 +86,8 @@ impl Owner {
             }
         }
         self.refresh(true).await;
-        let record = self.context.membership_store.read(&self.wish.volume).await;
-        let found = record.ok().and_then(|record| recorded(&self.wish.volume, &record, snapshot));
+        let record = self.context.membership_store.read(&self.desired.volume).await;
+        let found = record.ok().and_then(|record| recorded(&self.desired.volume, &record, snapshot));
         found.ok_or_else(|| {
             AgentError::Unavailable(
                 "the snapshot was committed, but the membership record cannot be read now".to_owned(),
@@ -100,7 +100,7 @@ impl Owner {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let (epoch, instance) = (open.identity.epoch, &open.identity.instance);
         let ask = |name: &String| {
-            let (name, member) = (name.clone(), self.wish.members.get(name).cloned());
+            let (name, member) = (name.clone(), self.desired.members.get(name).cloned());
             let request = SnapshotRequest { snapshot, epoch, instance: instance.clone() };
             async move {
                 let Some(member) = member else {
@@ -124,7 +124,7 @@ impl Owner {
     /// Deletes a failed snapshot. An unreachable replica keeps it, and its agent reports it in the snapshot list.
     async fn delete_on(&self, members: &[String], snapshot: Uuid) {
         let members: Vec<DesiredMember> =
-            members.iter().filter_map(|name| self.wish.members.get(name).cloned()).collect();
+            members.iter().filter_map(|name| self.desired.members.get(name).cloned()).collect();
         let deletions = members.iter().map(|member| self.context.peers.delete_snapshot(member, snapshot));
         for (member, deleted) in members.iter().zip(join_all(deletions).await) {
             if let Err(error) = deleted {

@@ -37,7 +37,7 @@ impl Owner {
     }
 
     pub(super) fn tell(&self) {
-        self.context.hub.set(Key::Engine(self.wish.volume.clone()), Object::Engine(self.describe()));
+        self.context.hub.set(Key::Engine(self.desired.volume.clone()), Object::Engine(self.describe()));
     }
 
     pub(super) fn describe(&self) -> pb::Engine {
@@ -50,7 +50,7 @@ impl Owner {
             Phase::Opening(_) => (pb::State::Starting, "opening".to_owned()),
             Phase::Open(open) => match &open.unexported {
                 None if open.frozen => (pb::State::Running, FROZEN.to_owned()),
-                None if !self.wish.must_detach.is_empty() => (pb::State::Running, must_detach(&self.wish)),
+                None if !self.desired.must_detach.is_empty() => (pb::State::Running, must_detach(&self.desired)),
                 None if open.resyncing => (pb::State::Running, EQUALISING.to_owned()),
                 None => (pb::State::Running, String::new()),
                 Some(reason) => (pb::State::Starting, reason.clone()),
@@ -60,22 +60,22 @@ impl Owner {
         let address = pb::Address {
             traddr: self.context.data_address.ip().to_string(),
             trsvcid: u32::from(self.context.data_address.port()),
-            nqn: volume_nqn(&self.wish.volume),
+            nqn: volume_nqn(&self.desired.volume),
         };
         let open = match &self.phase {
             Phase::Open(open) => Some(open),
             _ => None,
         };
         pb::Engine {
-            volume: self.wish.volume.clone(),
+            volume: self.desired.volume.clone(),
             state: state.into(),
             message,
             address: Some(address),
             epoch: self.epoch(),
             engine_incarnation: open.map(|open| open.identity.instance.clone()).unwrap_or_default(),
             replicas: open.map(|open| self.describe_replicas(open)).unwrap_or_default(),
-            allowed_hosts: self.wish.allowed_hosts.clone(),
-            access_policy: Some(self.wish.access_policy.describe()),
+            allowed_hosts: self.desired.allowed_hosts.clone(),
+            access_policy: Some(self.desired.access_policy.describe()),
             access_error: self.access_error(),
             path: open.map(|open| open.path.clone()).unwrap_or_default(),
             config_number: open.map_or(0, |open| open.config.config_number),
@@ -94,11 +94,11 @@ impl Owner {
                 .iter()
                 .map(|(replica, found)| (replica.clone(), describe_rollback(*found)))
                 .collect(),
-            replica_count: Some(self.wish.replica_count),
-            image_state: self.wish.own_port.map(|_| {
+            replica_count: Some(self.desired.replica_count),
+            image_state: self.desired.own_port.map(|_| {
                 let told = self.context.plane.borrow().program.clone().unwrap_or_default();
-                let error = if told.desired == self.wish.image { told.error } else { String::new() };
-                pb::ImageState { desired: self.wish.image.clone(), error, ..told }
+                let error = if told.desired == self.desired.image { told.error } else { String::new() };
+                pb::ImageState { desired: self.desired.image.clone(), error, ..told }
             }),
             trim: self.signals.lock().trim.clone(),
             integrity: open.and_then(|open| open.integrity.as_ref()).map(describe_integrity),
@@ -106,10 +106,10 @@ impl Owner {
     }
 
     fn access_error(&self) -> String {
-        let mut problems: Vec<String> = self.wish.access_policy.problems().collect();
+        let mut problems: Vec<String> = self.desired.access_policy.problems().collect();
         if let Phase::Open(open) = &self.phase {
-            problems.extend(frontend::problems(&open.plane, &self.wish));
-            problems.extend(open.unexported.clone().filter(|_| self.wish.frontend.is_local() && !open.closing));
+            problems.extend(frontend::problems(&open.plane, &self.desired));
+            problems.extend(open.unexported.clone().filter(|_| self.desired.frontend.is_local() && !open.closing));
         }
         problems.truncate(PROBLEMS_MAX);
         problems.join(". ")
@@ -117,14 +117,14 @@ impl Owner {
 
     fn describe_replicas(&self, open: &Open) -> Vec<pb::ReplicaMode> {
         let named = open.config.in_sync.iter().chain(&open.config.rebuilding);
-        let names: BTreeSet<&String> = named.chain(self.wish.members.keys()).collect();
+        let names: BTreeSet<&String> = named.chain(self.desired.members.keys()).collect();
         names.into_iter().map(|replica| describe_replica(open, replica)).collect()
     }
 }
 
 /// Returns the message that lists the denied hosts and the reason (acknowledgement, rule 1).
-fn must_detach(wish: &DesiredEngine) -> String {
-    let hosts: Vec<&str> = wish.must_detach.iter().map(String::as_str).collect();
+fn must_detach(desired: &DesiredEngine) -> String {
+    let hosts: Vec<&str> = desired.must_detach.iter().map(String::as_str).collect();
     format!(
         "all replicas lost power with acknowledged writes that were not flushed; hosts that were attached \
          then may have cached them, and are denied until they have been detached: {}",

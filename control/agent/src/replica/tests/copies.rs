@@ -114,8 +114,8 @@ async fn a_replica_whose_data_is_copied_runs_when_that_is_whole() {
     let node = pair().await;
     let source = Some(pb::ReplicaSource { replica: String::new(), snapshot: SNAPSHOT.to_string() });
     let (name, volume) = ("c-r-1".to_owned(), "c".to_owned());
-    let wish = pb::StartReplicaRequest { name, volume, size_bytes: 4 << 20, source, ..request(true) };
-    assert_eq!(node.replicas.start(wish.clone()).await.unwrap().state(), pb::State::Starting);
+    let desired = pb::StartReplicaRequest { name, volume, size_bytes: 4 << 20, source, ..request(true) };
+    assert_eq!(node.replicas.start(desired.clone()).await.unwrap().state(), pb::State::Starting);
     assert!(!node.lvols().contains(&"c-r-1".to_owned()), "nobody could read zeroes in its place");
     copy(&node, "c-r-1").await.unwrap();
     wait(&node.hub, "c-r-1", |replica| replica.state() == pb::State::Running).await;
@@ -123,7 +123,7 @@ async fn a_replica_whose_data_is_copied_runs_when_that_is_whole() {
     assert_eq!((made.source_snapshot, made.fresh, made.size_bytes), (SNAPSHOT.to_string(), true, 4 << 20));
     assert_eq!(node.with_store(|store| store.lvols["c-r-1"].size), 4 << 20);
     node.replicas.delete_snapshot("v-r-1", SNAPSHOT).await.unwrap();
-    node.replicas.start(wish).await.unwrap();
+    node.replicas.start(desired).await.unwrap();
     node.replicas.delete("c-r-1", "d").await.unwrap();
     assert!(!node.lvols().iter().any(|name| name.starts_with("c-r-1")));
 }

@@ -671,12 +671,12 @@ async fn rule_19_a_replica_serves_a_prepared_head_from_the_promote_that_names_it
     assert!(node.lvols().contains(&name));
     assert_eq!((served(&node), hosts(&node.plane)), ("v-r-1".to_owned(), vec![host_nqn("v", 3, "e3")]));
 
-    let wish = |head: &str, member| {
+    let desired = |head: &str, member| {
         let of = if head.is_empty() { String::new() } else { snapshot.to_string() };
         Some(DesiredHead { head: head.to_owned(), of, member })
     };
     let named = |epoch: u64, head: &str, member| Promotion {
-        head: wish(head, member),
+        head: desired(head, member),
         ..promotion(epoch, &format!("e{epoch}"))
     };
     let refused = node.replicas.promote("v-r-1", named(4, "other", true)).await.unwrap_err();

@@ -185,7 +185,7 @@ impl Node {
     }
 
     async fn put_disk(&self) {
-        let wish = pb::PutDiskRequest {
+        let desired = pb::PutDiskRequest {
             name: "d".to_owned(),
             kind: pb::DiskKind::File.into(),
             path: self.dir.path().join("disk").display().to_string(),
@@ -194,7 +194,7 @@ impl Node {
             create: true,
             ..pb::PutDiskRequest::default()
         };
-        pb::disks_client::DisksClient::new(self.channel.clone()).put_disk(wish).await.unwrap();
+        pb::disks_client::DisksClient::new(self.channel.clone()).put_disk(desired).await.unwrap();
         self.watch("disk", |object| match object {
             Object::Disk(disk) => disk.reason.is_empty().then_some(()),
             _ => None,

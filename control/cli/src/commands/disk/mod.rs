@@ -27,7 +27,7 @@ use super::{api, api_error, progress, reason_and_message, wait_until, with_reaso
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
-pub enum DiskOpKind {
+pub enum DiskCommand {
     /// List the disks of all nodes, or of one.
     #[command(alias = "list", after_help = "Example: addax disk ls --node node-1")]
     Ls {
@@ -214,11 +214,11 @@ struct Disk {
     status: DiskStatus,
 }
 
-pub async fn run(client: &Client, verb: DiskOpKind, format: Format, quiet: bool) -> Result<()> {
-    match verb {
-        DiskOpKind::Ls { node } => list(client, node, format).await,
-        DiskOpKind::Show { disk } => show(&find(client, &disk).await?, format),
-        DiskOpKind::Create { disk, place, size, force, confirm, more } => {
+pub async fn run(client: &Client, command: DiskCommand, format: Format, quiet: bool) -> Result<()> {
+    match command {
+        DiskCommand::Ls { node } => list(client, node, format).await,
+        DiskCommand::Show { disk } => show(&find(client, &disk).await?, format),
+        DiskCommand::Create { disk, place, size, force, confirm, more } => {
             let mut spec = place.spec()?;
             ensure!(size.is_none() || spec.type_ == DiskType::File, "--size can only be used with --file");
             (spec.create, spec.size, spec.tags) = (true, size.unwrap_or(0), more.tags);
@@ -240,30 +240,30 @@ pub async fn run(client: &Client, verb: DiskOpKind, format: Format, quiet: bool)
             ready?;
             print_one(client, &disk, format).await
         }
-        DiskOpKind::Import { disk, place, more } => {
+        DiskCommand::Import { disk, place, more } => {
             let spec = DiskSpec { tags: more.tags, ..place.spec()? };
             let bar = progress(quiet, format!("{}/{}: importing", disk.node, disk.name));
             moves::import(client, &disk, &spec, Duration::from_secs(more.timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
-        DiskOpKind::SetPath { disk, place, timeout } => {
+        DiskCommand::SetPath { disk, place, timeout } => {
             let bar = progress(quiet, format!("{}/{}: opening at the new path", disk.node, disk.name));
             moves::set_path(client, &disk, &place.spec()?, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
-        DiskOpKind::Release { disk, timeout } => {
+        DiskCommand::Release { disk, timeout } => {
             let bar = progress(quiet, format!("{}/{}: releasing", disk.node, disk.name));
             moves::release(client, &disk, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
             print_one(client, &disk, format).await
         }
-        DiskOpKind::Disable { disk } => change(client, &disk, json!({ "allowScheduling": false }), format).await,
-        DiskOpKind::Enable { disk } => {
+        DiskCommand::Disable { disk } => change(client, &disk, json!({ "allowScheduling": false }), format).await,
+        DiskCommand::Enable { disk } => {
             change(client, &disk, json!({ "allowScheduling": true, "evictionRequested": null }), format).await
         }
-        DiskOpKind::Evict { disk, no_wait, timeout } => {
+        DiskCommand::Evict { disk, no_wait, timeout } => {
             find_declared(client, &disk).await?;
             patch(client, &disk, json!({ "allowScheduling": false, "evictionRequested": true })).await?;
             wait_status_updated(client, &disk.node, Some(&disk.name)).await;
@@ -274,7 +274,7 @@ pub async fn run(client: &Client, verb: DiskOpKind, format: Format, quiet: bool)
             }
             print_one(client, &disk, format).await
         }
-        DiskOpKind::Remove { disk, force, confirmation, timeout } => {
+        DiskCommand::Remove { disk, force, confirmation, timeout } => {
             let limit = Duration::from_secs(timeout);
             if force {
                 delete_replicas(client, &disk, confirmation, limit, format).await?;

@@ -1,12 +1,13 @@
 //! Disks that change their path, name or node, and the Replica objects that follow them (self-describing disks, rule
 //! 25).
 //!
-//! A disk is identified by its lvstore. The entry whose status has the lvstore's UUID holds the claim to it, and no
-//! other entry opens that lvstore. Setting `released` ends the claim, as does deleting the Node.
+//! A disk is identified by its lvstore. An *entry* is an element of `spec.disks` of a Node. The entry whose status has
+//! the lvstore's UUID holds the claim to it, and no other entry opens that lvstore. Setting `released` ends the claim,
+//! as does deleting the Node.
 //!
 //! *Invariants.* A claim ends only when the agent has closed the disk, or the node's lease has expired. A Replica
 //! object moves only to the entry that holds the claim to its lvstore, so a copy of a disk never counts alongside the
-//! original. An agent that still has an lvstore open which another entry claims must release it.
+//! original. If another entry claims an lvstore that an agent still has open, the agent must release the lvstore.
 
 use addax_api::node::{DiskSpec, DiskStatus};
 use addax_api::reason::DiskReason;
@@ -42,7 +43,7 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     {
         (spec.create, spec.size, spec.storage_reserved) = (false, 0, 0);
     }
-    // So are its other disks, if the agent still uses them for replicas.
+    // The other disks of a recreated Node are also imported if the agent still uses them for replicas.
     for (disk, seen) in &agent.disks {
         let spec = spec_of(seen);
         let is_known =
@@ -56,7 +57,7 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
 
 /// The spec that imports a disk from the location where its agent has it.
 pub(super) fn spec_of(seen: &AgentDisk) -> DiskSpec {
-    DiskSpec { path: seen.wish.path.clone(), nvme: seen.wish.nvme.clone(), ..DiskSpec::of(seen.wish.type_) }
+    DiskSpec { path: seen.desired.path.clone(), nvme: seen.desired.nvme.clone(), ..DiskSpec::of(seen.desired.type_) }
 }
 
 fn has_replicas(agent: &AgentView, disk: &str) -> bool {
@@ -162,7 +163,8 @@ pub(crate) fn follow(observed: &Observed, node: &str, agent: &AgentView) -> Vec<
         agent.replicas.iter().filter(|(_, seen)| seen.state == InstanceState::Running).filter_map(|(name, seen)| {
             let replica = observed.replicas.get(name)?;
             let (here, there) = (claimed(node, &seen.disk)?, claimed(&replica.spec.node_id, &replica.spec.disk_id));
-            // An object of an earlier version does not know its lvstore. It follows if its old disk is gone.
+            // A Replica object that an earlier Addax version wrote does not record its lvstore. Such an object is moved
+            // if its old disk no longer claims an lvstore.
             let own = replica.status.as_ref().map(|status| status.disk_uuid.as_str()).filter(|uuid| !uuid.is_empty());
             let follows = there != Some(here) && own.map_or(there.is_none(), |own| own == here);
             let patch =

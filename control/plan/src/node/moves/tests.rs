@@ -60,8 +60,8 @@ fn releases(calls: &[(String, AgentCall)], node: &str, disk: &str) -> bool {
 fn a_new_path_is_passed_on_with_the_lvstore_that_must_be_there() {
     let mut seen = cluster();
     seen.edit::<Node>("n1", |node| node.spec.disks.get_mut("d").unwrap().path = "/moved".to_owned());
-    let [(_, AgentCall::PutDisk { wish, .. })] = &seen.settle()[..] else { panic!() };
-    assert_eq!((wish.path.as_str(), wish.uuid.as_str()), ("/moved", "disk-d"));
+    let [(_, AgentCall::PutDisk { desired, .. })] = &seen.settle()[..] else { panic!() };
+    assert_eq!((desired.path.as_str(), desired.uuid.as_str()), ("/moved", "disk-d"));
 }
 
 #[test]
@@ -101,7 +101,11 @@ fn rule_25_a_replica_follows_its_disk_only_after_the_release() {
             view.replicas.clear();
         }
         let calls = seen.settle();
-        assert!(calls.iter().any(|(_, call)| matches!(call, AgentCall::PutDisk { wish, .. } if wish.uuid == "disk-d")));
+        assert!(
+            calls
+                .iter()
+                .any(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if desired.uuid == "disk-d"))
+        );
         assert_eq!((ready(&seen, "n1", "d").0.as_str(), place(&seen)), (DiskReason::Released.as_str(), ("n1", "d")));
         assert!(!seen.nodes.get("n1").unwrap().spec.disks["d"].create);
 
@@ -143,6 +147,8 @@ fn a_recreated_node_object_gets_its_disks_back_without_formatting_them() {
     seen.edit::<Node>("n1", |node| drop(node.spec.disks.insert("first".to_owned(), default)));
     let first = disk(&mut seen, "n1", "first");
     (first.reason, first.found_uuid, first.uuid) = ("NotEmpty".to_owned(), "found".to_owned(), String::new());
-    assert!(seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk { wish, .. } if !wish.create)));
+    assert!(
+        seen.settle().iter().all(|(_, call)| matches!(call, AgentCall::PutDisk { desired, .. } if !desired.create))
+    );
     assert!(seen.nodes.get("n1").unwrap().spec.disks.keys().eq(["d", "first"]));
 }

@@ -217,8 +217,8 @@ impl World {
 
     fn call_agent(&mut self, node: &str, call: &AgentCall) -> Result<(), &'static str> {
         match call {
-            AgentCall::PutDisk { disk, wish } => {
-                self.agent(node).disks.entry(disk.clone()).or_default().wish = wish.clone();
+            AgentCall::PutDisk { disk, desired } => {
+                self.agent(node).disks.entry(disk.clone()).or_default().desired = desired.clone();
                 Ok(())
             }
             AgentCall::RemoveDisk { disk } | AgentCall::ReleaseDisk { disk } => self.remove_disk(node, disk),

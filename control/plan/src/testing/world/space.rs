@@ -90,9 +90,9 @@ impl World {
 
     /// The agent's check of the limit that it was given.
     pub(super) fn admit(&self, node: &str, need: i64) -> Result<(), &'static str> {
-        let wish = self.truth.agents[node].disks.get("d").map(|disk| &disk.wish);
-        let limit =
-            wish.and_then(|wish| Some(reservation_limit(CAPACITY, wish.reserved, wish.over_provisioning?.into())));
+        let desired = self.truth.agents[node].disks.get("d").map(|disk| &disk.desired);
+        let limit = desired
+            .and_then(|desired| Some(reservation_limit(CAPACITY, desired.reserved, desired.over_provisioning?.into())));
         let reserved =
             self.data[node].keys().map(|replica| self.sizes[replica]).sum::<i64>() + self.snapshot_bytes(node);
         if need > 0 && limit.is_some_and(|limit| reserved + need > limit) { Err(NO_SPACE) } else { Ok(()) }

@@ -5,7 +5,7 @@
 //! ```text
 //!           the disks of the readable         the engine runs, and          the record
 //!           in-sync replicas have space       its replicas are expanded     has the size
-//! request ───────────────────────────▶ Growing ──────────────────▶ Growing ──────────▶ done: no condition
+//! request ───────────────────────────▶ Expanding ────────────────▶ Expanding ────────▶ done: no condition
 //!   InsufficientSpace: a disk is too small       (replicas)                  (volume)
 //!   Waiting: for the engine, for a rebuild, or for an unavailable replica to leave the in-sync set
 //! ```

@@ -5,7 +5,7 @@
 //! ```text
 //!             all checks pass                             the record names the head, and the volume is reopened
 //! request ─┬─▶ reverting: attempt, pause, attempt … ─┬──▶ reverted ◀─┐ the record shows a late success
-//!          └─▶ refused                               └──▶ failed ────┘ no success within [`WITHIN_SECONDS`]
+//!          └─▶ rejected                              └──▶ failed ────┘ no success within [`WITHIN_SECONDS`]
 //! ```
 //!
 //! *Flow.* [`answer`] rejects or starts a request when it is first seen. During a revert no host is allowed, and this
@@ -16,7 +16,7 @@
 //! - A revert does not start while hosts are allowed or a ticket with hosts exists, because the hosts would continue
 //!   with stale caches.
 //! - An attempt is persisted before the agent is called, and its UUID is never reused.
-//! - The snapshot is not deleted while a revert to it is in progress ([`super::is_reverting_to`]).
+//! - The snapshot is not deleted while a revert to it is in progress ([`crate::model::predicates::is_reverting_to`]).
 //!
 //! *Failures.* An attempt that fails permanently is followed by another until the timeout. Hosts are then allowed again
 //! regardless of the last attempt's outcome. This is safe because an agent never reverts while hosts are allowed, and
@@ -43,7 +43,7 @@ pub const TICKET: &str = "snapshot-revert";
 const WITHIN_SECONDS: i64 = 180;
 /// The pause between two attempts, in seconds.
 const PAUSE_SECONDS: i64 = 2;
-/// Length of `status.previousReverts`.
+/// Maximum length of `status.previousReverts`.
 const EARLIER_REVERTS_MAX: usize = 100;
 
 /// Whether a revert is in progress according to the draft.

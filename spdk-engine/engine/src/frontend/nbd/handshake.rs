@@ -170,7 +170,7 @@ impl Haggling {
             }
             option::INFO | option::GO => {
                 let offer = find(offers, data.text())?;
-                data.u16().filter(|wishes| usize::from(*wishes) * 2 == data.0.len()).ok_or(reply::INVALID)?;
+                data.u16().filter(|requests| usize::from(*requests) * 2 == data.0.len()).ok_or(reply::INVALID)?;
                 if option == option::GO {
                     self.choose(offer);
                 }

@@ -337,7 +337,7 @@ fn bystander(addr: SocketAddr, stop: &AtomicBool) -> u64 {
 
 /// A subsystem with a plain namespace and one that is slow and limited; one of its hosts has a key.
 fn add_fuzzed_subsystem(engine: &Engine, key: &std::path::Path) {
-    engine.ok("addax_nvmf_set_limits", json!({ "strangers_per_sec": 0 }));
+    engine.ok("addax_nvmf_set_limits", json!({ "unauthenticated_per_sec": 0 }));
     engine.ok("nvmf_create_subsystem", json!({ "nqn": PREY, "allow_any_host": true, "ana_reporting": true }));
     engine.ok("nvmf_subsystem_add_listener", json!({ "nqn": PREY, "listen_address": engine.address() }));
     for name in ["P0", "P1"] {

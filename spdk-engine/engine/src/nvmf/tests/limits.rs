@@ -70,7 +70,7 @@ fn a_host_that_withholds_data_is_limited_to_a_quarter_of_the_buffers_and_loses_t
 #[test]
 fn a_discovery_controller_that_stays_hears_of_changes_however_it_is_paced() {
     let engine = Engine::start();
-    engine.ok("addax_nvmf_set_limits", json!({ "strangers_per_sec": 50 }));
+    engine.ok("addax_nvmf_set_limits", json!({ "unauthenticated_per_sec": 50 }));
     let mut admin = discovery(&engine, 120_000);
     let began = std::time::Instant::now();
     (0..150).for_each(|_| assert!(admin.identify(1, 0).0.status().is_success()));

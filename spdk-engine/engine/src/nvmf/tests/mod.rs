@@ -10,6 +10,6 @@ mod hash;
 mod host;
 mod io;
 mod limits;
+mod pending;
 mod reservations;
-mod strangers;
 mod unauthenticated;

@@ -33,7 +33,7 @@ fn engine_with_key() -> (Engine, impl Sized) {
     });
     engine.ok("nvmf_subsystem_set_keys", json!({ "nqn": SUBSYSTEM, "host": HOST, "dhchap_key": "chap" }));
     // The attacker waits for each connection, which batched accepts would slow down. The host has permits for two queues only.
-    engine.ok("addax_nvmf_set_limits", json!({ "strangers_per_sec": 0, "connections_per_host": 2 }));
+    engine.ok("addax_nvmf_set_limits", json!({ "unauthenticated_per_sec": 0, "connections_per_host": 2 }));
     (engine, files)
 }
 

@@ -4,7 +4,7 @@
 //! conflicts with, so locks are granted in arrival order and cannot deadlock. The one exception is that copies overtake
 //! host commands that are themselves waiting. Such a command may depend on the copy (a rebuild while the volume is
 //! frozen, or a resync). A copy visits each block once, so it cannot starve hosts. It waits only for running commands,
-//! which wait for no range.
+//! which wait for no range. In the table, each row is a later range and each column is an earlier one.
 //!
 //! | | Read | Copy | Resync | Write | Settled |
 //! |---|---|---|---|---|---|
@@ -14,15 +14,15 @@
 //! | **Write** | waits | waits | waits | waits | waits |
 //!
 //! A granted host command can be put on *hold*. It stays ahead of later commands but counts as waiting, so copies
-//! overtake it. Commands wait for their write-intent bits in this state (see `marks`).
+//! overtake it. Commands wait for their write-intent bits in this state (see [`crate::bitmap::write_gate`]).
 //!
 //! A write is *settled* when all healthy in-sync replicas have it and only its acknowledgement is outstanding. Hosts
 //! must not see it yet, but it may be copied. Without this state, a new replica could not unfreeze a volume, because
 //! its rebuild would wait for the frozen write.
 //!
-//! *Cost.* A range that overlaps no other is granted and released without a scan (see [`crate::crowd`]). Otherwise the
-//! cost is a linear scan of a dense array of at most `max_inflight` commands plus the copies. Nothing is allocated once
-//! the arrays have reached their maximum size.
+//! *Cost.* A range that overlaps no other is granted and released without a scan (see [`crate::io::range_filter`]).
+//! Otherwise the cost is a linear scan of a dense array of at most `max_inflight` commands plus the copies. Nothing is
+//! allocated once the arrays have reached their maximum size.
 //!
 //! *Failures.* `release` and `settle` ignore a stale key and grant nothing.
 
@@ -33,7 +33,7 @@ use crate::io::range_filter::RangeFilter;
 pub enum LockKind {
     /// Host read.
     Read,
-    /// Host write, unmap, zeroes.
+    /// Host write, unmap or write-zeroes command.
     Write,
     /// A window that is being copied to a rebuild target.
     Copy,
@@ -94,7 +94,7 @@ impl<T> Range<T> {
     }
 }
 
-/// Whether `later` must wait for `earlier` by the rules.
+/// Whether `later` must wait for `earlier` according to the table in the module documentation.
 fn conflicts(earlier: Held, later: Held) -> bool {
     match (earlier, later) {
         (Held::Read | Held::Copy, Held::Read | Held::Copy) | (Held::Settled, Held::Copy) => false,
@@ -234,8 +234,8 @@ impl<T: Copy> RangeLocks<T> {
         gone
     }
 
-    /// Returns how many ranges a new range must wait for, or `None` if it overlaps none. Waiting commands that it
-    /// overtakes now wait for it.
+    /// Returns how many ranges a new range must wait for, or `None` if it overlaps none. If the new range overtakes
+    /// waiting commands, this function makes them wait for it.
     fn count_blockers(&mut self, start: u64, end: u64, held: Held) -> Option<u32> {
         let mut blockers = None;
         for range in self.ranges.iter_mut().filter(|r| r.overlaps(start, end)) {
@@ -284,7 +284,8 @@ impl<T: Copy> RangeLocks<T> {
         self.unblock(before, Some(Held::Settled), granted);
     }
 
-    /// Puts a granted host command on hold. Copies that wait for it may be granted, and it then waits for them.
+    /// Puts a granted host command on hold. Copies that wait for the command may be granted, and the command then waits
+    /// for those copies.
     pub fn hold(&mut self, key: LockKey, granted: &mut Vec<T>) {
         let Some(position) = self.position(key) else { return };
         let Range { start, end, held, blockers, .. } = self.ranges[position];
@@ -292,8 +293,8 @@ impl<T: Copy> RangeLocks<T> {
             return;
         }
         let mut passed = 0;
-        // Earlier copies were released before the command was granted, so all remaining ones arrived later and wait for
-        // it.
+        // Earlier copies were released before the command was granted, so all remaining copies arrived later and wait
+        // for the command.
         for range in self.ranges.iter_mut().filter(|r| !r.held.is_host() && r.overlaps(start, end)) {
             if self.ignore.must_wait(held, range.held) {
                 passed += 1;
