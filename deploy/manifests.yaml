@@ -1,7 +1,8 @@
 # Made from the chart by `make generated`. Needs namespace.yaml and crds/ first (docs/guide/install.md).
 ---
 # Source: addax/templates/network-policies.yaml
-# Agents and node plugins are on the nodes' own network, which policies do not cover: docs/guide/install.md names their ports.
+# Agents and node plugins use the host network, which NetworkPolicies do not cover. docs/guide/install.md lists their
+# ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -137,7 +138,7 @@ rules:
     verbs: [get, list, watch, update]
 ---
 # Source: addax/templates/csi-controller.yaml
-# What the sidecars need. Secrets of other namespaces are read by kubelets alone.
+# Permissions of the sidecars. Only kubelets read Secrets in other namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: { name: addax-csi-controller }
@@ -150,7 +151,7 @@ rules:
   - { apiGroups: [storage.k8s.io], resources: [csinodes, storageclasses, volumeattributesclasses], verbs: [get, list, watch] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [get, list, watch, patch] }
   - { apiGroups: [storage.k8s.io], resources: [volumeattachments/status], verbs: [patch] }
-  # The provisioner looks at these two whether or not there is a snapshotter.
+  # The provisioner watches these two kinds even if the snapshotter is disabled.
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update] }
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list] }
   - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotclasses], verbs: [get, list, watch] }
@@ -234,7 +235,7 @@ rules:
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
   # The registrations of the node plugins.
   - { apiGroups: [""], resources: [configmaps], verbs: [get] }
-  # The sidecars' elections.
+  # Leader election of the sidecars.
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 ---
 # Source: addax/templates/csi-node.yaml
@@ -261,7 +262,7 @@ rules:
   - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes","engineimages","recurringjobs","supportbundles"], verbs: [get, list, watch, patch, delete] }
   - { apiGroups: [addax.io], resources: ["engines","instancemanagers","nodes","orphans","replicas","settings","snapshots","volumeattachments","volumes"], verbs: [create] }
   - { apiGroups: [addax.io], resources: [engines/status, instancemanagers/status, nodes/status, orphans/status, replicas/status, settings/status, snapshots/status, volumeattachments/status, volumes/status, engineimages/status, recurringjobs/status, supportbundles/status], verbs: [patch] }
-  # Where the API server asks who may name an owner.
+  # Required to set owner references if the API server enforces owner reference permissions.
   - { apiGroups: [addax.io], resources: [nodes/finalizers, volumes/finalizers], verbs: [update] }
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, patch] }
   - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
@@ -320,8 +321,8 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: addax-manager 
 subjects: [{ kind: ServiceAccount, name: addax-manager, namespace: addax-system }]
 ---
 # Source: addax/templates/cluster-controller.yaml
-# The cluster controller serves these webhooks, and keeps their `caBundle` up to date.
-# They are a convenience: when none answers, or these objects are deleted, all that the schemas allow is admitted.
+# The cluster controller serves these webhooks and keeps their `caBundle` up to date.
+# They are optional. If they are unavailable or deleted, the API server admits every object that the schemas allow.
 apiVersion: v1
 kind: Service
 metadata: { name: addax-webhook, namespace: addax-system }
@@ -330,7 +331,7 @@ spec:
   ports: [{ name: https, port: 443, targetPort: 9443 }]
 ---
 # Source: addax/templates/monitoring.yaml
-# Without an address of its own: each manager tells of other objects, so all have to be asked.
+# The Service is headless, because each manager reports on different objects and all must be scraped.
 apiVersion: v1
 kind: Service
 metadata:
@@ -360,10 +361,10 @@ spec:
       tolerations: [{"operator":"Exists"}]
       priorityClassName: "system-node-critical"
       imagePullSecrets: []
-      # Hosts and other nodes must find a new pod's volumes at the address of the old one.
+      # Hosts and other nodes must reach the volumes at the same address after the pod is replaced.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
-      # A new pod must see whether the data plane of the old one is really gone, before it starts another beside it.
+      # A new pod must verify that the previous pod's data plane has exited before it starts another one.
       hostPID: true
       containers:
         - name: agent
@@ -385,11 +386,11 @@ spec:
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-          # It opens the node's block devices, uses io_uring (which the runtimes' seccomp profiles refuse), locks its buffers
-          # in memory, and trims file systems.
+          # The agent and its data plane open the node's block devices, use io_uring (which default seccomp profiles
+          # block), lock buffers in memory, and trim file systems.
           securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
           resources: {"requests":{"cpu":"250m","memory":"256Mi"}}
-          # No probe of liveness: its failure would kill a data plane that serves.
+          # There is no liveness probe, because a failed probe would kill a data plane that is serving I/O.
           readinessProbe: { tcpSocket: { port: 7450 } }
           volumeMounts:
             - { name: token, mountPath: /etc/addax/token, readOnly: true }
@@ -400,7 +401,7 @@ spec:
         - { name: token, projected: { sources: [{ serviceAccountToken: { audience: addax.io, path: token } }] } }
         - { name: state, hostPath: { path: "/var/lib/addax", type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
-        # Where the file systems are that it trims.
+        # Contains the mounted file systems that the agent trims.
         - { name: kubelet, hostPath: { path: "/var/lib/kubelet", type: Directory } }
 ---
 # Source: addax/templates/csi-node.yaml
@@ -420,7 +421,7 @@ spec:
       tolerations: [{"operator":"Exists"}]
       priorityClassName: "system-node-critical"
       imagePullSecrets: []
-      # The kernel's connections live in the network of whoever has asked for them, and must outlive this pod.
+      # Kernel connections belong to the network namespace of the process that created them, and must outlive this pod.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       containers:
@@ -441,12 +442,12 @@ spec:
             - { name: NODE_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-            # The node's udev cannot answer a program that is in another IPC namespace.
+            # The node's udev cannot signal a process in another IPC namespace.
             - { name: DM_DISABLE_UDEV, value: "1" }
-          # It loads modules, connects controllers, formats devices and mounts them for the kubelet.
+          # The plugin loads kernel modules, connects NVMe controllers, formats devices and mounts them for the kubelet.
           securityContext: { privileged: true, runAsUser: 0, readOnlyRootFilesystem: true }
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
-          # Another container answers, whose image may still be on its way.
+          # The livenessprobe sidecar serves this endpoint, and its image may still be downloading.
           startupProbe: { httpGet: { host: 127.0.0.1, path: /healthz, port: 7451 }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe:
             httpGet: { host: 127.0.0.1, path: /healthz, port: 7451 }
@@ -467,14 +468,14 @@ spec:
           imagePullPolicy: IfNotPresent
           args: ["--csi-address=/csi/csi.sock","--kubelet-registration-path=/var/lib/kubelet/plugins/csi.addax.io/csi.sock","--timeout=30s"]
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
-          # Root, since the sockets and their folders are root's; without any of its capabilities.
+          # Runs as root, without capabilities, because root owns the sockets and their directories.
           securityContext: &bare-root
             runAsUser: 0
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
             seccompProfile: { type: RuntimeDefault }
-            # SELinux lets no ordinary container reach the socket of a privileged one.
+            # SELinux denies ordinary containers access to the socket of a privileged container.
             seLinuxOptions: { type: spc_t }
           volumeMounts: [{ name: socket, mountPath: /csi }, { name: registration, mountPath: /registration }]
         - name: livenessprobe
@@ -489,12 +490,12 @@ spec:
         - { name: socket, hostPath: { path: "/var/lib/kubelet/plugins/csi.addax.io", type: DirectoryOrCreate } }
         - { name: registration, hostPath: { path: "/var/lib/kubelet/plugins_registry", type: Directory } }
         - { name: kubelet, hostPath: { path: "/var/lib/kubelet", type: Directory } }
-        # Its own state, and the sockets of volumes that are reached by NBD.
+        # Contains the plugin's state and the sockets of NBD volumes.
         - { name: state, hostPath: { path: "/var/lib/addax", type: DirectoryOrCreate } }
         - { name: dev, hostPath: { path: /dev, type: Directory } }
         - { name: sys, hostPath: { path: /sys, type: Directory } }
         - { name: modules, hostPath: { path: /lib/modules } }
-        # For the locks of cryptsetup and mount.
+        # Contains the lock files of cryptsetup and mount.
         - { name: run, emptyDir: { medium: Memory } }
 ---
 # Source: addax/templates/manager.yaml
@@ -536,7 +537,8 @@ spec:
             - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
           ports: [{ name: metrics, containerPort: 9808 }]
-          # It speaks to the API server and to agents; --dir only tells it where the first disk is to be.
+          # The manager only connects to the API server and to agents. It uses --dir only as the location of the first
+          # disk.
           securityContext:
             runAsNonRoot: true
             runAsUser: 65532
@@ -622,7 +624,8 @@ spec:
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app.kubernetes.io/name: addax-csi-controller } }
-      # They speak to the API server and to each other; only for the metadata of snapshots also to agents and to backups.
+      # The containers connect only to the API server and to each other. Snapshot metadata also involves agents and
+      # backup clients.
       containers:
         - name: driver
           image: "localhost/addax:0.1.0"
@@ -643,7 +646,7 @@ spec:
             capabilities: { drop: [ALL] }
             seccompProfile: { type: RuntimeDefault }
           resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
-          # Another container answers, whose image may still be on its way.
+          # The livenessprobe sidecar serves this endpoint, and its image may still be downloading.
           startupProbe: { httpGet: { path: /healthz, port: 9809 }, timeoutSeconds: 15, failureThreshold: 60 }
           livenessProbe: { httpGet: { path: /healthz, port: 9809 }, periodSeconds: 20, timeoutSeconds: 15, failureThreshold: 6 }
           volumeMounts:
@@ -783,7 +786,7 @@ spec:
   volumeLifecycleModes: [Persistent]
 ---
 # Source: addax/templates/cluster-controller.yaml
-# A guard: the pod that a drain may not evict while its node is needed.
+# A guard pod, which a drain cannot evict while its node is still needed.
 apiVersion: v1
 kind: PodTemplate
 metadata:
@@ -802,7 +805,7 @@ template:
       - name: guard
         image: registry.k8s.io/pause:3.10.2
         imagePullPolicy: IfNotPresent
-        # It does nothing.
+        # The container only sleeps.
         securityContext:
           runAsNonRoot: true
           runAsUser: 65532

@@ -30,60 +30,62 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: One version of the data plane, kept on every node beside the others.
+        description: >-
+          One version of the data plane. Every node stores it alongside the other
+          versions.
         properties:
           spec:
-            description: Which program it is.
+            description: Executable of the engine image.
             properties:
-              program:
+              binary:
                 description: >-
-                  Where nodes find the program, until they have their copy. It runs with the
-                  agents' rights.
+                  Absolute path from which each node copies the executable. The executable runs
+                  with the privileges of the agent.
                 maxLength: 4096
                 type: string
                 x-kubernetes-validations:
                 - message: binary must be the absolute path of a file whose name begins with addax-engine
                   rule: self.matches('^/(.*/)?addax-engine[^/]*$')
               sha256:
-                description: SHA-256 of the program, in lower-case hexadecimal.
+                description: SHA-256 digest of the executable, in lower-case hexadecimal. Immutable.
                 maxLength: 64
                 pattern: ^[0-9a-f]{64}$
                 type: string
                 x-kubernetes-validations:
-                - message: "sha256 cannot change: another program is another image"
+                - message: "sha256 cannot change: create a new EngineImage for a different executable"
                   rule: self == oldSelf
             required:
-            - program
+            - binary
             - sha256
             type: object
           status:
-            description: What is known of the image.
+            description: Observed state of the engine image.
             nullable: true
             properties:
               conditions:
-                description: Facts about it.
+                description: Conditions of the engine image.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -98,10 +100,10 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               version:
-                description: What the program says that it is.
+                description: Version that the executable reports.
                 type: string
             type: object
         required:

@@ -33,13 +33,73 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: "The single writer of an attached volume: its mirror and its frontend, on one node."
+        description: >-
+          The single writer of an attached volume. It runs the volume's mirror and
+          frontend on one node.
         properties:
           spec:
-            description: What the engine should be.
+            description: Desired state of the engine.
             properties:
+              accessPolicy:
+                description: Access policy for the allowed hosts.
+                properties:
+                  hostSecrets:
+                    additionalProperties:
+                      type: string
+                    description: Maps a host NQN to the name of the Secret with which the host must authenticate.
+                    maxProperties: 128
+                    type: object
+                  qos:
+                    description: QoS limits on host I/O.
+                    properties:
+                      burstSeconds:
+                        description: >-
+                          Seconds of unused I/O allowance that can accumulate and be spent in a burst
+                          above the limits.
+                        format: int32
+                        maximum: 3600.0
+                        minimum: 0.0
+                        type: integer
+                      iops:
+                        description: Maximum combined read and write operations per second.
+                        format: int32
+                        maximum: 100000000.0
+                        minimum: 0.0
+                        type: integer
+                      mibPerSecond:
+                        description: Maximum combined read and write throughput, in MiB/s.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 0.0
+                        type: integer
+                      readIops:
+                        description: Maximum read operations per second.
+                        format: int32
+                        maximum: 100000000.0
+                        minimum: 0.0
+                        type: integer
+                      readMibPerSecond:
+                        description: Maximum read throughput, in MiB/s.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 0.0
+                        type: integer
+                      writeIops:
+                        description: Maximum write operations per second.
+                        format: int32
+                        maximum: 100000000.0
+                        minimum: 0.0
+                        type: integer
+                      writeMibPerSecond:
+                        description: Maximum write throughput, in MiB/s.
+                        format: int32
+                        maximum: 1000000.0
+                        minimum: 0.0
+                        type: integer
+                    type: object
+                type: object
               allowedHosts:
-                description: NQNs of the hosts that may connect; nobody else may.
+                description: NQNs of the hosts that are allowed to connect. All other hosts are denied.
                 items:
                   maxLength: 223
                   minLength: 1
@@ -47,20 +107,22 @@ spec:
                 maxItems: 128
                 type: array
               checksums:
-                description: "Whether it keeps checksums: what the volume said when it was attached."
+                description: Whether checksums are enabled, copied from the Volume when it was attached.
                 type: boolean
               desireState:
                 default: stopped
-                description: Whether it should run.
+                description: Whether the engine should be running or stopped.
                 enum:
                 - running
                 - stopped
                 type: string
               encryptReplicaTraffic:
-                description: "Whether it reaches the replicas of other nodes by TLS: what the setting said when the volume was attached."
+                description: |-
+                  Whether connections to replicas on other nodes use TLS, copied from the setting `replica-traffic-encryption`
+                  when the volume was attached.
                 type: boolean
               frontend:
-                description: "How they reach it: what the volume said when it was attached."
+                description: Frontend of the volume, copied from the Volume when it was attached.
                 enum:
                 - nvmf
                 - nbd
@@ -69,16 +131,16 @@ spec:
                 - none
                 type: string
               image:
-                description: The EngineImage of that process; empty for the node's.
+                description: EngineImage of the dedicated process. If empty, the node's image is used.
                 type: string
               isolated:
-                description: Whether it has a process of its own.
+                description: Whether the engine runs in a dedicated process.
                 type: boolean
               maintenance:
                 description: Whether the engine runs only for maintenance. It never admits a host.
                 type: boolean
               nodeID:
-                description: "The node it runs on. An engine does not move: the volume is detached and another engine made."
+                description: "Node on which the engine runs. Immutable: to move a volume, it is detached and a new engine is created."
                 maxLength: 253
                 minLength: 1
                 type: string
@@ -87,7 +149,7 @@ spec:
                   rule: self == oldSelf
               replicaAddresses:
                 additionalProperties:
-                  description: "Where an engine reaches a replica: its data by NVMe/TCP, and the agent that promotes it."
+                  description: "Addresses through which an engine reaches a replica: its NVMe/TCP subsystem, and the agent that activates it."
                   properties:
                     agent:
                       description: "`ip:port` of the agent of the replica's node."
@@ -110,13 +172,15 @@ spec:
                   - traddr
                   - trsvcid
                   type: object
-                description: >-
-                  The replicas it should use, by name. A name that is taken away leaves the
-                  volume's record first.
+                description: |-
+                  Addresses of the replicas to use, by replica name. A replica that is removed here is first removed from the
+                  membership record.
                 maxProperties: 20
                 type: object
               reservations:
-                description: "Whether it offers them reservations: what the volume said when it was attached."
+                description: >-
+                  Whether NVMe reservations are enabled, copied from the Volume when it was
+                  attached.
                 type: boolean
               size:
                 description: Size of the volume, in bytes.
@@ -126,69 +190,11 @@ spec:
                 x-kubernetes-validations:
                 - message: size cannot shrink
                   rule: self >= oldSelf
-              terms:
-                description: On what terms they are served.
-                properties:
-                  hostSecrets:
-                    additionalProperties:
-                      type: string
-                    description: By the NQN of a host, the name of the Secret whose keys it has to show.
-                    maxProperties: 128
-                    type: object
-                  qos:
-                    description: The limits.
-                    properties:
-                      burstSeconds:
-                        description: >-
-                          For how many seconds what is not used of these rates is saved up, to be used at
-                          any speed.
-                        format: int32
-                        maximum: 3600.0
-                        minimum: 0.0
-                        type: integer
-                      iops:
-                        description: Reads and writes in a second.
-                        format: int32
-                        maximum: 100000000.0
-                        minimum: 0.0
-                        type: integer
-                      mibPerSecond:
-                        description: MiB that are read and written in a second.
-                        format: int32
-                        maximum: 1000000.0
-                        minimum: 0.0
-                        type: integer
-                      readIops:
-                        description: Reads in a second.
-                        format: int32
-                        maximum: 100000000.0
-                        minimum: 0.0
-                        type: integer
-                      readMibPerSecond:
-                        description: MiB that are read in a second.
-                        format: int32
-                        maximum: 1000000.0
-                        minimum: 0.0
-                        type: integer
-                      writeIops:
-                        description: Writes in a second.
-                        format: int32
-                        maximum: 100000000.0
-                        minimum: 0.0
-                        type: integer
-                      writeMibPerSecond:
-                        description: MiB that are written in a second.
-                        format: int32
-                        maximum: 1000000.0
-                        minimum: 0.0
-                        type: integer
-                    type: object
-                type: object
               uuid:
                 description: UUID of the volume's namespace.
                 type: string
               volumeName:
-                description: The volume it serves.
+                description: Name of the volume that the engine serves. Immutable.
                 maxLength: 52
                 minLength: 1
                 type: string
@@ -204,41 +210,41 @@ spec:
             - volumeName
             type: object
           status:
-            description: What the engine is.
+            description: Observed state of the engine.
             nullable: true
             properties:
               accessError:
-                description: Why a host is not let in, or not on the terms that are wanted.
+                description: Reason why a host is not admitted, or why the access policy is not in effect.
                 type: string
               allowedHosts:
-                description: The hosts that may connect now.
+                description: NQNs of the hosts that are currently allowed to connect.
                 items:
                   type: string
                 type: array
               conditions:
-                description: Facts about the engine.
+                description: Conditions of the engine.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -253,7 +259,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               consistency:
-                description: What an engine promises about acknowledged writes.
+                description: Consistency guarantee that an engine gives for acknowledged writes.
                 enum:
                 - guaranteed
                 - bestEffort
@@ -268,7 +274,7 @@ spec:
                 type: string
               currentState:
                 default: stopped
-                description: What is known of it.
+                description: Current state of the engine.
                 enum:
                 - stopped
                 - starting
@@ -278,7 +284,7 @@ spec:
                 - unknown
                 type: string
               endpoint:
-                description: Where hosts connect.
+                description: NVMe/TCP address to which hosts connect.
                 nullable: true
                 properties:
                   nqn:
@@ -299,39 +305,36 @@ spec:
                 - trsvcid
                 type: object
               epoch:
-                description: The epoch under which it serves.
+                description: Epoch with which the engine opened the volume.
                 format: int64
                 minimum: 0.0
                 type: integer
               image:
                 description: >-
-                  The EngineImage of the process that it runs in; empty for the program that was
+                  EngineImage of the engine's process. Empty for the executable that was
                   installed with the agent.
                 type: string
               imageError:
-                description: Why the image that is wanted does not run.
+                description: Reason why the requested image is not running.
                 type: string
               instanceManagerName:
-                description: The instance manager that runs it.
+                description: Name of the InstanceManager that runs the engine.
                 type: string
               message:
-                description: One sentence on what it is doing or why it cannot.
+                description: Human-readable description of the engine's current activity or failure.
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               path:
-                description: Where a frontend that is for the node itself is.
+                description: "Location of a node-local frontend: an NBD URI, a device path or a socket path."
                 type: string
-              staleRecord:
-                description: It could not open the volume, since a copy knows more than the record.
-                type: boolean
               replicaModes:
                 additionalProperties:
-                  description: An engine's view of one replica.
+                  description: State of one replica as seen by the engine.
                   properties:
                     cause:
-                      description: Why a replica left the in-sync set, or why its rebuild ended.
+                      description: Reason why a replica left the in-sync set, or why its rebuild ended.
                       enum:
                       - OutOfSpace
                       - ConnectionLost
@@ -343,10 +346,10 @@ spec:
                       nullable: true
                       type: string
                     message:
-                      description: Why it is as it is.
+                      description: Human-readable explanation of the mode.
                       type: string
                     mode:
-                      description: What the engine does with it.
+                      description: I/O mode of the replica.
                       enum:
                       - RW
                       - WO
@@ -354,7 +357,7 @@ spec:
                       - ERR
                       type: string
                     progressPercent:
-                      description: How much of a rebuild is done, 0 to 100; only while it is rebuilt.
+                      description: Rebuild progress, in percent. Set only during a rebuild.
                       format: int32
                       maximum: 100.0
                       minimum: 0.0
@@ -363,7 +366,7 @@ spec:
                   required:
                   - mode
                   type: object
-                description: Its view of each replica.
+                description: State of each replica as seen by the engine, by replica name.
                 maxProperties: 40
                 type: object
               rollbacks:
@@ -412,9 +415,14 @@ spec:
                   - confirmed
                   - found
                   type: object
-                description: The replicas that this engine has found rolled back, by name.
+                description: Replicas that this engine found rolled back, by name.
                 maxProperties: 64
                 type: object
+              staleRecord:
+                description: |-
+                  Whether the engine failed to open the volume because the membership record is older than the metadata on a
+                  replica.
+                type: boolean
             type: object
         required:
         - spec

@@ -30,13 +30,15 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: The agent of one node, which owns the node's data plane, and what it runs.
+        description: >-
+          The agent of one node. It manages the node's data plane and reports the engines
+          and replicas that run on it.
         properties:
           spec:
-            description: What the instance manager should be.
+            description: Desired state of the instance manager.
             properties:
               nodeID:
-                description: The node it serves.
+                description: Node on which the agent runs. Immutable.
                 maxLength: 253
                 minLength: 1
                 type: string
@@ -47,41 +49,41 @@ spec:
             - nodeID
             type: object
           status:
-            description: What the instance manager is.
+            description: Observed state of the instance manager.
             nullable: true
             properties:
               address:
                 description: "`ip:port` of the agent's gRPC service."
                 type: string
               apiVersion:
-                description: Version of the agent's interface.
+                description: Version of the agent's gRPC API.
                 format: int32
                 minimum: 0.0
                 type: integer
               conditions:
-                description: Facts about the instance manager.
+                description: Conditions of the instance manager.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -97,7 +99,7 @@ spec:
                 x-kubernetes-list-type: map
               currentState:
                 default: stopped
-                description: What is known of the agent.
+                description: Current state of the agent.
                 enum:
                 - stopped
                 - starting
@@ -109,47 +111,52 @@ spec:
               dataPlane:
                 description: Name and version of the data plane.
                 type: string
-              engineIncarnation:
+              desiredImage:
                 description: >-
-                  Identity of the running data-plane process; another one means that it was
-                  started again.
+                  The EngineImage that the agent was last asked to run; empty for the installed
+                  binary.
+                type: string
+              engineIncarnation:
+                description: Incarnation ID of the data-plane process. It changes when the process restarts.
                 type: string
               image:
-                description: >-
-                  The last EngineImage that has stayed up as the data plane; empty for the
-                  program that was installed with the agent.
+                description: |-
+                  Last EngineImage that ran successfully as the data plane. Empty for the executable that was installed with the
+                  agent.
                 type: string
               images:
                 additionalProperties:
-                  description: An EngineImage on a node.
+                  description: Deployment status of an EngineImage on a node.
                   properties:
                     message:
-                      description: Why the node does not have it.
+                      description: Reason why the image is not deployed on the node.
                       type: string
                     version:
-                      description: What the program says that it is; empty when the node does not have it.
+                      description: >-
+                        Version that the executable reports. Empty if the image is not deployed on the
+                        node.
                       type: string
                   type: object
-                description: The EngineImages that the node has, or cannot get.
+                description: Deployment status of each EngineImage on the node, by name.
                 type: object
               instances:
                 additionalProperties:
-                  description: Something that an agent runs.
+                  description: An engine or a replica that an agent runs.
                   properties:
                     id:
-                      description: Identity of this start of it.
+                      description: Incarnation ID, which changes each time the instance starts.
                       type: string
                     kind:
-                      description: Whether it is an engine or a replica.
+                      description: Whether the instance is an engine or a replica.
                       enum:
                       - replica
                       - engine
                       type: string
                     message:
-                      description: Why it is as it is.
+                      description: Human-readable explanation of the state.
                       type: string
                     state:
-                      description: What is known of it.
+                      description: Current state of the instance.
                       enum:
                       - stopped
                       - starting
@@ -165,7 +172,7 @@ spec:
                 description: The engines and replicas that the agent runs, by name.
                 type: object
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               version:
                 description: Version of the agent.

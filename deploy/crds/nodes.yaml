@@ -34,47 +34,47 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: A machine that holds copies of volumes and serves volumes.
+        description: A machine that stores replicas and serves volumes.
         properties:
           spec:
-            description: What the node should be.
+            description: Desired state of the node.
             properties:
               allowScheduling:
                 default: true
-                description: Whether new copies may be placed on this node.
+                description: Whether new replicas can be scheduled on this node. Defaults to true.
                 type: boolean
               disks:
                 additionalProperties:
                   description: |-
-                    A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the
-                    disk, so `type`, `path` and `nvme` can be changed when the disk appears in another place.
+                    A disk of a node: an lvstore on a file, a block device or a remote namespace. The lvstore identifies the disk, so
+                    `type`, `path` and `nvme` can be changed when its location changes.
                   properties:
                     allowScheduling:
                       default: true
-                      description: Whether new copies may be placed on this disk.
+                      description: Whether new replicas can be scheduled on this disk. Defaults to true.
                       type: boolean
                     create:
                       description: |-
-                        Whether an empty device may be formatted. Otherwise the lvstore that is there is imported. Never is a device
-                        formatted that holds anything, and never one in place of a disk that was known before.
+                        Whether to format the device if it is empty. If false, the existing lvstore is imported. This never formats a
+                        device that contains data, or one that replaces a previously known disk.
                       type: boolean
                     device:
                       description: >-
-                        Identity that the device must have, if it is no longer the one that it had at
-                        first.
+                        Expected identity of the device. Set it if the identity has changed since the
+                        disk was added.
                       maxLength: 256
                       type: string
                     erase:
-                      description: >-
-                        Permission to destroy what the device holds, if it is just what had the
-                        fingerprint that the status shows.
+                      description: |-
+                        Authorizes erasing the data on the device. Set it to the `fingerprint` in the disk's status. It has no effect if
+                        the contents no longer match that fingerprint.
                       maxLength: 64
                       type: string
                     evictionRequested:
-                      description: Whether the copies on this disk are to be moved to others.
+                      description: "Whether to move all replicas on this disk to other disks. Requires `allowScheduling: false`."
                       type: boolean
                     nvme:
-                      description: Where the remote namespace is, for type nvme.
+                      description: Address of the remote namespace. Required for type `nvme`.
                       nullable: true
                       properties:
                         nqn:
@@ -84,7 +84,7 @@ spec:
                           type: string
                         nsid:
                           default: 1
-                          description: Number of the namespace.
+                          description: Namespace ID. Defaults to 1.
                           format: int64
                           maximum: 4294967294.0
                           minimum: 1.0
@@ -95,7 +95,7 @@ spec:
                           minLength: 1
                           type: string
                         trsvcid:
-                          description: Its port.
+                          description: TCP port of the target.
                           format: int32
                           maximum: 65535.0
                           minimum: 1.0
@@ -107,28 +107,30 @@ spec:
                       type: object
                     path:
                       description: |-
-                        Absolute path of the file or the block device; for a block device best one that stays the same, as those under
+                        Absolute path of the file or block device. For a block device, use a stable path such as one under
                         /dev/disk/by-id.
                       maxLength: 4096
                       minLength: 1
                       type: string
                     released:
                       description: |-
-                        Whether the node closes the disk and gives up its lvstore, so that it can be imported on another node or under another name.
-                        The replicas stay on the disk, and their objects follow it when it is imported.
+                        Whether the node closes the disk and releases its lvstore, so that it can be imported on another node or under
+                        another name. The replicas stay on the disk, and their objects follow it when it is imported.
                       type: boolean
                     size:
-                      description: Size of a file that is to be made, in bytes.
-                      format: int64
+                      description: Size of the file to create, in bytes or as a quantity such as `100Gi`.
                       minimum: 0.0
-                      type: integer
+                      pattern: ^([0-9]{1,9}(Mi|Gi)|[0-9]{1,6}Ti)$
+                      x-kubernetes-int-or-string: true
                     storageReserved:
-                      description: Bytes that are left to others.
-                      format: int64
+                      description: >-
+                        Space that is not available to replicas, in bytes or as a quantity such as
+                        `10Gi`.
                       minimum: 0.0
-                      type: integer
+                      pattern: ^([0-9]{1,9}(Mi|Gi)|[0-9]{1,6}Ti)$
+                      x-kubernetes-int-or-string: true
                     tags:
-                      description: Tags that volumes can ask for with `diskSelector`.
+                      description: Tags that a volume's `diskSelector` can match.
                       items:
                         maxLength: 63
                         minLength: 1
@@ -137,7 +139,7 @@ spec:
                       type: array
                     type:
                       default: file
-                      description: What the disk is on.
+                      description: Type of storage that backs the disk. Defaults to `file`.
                       enum:
                       - file
                       - block
@@ -147,20 +149,22 @@ spec:
                   x-kubernetes-validations:
                   - message: path is needed, or nvme for a disk of type nvme
                     rule: "self.type == 'nvme' ? has(self.nvme) : has(self.path)"
-                  - message: a disk of type nvme has no path, and one of another type no nvme
+                  - message: >-
+                      a disk of type nvme must not set path, and a disk of another type must not set
+                      nvme
                     rule: "self.type == 'nvme' ? !has(self.path) : !has(self.nvme)"
-                  - message: only a file is made with a size
+                  - message: size can only be set for a disk of type file
                     rule: self.type == 'file' || !has(self.size) || self.size == 0
                   - message: "evictionRequested needs allowScheduling: false"
                     rule: "!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling"
-                description: The disks to use, by a name of your choice.
+                description: Disks of the node, by a name of your choice.
                 maxProperties: 128
                 type: object
               evictionRequested:
-                description: Whether the copies on all its disks are to be moved to other nodes.
+                description: "Whether to move all replicas on this node to other nodes. Requires `allowScheduling: false`."
                 type: boolean
               tags:
-                description: Tags that volumes can ask for with `nodeSelector`.
+                description: Tags that a volume's `nodeSelector` can match.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -168,7 +172,9 @@ spec:
                 maxItems: 64
                 type: array
               zone:
-                description: "What it may fail together with: a rack, a room, an availability zone. Nodes without one are all in the same."
+                description: |-
+                  Failure domain of the node, such as a rack or an availability zone. Defaults to the node's Kubernetes zone
+                  label. All nodes without a zone count as one zone.
                 maxLength: 63
                 type: string
             type: object
@@ -176,36 +182,36 @@ spec:
             - message: "evictionRequested needs allowScheduling: false"
               rule: "!has(self.evictionRequested) || !self.evictionRequested || !self.allowScheduling"
           status:
-            description: What the node is.
+            description: Observed state of the node.
             nullable: true
             properties:
               agentAddress:
                 description: "`ip:port` of the node's agent."
                 type: string
               conditions:
-                description: Facts about the node.
+                description: Conditions of the node.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -221,41 +227,43 @@ spec:
                 x-kubernetes-list-type: map
               diskStatus:
                 additionalProperties:
-                  description: What is known of a disk. All sizes are in bytes.
+                  description: Observed state of a disk. All sizes are in bytes.
                   properties:
                     blockSize:
-                      description: Bytes of a block of its lvols. Copies need 4096.
+                      description: Block size of the disk's lvols, in bytes. Replicas require 4096.
                       format: int32
                       minimum: 0.0
                       type: integer
                     clusterSize:
-                      description: "Bytes of a cluster: copies take whole ones."
+                      description: >-
+                        Cluster size of the lvstore, in bytes. Replicas allocate space in whole
+                        clusters.
                       format: int64
                       type: integer
                     conditions:
-                      description: Facts about the disk.
+                      description: Conditions of the disk.
                       items:
-                        description: A fact about the object, with its reason.
+                        description: One aspect of the object's current state.
                         properties:
                           lastTransitionTime:
-                            description: When the status last changed.
+                            description: Time at which the status last changed.
                             format: date-time
                             type: string
                           message:
-                            description: One sentence for people.
+                            description: Human-readable explanation of the status.
                             type: string
                           reason:
-                            description: One CamelCase word for the cause, meant for programs.
+                            description: Machine-readable reason for the status, in CamelCase.
                             type: string
                           status:
-                            description: Whether the fact holds.
+                            description: "Status of the condition: True, False or Unknown."
                             enum:
                             - "True"
                             - "False"
                             - Unknown
                             type: string
                           type:
-                            description: Name of the fact, in CamelCase.
+                            description: Type of the condition, in CamelCase.
                             maxLength: 64
                             minLength: 1
                             type: string
@@ -270,10 +278,10 @@ spec:
                       - type
                       x-kubernetes-list-type: map
                     device:
-                      description: Identity of the device that is there; empty when it has none of its own.
+                      description: Identity of the underlying device. Empty if the device has none.
                       type: string
                     diskUUID:
-                      description: UUID of the disk's lvstore; another one means another disk.
+                      description: UUID of the disk's lvstore, which identifies the disk.
                       type: string
                     fileSystem:
                       description: Space of the file system under a disk file; absent for other types of disk.
@@ -292,29 +300,33 @@ spec:
                       - size
                       type: object
                     fingerprint:
-                      description: Fingerprint of what the device holds, when that keeps it from being formatted.
+                      description: |-
+                        Fingerprint of the existing data that prevents the device from being formatted. Copy it to the disk's `erase`
+                        field to erase the data.
                       type: string
                     foundUUID:
-                      description: UUID of the lvstore that was found at that place, while the disk is not ready.
-                      type: string
-                    lvstore:
-                      description: Name of its lvstore.
-                      type: string
-                    noOvercommit:
                       description: >-
-                        Whether no more may be promised than there is, because the node's data plane
-                        reports a full disk as a broken one.
-                      type: boolean
-                    place:
+                        UUID of the lvstore that was found at the disk's location. Set only while the
+                        disk is not ready.
+                      type: string
+                    location:
                       description: >-
                         Path or remote namespace at which the node's agent looks for the disk. It
                         differs from the spec until a change is accepted.
                       type: string
+                    lvstore:
+                      description: Name of the disk's lvstore.
+                      type: string
+                    noOvercommit:
+                      description: |-
+                        Whether over-provisioning is disabled because the node's data plane cannot distinguish a full disk from a failed
+                        one.
+                      type: boolean
                     scheduledReplicas:
                       additionalProperties:
                         format: int64
                         type: integer
-                      description: The copies placed here, with their sizes.
+                      description: Size of each replica scheduled on this disk, by name.
                       type: object
                     storageAvailable:
                       default: 0
@@ -325,7 +337,7 @@ spec:
                       type: integer
                     storageMaximum:
                       default: 0
-                      description: Capacity.
+                      description: Total capacity of the disk.
                       format: int64
                       type: integer
                     storageOrphaned:
@@ -334,7 +346,7 @@ spec:
                       type: integer
                     storageScheduled:
                       default: 0
-                      description: Sum of the sizes of the copies placed here.
+                      description: Total size of the replicas scheduled on this disk.
                       format: int64
                       type: integer
                     storageSnapshots:
@@ -344,7 +356,9 @@ spec:
                       format: int64
                       type: integer
                     storageUnmanaged:
-                      description: What lvols that are no copies of ours may take.
+                      description: >-
+                        Space that unmanaged lvols can occupy. These are lvols that do not belong to
+                        Addax.
                       format: int64
                       type: integer
                     storageUsed:
@@ -353,53 +367,55 @@ spec:
                       type: integer
                     unmanaged:
                       additionalProperties:
-                        description: An lvol on a disk that is no copy of ours.
+                        description: An lvol that does not belong to Addax.
                         properties:
                           size:
-                            description: Its size, in bytes.
+                            description: Size of the lvol, in bytes.
                             format: int64
                             type: integer
                           uuid:
-                            description: Its UUID.
+                            description: UUID of the lvol.
                             maxLength: 36
                             type: string
                         required:
                         - size
                         - uuid
                         type: object
-                      description: Such lvols by name, the first ones. They are counted and never touched.
+                      description: >-
+                        Up to 64 unmanaged lvols, by name. Addax accounts for their space but never
+                        modifies them.
                       maxProperties: 64
                       type: object
                     unmanagedCount:
-                      description: How many such lvols there are.
+                      description: Number of unmanaged lvols.
                       format: int32
                       minimum: 0.0
                       type: integer
                   type: object
-                description: What is known of each disk.
+                description: Status of each disk, by name.
                 maxProperties: 128
                 type: object
               kubernetes:
-                description: What Kubernetes says of the node; absent when it never had one of this name.
+                description: >-
+                  State of the Kubernetes Node with the same name. Unset if there has never been
+                  one.
                 nullable: true
                 properties:
                   cordoned:
-                    description: "Whether it is cordoned: it gets no new copies."
+                    description: Whether the node is cordoned. No new replicas are scheduled on a cordoned node.
                     type: boolean
-                  gone:
-                    description: Whether it was there and has been deleted.
+                  deleted:
+                    description: Whether the Kubernetes Node has been deleted.
                     type: boolean
                   zone:
-                    description: >-
-                      Its label `topology.kubernetes.io/zone`, which holds unless `spec.zone` is
-                      given.
+                    description: Value of the label `topology.kubernetes.io/zone`. `spec.zone` overrides it.
                     type: string
                 type: object
               metricsAddress:
                 description: "Address of the manager's metrics: `IP:PORT`, or `https://IP:PORT` if they are served with TLS."
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               version:
                 description: Version of the manager.
@@ -410,7 +426,7 @@ spec:
         title: Node
         type: object
         x-kubernetes-validations:
-        - message: "a disk can be removed only when its scheduling is disabled and no copies are on it: evict it first"
+        - message: "a disk can be removed only when its scheduling is disabled and it holds no replicas: evict it first"
           rule: "!has(oldSelf.spec.disks) || oldSelf.spec.disks.all(d, (has(self.spec.disks) && d in self.spec.disks) || (!oldSelf.spec.disks[d].allowScheduling && (!has(oldSelf.status) || !has(oldSelf.status.diskStatus) || !(d in oldSelf.status.diskStatus) || !has(oldSelf.status.diskStatus[d].scheduledReplicas) || size(oldSelf.status.diskStatus[d].scheduledReplicas) == 0)))"
     served: true
     storage: true

@@ -24,8 +24,8 @@ spec:
     - jsonPath: .spec.diskID
       name: Disk
       type: string
-    - jsonPath: .status.conditions[?(@.type=='Kept')].reason
-      name: Kept
+    - jsonPath: .status.conditions[?(@.type=='Retained')].reason
+      name: Retained
       type: string
     - jsonPath: .metadata.creationTimestamp
       name: Age
@@ -33,10 +33,10 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Data of a replica that no Replica object speaks of.
+        description: Replica data on a disk that has no Replica object.
         properties:
           spec:
-            description: Where the data is, and what is to become of it.
+            description: Location of the orphaned data, and the action to take on it.
             properties:
               adopt:
                 description: |-
@@ -46,25 +46,25 @@ spec:
               deleteData:
                 default: false
                 description: |-
-                  Whether the data is to be removed. That cannot be undone. The wish is taken back when a volume's record names the
-                  replica, or its node is down.
+                  Set this to permanently delete the data. It is reset, and nothing is deleted, if a volume's membership record
+                  lists the replica or the node is down.
                 type: boolean
               diskID:
-                description: The disk that holds it.
+                description: Disk that holds the data. Immutable.
                 maxLength: 253
                 type: string
                 x-kubernetes-validations:
                 - message: diskID cannot change
                   rule: self == oldSelf
               nodeID:
-                description: The node that holds it.
+                description: Node that holds the data. Immutable.
                 maxLength: 253
                 type: string
                 x-kubernetes-validations:
                 - message: nodeID cannot change
                   rule: self == oldSelf
               volumeName:
-                description: The volume that it was a copy of.
+                description: Name of the volume to which the replica belonged. Immutable.
                 maxLength: 63
                 type: string
                 x-kubernetes-validations:
@@ -76,33 +76,33 @@ spec:
             - volumeName
             type: object
           status:
-            description: What is known of the data.
+            description: Observed state of the orphan.
             nullable: true
             properties:
               conditions:
-                description: Facts about it.
+                description: Conditions of the orphan.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -117,9 +117,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               label:
-                description: >-
-                  The state that the replica stores on its disk; absent until its node could read
-                  the replica.
+                description: Metadata that the replica stores on its disk. Unset until the node has read it.
                 nullable: true
                 properties:
                   description:
@@ -128,30 +126,32 @@ spec:
                     type: string
                   epoch:
                     default: 0
-                    description: Epoch of the last engine that it admitted; 0 if no engine has used it.
+                    description: >-
+                      Epoch of the last engine that the replica admitted, or 0 if no engine has used
+                      it.
                     format: int64
                     maximum: 9007199254740991.0
                     minimum: 0.0
                     type: integer
                   head:
                     default: ""
-                    description: UUID of its head; empty if the volume was never reverted.
+                    description: UUID of the replica's head. Empty if the volume was never reverted.
                     type: string
                   headParent:
                     default: ""
-                    description: UUID of the snapshot at which that head began.
+                    description: UUID of the snapshot from which that head was created.
                     type: string
                   volumeUUID:
                     default: ""
-                    description: UUID of its volume as hosts see it; empty if the disk does not record it.
+                    description: UUID of the volume as hosts see it. Empty if the disk does not record it.
                     type: string
                 type: object
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               size:
                 default: 0
-                description: The largest volume that it has room for, in bytes.
+                description: Capacity of the replica, in bytes.
                 format: int64
                 type: integer
             type: object

@@ -53,22 +53,22 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: What is done to volumes again and again, by a schedule.
+        description: A task that runs on volumes on a schedule, such as taking snapshots.
         properties:
           spec:
-            description: What is to be done, and when.
+            description: Task and schedule of the job.
             properties:
               concurrency:
                 default: 5
-                description: On how many volumes at once.
+                description: Maximum number of volumes processed concurrently. Defaults to 5.
                 format: int32
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
               groups:
                 description: |-
-                  Groups of volumes that the job is for, beside the volumes that name it. `default` is the group of those without
-                  any label for jobs.
+                  Groups of volumes to which the job applies, in addition to the volumes that are labeled with the job itself. The
+                  group `default` contains all volumes without a job or group label.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -78,39 +78,39 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               retain:
-                description: >-
-                  How many snapshots of a volume stay, the newest; 0 for no limit by count. The
-                  newest one always stays.
+                description: |-
+                  Number of most recent snapshots to keep per volume. 0 means no limit by count. The newest snapshot is always
+                  kept.
                 format: int32
                 maximum: 500.0
                 minimum: 0.0
                 type: integer
               retainSeconds:
                 description: >-
-                  How old a snapshot may become, in seconds; 0 for no limit by age. The newest
-                  one always stays.
+                  Maximum age of a snapshot, in seconds. 0 means no limit by age. The newest
+                  snapshot is always kept.
                 format: int64
                 maximum: 3155760000.0
                 minimum: 0.0
                 type: integer
               runNow:
                 description: |-
-                  Asks for a run beside the schedule: any text that was not here before. `status.lastRunNow` has it once the run has
-                  begun.
+                  Set this to a new value to trigger a run outside the schedule. The value is copied to `status.lastRunNow` when the
+                  run starts.
                 maxLength: 64
                 type: string
               schedule:
                 description: |-
-                  When: five fields (minute, hour, day of the month, month, day of the week), or six with the second first, as
-                  cron has them; or `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly`. The condition `Scheduled` says whether
-                  it can be read.
+                  Schedule in cron format (minute, hour, day of month, month, day of week), optionally with a leading field for
+                  seconds. Also accepts `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly`. The `Scheduled` condition
+                  reports whether the schedule is valid.
                 maxLength: 128
                 minLength: 1
                 type: string
                 x-kubernetes-validations:
                 - message: >-
-                    schedule must have five fields, or six with the second first, with one space
-                    between them, such as '0 3 * * *', or be one of @hourly, @daily, @weekly, @monthly,
+                    schedule must have five fields separated by single spaces, such as '0 3 * * *',
+                    or six with seconds first, or be one of @hourly, @daily, @weekly, @monthly,
                     @yearly
                   rule: >-
                     self.matches('^(@(yearly|annually|monthly|weekly|daily|hourly)|[^ ]+( [^
@@ -118,8 +118,8 @@ spec:
               startingDeadlineSeconds:
                 default: 600
                 description: |-
-                  How late a run may begin on a volume, in seconds. Of the runs that were missed only the latest is made up for,
-                  and only within this time.
+                  Maximum delay with which a run may start on a volume, in seconds. Only the latest missed run is made up, and
+                  only within this deadline. Defaults to 600.
                 format: int64
                 maximum: 604800.0
                 minimum: 1.0
@@ -127,11 +127,11 @@ spec:
               suspend:
                 default: false
                 description: >-
-                  Whether runs are left out for now. Those that were due meanwhile are not made
-                  up for.
+                  Whether scheduled runs are skipped. Skipped runs are not made up when the job
+                  is resumed.
                 type: boolean
               task:
-                description: What is done.
+                description: Task to run on each volume.
                 enum:
                 - snapshot
                 - snapshot-cleanup
@@ -140,7 +140,7 @@ spec:
                 type: string
               timeZone:
                 default: UTC
-                description: The time zone of the schedule, as `Europe/Vienna`.
+                description: IANA time zone of the schedule, such as `Europe/Vienna`. Defaults to `UTC`.
                 maxLength: 64
                 minLength: 1
                 type: string
@@ -149,55 +149,55 @@ spec:
             - task
             type: object
             x-kubernetes-validations:
-            - message: "retain or retainSeconds must be given with this task: it says which snapshots stay"
+            - message: >-
+                retain or retainSeconds must be given with this task, to specify which
+                snapshots are kept
               rule: >-
                 self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) &&
                 self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)
             - message: >-
-                retain and retainSeconds mean nothing to snapshot-cleanup, which deletes only
-                what nobody keeps any more
+                retain and retainSeconds do not apply to snapshot-cleanup, which deletes only
+                lost snapshots and those of deleted jobs
               rule: >-
                 self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) &&
                 (!has(self.retainSeconds) || self.retainSeconds == 0))
             - message: >-
-                retain and retainSeconds mean nothing to filesystem-trim, which deletes no
+                retain and retainSeconds do not apply to filesystem-trim, which deletes no
                 snapshots
               rule: >-
                 self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) &&
                 (!has(self.retainSeconds) || self.retainSeconds == 0))
           status:
-            description: How far the job is.
+            description: Observed state of the job.
             nullable: true
             properties:
-              lastStartTime:
-                description: When the latest run began.
-                format: date-time
-                nullable: true
+              activeSchedule:
+                description: Active schedule and its time zone. Unset if no schedule is active.
                 type: string
               conditions:
-                description: Facts about the job.
+                description: Conditions of the job.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -211,40 +211,42 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
-              following:
-                description: The schedule that is followed, with its time zone; absent when none is.
+              lastRunNow:
+                description: Latest value of `spec.runNow` for which a run has started.
+                maxLength: 64
                 type: string
-              processedUntil:
-                description: What was due until then has been begun, or left out.
+              lastScheduleTime:
+                description: Time at which the latest run was due.
+                format: date-time
+                nullable: true
+                type: string
+              lastStartTime:
+                description: Time at which the latest run started.
                 format: date-time
                 nullable: true
                 type: string
               nextScheduleTime:
-                description: When the next run is due.
+                description: Time at which the next run is due.
                 format: date-time
                 nullable: true
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
-              lastRunNow:
-                description: The latest `spec.runNow` for which a run has begun.
-                maxLength: 64
+              processedUntil:
+                description: Time up to which all due runs have been started or skipped.
+                format: date-time
+                nullable: true
                 type: string
               run:
-                description: Number of the latest run; 0 before the first.
+                description: Number of the latest run, or 0 before the first one.
                 format: int32
                 maximum: 2000000000.0
                 minimum: 0.0
                 type: integer
-              lastScheduleTime:
-                description: When the latest run was due.
-                format: date-time
-                nullable: true
-                type: string
             type: object
             x-kubernetes-validations:
-            - message: run never falls
+            - message: run must not decrease
               rule: "!has(oldSelf.run) || (has(self.run) && self.run >= oldSelf.run)"
         required:
         - spec
@@ -289,22 +291,22 @@ spec:
     name: v1preview
     schema:
       openAPIV3Schema:
-        description: What is done to volumes again and again, by a schedule.
+        description: A task that runs on volumes on a schedule, such as taking snapshots.
         properties:
           spec:
-            description: What is to be done, and when.
+            description: Task and schedule of the job.
             properties:
               concurrency:
                 default: 5
-                description: On how many volumes at once.
+                description: Maximum number of volumes processed concurrently. Defaults to 5.
                 format: int32
                 maximum: 1000.0
                 minimum: 1.0
                 type: integer
               groups:
                 description: |-
-                  Groups of volumes that the job is for, beside the volumes that name it. `default` is the group of those without
-                  any label for jobs.
+                  Groups of volumes to which the job applies, in addition to the volumes that are labeled with the job itself. The
+                  group `default` contains all volumes without a job or group label.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -314,20 +316,20 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               retention:
-                description: Which snapshots stay.
+                description: Snapshot retention policy.
                 properties:
                   count:
-                    description: >-
-                      How many snapshots of a volume stay, the newest; 0 for no limit by count. The
-                      newest one always stays.
+                    description: |-
+                      Number of most recent snapshots to keep per volume. 0 means no limit by count. The newest snapshot is always
+                      kept.
                     format: int32
                     maximum: 500.0
                     minimum: 0.0
                     type: integer
                   seconds:
                     description: >-
-                      How old a snapshot may become, in seconds; 0 for no limit by age. The newest
-                      one always stays.
+                      Maximum age of a snapshot, in seconds. 0 means no limit by age. The newest
+                      snapshot is always kept.
                     format: int64
                     maximum: 3155760000.0
                     minimum: 0.0
@@ -335,15 +337,15 @@ spec:
                 type: object
               runNow:
                 description: |-
-                  Asks for a run beside the schedule: any text that was not here before. `status.lastRunNow` has it once the run has
-                  begun.
+                  Set this to a new value to trigger a run outside the schedule. The value is copied to `status.lastRunNow` when the
+                  run starts.
                 maxLength: 64
                 type: string
               startingDeadlineSeconds:
                 default: 600
                 description: |-
-                  How late a run may begin on a volume, in seconds. Of the runs that were missed only the latest is made up for,
-                  and only within this time.
+                  Maximum delay with which a run may start on a volume, in seconds. Only the latest missed run is made up, and
+                  only within this deadline. Defaults to 600.
                 format: int64
                 maximum: 604800.0
                 minimum: 1.0
@@ -351,11 +353,11 @@ spec:
               suspend:
                 default: false
                 description: >-
-                  Whether runs are left out for now. Those that were due meanwhile are not made
-                  up for.
+                  Whether scheduled runs are skipped. Skipped runs are not made up when the job
+                  is resumed.
                 type: boolean
               task:
-                description: What is done.
+                description: Task to run on each volume.
                 enum:
                 - snapshot
                 - snapshot-cleanup
@@ -363,27 +365,27 @@ spec:
                 - filesystem-trim
                 type: string
               when:
-                description: When it runs.
+                description: Schedule of the job.
                 properties:
                   cron:
                     description: |-
-                      When: five fields (minute, hour, day of the month, month, day of the week), or six with the second first, as
-                      cron has them; or `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly`. The condition `Scheduled` says whether
-                      it can be read.
+                      Schedule in cron format (minute, hour, day of month, month, day of week), optionally with a leading field for
+                      seconds. Also accepts `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly`. The `Scheduled` condition
+                      reports whether the schedule is valid.
                     maxLength: 128
                     minLength: 1
                     type: string
                     x-kubernetes-validations:
                     - message: >-
-                        schedule must have five fields, or six with the second first, with one space
-                        between them, such as '0 3 * * *', or be one of @hourly, @daily, @weekly, @monthly,
+                        schedule must have five fields separated by single spaces, such as '0 3 * * *',
+                        or six with seconds first, or be one of @hourly, @daily, @weekly, @monthly,
                         @yearly
                       rule: >-
                         self.matches('^(@(yearly|annually|monthly|weekly|daily|hourly)|[^ ]+( [^
                         ]+){4,5})$')
                   timeZone:
                     default: UTC
-                    description: The time zone of the schedule, as `Europe/Vienna`.
+                    description: IANA time zone of the schedule, such as `Europe/Vienna`. Defaults to `UTC`.
                     maxLength: 64
                     minLength: 1
                     type: string
@@ -396,45 +398,43 @@ spec:
             type: object
             x-kubernetes-validations:
             - message: >-
-                retention must be given with the tasks snapshot and snapshot-delete, and with
-                no other
+                retention is required for the tasks snapshot and snapshot-delete, and not
+                allowed for other tasks
               rule: >-
                 (self.task in ['snapshot', 'snapshot-delete']) == (has(self.retention) &&
                 ((has(self.retention.count) && self.retention.count > 0) ||
                 (has(self.retention.seconds) && self.retention.seconds > 0)))
           status:
-            description: How far the job is.
+            description: Observed state of the job.
             nullable: true
             properties:
-              lastStartTime:
-                description: When the latest run began.
-                format: date-time
-                nullable: true
+              activeSchedule:
+                description: Active schedule and its time zone. Unset if no schedule is active.
                 type: string
               conditions:
-                description: Facts about the job.
+                description: Conditions of the job.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -448,40 +448,42 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
-              following:
-                description: The schedule that is followed, with its time zone; absent when none is.
+              lastRunNow:
+                description: Latest value of `spec.runNow` for which a run has started.
+                maxLength: 64
                 type: string
-              processedUntil:
-                description: What was due until then has been begun, or left out.
+              lastScheduleTime:
+                description: Time at which the latest run was due.
+                format: date-time
+                nullable: true
+                type: string
+              lastStartTime:
+                description: Time at which the latest run started.
                 format: date-time
                 nullable: true
                 type: string
               nextScheduleTime:
-                description: When the next run is due.
+                description: Time at which the next run is due.
                 format: date-time
                 nullable: true
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
-              lastRunNow:
-                description: The latest `spec.runNow` for which a run has begun.
-                maxLength: 64
+              processedUntil:
+                description: Time up to which all due runs have been started or skipped.
+                format: date-time
+                nullable: true
                 type: string
               run:
-                description: Number of the latest run; 0 before the first.
+                description: Number of the latest run, or 0 before the first one.
                 format: int32
                 maximum: 2000000000.0
                 minimum: 0.0
                 type: integer
-              lastScheduleTime:
-                description: When the latest run was due.
-                format: date-time
-                nullable: true
-                type: string
             type: object
             x-kubernetes-validations:
-            - message: run never falls
+            - message: run must not decrease
               rule: "!has(oldSelf.run) || (has(self.run) && self.run >= oldSelf.run)"
         required:
         - spec

@@ -36,51 +36,55 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: One copy of a volume, on one disk of one node.
+        description: One instance of a volume's data, on one disk of one node.
         properties:
           spec:
-            description: What the replica should be.
+            description: Desired state of the replica.
             properties:
               adoptLvol:
                 description: >-
-                  The unmanaged lvol of its disk that became its data; see `spec.adoption.lvol`
-                  of the Volume.
+                  Unmanaged lvol on the disk that was adopted as the replica's data. See
+                  `spec.adoption.lvol` of the Volume.
                 maxLength: 63
                 type: string
               confirmLoss:
                 description: |-
-                  Confirms that the deletion of this replica may lose snapshots that no other replica holds. `addax node rm` and
-                  `addax disk remove --force` set it after asking.
+                  Confirms that deleting this replica may lose snapshots that no other replica holds. `addax node rm` and `addax
+                  disk remove --force` set it after the user confirms.
                 type: boolean
-              fullCloneOf:
-                description: >-
-                  UUID of the snapshot that its data begins as, copied from replicas that have
-                  it; then it rests on none. Empty for any other.
-                maxLength: 36
-                type: string
-                x-kubernetes-validations:
-                - message: fullCloneOf cannot change
-                  rule: self == oldSelf
               desireState:
                 default: stopped
-                description: Whether it should run.
+                description: Whether the replica should be running or stopped.
                 enum:
                 - running
                 - stopped
                 type: string
               diskID:
                 description: |-
-                  The disk that holds it, by its name on the node; empty until it has been scheduled. It changes only when the disk is
+                  Name of the disk that holds the replica. Empty until the replica is scheduled. It changes only when the disk is
                   imported under another name.
                 maxLength: 253
                 type: string
               failedAt:
-                description: When the engine put it out of use; empty while it is in use.
+                description: >-
+                  Time at which the engine marked the replica as failed. Unset while the replica
+                  is in use.
                 format: date-time
                 nullable: true
                 type: string
+              fullCloneOf:
+                description: |-
+                  UUID of the source snapshot of a full clone, whose data is copied from other replicas. Empty if the replica is
+                  not a full clone. Immutable.
+                maxLength: 36
+                type: string
+                x-kubernetes-validations:
+                - message: fullCloneOf cannot change
+                  rule: self == oldSelf
               lastFailedAt:
-                description: When it last failed; kept when it is used again.
+                description: >-
+                  Time of the last failure. Unlike `failedAt`, it is kept when the replica is
+                  reused.
                 format: date-time
                 nullable: true
                 type: string
@@ -96,25 +100,25 @@ spec:
                     type: boolean
                 type: object
               lastHealthyAt:
-                description: When it last became in sync.
+                description: Time at which the replica last became in sync.
                 format: date-time
                 nullable: true
                 type: string
               nodeID:
-                description: >-
-                  The node that holds it; empty until it has been scheduled. It changes only when
-                  the disk moves to another node.
+                description: |-
+                  Node that holds the replica. Empty until the replica is scheduled. It changes only when the disk moves to
+                  another node.
                 maxLength: 253
                 type: string
               rebuildRetryCount:
-                description: How often a rebuild of it has failed since it was last in sync.
+                description: Number of failed rebuilds since the replica was last in sync.
                 format: int32
                 minimum: 0.0
                 type: integer
               size:
                 description: >-
-                  The largest volume that it is to have room for, in bytes. How large the volume
-                  is, its record says.
+                  Requested capacity of the replica, in bytes. The volume's actual size is in its
+                  membership record.
                 format: int64
                 minimum: 1048576.0
                 type: integer
@@ -123,13 +127,13 @@ spec:
                   rule: self >= oldSelf
               sources:
                 description: |-
-                  The snapshot that its data begins as, which another replica has on the same disk; then, nearest first, the
-                  snapshots that the data of that replica itself rests on. Empty for a copy that begins empty.
+                  Snapshots that back a linked clone, nearest first: the source snapshot, held by another replica on the same
+                  disk, followed by the snapshots that back that replica. Empty if the replica is not a linked clone. Immutable.
                 items:
                   description: A snapshot of a replica.
                   properties:
                     replica:
-                      description: The replica that has it.
+                      description: Name of the replica that holds the snapshot.
                       maxLength: 63
                       minLength: 1
                       type: string
@@ -148,7 +152,7 @@ spec:
                 - message: sources cannot change
                   rule: self == oldSelf
               volumeName:
-                description: The volume it is a copy of.
+                description: Name of the volume to which the replica belongs. Immutable.
                 maxLength: 52
                 minLength: 1
                 type: string
@@ -160,11 +164,11 @@ spec:
             - volumeName
             type: object
           status:
-            description: What the replica is.
+            description: Observed state of the replica.
             nullable: true
             properties:
               address:
-                description: Where an engine connects.
+                description: NVMe/TCP address to which the engine connects.
                 nullable: true
                 properties:
                   nqn:
@@ -190,29 +194,29 @@ spec:
                 minimum: 0.0
                 type: integer
               conditions:
-                description: Facts about the replica.
+                description: Conditions of the replica.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -227,15 +231,15 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               copying:
-                description: The snapshot that it is getting from other replicas now.
+                description: Progress of the snapshot that is currently being copied from other replicas.
                 nullable: true
                 properties:
                   message:
-                    description: Why it does not go on.
+                    description: Reason why copying is stalled.
                     type: string
                   percent:
                     default: 0
-                    description: How much of the volume was gone through, in percent.
+                    description: Percentage of the volume that has been processed.
                     format: int32
                     maximum: 100.0
                     minimum: 0.0
@@ -249,7 +253,7 @@ spec:
                 type: object
               currentState:
                 default: stopped
-                description: What is known of it.
+                description: Current state of the replica.
                 enum:
                 - stopped
                 - starting
@@ -260,20 +264,20 @@ spec:
                 type: string
               diskUUID:
                 description: >-
-                  UUID of the lvstore in which it last ran. The replica follows this lvstore when
-                  the disk moves.
+                  UUID of the lvstore in which the replica last ran. The replica follows this
+                  lvstore when the disk moves.
                 type: string
               fresh:
                 description: >-
-                  Whether no engine has ever used it, so that it holds no data of any volume;
-                  absent until its agent has said so.
+                  Whether no engine has ever used the replica, so that it holds no volume data.
+                  Unset until its agent reports it.
                 nullable: true
                 type: boolean
               instanceManagerName:
-                description: The instance manager that runs it.
+                description: Name of the InstanceManager that runs the replica.
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               rollback:
                 description: >-
@@ -325,38 +329,40 @@ spec:
                 type: object
               size:
                 description: >-
-                  The largest volume that it has room for, in bytes, as its agent told last; 0
-                  until then.
+                  Capacity of the replica, in bytes, as last reported by its agent. 0 until the
+                  first report.
                 format: int64
                 minimum: 0.0
                 type: integer
               snapshots:
                 additionalProperties:
-                  description: What a replica has under the name of a snapshot.
+                  description: State of a snapshot on one replica.
                   properties:
                     allocatedBytes:
                       default: 0
-                      description: Bytes that it alone holds.
+                      description: Space that only this snapshot occupies, in bytes.
                       format: int64
                       minimum: 0.0
                       type: integer
                     copied:
-                      description: "Whether it missed the snapshot and got it whole from others: then it has it, whatever the record lists."
+                      description: |-
+                        Whether the replica missed the snapshot and later received it in full from other replicas. If so, the snapshot
+                        is valid on this replica even if the membership record does not list it.
                       type: boolean
                     deletionError:
-                      description: Why the last attempt to delete the snapshot from this replica failed.
+                      description: Error of the last attempt to delete the snapshot from this replica.
                       type: string
                   type: object
-                description: >-
-                  What it has under names of snapshots, as its agent told last; whether it
-                  counts, the Snapshot objects say.
+                description: |-
+                  Snapshots found on the replica, by UUID, as last reported by its agent. The Snapshot objects determine which of
+                  them are valid.
                 maxProperties: 1024
                 nullable: true
                 type: object
               source:
                 description: |-
-                  UUID of the snapshot that its data began as, as its agent has told; empty for one that began empty, or is not
-                  made yet.
+                  UUID of the snapshot from which the replica was cloned, as reported by its agent. Empty if the replica is not a
+                  clone or has not been created yet.
                 maxLength: 36
                 type: string
             type: object

@@ -15,13 +15,13 @@ spec:
   scope: Namespaced
   versions:
   - additionalPrinterColumns:
-    - description: the one that holds
+    - description: effective value
       jsonPath: .status.value
       name: Value
       type: string
-    - description: empty for the default
+    - description: configured value; empty for the default
       jsonPath: .spec.value
-      name: Chosen
+      name: Requested
       type: string
     - jsonPath: .status.applied
       name: Applied
@@ -37,39 +37,39 @@ spec:
     schema:
       openAPIV3Schema:
         description: >-
-          A value that holds for the whole cluster. The object's name is the setting's
-          name.
+          A cluster-wide configuration value. The name of the object is the name of the
+          setting.
         properties:
           spec:
-            description: A value that holds for the whole cluster.
+            description: Desired value of the setting.
             properties:
               value:
                 default: ""
-                description: The value, as text; empty for the default.
+                description: Value of the setting, as a string. If empty, the default applies.
                 maxLength: 4096
                 type: string
             type: object
           status:
-            description: What became of the value.
+            description: Observed state of the setting.
             nullable: true
             properties:
               applied:
                 default: false
-                description: Whether the chosen value is in effect everywhere.
+                description: Whether the configured value has taken effect on all nodes.
                 type: boolean
               fromConfigMap:
-                description: >-
-                  What the ConfigMap `addax-settings` said last. It is chosen when it changes; a
-                  later choice by hand holds until then.
+                description: |-
+                  Last value read from the ConfigMap `addax-settings`. The ConfigMap's value is applied whenever it changes, so a
+                  manual change lasts until then.
                 type: string
               message:
-                description: Why it is not, or what it waits for.
+                description: Reason why the value has not taken effect yet.
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               value:
-                description: "The value that holds: the chosen one if it is allowed, else the default."
+                description: "Effective value: `spec.value` if it is set and valid, and otherwise the default."
                 maxLength: 4096
                 type: string
             type: object
@@ -132,8 +132,8 @@ spec:
             evict-all, always-allow, or empty for the default
           rule: >-
             self.metadata.name != 'node-drain-policy' || !has(self.spec.value) ||
-            self.spec.value == '' || self.spec.value in ['block-if-last-replica', 'evict-last-replica',
-            'evict-all', 'always-allow']
+            self.spec.value == '' || self.spec.value in ['block-if-last-replica',
+            'evict-last-replica', 'evict-all', 'always-allow']
         - message: >-
             node-drain-timeout-seconds must be a whole number from 1 to 604800, or empty
             for the default

@@ -24,12 +24,12 @@ spec:
     - jsonPath: .status.parent
       name: Parent
       type: string
-    - description: what it alone holds, in bytes
+    - description: bytes that only this snapshot occupies
       jsonPath: .status.allocatedBytes
       name: Allocated
       type: integer
     - jsonPath: .status.createdAt
-      name: Taken
+      name: Created
       type: date
     - jsonPath: .metadata.creationTimestamp
       name: Age
@@ -37,21 +37,23 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: What a volume held at one moment, on every copy that was in sync then.
+        description: >-
+          The contents of a volume at one point in time, stored on every replica that was
+          in sync at that time.
         properties:
           spec:
-            description: What the snapshot should be.
+            description: Desired state of the snapshot.
             properties:
               adoptedUUID:
                 description: "Set by adoption: the UUID of a snapshot that the replicas already hold. No new snapshot is taken for this object."
                 maxLength: 36
                 type: string
               description:
-                description: What it is for, in the words of whoever asked for it.
+                description: Free-form description of the snapshot.
                 maxLength: 256
                 type: string
               volume:
-                description: The volume.
+                description: Name of the volume. Immutable.
                 maxLength: 52
                 minLength: 1
                 type: string
@@ -62,13 +64,13 @@ spec:
             - volume
             type: object
           status:
-            description: What the snapshot is.
+            description: Observed state of the snapshot.
             nullable: true
             properties:
               abandoned:
                 description: >-
-                  UUIDs of the last attempts that came to nothing. Whatever replicas have under
-                  these names is deleted.
+                  UUIDs of the most recent failed attempts. Any data that replicas hold under
+                  these UUIDs is deleted.
                 items:
                   maxLength: 36
                   minLength: 1
@@ -76,23 +78,25 @@ spec:
                 maxItems: 16
                 type: array
               allocatedBytes:
-                description: Bytes that it alone holds, on the replica where these are most.
+                description: "Space that only this snapshot occupies, in bytes: the maximum over all replicas."
                 format: int64
                 minimum: 0.0
                 type: integer
               attempt:
-                description: The attempt that is under way, or whose outcome is not known yet.
+                description: Attempt that is in progress, or whose outcome is not known yet.
                 nullable: true
                 properties:
                   afterVersion:
                     default: 0
-                    description: Version of the volume's snapshot tree when it began.
+                    description: Version of the volume's snapshot tree when the attempt started.
                     format: int64
                     maximum: 9007199254740991.0
                     minimum: 0.0
                     type: integer
                   uuid:
-                    description: "Its name, never used again: that of the snapshot, if it becomes one."
+                    description: >-
+                      Unique UUID of the attempt. It becomes the snapshot's UUID if the attempt
+                      succeeds.
                     maxLength: 36
                     minLength: 36
                     type: string
@@ -100,35 +104,35 @@ spec:
                 - uuid
                 type: object
               attempts:
-                description: How many attempts were begun.
+                description: Number of attempts that have been started.
                 format: int32
                 maximum: 1000000000.0
                 minimum: 0.0
                 type: integer
               conditions:
-                description: Facts about the snapshot.
+                description: Conditions of the snapshot.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -143,7 +147,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               createdAt:
-                description: When it was seen in the record.
+                description: Time at which the snapshot was first observed in the membership record.
                 format: date-time
                 nullable: true
                 type: string
@@ -154,80 +158,80 @@ spec:
                 minimum: 0.0
                 type: integer
               error:
-                description: Why the last attempt came to nothing.
+                description: Error of the last failed attempt.
                 type: string
               head:
                 description: >-
-                  UUID of the head that the volume had then; empty when it was never reverted
-                  before.
+                  UUID of the volume's head when the snapshot was taken. Empty if the volume had
+                  never been reverted.
                 maxLength: 63
                 type: string
               headParent:
-                description: UUID of the snapshot that this head began as.
+                description: UUID of the snapshot from which that head was created.
                 maxLength: 63
                 type: string
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               parent:
-                description: The snapshot before it, by name; empty for the oldest one that there is.
+                description: Name of the parent snapshot. Empty for the oldest snapshot.
                 maxLength: 63
                 type: string
               ready:
                 default: false
-                description: Whether it was taken, and a replica has it.
+                description: Whether the snapshot was taken and at least one replica holds it.
                 type: boolean
               replicas:
                 additionalProperties:
-                  description: A replica that has a snapshot.
+                  description: A replica that holds a snapshot.
                   properties:
                     allocatedBytes:
                       default: 0
-                      description: Bytes that the snapshot alone holds there.
+                      description: Space that only this snapshot occupies on the replica, in bytes.
                       format: int64
                       minimum: 0.0
                       type: integer
-                    seen:
+                    reported:
                       default: false
-                      description: >-
-                        Whether the replica's agent has told of it. The record names replicas before
-                        their agents do.
+                      description: |-
+                        Whether the replica's agent has reported the snapshot. The membership record lists a replica before its agent
+                        does.
                       type: boolean
                   type: object
-                description: The replicas that have it.
+                description: Replicas that hold the snapshot, by name.
                 maxProperties: 40
                 type: object
               retryAt:
-                description: When the next attempt may begin.
+                description: Earliest time of the next attempt.
                 format: date-time
                 nullable: true
                 type: string
               size:
-                description: Size of the volume when it was taken, in bytes.
+                description: Size of the volume when the snapshot was taken, in bytes.
                 format: int64
                 minimum: 0.0
                 type: integer
               treeVersion:
-                description: Version of the volume's snapshot tree that names it first.
+                description: First version of the volume's snapshot tree that contains the snapshot.
                 format: int64
                 maximum: 9007199254740991.0
                 minimum: 0.0
                 type: integer
               uuid:
                 description: >-
-                  Its identity, the same on every replica; absent until the volume's record has
-                  named it.
+                  UUID of the snapshot, which is the same on every replica. Unset until the
+                  volume's membership record lists it.
                 maxLength: 36
                 type: string
             type: object
             x-kubernetes-validations:
-            - message: uuid, once there, stays as it is
+            - message: uuid cannot change once it is set
               rule: "!has(oldSelf.uuid) || (has(self.uuid) && self.uuid == oldSelf.uuid)"
-            - message: only a snapshot with a uuid is ready
+            - message: ready requires uuid to be set
               rule: "!has(self.ready) || !self.ready || has(self.uuid)"
-            - message: there are no attempts once the snapshot was taken
+            - message: attempt must be unset once the snapshot was taken
               rule: "!has(self.uuid) || !has(self.attempt)"
-            - message: attempts never falls
+            - message: attempts must not decrease
               rule: "!has(oldSelf.attempts) || (has(self.attempts) && self.attempts >= oldSelf.attempts)"
         required:
         - spec

@@ -27,51 +27,53 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: The state and the logs of all data planes at one time.
+        description: A request to collect the state and logs of all data planes.
         properties:
           spec:
-            description: What is asked for.
+            description: Parameters of the support bundle.
             properties:
               description:
-                description: What has happened.
+                description: Description of the problem.
                 maxLength: 1024
                 type: string
               ttlSeconds:
                 default: 86400
-                description: Seconds after which a bundle that is ready is deleted.
+                description: >-
+                  Time, in seconds, after which a completed bundle is deleted. Defaults to 86400
+                  (one day).
                 format: int64
                 maximum: 2592000.0
                 minimum: 1.0
                 type: integer
             type: object
           status:
-            description: How far it is.
+            description: Observed state of the support bundle.
             nullable: true
             properties:
               conditions:
-                description: Facts about it.
+                description: Conditions of the support bundle.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -86,12 +88,12 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               parts:
                 additionalProperties:
                   type: string
-                description: The ConfigMaps with the nodes' parts, by the nodes' names.
+                description: Name of the ConfigMap with each node's data, by node name.
                 type: object
             type: object
         required:

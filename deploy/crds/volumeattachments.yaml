@@ -24,25 +24,29 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Who wants a volume attached, and where. It has the volume's name.
+        description: >-
+          The attachment requests for a volume. The object has the same name as the
+          volume.
         properties:
           spec:
-            description: Who wants the volume, and where.
+            description: Attachment requests for the volume.
             properties:
               tickets:
                 additionalProperties:
-                  description: A wish to have the volume attached to a node.
+                  description: A request to attach the volume to a node.
                   properties:
                     nodeID:
-                      description: The node wanted.
+                      description: Node to which the volume should be attached.
                       maxLength: 253
                       minLength: 1
                       type: string
                     parameters:
-                      description: More about the wish.
+                      description: Host access parameters of the ticket.
                       properties:
                         allowedHosts:
-                          description: NQNs of the hosts that may connect while this ticket holds the volume.
+                          description: >-
+                            NQNs of the hosts that are allowed to connect while the volume is attached for
+                            this ticket.
                           items:
                             maxLength: 223
                             minLength: 1
@@ -50,15 +54,15 @@ spec:
                           maxItems: 64
                           type: array
                         hostSecret:
-                          description: >-
-                            The Secret with the keys that these hosts have to show, unless the volume's
-                            `hostSecrets` names another one.
+                          description: |-
+                            Name of the Secret with which these hosts must authenticate. An entry in the volume's `hostSecrets` takes
+                            precedence.
                           maxLength: 253
                           pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                           type: string
                       type: object
                     type:
-                      description: Who asks; it decides the priority.
+                      description: Type of the requester, which determines the ticket's priority.
                       enum:
                       - api
                       - csi-attacher
@@ -69,11 +73,11 @@ spec:
                   - nodeID
                   - type
                   type: object
-                description: The wishes, by a name that their requester chose.
+                description: Attachment tickets, by a name that the requester chooses.
                 maxProperties: 64
                 type: object
               volume:
-                description: The volume.
+                description: Name of the volume. Immutable.
                 maxLength: 52
                 minLength: 1
                 type: string
@@ -84,33 +88,33 @@ spec:
             - volume
             type: object
           status:
-            description: What became of the wishes.
+            description: Observed state of the attachment requests.
             nullable: true
             properties:
               conditions:
-                description: Facts about the attachment.
+                description: Conditions of the attachment.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -125,21 +129,21 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
               tickets:
                 additionalProperties:
-                  description: What became of a ticket.
+                  description: Status of an attachment ticket.
                   properties:
                     message:
-                      description: Why not, or since when it waits for what.
+                      description: Reason why the ticket is not satisfied.
                       type: string
                     satisfied:
                       default: false
-                      description: Whether the volume is attached as the ticket asks.
+                      description: Whether the volume is attached as the ticket requests.
                       type: boolean
                   type: object
-                description: What became of each ticket.
+                description: Status of each ticket, by name.
                 maxProperties: 64
                 type: object
             type: object

@@ -21,18 +21,18 @@ spec:
     - jsonPath: .status.robustness
       name: Robustness
       type: string
-    - description: in bytes, as hosts see it
-      jsonPath: .status.config.size
+    - description: Current size of the volume
+      jsonPath: .status.display.size
       name: Size
-      type: integer
-    - description: bytes that one replica occupies, including snapshots
-      jsonPath: .status.usedBytes
+      type: string
+    - description: Space that one replica occupies, including snapshots
+      jsonPath: .status.display.used
       name: Used
-      type: integer
+      type: string
     - jsonPath: .spec.numberOfReplicas
       name: Replicas
       type: integer
-    - description: where the engine runs
+    - description: node on which the engine runs
       jsonPath: .status.currentNodeID
       name: Node
       type: string
@@ -42,15 +42,15 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: A block device that is kept as several copies on several nodes.
+        description: A block device that is replicated across nodes.
         properties:
           spec:
-            description: What the volume should be.
+            description: Desired state of the volume.
             properties:
               adoption:
                 description: >-
-                  If set, the volume is made from data that is already on disks, and never begins
-                  empty. It cannot change.
+                  If set, the volume is created from data that already exists on disks, and never
+                  starts empty. Immutable.
                 nullable: true
                 properties:
                   lvol:
@@ -88,9 +88,9 @@ spec:
                     type: string
                 type: object
               allowedHosts:
-                description: >-
-                  NQNs of the hosts that may connect, beside those that the winning attachment
-                  ticket names. Nobody else may.
+                description: |-
+                  NQNs of the hosts that are allowed to connect, in addition to those in the active attachment ticket. All other
+                  hosts are denied.
                 items:
                   maxLength: 223
                   minLength: 1
@@ -101,19 +101,22 @@ spec:
               checksums:
                 default: false
                 description: |-
-                  Whether a checksum of every 4 KiB is kept beside the data, so that what a disk has changed is never read and is repaired.
-                  A change holds from the next attachment on; `status.integrity.checksums` says what holds now.
+                  Whether to store a checksum for every 4 KiB block, so that corrupted data is detected and repaired instead of
+                  being returned. A change takes effect at the next attachment; `status.integrity.checksums` shows the current
+                  state.
                 type: boolean
               dataLocality:
                 default: disabled
-                description: Whether a copy is kept on the node that serves the volume.
+                description: >-
+                  Policy for keeping a replica on the node that serves the volume. Defaults to
+                  `disabled`.
                 enum:
                 - disabled
                 - best-effort
                 - strict-local
                 type: string
               diskSelector:
-                description: Tags that a disk must all have to hold a copy.
+                description: Tags that a disk must have to hold a replica. All of them must match.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -122,13 +125,15 @@ spec:
                 type: array
               engineImage:
                 description: |-
-                  The EngineImage of its engine, which then has a process of its own; empty for the node's. An engine that has such
-                  a process changes over while it serves.
+                  EngineImage for the volume's engine, which then runs in a dedicated process. If empty, the node's image is used.
+                  An engine that already has a dedicated process is upgraded live.
                 maxLength: 63
                 type: string
               frontend:
                 default: nvmf
-                description: How hosts reach the volume, from its next attachment on.
+                description: |-
+                  Interface through which hosts access the volume. Defaults to `nvmf`. A change takes effect at the next
+                  attachment.
                 enum:
                 - nvmf
                 - nbd
@@ -142,12 +147,13 @@ spec:
                   pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                   type: string
                 description: |-
-                  By the NQN of a host that may connect, the name of a Secret with the keys that it has to show: `dhchapKey`, and by choice
-                  `dhchapCtrlrKey`, for DH-HMAC-CHAP; `psk` for TLS. Keys that change hold for new connections; those that are there stay.
+                  Maps the NQN of an allowed host to the name of the Secret with which it must authenticate. The Secret holds
+                  `dhchapKey` and optionally `dhchapCtrlrKey` for DH-HMAC-CHAP, and `psk` for TLS. Changed keys apply to new
+                  connections; existing connections are not affected.
                 maxProperties: 64
                 type: object
               isolation:
-                description: Which process the engine of a volume runs in.
+                description: Process in which a volume's engine runs.
                 enum:
                 - node
                 - volume
@@ -156,20 +162,20 @@ spec:
               minInSync:
                 default: 1
                 description: |-
-                  The fewest copies that must have a write before it is acknowledged. With fewer left the volume waits. It cannot
-                  change once the volume is made.
+                  Minimum number of replicas that must have a write before it is acknowledged. If fewer are in sync, writes wait.
+                  Defaults to 1. Immutable once the volume has been created.
                 format: int32
                 maximum: 20.0
                 minimum: 1.0
                 type: integer
               nodeID:
                 description: |-
-                  The node that the volume is to be attached to. The attachment controller writes it from the tickets of the
-                  VolumeAttachment of the same name; empty means detached.
+                  Node to which the volume should be attached, or empty if it should be detached. The attachment controller sets
+                  this field from the tickets of the VolumeAttachment with the same name.
                 maxLength: 253
                 type: string
               nodeSelector:
-                description: Tags that a node must all have to hold a copy.
+                description: Tags that a node must have to hold a replica. All of them must match.
                 items:
                   maxLength: 63
                   minLength: 1
@@ -178,90 +184,90 @@ spec:
                 type: array
               numberOfReplicas:
                 default: 3
-                description: How many copies to keep, 1 to 20.
+                description: Number of replicas, 1 to 20. Defaults to 3.
                 format: int32
                 maximum: 20.0
                 minimum: 1.0
                 type: integer
               offlineReplicaRebuilding:
-                description: >-
-                  Whether copies that it lacks are rebuilt while nobody has it attached; absent
-                  for what the setting of that name says.
+                description: |-
+                  Whether missing replicas are rebuilt while the volume is detached. Defaults to the setting
+                  `offline-replica-rebuilding`.
                 nullable: true
                 type: boolean
               qos:
-                description: Limits on what hosts ask of it. A change holds at once.
+                description: QoS limits on host I/O. A change takes effect immediately.
                 properties:
                   burstSeconds:
                     description: >-
-                      For how many seconds what is not used of these rates is saved up, to be used at
-                      any speed.
+                      Seconds of unused I/O allowance that can accumulate and be spent in a burst
+                      above the limits.
                     format: int32
                     maximum: 3600.0
                     minimum: 0.0
                     type: integer
                   iops:
-                    description: Reads and writes in a second.
+                    description: Maximum combined read and write operations per second.
                     format: int32
                     maximum: 100000000.0
                     minimum: 0.0
                     type: integer
                   mibPerSecond:
-                    description: MiB that are read and written in a second.
+                    description: Maximum combined read and write throughput, in MiB/s.
                     format: int32
                     maximum: 1000000.0
                     minimum: 0.0
                     type: integer
                   readIops:
-                    description: Reads in a second.
+                    description: Maximum read operations per second.
                     format: int32
                     maximum: 100000000.0
                     minimum: 0.0
                     type: integer
                   readMibPerSecond:
-                    description: MiB that are read in a second.
+                    description: Maximum read throughput, in MiB/s.
                     format: int32
                     maximum: 1000000.0
                     minimum: 0.0
                     type: integer
                   writeIops:
-                    description: Writes in a second.
+                    description: Maximum write operations per second.
                     format: int32
                     maximum: 100000000.0
                     minimum: 0.0
                     type: integer
                   writeMibPerSecond:
-                    description: MiB that are written in a second.
+                    description: Maximum write throughput, in MiB/s.
                     format: int32
                     maximum: 1000000.0
                     minimum: 0.0
                     type: integer
                 type: object
               recovery:
-                description: >-
-                  What an operator asks to be done to the record, once. The answer is in
-                  `status.recoveries` under its id.
+                description: |-
+                  One-time request for a recovery operation on the membership record. The result appears in `status.recoveries`
+                  with the same ID.
                 nullable: true
                 properties:
                   action:
-                    description: What is asked for.
+                    description: Operation to perform.
                     enum:
                     - forceOpen
                     - recover
                     - purge
                     type: string
                   confirm:
-                    description: The volume's name once more, typed by the one who answers for what is lost.
+                    description: Name of the volume, as confirmation that the requester accepts any data loss.
                     maxLength: 63
                     minLength: 1
                     type: string
                   id:
-                    description: Names the request; another one for every request.
+                    description: Unique ID of the request. Use a new ID for each request.
                     maxLength: 64
                     minLength: 1
                     type: string
                   lost:
-                    description: Copies that will not come back and are done without; with recover.
+                    description: Permanently lost replicas to exclude. Applies only to `recover`.
                     items:
                       maxLength: 63
                       minLength: 1
@@ -269,15 +275,15 @@ spec:
                     maxItems: 40
                     type: array
                   notAfter:
-                    description: When the request is no longer meant.
+                    description: Time after which the request is no longer executed.
                     format: date-time
                     type: string
                   replica:
-                    description: The copy that it is about; with forceOpen and purge.
+                    description: Name of the target replica. Required for `forceOpen` and `purge`.
                     maxLength: 63
                     type: string
                   requestedBy:
-                    description: Who asks.
+                    description: Identity of the requester, which is recorded in the history.
                     maxLength: 256
                     minLength: 1
                     type: string
@@ -289,10 +295,10 @@ spec:
                 - requestedBy
                 type: object
                 x-kubernetes-validations:
-                - message: replica must name the copy that forceOpen or purge is about
+                - message: replica must name the target of forceOpen or purge
                   rule: self.action == 'recover' || (has(self.replica) && self.replica != '')
               replicaAutoBalance:
-                description: Whether copies of a whole, attached volume move to better places.
+                description: Policy for rebalancing the replicas of a healthy, attached volume.
                 enum:
                 - disabled
                 - least-effort
@@ -300,44 +306,45 @@ spec:
                 nullable: true
                 type: string
               replicaDiskSoftAntiAffinity:
-                description: >-
-                  Whether two copies may share a disk when there is no other place; absent for
-                  what the setting of that name says.
+                description: |-
+                  Whether replicas may share a disk if no other disk is eligible. Defaults to the setting
+                  `replica-disk-soft-anti-affinity`.
                 nullable: true
                 type: boolean
               replicaSoftAntiAffinity:
                 default: false
-                description: Whether two copies may share a node when there is no other place.
+                description: Whether replicas may share a node if no other node is eligible.
                 type: boolean
               replicaZoneSoftAntiAffinity:
-                description: >-
-                  Whether two copies may share a zone when there is no other place; absent for
-                  what the setting of that name says.
+                description: |-
+                  Whether replicas may share a zone if no other zone is eligible. Defaults to the setting
+                  `replica-zone-soft-anti-affinity`.
                 nullable: true
                 type: boolean
               reservations:
                 description: |-
-                  Whether hosts can fence each other by NVMe reservations, from its next attachment on. These go with the volume from engine to
-                  engine, so a change of them needs the API server.
+                  Whether NVMe reservations are enabled, with which hosts can fence each other. A change takes effect at the next
+                  attachment. Reservations are stored in the volume's status so that they survive an engine restart; hosts can
+                  change them only while the API server is reachable.
                 type: boolean
               revert:
                 description: >-
-                  A snapshot whose contents the volume is to have again, once. The answer is in
-                  `status.revert` under its id.
+                  One-time request to revert the volume to a snapshot. The result appears in
+                  `status.revert` with the same ID.
                 nullable: true
                 properties:
                   id:
-                    description: Names the request; another one for every request.
+                    description: Unique ID of the request. Use a new ID for each request.
                     maxLength: 64
                     minLength: 1
                     type: string
                   notAfter:
-                    description: When the request is no longer meant.
+                    description: Time after which the revert is no longer started.
                     format: date-time
                     nullable: true
                     type: string
                   snapshot:
-                    description: The snapshot, by name.
+                    description: Name of the snapshot.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -347,41 +354,49 @@ spec:
                 type: object
               size:
                 description: |-
-                  Size in bytes: a multiple of 1 MiB (1048576), from 1 MiB to 64 TiB. It can grow, never shrink; the condition `Expanded`
-                  says what a larger one waits for, and `status.config.size` is the present one.
-                format: int64
+                  Size of the volume: a whole number of `Mi`, `Gi` or `Ti`, such as `10Gi`, or a number of bytes. It must be a multiple of 1 MiB,
+                  from 1 MiB to 64 TiB, and can only be increased. `status.config.size` is the current size, and the `Expanded` condition
+                  explains a pending expansion.
                 maximum: 70368744177664.0
                 minimum: 1048576.0
-                type: integer
+                pattern: ^([0-9]{1,9}(Mi|Gi)|[0-9]{1,6}Ti)$
+                x-kubernetes-int-or-string: true
                 x-kubernetes-validations:
                 - message: size must be a multiple of 1048576 bytes (1 MiB)
-                  rule: self % 1048576 == 0
+                  rule: self == string(self) || self % 1048576 == 0
+                - message: size must be between 1Mi and 64Ti
+                  rule: >-
+                    self != string(self) || !isQuantity(self) ||
+                    !quantity(self).isLessThan(quantity('1Mi')) && !quantity(self).isGreaterThan(quantity('64Ti'))
               snapshotMaxCount:
-                description: >-
-                  How many snapshots it may have; 0 for what the setting `snapshot-max-count`
-                  says.
+                description: Maximum number of snapshots. If 0, the setting `snapshot-max-count` applies.
                 format: int32
                 maximum: 500.0
                 minimum: 0.0
                 type: integer
               snapshotMaxSize:
-                description: When its snapshots hold so many bytes, no more are taken; 0 for no limit.
-                format: int64
+                description: |-
+                  Limit on the total size of the snapshots, in bytes or as a quantity such as `10Gi`. No snapshot is created once the limit is
+                  reached. 0 means no limit.
                 minimum: 0.0
-                type: integer
+                pattern: ^([0-9]{1,9}(Mi|Gi)|[0-9]{1,6}Ti)$
+                x-kubernetes-int-or-string: true
               source:
-                description: What the volume begins as; absent when it begins empty. It cannot change.
+                description: >-
+                  Snapshot from which the volume is cloned. If unset, the volume starts empty.
+                  Immutable.
                 nullable: true
                 properties:
                   full:
                     description: |-
-                      Whether all of it is copied, to any disks, so that the volume does not rest on the snapshot. Absent: its first copies are
-                      clones on the disks that have the snapshot, which is deleted only after them.
+                      Whether to create a full clone, which can be placed on any disks and does not depend on the snapshot. If false,
+                      the first replicas are linked clones on the disks that hold the snapshot, and the snapshot cannot be deleted
+                      while they exist.
                     type: boolean
                   snapshot:
                     description: |-
-                      A snapshot of another volume, by name. The size must be at least that of the snapshot; what is beyond reads as
-                      zeroes.
+                      Name of a snapshot of another volume. The volume must be at least as large as the snapshot; the additional space
+                      reads as zeroes.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -390,23 +405,25 @@ spec:
                 type: object
               trim:
                 description: |-
-                  Have its mounted file systems give back what they do not use, once: any text that was not here before. `status.trim`
-                  answers under it.
+                  Set this to a new value to trim the volume's mounted file systems once. The result appears in `status.trim` with
+                  this value as its ID.
                 maxLength: 64
                 type: string
               verify:
-                description: >-
-                  Compare all copies with their checksums, once. `status.integrity.verify`
-                  answers under the same id.
+                description: |-
+                  One-time request to verify all replicas against their checksums. The result appears in `status.integrity.verify`
+                  with the same ID.
                 nullable: true
                 properties:
                   bytesPerSecond:
-                    description: Most bytes of the volume in a second; 0 for as fast as hosts hardly notice.
+                    description: >-
+                      Rate limit, in bytes of the volume per second. With 0, the rate adapts to keep
+                      the impact on host I/O low.
                     format: int64
                     minimum: 0.0
                     type: integer
                   id:
-                    description: Names the request; another one for every request.
+                    description: Unique ID of the request. Use a new ID for each request.
                     maxLength: 64
                     minLength: 1
                     type: string
@@ -416,11 +433,11 @@ spec:
               writeThrough:
                 default: false
                 description: |-
-                  Whether every write is durable on all copies before it is acknowledged, also on disks with volatile caches. Hosts then go
-                  on after all copies have lost power. It cannot change.
+                  Whether every write is durable on all replicas before it is acknowledged, even on disks with volatile caches.
+                  Hosts can then resume I/O after all replicas have lost power. Immutable.
                 type: boolean
                 x-kubernetes-validations:
-                - message: "writeThrough cannot change: hosts rely on it for what they have written"
+                - message: "writeThrough cannot change: hosts rely on it for the durability of earlier writes"
                   rule: self == oldSelf
             required:
             - size
@@ -428,13 +445,13 @@ spec:
             x-kubernetes-validations:
             - message: minInSync must not be above numberOfReplicas
               rule: self.minInSync <= self.numberOfReplicas
-            - message: "engineImage needs a process for the volume alone: isolation cannot be node"
+            - message: "engineImage requires a dedicated process: isolation cannot be node"
               rule: "!has(self.engineImage) || self.engineImage == '' || !has(self.isolation) || self.isolation == 'volume'"
-            - message: "hostSecrets needs frontend: nvmf; who may use another one is up to the permissions of its file"
+            - message: "hostSecrets needs frontend: nvmf; access to a node-local frontend is controlled by file permissions"
               rule: self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)
             - message: "dataLocality strict-local needs numberOfReplicas: 1"
               rule: self.dataLocality != 'strict-local' || self.numberOfReplicas == 1
-            - message: "source cannot change: it is what the volume began as"
+            - message: source cannot change after the volume is created
               rule: >-
                 has(self.source) == has(oldSelf.source) && (!has(self.source) ||
                 self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) ==
@@ -444,33 +461,33 @@ spec:
                 has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) ||
                 self.adoption == oldSelf.adoption)
           status:
-            description: What the volume is.
+            description: Observed state of the volume.
             nullable: true
             properties:
               conditions:
-                description: Facts about the volume.
+                description: Conditions of the volume.
                 items:
-                  description: A fact about the object, with its reason.
+                  description: One aspect of the object's current state.
                   properties:
                     lastTransitionTime:
-                      description: When the status last changed.
+                      description: Time at which the status last changed.
                       format: date-time
                       type: string
                     message:
-                      description: One sentence for people.
+                      description: Human-readable explanation of the status.
                       type: string
                     reason:
-                      description: One CamelCase word for the cause, meant for programs.
+                      description: Machine-readable reason for the status, in CamelCase.
                       type: string
                     status:
-                      description: Whether the fact holds.
+                      description: "Status of the condition: True, False or Unknown."
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: Name of the fact, in CamelCase.
+                      description: Type of the condition, in CamelCase.
                       maxLength: 64
                       minLength: 1
                       type: string
@@ -486,8 +503,8 @@ spec:
                 x-kubernetes-list-type: map
               config:
                 description: |-
-                  The arbiter record: which copies have every acknowledged write. Only the agent of the engine's node changes it, and
-                  while there is no engine the agent that carries out `spec.recovery`.
+                  Membership record, which lists the replicas that have every acknowledged write. Only the agent on the engine's
+                  node changes it or, while there is no engine, the agent that executes `spec.recovery`.
                 nullable: true
                 properties:
                   checkpoints:
@@ -519,28 +536,34 @@ spec:
                     type: object
                   clean:
                     description: >-
-                      Whether the last engine closed the volume in order, so that all replicas in
-                      sync are equal.
+                      Whether the last engine closed the volume cleanly, so that all in-sync replicas
+                      are identical.
                     type: boolean
                   configNumber:
-                    description: Number of this configuration; every change of the sets raises it.
+                    description: >-
+                      Configuration number, which increases with every change of `inSync` or
+                      `rebuilding`.
                     format: int64
                     maximum: 9007199254740991.0
                     minimum: 1.0
                     type: integer
                   engineIncarnation:
                     default: ""
-                    description: The engine instance that raised the epoch; empty before the first.
+                    description: >-
+                      Incarnation ID of the engine that started this epoch. Empty until the volume is
+                      first opened.
                     maxLength: 64
                     type: string
                   epoch:
-                    description: The epoch, raised by every engine that opens the volume; 0 before the first.
+                    description: >-
+                      Epoch, which increases each time an engine opens the volume. 0 until the volume
+                      is first opened.
                     format: int64
                     maximum: 9007199254740991.0
                     minimum: 0.0
                     type: integer
                   inSync:
-                    description: The replicas that have every acknowledged write; never empty.
+                    description: Replicas that have every acknowledged write. Never empty.
                     items:
                       maxLength: 63
                       minLength: 1
@@ -549,12 +572,14 @@ spec:
                     minItems: 1
                     type: array
                   lineage:
-                    description: "The lineage: new when an operator forces the volume open or the record is rebuilt."
+                    description: >-
+                      Identifier of the volume's history. A forced open or a recovery starts a new
+                      lineage.
                     maxLength: 64
                     minLength: 1
                     type: string
                   minInSync:
-                    description: The fewest replicas in sync with which writes are acknowledged.
+                    description: Minimum number of in-sync replicas required to acknowledge a write.
                     format: int32
                     maximum: 20.0
                     minimum: 1.0
@@ -569,31 +594,31 @@ spec:
                     maxItems: 20
                     type: array
                   size:
-                    description: The size that every replica in sync has, in bytes.
+                    description: Size of the volume on every in-sync replica, in bytes.
                     format: int64
                     minimum: 1048576.0
                     type: integer
                   snapshots:
-                    description: What was recorded of the volume's snapshots.
+                    description: Recorded state of the volume's snapshot tree.
                     properties:
                       head:
                         description: |-
-                          UUID of what the replicas hold since the volume was reverted last; empty when it never was. A replica whose data is
-                          of another head is not this volume.
+                          UUID of the head that the last revert created. Empty if the volume was never reverted. A replica with a
+                          different head does not hold the volume's current data.
                         maxLength: 63
                         type: string
                       headParent:
-                        description: UUID of the snapshot that the volume was reverted to last.
+                        description: UUID of the snapshot to which the volume was last reverted.
                         maxLength: 63
                         type: string
                       last:
                         default: ""
-                        description: UUID of the latest one.
+                        description: UUID of the latest snapshot.
                         maxLength: 63
                         type: string
                       replicas:
                         default: []
-                        description: The replicas that have the latest one.
+                        description: Replicas that hold the latest snapshot.
                         items:
                           maxLength: 63
                           minLength: 1
@@ -602,7 +627,9 @@ spec:
                         type: array
                       version:
                         default: 0
-                        description: How many snapshots were taken so far, and how often the volume was reverted.
+                        description: >-
+                          Version of the snapshot tree, which increases with every snapshot and every
+                          revert.
                         format: int64
                         maximum: 9007199254740991.0
                         minimum: 0.0
@@ -617,14 +644,16 @@ spec:
                 - size
                 type: object
                 x-kubernetes-validations:
-                - message: epoch never falls
+                - message: epoch must not decrease
                   rule: self.epoch >= oldSelf.epoch
-                - message: configNumber never falls
+                - message: configNumber must not decrease
                   rule: self.configNumber >= oldSelf.configNumber
-                - message: the recorded size never falls
+                - message: the recorded size must not decrease
                   rule: self.size >= oldSelf.size
                 - message: engineIncarnation changes only with a higher epoch
-                  rule: self.engineIncarnation == oldSelf.engineIncarnation || self.epoch > oldSelf.epoch
+                  rule: >-
+                    self.engineIncarnation == oldSelf.engineIncarnation || self.epoch >
+                    oldSelf.epoch
                 - message: a change of inSync or rebuilding must raise configNumber
                   rule: >-
                     (self.inSync == oldSelf.inSync && self.rebuilding == oldSelf.rebuilding) ||
@@ -638,7 +667,7 @@ spec:
                 - message: a replica is either in sync or being rebuilt
                   rule: self.inSync.all(r, !(r in self.rebuilding))
               consistency:
-                description: What an engine promises about acknowledged writes.
+                description: Consistency guarantee that an engine gives for acknowledged writes.
                 enum:
                 - guaranteed
                 - bestEffort
@@ -652,56 +681,35 @@ spec:
                 nullable: true
                 type: string
               currentNodeID:
-                description: >-
-                  The node where the engine runs, or ran last while the volume is not yet
-                  detached.
+                description: Node on which the engine runs, or last ran if the volume is not yet detached.
                 type: string
-              discarded:
-                description: "Copies that were set aside: they are neither used nor removed until an operator purges them."
-                items:
-                  description: "A copy that was set aside: it is neither used nor removed until an operator purges it."
-                  properties:
-                    at:
-                      description: When it was set aside.
-                      format: date-time
-                      type: string
-                    by:
-                      description: The request that did it.
-                      maxLength: 64
-                      minLength: 1
-                      type: string
-                    purging:
-                      description: An operator has asked for its removal.
-                      type: boolean
-                    replica:
-                      description: The copy.
-                      maxLength: 63
-                      minLength: 1
-                      type: string
-                  required:
-                  - at
-                  - by
-                  - replica
-                  type: object
-                maxItems: 40
-                type: array
-              previousReverts:
-                description: |-
-                  The IDs of up to 100 earlier revert requests. A request that reuses one is refused, so that applying an old manifest does
-                  not repeat a revert.
-                items:
-                  type: string
-                maxItems: 100
-                type: array
+              display:
+                description: >-
+                  Rounded sizes for the columns of `kubectl get`. Programs should read
+                  `config.size` and `usedBytes` instead.
+                nullable: true
+                properties:
+                  size:
+                    description: Current size of the volume, such as `10Gi`.
+                    type: string
+                  used:
+                    description: Space that one replica occupies, such as `1.5Gi`.
+                    type: string
+                required:
+                - size
+                - used
+                type: object
               endpoint:
-                description: Where hosts connect, while attached.
+                description: Endpoint to which hosts connect. Set only while the volume is attached.
                 nullable: true
                 properties:
                   nqn:
                     description: NVMe qualified name of the volume's subsystem.
                     type: string
                   path:
-                    description: "In place of these three, where it is on its node: the URI for `nbd`, the device for `ublk`, the socket for `vhost`."
+                    description: |-
+                      Location of a node-local frontend: the URI for `nbd`, the device for `ublk`, or the socket for `vhost`. If it is
+                      set, `nqn`, `traddr` and `trsvcid` are unset.
                     type: string
                   traddr:
                     description: IP address of the listener.
@@ -713,7 +721,7 @@ spec:
                     minimum: 1.0
                     type: integer
                   uuid:
-                    description: UUID of the volume's namespace; it is the same after every attachment.
+                    description: UUID of the volume's namespace. It is stable across attachments.
                     type: string
                 required:
                 - uuid
@@ -728,37 +736,37 @@ spec:
                 nullable: true
                 type: integer
               integrity:
-                description: Whether copies hold what was written.
+                description: Data integrity status of the replicas.
                 nullable: true
                 properties:
                   checksums:
                     default: false
-                    description: Whether checksums are kept and every read is compared with them.
+                    description: Whether checksums are stored and verified on every read.
                     type: boolean
-                  damage:
-                    description: Places that were damaged, found by reads or by verifying, the newest last.
+                  corruptions:
+                    description: Corrupted ranges that reads or verifications have detected, oldest first.
                     items:
-                      description: A place where a copy held something else than was written.
+                      description: A range in which a replica's data was corrupted.
                       properties:
                         length:
-                          description: Bytes.
+                          description: Length of the range, in bytes.
                           format: int64
                           minimum: 0.0
                           type: integer
                         offset:
-                          description: First byte of the volume.
+                          description: Offset of the range in the volume, in bytes.
                           format: int64
                           minimum: 0.0
                           type: integer
                         outcome:
-                          description: What came of it.
+                          description: Outcome of the repair.
                           enum:
                           - repaired
                           - lost
                           - undecided
                           type: string
                         replica:
-                          description: The copy.
+                          description: Name of the replica.
                           maxLength: 63
                           minLength: 1
                           type: string
@@ -771,59 +779,63 @@ spec:
                     maxItems: 32
                     type: array
                   verify:
-                    description: The latest time that all of the volume was compared.
+                    description: Status of the current or most recent verification.
                     nullable: true
                     properties:
-                      startedAt:
-                        description: When it was begun or refused.
-                        format: date-time
-                        nullable: true
-                        type: string
                       bytesPerSecond:
-                        description: Most bytes in a second; 0 for as fast as hosts hardly notice.
+                        description: >-
+                          Rate limit, in bytes per second. With 0, the rate adapts to keep the impact on
+                          host I/O low.
                         format: int64
                         minimum: 0.0
                         type: integer
                       endedAt:
-                        description: When it was over.
+                        description: Time at which the verification ended.
                         format: date-time
                         nullable: true
                         type: string
                       id:
-                        description: The request's name, or one that the schedule gave.
+                        description: ID of the request, or a generated ID for a scheduled verification.
                         maxLength: 64
                         minLength: 1
                         type: string
                       lost:
-                        description: "Bytes that no copy holds as they were written: reads of them fail until they are written again."
+                        description: >-
+                          Number of bytes that are corrupted on all replicas. Reads of them fail until
+                          they are overwritten.
                         format: int64
                         minimum: 0.0
                         type: integer
                       message:
-                        description: "One sentence: what it waits for, or why it was refused."
+                        description: Reason why the verification is waiting or was rejected.
                         maxLength: 2048
                         type: string
                       phase:
-                        description: How far it is.
+                        description: Phase of the verification.
                         enum:
                         - verifying
                         - verified
-                        - refused
+                        - rejected
                         type: string
                       position:
-                        description: Bytes of the volume that were compared, from its beginning on.
+                        description: Number of bytes verified so far, from the start of the volume.
                         format: int64
                         minimum: 0.0
                         type: integer
                       repaired:
-                        description: Bytes that were written anew on a copy.
+                        description: Number of bytes that were repaired on a replica.
                         format: int64
                         minimum: 0.0
                         type: integer
+                      startedAt:
+                        description: Time at which the verification started or was rejected.
+                        format: date-time
+                        nullable: true
+                        type: string
                       undecided:
-                        description: >-
-                          Bytes in which copies differ while nothing tells which one is right, or a copy
-                          has no room for what is right.
+                        description: |-
+                          Number of bytes that differ between replicas and were not repaired, because the correct data cannot be
+                          determined or a replica has no space for it.
                         format: int64
                         minimum: 0.0
                         type: integer
@@ -833,8 +845,8 @@ spec:
                     type: object
                   withoutChecksums:
                     description: >-
-                      Copies that have no room for checksums beside their data, as they are older
-                      than these.
+                      Replicas that have no space for checksums, because their on-disk format
+                      predates them.
                     items:
                       maxLength: 63
                       minLength: 1
@@ -843,17 +855,19 @@ spec:
                     type: array
                 type: object
               kubernetes:
-                description: Who uses it in Kubernetes.
+                description: Kubernetes objects that use the volume.
                 nullable: true
                 properties:
-                  claim:
+                  persistentVolume:
+                    description: Name of the PersistentVolume.
+                    type: string
+                  persistentVolumeClaim:
                     description: The PersistentVolumeClaim, as `namespace/name`.
                     type: string
-                  persistentVolume:
-                    description: The PersistentVolume.
-                    type: string
                   pods:
-                    description: The pods that use the claim on the node where the volume is attached.
+                    description: >-
+                      Pods that use the PersistentVolumeClaim on the node to which the volume is
+                      attached.
                     items:
                       type: string
                     maxItems: 32
@@ -865,10 +879,51 @@ spec:
                   can connect, and a request to attach the volume takes precedence.
                 type: boolean
               ownerID:
-                description: The node whose manager acts on this object.
+                description: Node whose manager reconciles this object.
                 type: string
+              previousReverts:
+                description: |-
+                  IDs of up to 100 earlier revert requests. A request that reuses one is rejected, so that applying an old
+                  manifest does not repeat a revert.
+                items:
+                  type: string
+                maxItems: 100
+                type: array
+              quarantined:
+                description: >-
+                  Quarantined replicas. They are neither used nor deleted until an operator
+                  purges them.
+                items:
+                  description: >-
+                    A quarantined replica. It is neither used nor deleted until an operator purges
+                    it.
+                  properties:
+                    at:
+                      description: Time at which the replica was quarantined.
+                      format: date-time
+                      type: string
+                    by:
+                      description: ID of the request that quarantined the replica.
+                      maxLength: 64
+                      minLength: 1
+                      type: string
+                    purging:
+                      description: Whether an operator has requested its deletion.
+                      type: boolean
+                    replica:
+                      description: Name of the replica.
+                      maxLength: 63
+                      minLength: 1
+                      type: string
+                  required:
+                  - at
+                  - by
+                  - replica
+                  type: object
+                maxItems: 40
+                type: array
               rebuildFailures:
-                description: The latest failed rebuild on each disk, the newest last.
+                description: Latest failed rebuild on each disk, oldest first.
                 items:
                   description: >-
                     A failed rebuild, or a replica that ran out of space. The entry outlives the
@@ -915,51 +970,45 @@ spec:
                   type: object
                 maxItems: 8
                 type: array
-              staleRecord:
-                description: "An engine has found that a copy knows more than the record: that is an old one. A recovery ends the doubt."
-                type: boolean
               recoveries:
-                description: What operators did to the record, the newest last.
+                description: History of recovery operations, oldest first.
                 items:
-                  description: The account of one request.
+                  description: History entry of one recovery request.
                   properties:
                     action:
-                      description: What was asked for.
+                      description: Requested operation.
                       enum:
                       - forceOpen
                       - recover
                       - purge
                       type: string
                     at:
-                      description: When it was carried out or refused.
+                      description: Time at which the request was executed or rejected.
                       format: date-time
                       type: string
-                    discarded:
-                      description: The copies that were set aside, or that were purged.
-                      items:
-                        maxLength: 63
-                        minLength: 1
-                        type: string
-                      maxItems: 40
-                      type: array
+                    eventEmitted:
+                      description: Whether an event has been emitted for this entry.
+                      type: boolean
                     from:
-                      description: The record before; absent when there was none, or when nothing was done.
+                      description: >-
+                        Membership record before the operation. Unset if there was none or nothing was
+                        changed.
                       nullable: true
                       properties:
                         configNumber:
-                          description: Its number.
+                          description: Configuration number of the record.
                           format: int64
                           maximum: 9007199254740991.0
                           minimum: 0.0
                           type: integer
                         epoch:
-                          description: Its epoch.
+                          description: Epoch of the record.
                           format: int64
                           maximum: 9007199254740991.0
                           minimum: 0.0
                           type: integer
                         inSync:
-                          description: The copies in sync.
+                          description: Names of the in-sync replicas.
                           items:
                             maxLength: 63
                             minLength: 1
@@ -967,11 +1016,11 @@ spec:
                           maxItems: 20
                           type: array
                         lineage:
-                          description: Its lineage.
+                          description: Lineage of the record.
                           maxLength: 64
                           type: string
                         rebuilding:
-                          description: The copies that were being rebuilt.
+                          description: Names of the replicas that were being rebuilt.
                           items:
                             maxLength: 63
                             minLength: 1
@@ -985,43 +1034,51 @@ spec:
                       - lineage
                       type: object
                     id:
-                      description: The request's name.
+                      description: ID of the request.
                       maxLength: 64
                       minLength: 1
                       type: string
                     message:
-                      description: "One sentence: what was done, or why not."
+                      description: Description of what was done, or the reason for the rejection.
                       maxLength: 2048
                       type: string
                     outcome:
-                      description: What became of it.
+                      description: Outcome of the request.
                       enum:
                       - done
-                      - refused
+                      - rejected
                       type: string
+                    quarantined:
+                      description: Replicas that were quarantined or purged.
+                      items:
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                      maxItems: 40
+                      type: array
                     requestedBy:
-                      description: Who asked.
+                      description: Identity of the requester.
                       maxLength: 256
                       minLength: 1
                       type: string
                     to:
-                      description: The record after.
+                      description: Membership record after the operation.
                       nullable: true
                       properties:
                         configNumber:
-                          description: Its number.
+                          description: Configuration number of the record.
                           format: int64
                           maximum: 9007199254740991.0
                           minimum: 0.0
                           type: integer
                         epoch:
-                          description: Its epoch.
+                          description: Epoch of the record.
                           format: int64
                           maximum: 9007199254740991.0
                           minimum: 0.0
                           type: integer
                         inSync:
-                          description: The copies in sync.
+                          description: Names of the in-sync replicas.
                           items:
                             maxLength: 63
                             minLength: 1
@@ -1029,11 +1086,11 @@ spec:
                           maxItems: 20
                           type: array
                         lineage:
-                          description: Its lineage.
+                          description: Lineage of the record.
                           maxLength: 64
                           type: string
                         rebuilding:
-                          description: The copies that were being rebuilt.
+                          description: Names of the replicas that were being rebuilt.
                           items:
                             maxLength: 63
                             minLength: 1
@@ -1046,9 +1103,6 @@ spec:
                       - inSync
                       - lineage
                       type: object
-                    told:
-                      description: Whether an event has told of it.
-                      type: boolean
                   required:
                   - action
                   - at
@@ -1061,25 +1115,25 @@ spec:
                 type: array
               recoveryGeneration:
                 description: >-
-                  The value of the setting `recovery-generation` for which the record was last
-                  compared with all copies.
+                  Value of the setting `recovery-generation` when the membership record was last
+                  checked against all replicas.
                 format: int32
                 maximum: 1000000.0
                 minimum: 0.0
                 type: integer
               recurringJobs:
                 additionalProperties:
-                  description: How far a recurring job is on one volume.
+                  description: Progress of a recurring job on one volume.
                   properties:
                     job:
-                      description: "`metadata.uid` of the job: another one of the same name begins anew."
+                      description: "`metadata.uid` of the job. A recreated job with the same name starts again from its first run."
                       maxLength: 64
                       type: string
                     message:
-                      description: Why it was left out or has failed.
+                      description: Reason why the run was skipped or failed.
                       type: string
                     phase:
-                      description: What became of it.
+                      description: Phase of the run.
                       enum:
                       - running
                       - done
@@ -1087,18 +1141,18 @@ spec:
                       - failed
                       type: string
                     run:
-                      description: Number of the latest run of the job that the volume has taken up.
+                      description: Number of the latest run that started on this volume.
                       format: int32
                       maximum: 2000000000.0
                       minimum: 0.0
                       type: integer
                     since:
-                      description: When it came to that.
+                      description: Time at which the run entered this phase.
                       format: date-time
                       nullable: true
                       type: string
                     snapshot:
-                      description: The snapshot that it takes, or took.
+                      description: Name of the snapshot that the run creates.
                       maxLength: 63
                       type: string
                   required:
@@ -1106,42 +1160,42 @@ spec:
                   - phase
                   - run
                   type: object
-                description: The latest run of each recurring job, by the jobs' names.
+                description: Latest run of each recurring job, by job name.
                 maxProperties: 64
                 type: object
               reservations:
-                description: >-
-                  Who is registered with it, and who holds it. Only the agent of the engine that
-                  the record names changes it.
+                description: |-
+                  NVMe reservation state: registrants and holder. Only the agent of the engine in the membership record changes
+                  it.
                 nullable: true
                 properties:
                   generation:
                     default: 0
-                    description: Raised by registrations and preemptions.
+                    description: Reservation generation counter, incremented by registrations and preemptions.
                     format: int64
                     maximum: 4294967295.0
                     minimum: 0.0
                     type: integer
                   holder:
-                    description: The identifier of the host that holds it.
+                    description: Host identifier of the reservation holder.
                     nullable: true
                     type: string
                   persists:
                     default: false
                     description: >-
-                      Whether hosts have asked that they persist through a loss of power. They do
-                      anyway.
+                      Whether hosts requested Persist Through Power Loss (PTPL). Reservations are
+                      persisted in either case.
                     type: boolean
                   registrants:
-                    description: The hosts that are registered.
+                    description: Registered hosts.
                     items:
                       description: A host that is registered with a volume.
                       properties:
                         host:
-                          description: Its identifier.
+                          description: NVMe host identifier.
                           type: string
                         key:
-                          description: Its reservation key, as 16 hexadecimal digits.
+                          description: Reservation key, as 16 hexadecimal digits.
                           type: string
                       required:
                       - host
@@ -1151,7 +1205,7 @@ spec:
                     type: array
                   type:
                     default: 0
-                    description: The type of the reservation, 1 to 6 as in NVMe; 0 while nobody holds the volume.
+                    description: NVMe reservation type, 1 to 6, or 0 if there is no reservation.
                     format: int32
                     maximum: 6.0
                     minimum: 0.0
@@ -1163,59 +1217,58 @@ spec:
                   rebuilt even if offline rebuilding is disabled.
                 type: boolean
               revert:
-                description: The latest revert to a snapshot.
+                description: Status of the current or most recent revert.
                 nullable: true
                 properties:
                   attempts:
-                    description: How many attempts were begun.
+                    description: Number of attempts that have been started.
                     format: int32
                     maximum: 1000000.0
                     minimum: 0.0
                     type: integer
-                  startedAt:
-                    description: When it was begun or refused.
-                    format: date-time
-                    nullable: true
-                    type: string
                   endedAt:
-                    description: When it was over.
+                    description: Time at which the revert ended.
                     format: date-time
                     nullable: true
                     type: string
                   epoch:
-                    description: "Epoch of the engine that the latest attempt was asked of: the volume is open as reverted only at a higher one."
+                    description: >-
+                      Epoch of the engine that received the latest attempt. The reverted volume is
+                      open only once the epoch is higher.
                     format: int64
                     maximum: 9007199254740991.0
                     minimum: 0.0
                     type: integer
                   head:
-                    description: "Name of the latest attempt, never used again: when the record names it as the head, the volume is reverted."
+                    description: |-
+                      UUID of the head that the latest attempt creates, unique per attempt. The volume is reverted once the membership
+                      record names this head.
                     maxLength: 36
                     type: string
                   id:
-                    description: The request's name.
+                    description: ID of the request.
                     maxLength: 64
                     minLength: 1
                     type: string
                   message:
-                    description: "One sentence: what it waits for, why it was refused or has failed."
+                    description: Reason why the revert is waiting, was rejected or failed.
                     maxLength: 2048
                     type: string
                   phase:
-                    description: How far it is.
+                    description: Phase of the revert.
                     enum:
                     - reverting
                     - reverted
-                    - refused
+                    - rejected
                     - failed
                     type: string
                   retryAt:
-                    description: When the next attempt may begin.
+                    description: Earliest time of the next attempt.
                     format: date-time
                     nullable: true
                     type: string
                   snapshot:
-                    description: The snapshot, by name.
+                    description: Name of the snapshot.
                     maxLength: 63
                     minLength: 1
                     type: string
@@ -1223,13 +1276,18 @@ spec:
                     description: UUID of the snapshot.
                     maxLength: 36
                     type: string
+                  startedAt:
+                    description: Time at which the revert started or was rejected.
+                    format: date-time
+                    nullable: true
+                    type: string
                 required:
                 - id
                 - phase
                 - snapshot
                 type: object
                 x-kubernetes-validations:
-                - message: a revert that is under way is not replaced
+                - message: a revert that is in progress cannot be replaced
                   rule: oldSelf.phase != 'reverting' || self.id == oldSelf.id
               robustness:
                 default: unknown
@@ -1240,9 +1298,14 @@ spec:
                 - faulted
                 - unknown
                 type: string
+              staleRecord:
+                description: |-
+                  Whether an engine found that the membership record is older than the metadata on a replica. A recovery clears
+                  this flag.
+                type: boolean
               state:
                 default: creating
-                description: Where the volume is in its life.
+                description: Lifecycle state of the volume.
                 enum:
                 - creating
                 - detached
@@ -1252,23 +1315,23 @@ spec:
                 - deleting
                 type: string
               trim:
-                description: The latest trim that is over.
+                description: Result of the most recent completed trim.
                 nullable: true
                 properties:
                   bytes:
                     description: >-
-                      Bytes that the file systems have given back; what snapshots hold of them stays
-                      on the disks.
+                      Number of bytes that the file systems released. Blocks that snapshots still
+                      reference stay allocated.
                     format: int64
                     type: integer
                   error:
-                    description: Why it has failed.
+                    description: Reason why the trim failed.
                     type: string
                   id:
-                    description: The `spec.trim` that it answers.
+                    description: Value of `spec.trim` that requested the trim.
                     type: string
                   skipped:
-                    description: Why there was nothing to trim.
+                    description: Reason why the trim was skipped.
                     type: string
                 type: object
               usedBytes:
@@ -1279,9 +1342,9 @@ spec:
                 type: integer
             type: object
             x-kubernetes-validations:
-            - message: config, once there, cannot be taken away
+            - message: config cannot be removed once it is set
               rule: "!has(oldSelf.config) || has(self.config)"
-            - message: a volume that is being deleted stays so
+            - message: state cannot change once the volume is being deleted
               rule: oldSelf.state != 'deleting' || self.state == 'deleting'
         required:
         - spec
@@ -1294,15 +1357,13 @@ spec:
           rule: >-
             self.metadata.name.size() <= 52 &&
             self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
-        - message: status.config, once there, cannot be taken away
+        - message: status.config cannot be removed once it is set
           rule: "!has(oldSelf.status) || !has(oldSelf.status.config) || (has(self.status) && has(self.status.config))"
+        - message: size cannot shrink below the current size (status.config.size)
+          rule: "(self.spec.size == string(self.spec.size) ? quantity(self.spec.size).asInteger() : self.spec.size) >= (oldSelf.spec.size == string(oldSelf.spec.size) ? quantity(oldSelf.spec.size).asInteger() : oldSelf.spec.size) || (has(self.status) && has(self.status.config) && (self.spec.size == string(self.spec.size) ? quantity(self.spec.size).asInteger() : self.spec.size) >= self.status.config.size)"
         - message: >-
-            size cannot shrink; one that the volume does not have yet (status.config.size)
-            can be taken back
-          rule: >-
-            self.spec.size >= oldSelf.spec.size || (has(self.status) &&
-            has(self.status.config) && self.spec.size >= self.status.config.size)
-        - message: minInSync cannot change once the volume has its record (status.config.minInSync)
+            minInSync cannot change once the volume has a membership record
+            (status.config.minInSync)
           rule: "!has(self.status) || !has(self.status.config) || self.spec.minInSync == oldSelf.spec.minInSync || self.spec.minInSync == self.status.config.minInSync"
         - message: spec.recovery.confirm must be the volume's name
           rule: "!has(self.spec.recovery) || self.spec.recovery.confirm == self.metadata.name"
