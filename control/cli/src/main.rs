@@ -61,7 +61,7 @@ enum Command {
         /// First NVMe/TCP port to try.
         #[arg(long, default_value_t = 4420)]
         port: u16,
-        /// Size of each node's disk, which is a sparse file. Defaults to the capacity of the file system.
+        /// Size of each node's disk, which is a sparse file. Defaults to the free space of the file system.
         #[arg(long, value_parser = output::parse_size)]
         disk_size: Option<i64>,
         /// Use an upstream spdk_tgt as the data plane of one node, or of all nodes. May be repeated. Volumes served by

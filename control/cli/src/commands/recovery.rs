@@ -85,7 +85,7 @@ fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
                 }
             };
             Some(format!(
-                "Replica {} becomes the only replica of volume {}. {kind}. The other replicas are \
+                "Replica {} will become the only replica of volume {}. {kind}. The other replicas are \
                  quarantined and kept.",
                 ask.replica, ask.volume
             ))
@@ -98,7 +98,7 @@ fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
             ask.lost.join(", ")
         )),
         RecoveryAction::Purge => Some(format!(
-            "Replica {} of volume {} is deleted with its data. It may hold writes that no other replica has.",
+            "Replica {} of volume {} will be deleted permanently. It may hold writes that no other replica has.",
             ask.replica, ask.volume
         )),
     }

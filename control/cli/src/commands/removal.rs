@@ -102,7 +102,7 @@ impl Removal {
                 crate::commands::prompt(&format!("{warning}Type the name of the {kind} to remove it: "))?
             }
         };
-        ensure!(typed == name, "{kind} {name} was not removed: the confirmation {typed:?} is not its name");
+        ensure!(typed == name, "{kind} {name} was not removed: you must type {name:?} to confirm");
         Ok(())
     }
 

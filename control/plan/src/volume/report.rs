@@ -167,11 +167,16 @@ pub(super) fn no_source(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     let is_older = |(name, replica): &(&String, &Replica)| {
         !config.is_in_sync(name) || health::is_rolled_back(pass.observed, replica)
     };
-    let way_out = match pass.replicas.iter().find(is_older) {
-        Some((other, _)) => {
-            format!("`addax volume force-open {volume} --replica {other}` continues from an older state")
-        }
-        None => format!("`addax volume rm {volume}` deletes the volume"),
+    let older: Vec<&str> = pass.replicas.iter().filter(is_older).map(|(name, _)| name.as_str()).collect();
+    let way_out = match older[..] {
+        [] => format!("`addax volume rm {volume}` deletes the volume"),
+        [only] => format!("`addax volume force-open {volume} --replica {only}` continues from an older state"),
+        // The API does not record which one is the most recent, and naming another one would lose more writes.
+        _ => format!(
+            "`addax volume force-open {volume} --replica REPLICA` continues from an older state; of {}, choose the one \
+             that left the in-sync set last",
+            older.join(", ")
+        ),
     };
     format!("no in-sync replica can be reached: {why}; if none will return, {way_out}")
 }

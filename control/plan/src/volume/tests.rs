@@ -273,6 +273,21 @@ fn without_a_healthy_replica_the_volume_is_faulted_and_gets_no_engine() {
 }
 
 #[test]
+fn a_faulted_volume_suggests_a_replica_for_force_open_only_if_there_is_no_choice() {
+    for (in_sync, suggestion) in [(&["b", "c"][..], "--replica a`"), (&["c"], "--replica REPLICA`")] {
+        let seen = ["n2", "n3"]
+            .iter()
+            .fold(detached(), |seen, name| seen.with(node(name).disk("d", GIB).dead()))
+            .with(volume("v").in_sync(in_sync).wanted_on("n1"))
+            .with(replica("a", "v").on("n1", "d").was_healthy(0).failed(0))
+            .with(replica("b", "v").on("n2", "d").was_healthy(0).state(InstanceState::Unknown))
+            .with(replica("c", "v").on("n3", "d").state(InstanceState::Unknown));
+        let conditions = status(&step(step(seen, 0).1, 20).1).conditions;
+        assert!(conditions.iter().any(|found| found.message.contains(suggestion)), "{conditions:?}");
+    }
+}
+
+#[test]
 fn a_running_engine_makes_the_volume_attached_and_then_nothing_is_asked() {
     let (_, after) = step(attached(), 0);
     let now = status(&after);

@@ -544,7 +544,7 @@ async fn rule_01_the_mirror_hears_of_lost_power_before_the_replica_is_promoted_a
     }
     cluster.nodes[0].plane.changed.notify_waiters();
     cluster.nodes[1].boot("b2", &membership_store).await;
-    let asked = |state: &crate::testing::data_plane::FakeState| !state.called("set_instance").is_empty();
+    let asked = |state: &crate::testing::data_plane::FakeState| !state.called("set_boot_id").is_empty();
     cluster.nodes[0].plane.wait_until("told", asked).await;
     let promoted = || !cluster.nodes[1].plane.state.lock().unwrap().called("add_host").is_empty();
     assert!(!promoted(), "it may come back as one that lost nothing");

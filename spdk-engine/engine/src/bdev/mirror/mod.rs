@@ -261,7 +261,7 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
         None => None,
         Some(name) => {
             let found = legs.iter().find(|l| l.replica.as_str() == name).map(|l| l.leg);
-            Some(found.ok_or_else(|| refuse(format!("resync_from {name:?}: the replica of a leg is allowed")))?)
+            Some(found.ok_or_else(|| refuse(format!("resync_from is {name:?}; it must be the replica of a leg")))?)
         }
     };
     Ok(OpenParams {
@@ -281,6 +281,9 @@ fn open_params(request: &CreateMirror) -> Result<OpenParams, RpcError> {
 /// Decodes the dirty-region bitmap according to the geometry for the volume's size.
 fn meta_init(request: &CreateMirror) -> Result<Option<MetaInit>, RpcError> {
     let Some(text) = &request.dirty_regions else { return Ok(None) };
+    if request.resync_from.is_some() {
+        return Err(refuse("resync_from cannot be combined with dirty_regions; pass only one of them"));
+    }
     let geometry = Geometry::for_volume(request.size_bytes / u64::from(request.block_size), request.block_size);
     let regions = geometry.map_err(|e| refuse(e.to_string()))?.regions();
     let bytes = BASE64.decode(text).map_err(|error| refuse(format!("dirty_regions is not valid base64: {error}")))?;

@@ -60,7 +60,7 @@ impl Site {
         let api = tokio::runtime::Runtime::new().unwrap().block_on(RealApi::start_strict(None)).unwrap();
         let (objects, kubectl) = (Objects::of(&api.kubeconfig()).unwrap(), Kubectl::new(&api.kubeconfig()).unwrap());
         let site = Self { programs: Vec::new(), objects, kubectl, api, directory: tempfile::tempdir().unwrap() };
-        site.kubectl("apply -f ../deploy/namespace.yaml");
+        site.kubectl("apply -f ../../deploy/namespace.yaml");
         site
     }
 
@@ -397,6 +397,6 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     site.cli("uninstall --delete-all-data");
     site.stop();
     site.helm("uninstall addax");
-    site.kubectl("delete -f ../deploy/namespace.yaml --timeout=120s");
+    site.kubectl("delete -f ../../deploy/namespace.yaml --timeout=120s");
     wait(|| site.ours(), Vec::is_empty);
 }

@@ -208,7 +208,7 @@ fn webhooks_decide_as_the_table_says_and_kubectl_needs_none_of_them() {
     for object in site.kubectl("get addax -o name").lines() {
         site.kubectl(&format!(r#"patch {object} --type merge -p {{"metadata":{{"finalizers":null}}}}"#));
     }
-    site.kubectl("delete -f ../deploy/webhooks.yaml -f ../deploy/crds --timeout=90s");
+    site.kubectl("delete -f ../../deploy/webhooks.yaml -f ../../deploy/crds --timeout=90s");
     site.kubectl("delete namespace addax-system --timeout=90s");
     site.objects.count("crds", json!({}), 0);
 }
