@@ -29,7 +29,7 @@ fn kubectl_declares_waits_looks_and_removes() {
     cluster.attach("served", "node-2", 60).unwrap();
 
     let all = kubectl.run(&["get", "volumes,engines,replicas,nodes.addax.io"], "").unwrap();
-    assert_eq!(line(&all, "volume.addax.io/served")[1..7], ["attached", "healthy", "67108864", "0", "3", "node-2"]);
+    assert_eq!(line(&all, "volume.addax.io/served")[1..7], ["attached", "healthy", "64Mi", "0", "3", "node-2"]);
     assert_eq!(line(&all, "engine.addax.io/served-e")[1..4], ["served", "running", "node-2"]);
     assert_eq!(all.lines().filter(|l| l.starts_with("replica.addax.io/served-r-")).count(), 3, "{all}");
     for node in ["node-1", "node-2", "node-3"] {
