@@ -67,7 +67,7 @@ fn kubectl_declares_waits_looks_and_removes() {
 fn declare(kubectl: &Kubectl) {
     let applied = kubectl.run(&["apply", "-f", "-"], MANIFEST).unwrap();
     assert_eq!(applied, "volume.addax.io/declared created\n");
-    for what in ["condition=Scheduled", "condition=Initialised", "jsonpath={.status.state}=detached"] {
+    for what in ["condition=Scheduled", "condition=Initialized", "jsonpath={.status.state}=detached"] {
         kubectl.run(&["wait", "volume/declared", &format!("--for={what}"), "--timeout=60s"], "").unwrap();
     }
     let nodes = kubectl
