@@ -250,7 +250,12 @@ fn encryption_hides_data_from_all_disks_refuses_a_wrong_key_and_takes_a_new_one(
     assert_eq!(opened(&[("passphrase", second), ("previousPassphrase", first)]), Ok(sum.clone()));
     assert_eq!(opened(&[("passphrase", first)]), Err(Code::PermissionDenied));
     assert_eq!(opened(&[("passphrase", second)]), Ok(sum));
-    linux.run("grep -q AddKey /csi/node.log; ! grep -r -e -passphrase -e DHHC /csi/node.log /csi/state-1");
+    linux.run("grep -q AddKey /csi/node.log; ! grep -r -e -passphrase /csi/node.log /csi/state-1");
+    // The node's host keys are stored in one private file, so that it can reconnect while the cluster controller is down.
+    assert_eq!(
+        linux.run("stat -c '%a %n' $(grep -rl DHHC /csi/node.log /csi/state-1)").trim(),
+        "600 /csi/state-1/host.keys"
+    );
     assert_eq!(linux.left(), "");
 }
 

@@ -326,10 +326,10 @@ fn every_bug_is_injected() {
     let is_injected = |bug: &str| {
         ["is_found(", "is_found_on_disk(", "finds("].iter().any(|finds| source.contains(&format!("{finds}{bug},")))
     };
-    let core = InjectedBug::ALL.iter().map(|bug| format!("PlantedBug::{bug:?}"));
+    let core = InjectedBug::ALL.iter().map(|bug| format!("InjectedBug::{bug:?}"));
     let all: Vec<String> = core.chain(ModelBug::ALL.iter().map(|bug| format!("ModelBug::{bug:?}"))).collect();
     let missing: Vec<&String> = all.iter().filter(|bug| !is_injected(bug)).collect();
-    assert!(missing.is_empty(), "no test plants {missing:?}");
+    assert!(missing.is_empty(), "no test injects {missing:?}");
     for rule in 1..=24 {
         assert!(all.iter().any(|bug| bug.contains(&format!("Rule{rule:02}"))), "rule {rule} is never broken");
     }
