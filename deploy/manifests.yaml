@@ -87,7 +87,7 @@ metadata:
 apiVersion: v1
 kind: Secret
 metadata:
-  name: addax-ca
+  name: addax-node
   namespace: addax-system
   labels: { app.kubernetes.io/part-of: addax }
 ---
@@ -903,7 +903,7 @@ spec:
     - message: the cluster controller may write only its own Secrets, with type Opaque
       expression: >-
         variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
-        (variables.name in ['addax-ca', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
+        (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
     # An arbitrary pod in this namespace would be root on any node.
     - message: the cluster controller may create and delete only unprivileged guard pods
       expression: >-

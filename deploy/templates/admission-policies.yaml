@@ -76,7 +76,7 @@ spec:
     - message: the cluster controller may write only its own Secrets, with type Opaque
       expression: >-
         variables.resource != '/secrets' || (object == null || object.type == 'Opaque') &&
-        (variables.name in ['addax-ca', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
+        (variables.name in ['addax-node', 'addax-webhook'] || variables.name.startsWith('addax-csi-'))
     # An arbitrary pod in this namespace would be root on any node.
     - message: the cluster controller may create and delete only unprivileged guard pods
       expression: >-

@@ -32,7 +32,7 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [recurringjobs.addax.io]
     verbs: [get, list, watch, update]
-{{- range list (list "Secret" "addax-ca") (list "ConfigMap" "addax-ca") (list "Secret" "addax-webhook") }}
+{{- range list (list "Secret" "addax-node") (list "ConfigMap" "addax-ca") (list "Secret" "addax-webhook") }}
 ---
 # The cluster controller fills it, so that no key is in a manifest or in a Helm release.
 apiVersion: v1

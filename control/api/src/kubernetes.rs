@@ -16,7 +16,7 @@ pub const SETTINGS_CONFIG_MAP: &str = "addax-settings";
 pub const WEBHOOK: &str = "addax-webhook";
 /// Name of the PodTemplate of the pods with [`LABEL_AGENT_OF`], and the prefix of their names.
 pub const GUARD: &str = "addax-guard";
-/// The Secret that holds the CA of managers and agents, and the ConfigMap that publishes it.
+/// The ConfigMap that publishes the CA of managers and agents, and the address of the cluster controller.
 pub const CA: &str = "addax-ca";
 /// Field manager name that the managers use for their writes.
 pub const FIELD_MANAGER: &str = "addax-manager";

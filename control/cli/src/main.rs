@@ -198,6 +198,7 @@ enum Command {
     },
     /// Run the cluster controller, which delivers certificates and host keys to nodes and serves the webhooks.
     #[command(after_help = "Example: addax cluster-controller --listen 192.0.2.1:7452 --webhook 192.0.2.1:9443")]
+    #[command(alias = "steward")]
     ClusterController(serve::ClusterControllerArgs),
 }
 

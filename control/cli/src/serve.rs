@@ -103,10 +103,10 @@ pub fn certificate_files(directory: &Path, controller: Option<ControllerClient>)
 #[derive(Debug, clap::Args)]
 pub struct ClusterControllerArgs {
     /// Address on which certificates and host keys are served. It is published to the nodes, which must be able to reach it.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7452")]
     listen: SocketAddr,
     /// Address on which the webhooks are served.
-    #[arg(long, value_name = "IP:PORT")]
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9443")]
     webhook: SocketAddr,
     /// Additional DNS name or IP address for the webhooks' certificate. May be repeated.
     #[arg(long, value_name = "NAME")]

@@ -42,6 +42,8 @@ use tonic::{Request, Response, Status};
 use super::certificate::{BACKDATE, Entries, renew};
 use crate::datastore::secrets::needed_on_node;
 
+/// The Secret that holds the CA of the nodes. The ConfigMap [`CA`] publishes its certificates.
+pub(super) const CA_SECRET: &str = "addax-node";
 /// Maximum number of authenticated connections. A node has three, and more if it needs over 1,000 Secrets.
 const CONNECTIONS_MAX: usize = 8192;
 /// Delay of the response to an invalid token. It limits the TokenReviews that one connection can cause.
@@ -87,7 +89,7 @@ impl Service {
 
     /// Creates or rotates the CA if that is due, and publishes its bundle and `address`.
     pub(super) async fn reconcile(&self, address: SocketAddr) -> Result<(), Error> {
-        let (ca, key) = (renew(&self.client, CA, &[]).await?, KeyPair::generate()?);
+        let (ca, key) = (renew(&self.client, CA_SECRET, &[]).await?, KeyPair::generate()?);
         let mut params = CertificateParams::new([CONTROLLER_DNS_NAME.to_owned()])?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let certificate = sign(&ca, params, &key, cluster_time(&self.client).await?)?;

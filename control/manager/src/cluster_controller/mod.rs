@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use addax_api::conversion::DEFINITION;
-use addax_api::kubernetes::{CA, GUARD, LABEL_AGENT_OF, WEBHOOK};
+use addax_api::kubernetes::{GUARD, LABEL_AGENT_OF, WEBHOOK};
 use addax_api::{LABEL_NODE, NAMESPACE};
 use addax_credentials::Error;
 use futures::stream::{self, BoxStream};
@@ -67,8 +67,9 @@ pub async fn run(client: &Client, addresses: &Addresses) -> Result<(), Error> {
     let secrets = Foreign::of::<Secret>(client, Some(NAMESPACE));
 
     let credentials = credentials::Service::new(client.clone());
-    let ca =
-        reconcile_loop("CA", by_name(secrets.clone(), CA), async || credentials.reconcile(addresses.credentials).await);
+    let ca = reconcile_loop("CA", by_name(secrets.clone(), credentials::CA_SECRET), async || {
+        credentials.reconcile(addresses.credentials).await
+    });
 
     let webhook_tls = watch::Sender::new(None);
     let names = [&addresses.webhook_names[..], &[format!("{WEBHOOK}.{NAMESPACE}.svc")]].concat();

@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 const EVERYTHING: &str = "-f tests/e2e/tests/kubernetes/k8s_chart/everything.yaml";
 /// Node names and addresses that no other test uses.
 const NODES: [(&str, &str); 2] = [("a", "127.0.9.1"), ("b", "127.0.9.2")];
-const SECRET: &str = "secrets/addax-ca";
+const SECRET: &str = "secrets/addax-node";
 const HOST: &str = "nqn.2026-11.io.addax:host:test";
 
 #[test]
@@ -244,7 +244,7 @@ fn credentials_are_limited(site: &Site) {
         ("b", "manager.token", secret),
         ("b", "csi-node.token", "addax-csi-a"),
         ("a", "manager.token", "addax-csi-b"),
-        ("a", "manager.token", "addax-ca"),
+        ("a", "manager.token", "addax-node"),
         ("a", "agent.token", secret),
         ("a", "unbound", secret),
         ("a", "for-api", secret),
