@@ -200,7 +200,7 @@ mod tests {
         assert!(warning(&member, &volume).unwrap().contains("every acknowledged write"));
         assert_eq!(warning(&ask(RecoveryAction::Recover, &[]), &volume), None);
         assert!(warning(&ask(RecoveryAction::Recover, &["a"]), &volume).unwrap().contains("rebuilt without a"));
-        assert!(warning(&ask(RecoveryAction::Purge, &[]), &volume).unwrap().contains("deleted with its data"));
+        assert!(warning(&ask(RecoveryAction::Purge, &[]), &volume).unwrap().contains("deleted permanently"));
     }
 
     #[test]
