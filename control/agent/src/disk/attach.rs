@@ -353,9 +353,9 @@ impl Attach<'_> {
     }
 
     fn check_device(&self, device: &str) -> Result<(), Refusal> {
-        let wished = self.record.desired.device.as_str();
+        let desired_id = self.record.desired.device.as_str();
         let recorded = self.record.identity.as_ref().map_or("", |identity| identity.device.as_str());
-        let expected = if wished.is_empty() { recorded } else { wished };
+        let expected = if desired_id.is_empty() { recorded } else { desired_id };
         if expected.is_empty() || expected == device {
             return Ok(());
         }
@@ -368,14 +368,14 @@ impl Attach<'_> {
     }
 
     fn expected_store(&self) -> Result<Option<Uuid>, Refusal> {
-        let wished = self.record.desired.uuid;
+        let desired_id = self.record.desired.uuid;
         let recorded = self.record.identity.as_ref().map(|identity| identity.lvstore);
-        match (recorded, wished) {
-            (Some(recorded), Some(wished)) if recorded != wished => {
-                let text = format!("the node has recorded the lvstore {recorded} for this disk, not {wished}");
+        match (recorded, desired_id) {
+            (Some(recorded), Some(desired_id)) if recorded != desired_id => {
+                let text = format!("the node has recorded the lvstore {recorded} for this disk, not {desired_id}");
                 Err(NotReady::lasting(DiskReason::DiskChanged, text).into())
             }
-            _ => Ok(recorded.or(wished)),
+            _ => Ok(recorded.or(desired_id)),
         }
     }
 

@@ -94,7 +94,7 @@ pub(super) fn parse_leg(bdev: &str) -> Option<(&str, &str, u64)> {
 
 /// Returns whether a replica's data plane is upstream SPDK, which must be fenced before every new session. The
 /// supervisor synthesizes the incarnation IDs of such processes.
-pub(super) fn is_stock(plane_instance: &str) -> bool {
+pub(super) fn is_upstream(plane_instance: &str) -> bool {
     plane_instance.starts_with("pid-")
 }
 
@@ -110,7 +110,7 @@ pub(super) async fn attach(
     let client = &plane.client;
     let name = controller_name(identity, &member.replica);
     client.bdev_nvme_detach_controller(&name).await?;
-    let (loss, delay) = match (plane.has_mirror(), is_stock(plane_instance)) {
+    let (loss, delay) = match (plane.has_mirror(), is_upstream(plane_instance)) {
         (true, false) => (-1, 1),
         (true, true) => (0, 0),
         // An array has no grace period, so it drops a device that does not return quickly.

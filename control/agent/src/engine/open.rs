@@ -381,7 +381,7 @@ pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
     match replica.volatile {
         false => String::new(),
         // An lvol of upstream SPDK acknowledges a flush without passing it to the device (rule 28).
-        true if build::is_stock(&replica.data_plane_incarnation) => {
+        true if build::is_upstream(&replica.data_plane_incarnation) => {
             mirror_core::instance_ignoring_flushes(&replica.boot_id)
         }
         true => replica.boot_id.clone(),
@@ -441,7 +441,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     let replica_of = |id| params.legs.iter().find(|leg| leg.leg == id).map(|leg| leg.replica.as_str().to_owned());
     // A write-through volume acknowledges only durable writes, so no host can have seen data that the replicas lack.
     // Upstream SPDK does not guarantee forced unit access.
-    let was_durable = desired.options.write_through && !known.planes.values().any(|plane| build::is_stock(plane));
+    let was_durable = desired.options.write_through && !known.planes.values().any(|plane| build::is_upstream(plane));
     let hosts_must_detach = params.hosts_must_detach && !was_durable;
     let mut mirror = CreateMirror {
         name: build::mirror_name(&desired.volume),

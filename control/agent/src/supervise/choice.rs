@@ -26,7 +26,8 @@ pub(super) struct ImageChoice {
     /// The image that is running, or that ran last.
     pub(super) running: String,
     /// Whether the running process is upstream SPDK.
-    pub(super) is_stock: bool,
+    #[serde(rename = "is_stock")]
+    pub(super) is_upstream: bool,
 }
 
 impl ImageChoice {
@@ -73,8 +74,8 @@ impl ImageChoice {
     }
 
     pub(super) fn to_message(&self) -> Option<pb::ImageState> {
-        let Self { wanted, proven, error, running, is_stock, .. } = self.clone();
-        (!is_stock).then_some(pb::ImageState { desired: wanted, running, error, last_known_good: proven })
+        let Self { wanted, proven, error, running, is_upstream, .. } = self.clone();
+        (!is_upstream).then_some(pb::ImageState { desired: wanted, running, error, last_known_good: proven })
     }
 }
 

@@ -314,7 +314,7 @@ impl Supervisor {
             }
         };
         self.choice.running = images::image_of(&self.config.images, &plane.process);
-        self.choice.is_stock = !plane.is_own();
+        self.choice.is_upstream = !plane.is_own();
         tracing::info!(instance = %plane.instance, version = %plane.version, pid = plane.process.pid, "the data plane is up");
         let mut wanted = self.config.image.clone();
         while self.config.program.is_none() || self.choice.next() == self.choice.running {
@@ -429,9 +429,9 @@ impl Supervisor {
     async fn initialize(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
         let greeting = async {
             let methods = client.rpc_get_methods().await?;
-            let is_stock = !methods.contains("addax_get_info");
+            let is_upstream = !methods.contains("addax_get_info");
             if client.rpc_get_current_methods().await?.contains("framework_start_init") {
-                if is_stock {
+                if is_upstream {
                     client.set_upstream_options().await?;
                 } else {
                     client.set_own_options().await?;
@@ -444,7 +444,7 @@ impl Supervisor {
             client.ensure_tcp_transport().await?;
             let mut version = client.spdk_get_version(self.config.ping_deadline).await?;
             let mut instance = format!("pid-{}-{}", process.pid, process.start_time);
-            if !is_stock {
+            if !is_upstream {
                 let info = client.addax_get_info().await?;
                 instance = info.engine_incarnation;
                 version = format!("addax-engine {}", info.version);

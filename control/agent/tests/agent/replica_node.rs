@@ -141,7 +141,7 @@ fn pid(dir: &Path) -> Option<nix::unistd::Pid> {
 }
 
 async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (CancellationToken, Channel) {
-    let is_stock = program.ends_with("spdk_tgt");
+    let is_upstream = program.ends_with("spdk_tgt");
     let config = AgentConfig {
         node: "n1".to_owned(),
         listen: "127.0.0.1:0".parse().unwrap(),
@@ -154,7 +154,7 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
             memory_mib: 1024,
             hugepages: false,
             // Other tests run spdk_tgt on the same core; addax-engine takes no locks on cores.
-            extra_args: if is_stock { vec!["--disable-cpumask-locks".to_owned()] } else { Vec::new() },
+            extra_args: if is_upstream { vec!["--disable-cpumask-locks".to_owned()] } else { Vec::new() },
         },
         runtime_dir: dir.join("run"),
         tls: None,

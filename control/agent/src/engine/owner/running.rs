@@ -62,8 +62,9 @@ impl Owner {
         open.integrity = mirror.integrity;
         (open.replica_count, open.departures) = (mirror.replica_count, mirror.departures);
         // Upstream SPDK passes no flush to the disk, so a power loss alone can undo a checkpoint there (rule 28).
-        let is_stock = |replica: &String| open.planes.get(replica).is_some_and(|plane| build::is_stock(plane));
-        let rollbacks = mirror.rollbacks.into_iter().filter(|(replica, found)| !(found.rebooted && is_stock(replica)));
+        let is_upstream = |replica: &String| open.planes.get(replica).is_some_and(|plane| build::is_upstream(plane));
+        let rollbacks =
+            mirror.rollbacks.into_iter().filter(|(replica, found)| !(found.rebooted && is_upstream(replica)));
         for (replica, found) in rollbacks {
             let rollback = Rollback {
                 found: checkpoint_to_api(found.found.into()),
@@ -203,7 +204,7 @@ impl Owner {
             return self.check_superseded().await;
         }
         let running = found.state() == pb::State::Running;
-        let upstream = build::is_stock(&found.data_plane_incarnation);
+        let upstream = build::is_upstream(&found.data_plane_incarnation);
         let same = open.planes.get(&member.replica) == Some(&found.data_plane_incarnation);
         if !running || (same && !upstream) {
             return;

@@ -84,7 +84,7 @@ impl Owner {
                 let is_in_sync = |replica: &String| open.config.in_sync.contains(replica);
                 // Until the mirror's legs have been read, infer this from the replicas' data planes.
                 if open.legs.is_empty() {
-                    return open.planes.iter().any(|(replica, plane)| is_in_sync(replica) && build::is_stock(plane));
+                    return open.planes.iter().any(|(replica, plane)| is_in_sync(replica) && build::is_upstream(plane));
                 }
                 open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.boot_id))
             }),

@@ -31,7 +31,7 @@ const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:0c4bb6a4-0000-4000-8000-0000
 const UUID: &str = "6d1c0c5e-6b6a-4d57-8f0a-2f6f2cbb7a10";
 const NODES: usize = 3;
 
-fn is_stock(program: &std::path::Path) -> bool {
+fn is_upstream(program: &std::path::Path) -> bool {
     program.ends_with("spdk_tgt")
 }
 
@@ -76,7 +76,7 @@ impl Node {
 
     /// Runs an agent with the given boot ID, at the previous agent's address.
     async fn run_agent(&mut self, boot: &str, membership_store: Arc<dyn MembershipStore>) {
-        let upstream = is_stock(&self.program);
+        let upstream = is_upstream(&self.program);
         let config = AgentConfig {
             node: format!("n{}", self.number),
             listen: self.agent.parse().unwrap(),
@@ -282,7 +282,7 @@ impl Cluster {
     /// Starts a cluster with a separate choice of data plane for each node.
     async fn start_mixed(programs: Vec<PathBuf>) -> Self {
         let membership_store = MemoryStore::default();
-        let depth = if is_stock(&programs[0]) { "1" } else { "8" };
+        let depth = if is_upstream(&programs[0]) { "1" } else { "8" };
         let mut nodes = Vec::new();
         for (number, program) in programs.into_iter().enumerate() {
             let node = Node::start(number, program, Arc::new(membership_store.clone())).await;
