@@ -8,7 +8,7 @@
 //! A buffer is plain memory that is shared with the kernel.
 //! 1. **Write phase.** The code that took the buffer is its only writer. It may fill the bytes itself, or lend the
 //!    buffer to one kernel read (receive, disk read), and must then not touch it until that read has completed.
-//! 2. **Read phase.** Passing a clone or slice down (to a replica, to a send) ends the write phase. From then on all
+//! 2. **Read phase.** Passing a clone or slice to a replica or a socket ends the write phase. From then on all
 //!    holders, and the kernel on their behalf, only read.
 //! 3. The write phase begins again when only one handle is left, which [`Buf::get_mut`] checks.
 //!
@@ -109,7 +109,8 @@ impl Buf {
         Self { memory, home: Home::Part(block) }
     }
 
-    /// Length that [`set_len`](Self::set_len) can reach, in bytes; a multiple of 4096.
+    /// Maximum length for [`set_len`](Self::set_len), in bytes. It is a multiple of 4096, unless the buffer is part of
+    /// an [`Intake`](crate::Intake).
     #[must_use]
     pub fn capacity(&self) -> usize {
         match &self.home {
@@ -129,7 +130,8 @@ impl Buf {
         assert!(len <= capacity, "length {len} does not fit a buffer of {capacity} bytes");
         let start = NonNull::new(self.memory.as_mut_ptr());
         if let Some(start) = start {
-            // SAFETY: a `Buf` starts at the start of what it may reach, which has `capacity` bytes.
+            // SAFETY: `start` is the first of the `capacity` bytes that this handle may access, and `len` does not
+            // exceed `capacity`.
             self.memory = unsafe { Memory::new(start, len) };
         }
     }
@@ -397,6 +399,7 @@ unsafe impl Send for HeapBlock {}
 unsafe impl Sync for HeapBlock {}
 
 impl HeapBlock {
+    #[inline]
     pub(crate) fn ptr(&self) -> NonNull<u8> {
         self.ptr
     }

@@ -17,7 +17,7 @@ const END: u32 = 0;
 pub(crate) struct FreeList {
     /// Change count in the high half, top slot plus one in the low half.
     head: AtomicU64,
-    /// For each slot in the list, the slot below plus one.
+    /// For each slot in the list, the number of the next slot down the stack plus one, or [`END`].
     below: Box<[AtomicU32]>,
     /// Slots from here up were never handed out.
     untouched: AtomicU32,

@@ -1,7 +1,7 @@
-//! A buffer that is filled from its front while what was filled before is already shared.
+//! A receive buffer whose earlier bytes can be shared while later bytes are still being received.
 //!
-//! *What it is.* A connection receives into [`Intake::room`], reads what came in ([`Intake::bytes`]), and hands
-//! parts of it on as counted [`BufSlice`]s ([`Intake::share`]) without copying them.
+//! *What it is.* A connection receives into [`Intake::room`], parses the received bytes ([`Intake::bytes`]), and shares
+//! parts of them as reference-counted [`BufSlice`]s ([`Intake::share`]) without copying them.
 //!
 //! *Invariants.* Bytes below `shared` belong to the slices, which may also write them. The intake forms no reference to those
 //! bytes until all slices are dropped ([`Intake::restart`] checks that). The bytes from `shared` on belong to the intake alone. A slice
@@ -48,6 +48,7 @@ impl Intake {
         self.len == 0
     }
 
+    #[inline]
     fn base(&self) -> NonNull<u8> {
         self.block.ptr()
     }
@@ -76,15 +77,23 @@ impl Intake {
     /// # Panics
     /// When the range begins in the shared part or ends beyond the end.
     #[must_use]
+    #[inline]
     pub fn bytes(&self, from: usize, to: usize) -> &[u8] {
-        let (shared, len) = (self.shared, self.len);
-        assert!(shared <= from && from <= to && to <= len, "bytes {from} to {to} of {len} ({shared} shared)");
+        if !(self.shared <= from && from <= to && to <= self.len) {
+            self.out_of_range(from, to);
+        }
         // SAFETY: the range lies in the block and is initialised. No slice reaches beyond `shared`, and the methods that write or
         // share take `&mut self`, so nothing writes to the range while the borrow lasts.
         unsafe { std::slice::from_raw_parts(self.base().as_ptr().add(from), to - from) }
     }
 
-    /// Hands on a range; until the next restart, the intake neither reads nor writes any byte before its end.
+    /// Kept out of line, because [`Self::bytes`] runs several times for each command.
+    #[cold]
+    fn out_of_range(&self, from: usize, to: usize) -> ! {
+        panic!("bytes {from} to {to} of {} ({} shared)", self.len, self.shared)
+    }
+
+    /// Shares a range. Until the next restart, the intake neither reads nor writes any byte before `to`.
     ///
     /// # Panics
     /// When the range lies beyond the end.

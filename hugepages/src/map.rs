@@ -9,7 +9,8 @@
 //! - Plain pages are faulted in by use, so an idle region costs address space only. Plain regions of 2 MiB and more
 //!   start on a 2 MiB boundary and are advised as transparent-hugepage candidates.
 //! - A NUMA node is a preference: when the node is full the kernel takes pages from the next one instead of killing
-//!   the process. A host that refuses the placement call costs locality and one warning, not the mapping.
+//!   the process. If the kernel rejects the NUMA policy, the mapping still succeeds without it, and one warning is
+//!   logged.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -210,7 +211,8 @@ impl Region {
         Ok(region)
     }
 
-    /// Cuts the mapping down to `bytes` that start on an `align` boundary. The mapping is longer by `align`.
+    /// Cuts the mapping down to `bytes` that start on an `align` boundary. The mapping must be `bytes + align` long on
+    /// entry.
     fn trim_to(self, bytes: usize, align: usize) -> Self {
         debug_assert!(self.bytes == bytes + align, "the slack must be one alignment unit");
         let whole = std::mem::ManuallyDrop::new(self);

@@ -34,7 +34,8 @@ pub struct Memory {
     len: usize,
 }
 
-// SAFETY: the bytes belong to no thread. Another thread may have a handle to them, so moving needs the same argument as sharing.
+// SAFETY: the bytes belong to no thread. Another thread may have a handle to them, so `Send` is sound for the same
+// reason as `Sync` below.
 unsafe impl Send for Memory {}
 // SAFETY: every method that takes `&self` accesses the bytes through `racy`, so concurrent calls are not data races. References
 // to the bytes come only from `as_mut_slice`, which requires that no other handle exists.
@@ -94,7 +95,7 @@ impl Memory {
         (self.ptr.as_ptr() as usize | self.len) & (block_bytes - 1) == 0
     }
 
-    /// Copies from the start into `dst` as much as both hold, and returns how many bytes that was.
+    /// Copies the first `min(self.len(), dst.len())` bytes into `dst`, and returns that count.
     pub fn read_into(&self, dst: &mut [u8]) -> usize {
         let count = self.len.min(dst.len());
         self.copy_to(0, &mut dst[..count]);

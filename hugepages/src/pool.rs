@@ -25,7 +25,8 @@ use crate::buf::Buf;
 use crate::free_list::FreeList;
 use crate::map::{MapError, MapPolicy, Region, RegionKind};
 
-/// Slot numbers and list links are 32-bit, and the top values are taken by the list itself.
+/// Maximum number of buffers per class. The slot numbers of both classes, and the free list's links (slot number plus
+/// one), must fit in 32 bits.
 const MAX_COUNT: u32 = 1 << 30;
 
 /// One size class.

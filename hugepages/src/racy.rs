@@ -55,7 +55,7 @@ mod native {
     }
 }
 
-/// The definition of the behaviour, with the contracts of the native functions.
+/// Portable reference implementation. Its functions have the same safety requirements as those in `native`.
 #[cfg(any(test, miri, not(any(target_arch = "x86_64", target_arch = "aarch64"))))]
 mod bytewise {
     use std::sync::atomic::AtomicU8;

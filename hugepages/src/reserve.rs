@@ -1,8 +1,9 @@
 //! Reserving and releasing hugepages per NUMA node.
 //!
 //! Contract:
-//! - [`Reserver::reserve`] sets the total number of pages of a pool that this host's data plane holds. Calling it again
-//!   with the same number changes nothing, even after a restart. It either gets all pages or leaves the pool unchanged.
+//! - [`Reserver::reserve`] raises the number of pages that this host's data plane holds in a pool to the given total.
+//!   Calling it again with the same number changes nothing, even after a restart. It either gets all pages or leaves
+//!   the pool unchanged.
 //! - [`Reserver::release`] releases what was reserved here, and never more. Pages that were in the pool before our
 //!   first page are not ours, regardless of later changes by other programs.
 //! - Our share is recorded in a ledger file and outlives the process. The kernel is updated before the ledger, so a
@@ -75,16 +76,17 @@ impl Reserver {
 }
 
 impl<K: KernelPages> Reserver<K> {
-    /// Any source of pages, with the ledger at `ledger`, which is valid for `boot_id` only.
+    /// Creates a reserver for any [`KernelPages`] implementation, with the ledger at `ledger`. A ledger that was
+    /// written under a different `boot_id` counts as empty.
     pub fn new(kernel: K, ledger: impl Into<PathBuf>, boot_id: impl Into<String>) -> Self {
         Self { kernel, ledger: ledger.into(), boot_id: boot_id.into() }
     }
 
-    /// Holds at least `pages` pages of `pool` for us; returns how many were added for that.
+    /// Ensures that at least `pages` pages of `pool` are reserved for us. Returns the number of pages added.
     ///
     /// # Errors
-    /// [`ReserveError::Shortage`] when the kernel finds too few; it then holds what it held before. Other errors when
-    /// the kernel or the ledger cannot be used.
+    /// [`ReserveError::Shortage`] if the kernel finds too few pages, in which case the pool keeps its previous size.
+    /// Other errors when the kernel or the ledger cannot be used.
     pub fn reserve(&self, pool: PoolId, pages: u64) -> Result<u64, ReserveError> {
         let mut ledger = self.open()?;
         let before = self.kernel.counts(pool)?.persistent();

@@ -57,7 +57,7 @@ pub(crate) unsafe fn advise(base: NonNull<u8>, bytes: usize, advice: libc::c_int
     check(unsafe { libc::madvise(base.as_ptr().cast(), bytes, advice) }.into())
 }
 
-/// Prefers a NUMA node for pages of the range that are not there yet.
+/// Sets the preferred NUMA node for the pages of the range that have not been faulted in yet.
 ///
 /// # Safety
 /// The range is mapped and owned by the caller.
@@ -66,8 +66,8 @@ pub(crate) unsafe fn prefer_node(base: NonNull<u8>, bytes: usize, node: u32) -> 
     let node = node as usize;
     let word = mask.get_mut(node / WORD_BITS).ok_or_else(|| io::Error::from_raw_os_error(libc::EINVAL))?;
     *word = 1 << (node % WORD_BITS);
-    // SAFETY: the mask lives through the call and holds `MASK_NODES` bits (the kernel takes one off the count it is
-    // given); the range is mapped, by the caller's promise, and placement does not change its content.
+    // SAFETY: the mask lives through the call and holds `MASK_NODES` bits (the kernel reads one bit fewer than
+    // `maxnode`); the range is mapped, by the caller's promise, and placement does not change its content.
     check(unsafe {
         libc::syscall(libc::SYS_mbind, base.as_ptr(), bytes, libc::MPOL_PREFERRED, mask.as_ptr(), MASK_NODES + 1, 0)
     })
