@@ -1,6 +1,6 @@
 //! Complete engines on simulated machines: a simulator for the data plane around the mirror state machine.
 //!
-//! *What it is.* `engine-sim` runs the mirror state machine against a model of its environment, at many thousands of
+//! *What it is.* `mirror-sim` runs the mirror state machine against a model of its environment, at many thousands of
 //! operations per second. Here the environment is the product's own code: the reactor, the NVMe/TCP target and
 //! initiator, lvols in SPDK's format, and the mirror device. Only the operating system's part is simulated: clock,
 //! network, disks and power ([`net`], [`disk`], [`driver`]). The agents are a few tasks that perform the same steps in

@@ -1,4 +1,4 @@
-//! `engine-fleet`: runs a range of seeds in one process.
+//! `dataplane-sim`: runs a range of seeds in one process.
 
 use std::ops::Range;
 use std::process::ExitCode;

@@ -1,7 +1,7 @@
 //! An exhaustive model of the mirror's membership protocol, which explores every order of steps within bounds.
 //!
 //! *What it is.* Two engines (each can crash and restart), three replicas, one membership store, and one block of data.
-//! Writes are increasing numbers. The simulator (`engine-sim`) runs the product's code in many histories. This model is
+//! Writes are increasing numbers. The simulator (`mirror-sim`) runs the product's code in many histories. This model is
 //! a small, independent specification of the rules, and is checked in *all* histories. `cargo test` checks the quick
 //! [`SCENARIOS`] and verifies that each injected [`Bug`] is detected. `make sim SIM=model` checks all scenarios.
 //!

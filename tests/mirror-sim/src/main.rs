@@ -1,4 +1,4 @@
-//! `engine-sim`: runs the simulator over a range of seeds.
+//! `mirror-sim`: runs the simulator over a range of seeds.
 //!
 //! Exits with 0 if all seeds pass. Otherwise it prints the first failing seed and a minimized failing run, and exits
 //! with 1.

@@ -5,6 +5,27 @@ use mirror_sim::{ModelBug, Scenario, run, shrink};
 
 const SEEDS: u64 = 20_000;
 
+/// Seeds that last revealed the rarer bugs. They are tried first, which saves minutes. An outdated entry only makes its
+/// test slower; `--nocapture` prints the new seed.
+const KNOWN_SEEDS: &[(&str, u64)] = &[
+    ("Rule01CacheLossIgnored", 853),
+    ("Rule06BrokenNeedNotCarry", 4701),
+    ("Rule08StampsByNumber", 2678),
+    ("Rule09JoinWithoutStamps", 681),
+    ("Rule12HungAlone", 990),
+    ("Rule13NoDrain", 340),
+    ("Rule16LastOwnerDead", 771),
+    ("Rule17LateCommands", 593),
+    ("Rule18ReadInherited", 472),
+    ("Rule19SnapshotUnflushed", 556),
+    ("Rule21ReadUnfenced", 14205),
+    ("Rule21ReadsBeforeCarried", 6774),
+    ("Rule22DeleteAtOnce", 1188),
+    ("Rule22OldHeadDeletedAtOnce", 3128),
+    ("Rule24ClearedWithoutCheckpoint", 317),
+    ("Rule24PeersIgnored", 469),
+];
+
 /// A bug that can be injected into the mirror or its simulated environment.
 trait Switch: std::fmt::Debug + Copy {
     fn inject(self, scenario: Scenario) -> Scenario;
@@ -28,7 +49,8 @@ impl Switch for ModelBug {
 /// With `check_bits`, the on-disk metadata is checked too. Otherwise only host observations and the state after a clean
 /// close are checked.
 fn first_failure(bug: impl Switch, check_bits: bool, by: &[&str]) -> Option<(u64, Scenario, mirror_sim::Outcome)> {
-    (0..SEEDS).find_map(|seed| {
+    let known = KNOWN_SEEDS.iter().filter(|(name, _)| *name == format!("{bug:?}")).map(|(_, seed)| *seed);
+    known.chain(0..SEEDS).find_map(|seed| {
         let scenario = bug.inject(Scenario { check_bits, ..Scenario::new(seed) });
         let outcome = run(&scenario);
         let is_expected = outcome.violation.as_ref().is_some_and(|found| by.iter().any(|what| found.contains(what)));
