@@ -21,7 +21,7 @@ use addax_engine::cpus::{Cpus, parse_cpus};
 
 const EXAMPLES: &str = "Examples:
   Random 4 KiB reads for ten seconds, with the keys that `addax volume attach` saved on this machine:
-    addax-perf run --target 127.0.0.1:4420 --nqn nqn.2026-11.io.addax:volume:data --host-nqn nqn.2026-11.io.example:me
+    addax-perf run --target 127.0.0.1:4420 --nqn nqn.2026-11.io.addax:volume:data --host-nqn nqn.2026-11.io.addax:host:me
   With keys that `addax host-secret export` wrote:
     addax-perf run --target 10.0.0.1 --nqn NQN --host-nqn HOST --dhchap-secret-file db1.dhchapKey --dhchap-ctrl-secret-file db1.dhchapCtrlrKey
   Mixed load on two cores, as JSON:

@@ -89,6 +89,9 @@ impl KeyArgs {
                  `addax volume attach`"
                     .to_owned()
             }
+            (HostError::Refused { status, .. }, _) if status.is(Status::CONNECT_INVALID_HOST) => {
+                format!("; host {host} is not allowed: for an Addax volume, run `addax volume attach` with --host-nqn")
+            }
             (HostError::Socket { .. }, _) | (_, [None, _, None]) => String::new(),
             (_, [Some(file), ..] | [_, _, Some(file)]) => {
                 format!("; check that key file {} is current and meant for this target", file.display())

@@ -12,7 +12,7 @@
 //! | [`run`], [`progress`] | run the workloads on the engine's reactors |
 //! | [`report`] | results as tables and JSON |
 //! | [`bench`] | A/B benchmarks of data planes over a matrix of cells, and their comparison |
-//! | [`plane`], [`wirehost`] | data-plane process control; a minimal host for uses other than load generation |
+//! | [`plane`] | data-plane process control |
 //!
 //! Exit codes: 0 success, 1 mismatch, 2 usage error, 3 I/O or connection error.
 
@@ -31,5 +31,4 @@ pub mod run;
 pub mod session;
 pub mod units;
 pub mod verify;
-pub mod wirehost;
 pub mod worker;

@@ -230,14 +230,16 @@ impl LoadReport {
 }
 
 impl Setup {
-    fn table(&self, out: &mut String) {
+    fn table(&self, out: &mut String, is_check_only: bool) {
+        let workload = match is_check_only {
+            true => "check only".to_owned(),
+            false => format!("{:?} ({} % reads)", self.pattern, self.read_percent),
+        };
         let _ = writeln!(
             out,
-            "{} at {}: {:?} ({} % reads), {} per I/O, queue depth {}, {} connection(s), {} core(s)",
+            "{} at {}: {workload}, {} per I/O, queue depth {}, {} connection(s), {} core(s)",
             self.nqn,
             self.target,
-            self.pattern,
-            self.read_percent,
             Bytes(self.io_bytes as f64),
             self.queue_depth,
             self.connections,
@@ -251,7 +253,7 @@ impl RunReport {
     #[must_use]
     pub fn table(&self) -> String {
         let mut out = String::new();
-        self.setup.table(&mut out);
+        self.setup.table(&mut out, false);
         self.load.table(&mut out);
         out
     }
@@ -270,10 +272,10 @@ impl VerifyReport {
     #[must_use]
     pub fn table(&self) -> String {
         let mut out = String::new();
-        self.setup.table(&mut out);
+        self.setup.table(&mut out, self.write.is_none() && self.check.is_some());
         let _ = writeln!(
             out,
-            "volume {}, log {} (run {}), {} units written, {} with an unknown outcome at the start",
+            "volume {}, log {} (run {}): the log has {} written units of 4 KiB; {} had an unknown outcome at the start",
             self.volume, self.log, self.run, self.written_units, self.uncertain_units
         );
         for (name, phase) in [("write phase", &self.write), ("check phase", &self.check)] {

@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_upstream_target_the_floor_is_the_reference() {
+    fn without_an_upstream_target_the_floor_is_the_reference() {
         let page = page(&samples::race(&[("null/read/4k/qd1/c1", 9.0, None)]));
         assert!(page.contains("IOPS, Addax / floor") && !page.contains("var(--spdk)\"></i>"));
     }

@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nvme_test_host::{Host, Names, Queue, Wait, WireError};
 use serde_json::json;
 
 use super::ab_test::BenchContext;
@@ -28,7 +29,6 @@ use crate::plane::process::{DataPlane, pin_thread};
 use crate::plane::procfs;
 use crate::plane::rpc::Connection;
 use crate::run::Failure;
-use crate::wirehost::{Host, Names, Queue, Wait, WireError};
 
 /// Length of an idle window.
 const WINDOW: Duration = Duration::from_secs(10);

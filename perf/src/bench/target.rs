@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use nvme_test_host::{Host, Names, WireError};
 use serde_json::{Value, json};
 
 use super::generator::{Generator, Length};
@@ -14,7 +15,6 @@ use super::matrix::{Cell, Device};
 use super::parse::Run;
 use super::setup::{self, Call, Capabilities, NQN, Place};
 use crate::plane::process::{DataPlane, Launch};
-use crate::wirehost::{Host, Names};
 
 /// Which data plane.
 #[derive(Debug, Clone)]
@@ -185,7 +185,7 @@ impl Subject {
     /// Writes the whole device once. Memory that was never written is not allocated, so reads would all hit the shared
     /// zero page.
     fn fill(&self, lba: u32) -> Result<(), String> {
-        let fail = |e: crate::wirehost::WireError| format!("cannot fill the device: {e}");
+        let fail = |e: WireError| format!("cannot fill the device: {e}");
         let host = Host::connect(self.address, Names::new(NQN, HOST), 0).map_err(fail)?;
         let mut queue = host.io_queue(1, 32).map_err(fail)?;
         let mut data = vec![0; FILL_BYTES];

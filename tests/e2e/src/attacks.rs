@@ -252,7 +252,8 @@ impl<'a> Attacker<'a> {
     }
 
     fn announce_too_much(&self) -> Result<()> {
-        let Queue { mut stream, link } = Queue::open(self.victim.address.port())?;
+        let queue = Queue::open(self.victim.address.port())?.0;
+        let (mut stream, link) = (queue.stream, queue.codec.link);
         let capsule = |sgl| Pdu::CapsuleCmd(IoCommand::Write(BlockRange::new(0, 1)).to_sqe(1, 1, sgl));
         let huge = 0xFFFF_0000;
         let header = match self.strikes % 4 {
@@ -281,21 +282,22 @@ impl<'a> Attacker<'a> {
         };
         let mut queue = Queue::open(port)?;
         queue.connect_as(INSIDER, NQN, u16::try_from(self.strikes % 127 + 1)?, cntlid)?;
+        let Queue(mut queue) = queue;
         let write = IoCommand::Write(BlockRange::new(0, LARGE_BYTES / 4096));
         for cid in 0..30 {
-            queue.send(&Pdu::CapsuleCmd(write.to_sqe(cid, 1, Sgl::transport(LARGE_BYTES))), &[])?;
+            queue.send_pdu(&Pdu::CapsuleCmd(write.to_sqe(cid, 1, Sgl::transport(LARGE_BYTES))), &[])?;
         }
         // The completion of the flush arrives after all R2Ts that the target will send.
-        queue.send(&Pdu::CapsuleCmd(IoCommand::Flush.to_sqe(30, 1, Sgl::NONE)), &[])?;
+        queue.send_pdu(&Pdu::CapsuleCmd(IoCommand::Flush.to_sqe(30, 1, Sgl::NONE)), &[])?;
         let mut asked = 0;
-        while matches!(queue.receive()?.0, Pdu::R2t(_)) {
+        while matches!(queue.pdu()?.0, Pdu::R2t(_)) {
             asked += 1;
         }
         if self.strikes.is_multiple_of(2) {
             // Use an unassigned transfer tag, or an offset beyond the end.
             let (ttag, datao) = if self.strikes.is_multiple_of(4) { (999, 0) } else { (1, LARGE_BYTES) };
-            queue.send(&Pdu::H2cData(H2cData { cid: 0, ttag, datao, datal: 512, last: true }), &[0; 512])?;
-            while !matches!(queue.receive()?.0, Pdu::C2hTermReq(_)) {}
+            queue.send_pdu(&Pdu::H2cData(H2cData { cid: 0, ttag, datao, datal: 512, last: true }), &[0; 512])?;
+            while !matches!(queue.pdu()?.0, Pdu::C2hTermReq(_)) {}
             return Ok(());
         }
         self.held.push_back((queue.stream, asked));

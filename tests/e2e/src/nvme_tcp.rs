@@ -1,22 +1,20 @@
 //! A small blocking NVMe/TCP host: one I/O queue, one command at a time.
 //!
 //! It is for tests that compare the data of data planes; the product's initiator is in the engine. Every command times
-//! out after [`TIMEOUT`]. A connection is unusable after a connection error.
+//! out after a minute. A connection is unusable after a connection error.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use nvme_test_host::{Names, configure};
 use nvme_wire::admin::{AdminCommand, Identify, cns};
 use nvme_wire::command::{BlockRange, DsmRange};
-use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand, PropertySize};
+use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, FabricsCommand, PropertySize};
 use nvme_wire::namespace::NamespaceData;
-use nvme_wire::pdu::{H2cData, IcReq};
 use nvme_wire::property::{Configuration, offset};
-use nvme_wire::{Cqe, Decoded, IoCommand, Layout, Link, NulPadded, Pdu, Role, Sgl, Sqe, Status};
+use nvme_wire::{Cqe, IoCommand, Sgl, Sqe, Status};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The host NQN. A target with a list of allowed hosts must include it.
 pub const HOST_NQN: &str = "nqn.2014-08.org.nvmexpress:uuid:7d3a2b5c-6c1f-4a44-9c3c-0a3f0f1f6f01";
 /// Maximum transfer size of one command, in bytes.
@@ -145,9 +143,7 @@ impl Namespace {
     /// # Errors
     /// When the target refuses.
     pub fn close(mut self) -> Result<()> {
-        let value = u64::from(Configuration { shutdown: 1, ..Configuration::enabled() }.raw());
-        let set = FabricsCommand::PropertySet { size: PropertySize::Four, offset: offset::CC, value };
-        self.admin.fabrics(&set)?;
+        self.admin.fabrics(&configure(Configuration { shutdown: 1, ..Configuration::enabled() }))?;
         Ok(())
     }
 }
@@ -159,11 +155,9 @@ fn pieces(first: u64, count: u64) -> impl Iterator<Item = (u64, u32)> {
     })
 }
 
+/// A queue that reports an error status as [`Refused`].
 #[derive(Debug)]
-pub(crate) struct Queue {
-    pub(crate) stream: TcpStream,
-    pub(crate) link: Link,
-}
+pub(crate) struct Queue(pub(crate) nvme_test_host::Queue);
 
 impl Queue {
     pub(crate) fn open(port: u16) -> Result<Self> {
@@ -171,31 +165,14 @@ impl Queue {
     }
 
     fn open_at(address: SocketAddr) -> Result<Self> {
-        let stream = TcpStream::connect(address)?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        let mut queue = Self { stream, link: Link::new(Role::Host) };
-        let request = IcReq::default();
-        queue.send(&Pdu::IcReq(request), &[])?;
-        match queue.receive()? {
-            (Pdu::IcResp(response), _) => {
-                queue.link.established(&request, &response).map_err(|error| anyhow::anyhow!("{error:?}"))?;
-                Ok(queue)
-            }
-            (other, _) => bail!("the answer to ICReq is {other:?}"),
-        }
+        Ok(Self(nvme_test_host::Queue::open(address)?))
     }
 
     /// Connects the queue and returns the controller ID.
     pub(crate) fn connect_as(&mut self, host: &str, nqn: &str, qid: u16, cntlid: u16) -> Result<u16> {
-        let text = |text: &str| NulPadded::new(text).map_err(|_| anyhow::anyhow!("{text} is too long"));
-        let data = ConnectData { hostid: [7; 16], cntlid, subnqn: text(nqn)?, hostnqn: text(host)? };
-        let command = FabricsCommand::Connect(Connect { qid, sqsize: 31, ..Connect::default() });
-        let sqe = command.to_sqe(1, Sgl::in_capsule(1024));
-        self.send(&Pdu::CapsuleCmd(sqe), &data.encode())?;
-        let cqe = self.completion(&[], &mut [])?;
-        Ok(u16::try_from(cqe.result() & 0xFFFF)?)
+        let names = Names { host_id: [7; 16], ..Names::new(nqn, host) };
+        let (sqe, data) = names.connect_command(Connect { qid, sqsize: 31, ..Connect::default() }, cntlid)?;
+        Ok(self.exchange(sqe, &data, &mut [])?.dw0.get() as u16)
     }
 
     fn fabrics(&mut self, command: &FabricsCommand) -> Result<Cqe> {
@@ -204,8 +181,7 @@ impl Queue {
 
     /// Enables the controller and waits until it is ready.
     pub(crate) fn enable(&mut self) -> Result<()> {
-        let value = u64::from(Configuration::enabled().raw());
-        self.fabrics(&FabricsCommand::PropertySet { size: PropertySize::Four, offset: offset::CC, value })?;
+        self.fabrics(&configure(Configuration::enabled()))?;
         let get = FabricsCommand::PropertyGet { size: PropertySize::Four, offset: offset::CSTS };
         for _ in 0..1000 {
             if self.fabrics(&get)?.result() & 1 == 1 {
@@ -218,78 +194,8 @@ impl Queue {
 
     /// Sends a command and its data, receives any response data, and waits for the completion.
     pub(crate) fn exchange(&mut self, sqe: Sqe, data: &[u8], answer: &mut [u8]) -> Result<Cqe> {
-        self.send(&Pdu::CapsuleCmd(sqe), &[])?;
-        self.completion(data, answer)
-    }
-
-    fn completion(&mut self, data: &[u8], answer: &mut [u8]) -> Result<Cqe> {
-        loop {
-            let (pdu, bytes) = self.receive()?;
-            match pdu {
-                Pdu::CapsuleResp(cqe) if cqe.status().is_success() => return Ok(cqe),
-                Pdu::CapsuleResp(cqe) => return Err(Refused(cqe.status()).into()),
-                Pdu::R2t(r2t) => {
-                    let (from, len) = (usize::try_from(r2t.r2to)?, usize::try_from(r2t.r2tl)?);
-                    let part = data.get(from..from + len).context("R2T beyond the data")?;
-                    self.send_data(r2t.cid, r2t.ttag, from, part)?;
-                }
-                Pdu::C2hData(data) => {
-                    let at = usize::try_from(data.datao)?;
-                    let place = answer.get_mut(at..at + bytes.len()).context("more data than asked for")?;
-                    place.copy_from_slice(&bytes);
-                    if data.success {
-                        return Ok(Cqe::new(data.cid, 0, Status::SUCCESS));
-                    }
-                }
-                other => bail!("unexpected {other:?}"),
-            }
-        }
-    }
-
-    fn send_data(&mut self, cid: u16, ttag: u16, offset: usize, data: &[u8]) -> Result<()> {
-        let most = usize::try_from(self.link.max_h2c_data())?;
-        let mut sent = 0;
-        while sent < data.len() {
-            let part = &data[sent..data.len().min(sent + most)];
-            sent += part.len();
-            let header = H2cData {
-                cid,
-                ttag,
-                datao: u32::try_from(offset + sent - part.len())?,
-                datal: u32::try_from(part.len())?,
-                last: sent == data.len(),
-            };
-            self.send(&Pdu::H2cData(header), part)?;
-        }
-        Ok(())
-    }
-
-    pub(crate) fn send(&mut self, pdu: &Pdu, data: &[u8]) -> Result<()> {
-        let mut bytes = self.link.encode(pdu, u32::try_from(data.len())?).to_vec();
-        bytes.extend_from_slice(data);
-        self.stream.write_all(&bytes)?;
-        Ok(())
-    }
-
-    pub(crate) fn receive(&mut self) -> Result<(Pdu, Vec<u8>)> {
-        let mut bytes = Vec::new();
-        let (pdu, layout): (Pdu, Layout) = loop {
-            match self.link.decode(&bytes).map_err(|error| anyhow::anyhow!("{error:?}"))? {
-                Decoded::Header(pdu, layout) => break (pdu, layout),
-                Decoded::Need(count) => self.fill(&mut bytes, count)?,
-            }
-        };
-        self.fill(&mut bytes, usize::try_from(layout.plen)?)?;
-        let from = usize::try_from(layout.data_offset)?;
-        let to = from + usize::try_from(layout.data_len)?;
-        Ok((pdu, bytes.get(from..to).unwrap_or_default().to_vec()))
-    }
-
-    fn fill(&mut self, bytes: &mut Vec<u8>, count: usize) -> Result<()> {
-        let had = bytes.len();
-        // Not `resize`, which goes byte by byte in a test build.
-        bytes.append(&mut vec![0; count.saturating_sub(had)]);
-        self.stream.read_exact(&mut bytes[had..])?;
-        Ok(())
+        let (cqe, read) = self.0.execute(sqe, data)?;
+        answer.get_mut(..read.len()).context("the target sent more data than requested")?.copy_from_slice(&read);
+        if cqe.status().is_success() { Ok(cqe) } else { Err(Refused(cqe.status()).into()) }
     }
 }

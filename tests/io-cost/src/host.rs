@@ -1,10 +1,11 @@
 //! The host of a stepped engine.
 
+use nvme_test_host::{Codec, Names, WireError, configure};
 use nvme_wire::command::BlockRange;
-use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, FabricsCommand, PropertySize};
+use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect};
 use nvme_wire::pdu::{H2cData, IcReq};
-use nvme_wire::property::{Configuration, offset};
-use nvme_wire::{Decoded, IoCommand, Link, NulPadded, Pdu, Role, Sgl, Sqe};
+use nvme_wire::property::Configuration;
+use nvme_wire::{IoCommand, Pdu, Sgl, Sqe};
 
 use crate::wire::{Dialled, World};
 use crate::{Failed, SUBSYSTEM};
@@ -25,42 +26,33 @@ pub struct Workload {
     pub depth: u16,
 }
 
+impl From<WireError> for Failed {
+    fn from(error: WireError) -> Self {
+        Self(error.to_string())
+    }
+}
+
 struct Queue {
     wire: Dialled,
-    link: Link,
-    inbox: Vec<u8>,
+    codec: Codec,
 }
 
 impl Queue {
     fn open(world: &World, turn: &mut dyn FnMut()) -> Result<Self, Failed> {
         let wire = world.dial().ok_or_else(|| Failed("the target has no listener".into()))?;
-        let request = IcReq { pfv: 0, hpda: 0, header_digest: false, data_digest: false, maxr2t: 0 };
-        let mut queue = Self { wire, link: Link::new(Role::Host), inbox: Vec::new() };
-        queue.wire.send(&queue.link.encode(&Pdu::IcReq(request), 0));
+        let mut queue = Self { wire, codec: Codec::new(IcReq::default()) };
+        queue.wire.send(&queue.codec.ic_req());
         match queue.wait(turn)? {
-            Pdu::IcResp(response) => {
-                queue.link.established(&request, &response).map_err(|e| Failed(e.to_string()))?;
-                Ok(queue)
-            }
+            Pdu::IcResp(_) => Ok(queue),
             other => Err(Failed(format!("instead of an ICResp: {other:?}"))),
-        }
-    }
-
-    fn next(&mut self) -> Result<Option<Pdu>, Failed> {
-        match self.link.decode(&self.inbox).map_err(|e| Failed(e.to_string()))? {
-            Decoded::Header(pdu, layout) if self.inbox.len() >= layout.plen as usize => {
-                self.inbox.drain(..layout.plen as usize);
-                Ok(Some(pdu))
-            }
-            _ => Ok(None),
         }
     }
 
     fn wait(&mut self, turn: &mut dyn FnMut()) -> Result<Pdu, Failed> {
         for _ in 0..crate::ITERATIONS_MAX {
             turn();
-            self.wire.receive(&mut self.inbox);
-            if let Some(pdu) = self.next()? {
+            self.wire.receive(self.codec.inbox());
+            if let Some((pdu, _)) = self.codec.decode()? {
                 return Ok(pdu);
             }
         }
@@ -69,9 +61,7 @@ impl Queue {
 
     /// Runs a command to completion and returns Dword 0 of the response.
     fn run(&mut self, turn: &mut dyn FnMut(), sqe: Sqe, data: &[u8]) -> Result<u32, Failed> {
-        let mut bytes = self.link.encode(&Pdu::CapsuleCmd(sqe), data.len() as u32).to_vec();
-        bytes.extend_from_slice(data);
-        self.wire.send(&bytes);
+        self.wire.send(&self.codec.encode(&Pdu::CapsuleCmd(sqe), data));
         match self.wait(turn)? {
             Pdu::CapsuleResp(cqe) if cqe.status().is_success() => Ok(cqe.dw0.get()),
             other => Err(Failed(format!("refused: {other:?}"))),
@@ -80,11 +70,9 @@ impl Queue {
 
     fn connect(&mut self, turn: &mut dyn FnMut(), qid: u16, cntlid: u16) -> Result<u16, Failed> {
         let command = Connect { recfmt: 0, qid, sqsize: QUEUE_ENTRIES - 1, cattr: 0, kato_ms: 0 };
-        let name = |text| NulPadded::new(text).map_err(|_| Failed(format!("{text} is too long")));
-        let hostnqn = name("nqn.2026-11.io.addax:step:host")?;
-        let data = ConnectData { hostid: [7; 16], cntlid, subnqn: name(SUBSYSTEM)?, hostnqn };
-        let sgl = Sgl::in_capsule(ConnectData::SIZE as u32);
-        Ok(self.run(turn, FabricsCommand::Connect(command).to_sqe(0, sgl), &data.encode())? as u16)
+        let names = Names { host_id: [7; 16], ..Names::new(SUBSYSTEM, "nqn.2026-11.io.addax:step:host") };
+        let (sqe, data) = names.connect_command(command, cntlid)?;
+        Ok(self.run(turn, sqe, &data)? as u16)
     }
 }
 
@@ -109,9 +97,7 @@ impl Host {
     pub(crate) fn attach(world: &World, turn: &mut dyn FnMut()) -> Result<Self, Failed> {
         let mut admin = Queue::open(world, turn)?;
         let cntlid = admin.connect(turn, 0, CNTLID_DYNAMIC)?;
-        let enable = u64::from(Configuration::enabled().raw());
-        let set = FabricsCommand::PropertySet { size: PropertySize::Four, offset: offset::CC, value: enable };
-        admin.run(turn, set.to_sqe(1, Sgl::NONE), &[])?;
+        admin.run(turn, configure(Configuration::enabled()).to_sqe(1, Sgl::NONE), &[])?;
         let mut io = Queue::open(world, turn)?;
         io.connect(turn, 1, cntlid)?;
         Ok(Self { _admin: admin, io, batch: Vec::new(), built: None, payload: vec![0xa5; 128 << 10], outstanding: 0 })
@@ -142,9 +128,8 @@ impl Host {
             let range = BlockRange { slba: u64::from(u32::from(cid) * blocks), blocks, ..BlockRange::default() };
             let command = if io.write { IoCommand::Write(range) } else { IoCommand::Read(range) };
             let sqe = command.to_sqe(cid, 1, sgl);
-            let data = if in_capsule { io.bytes } else { 0 };
-            self.batch.extend_from_slice(&self.io.link.encode(&Pdu::CapsuleCmd(sqe), data));
-            self.batch.extend_from_slice(&self.payload[..data as usize]);
+            let data = if in_capsule { &self.payload[..io.bytes as usize] } else { &[] };
+            self.batch.extend(self.io.codec.encode(&Pdu::CapsuleCmd(sqe), data));
         }
     }
 
@@ -153,15 +138,15 @@ impl Host {
     /// # Errors
     /// If a command has failed.
     pub fn receive(&mut self) -> Result<(), Failed> {
-        self.io.wire.receive(&mut self.io.inbox);
-        while let Some(pdu) = self.io.next()? {
+        self.io.wire.receive(self.io.codec.inbox());
+        while let Some((pdu, _)) = self.io.codec.decode()? {
             match pdu {
                 Pdu::C2hData(data) if data.success => self.outstanding -= 1,
                 Pdu::C2hData(_) => {}
                 Pdu::CapsuleResp(cqe) if cqe.status().is_success() => self.outstanding -= 1,
                 Pdu::R2t(r2t) => {
                     let data = H2cData { cid: r2t.cid, ttag: r2t.ttag, datao: r2t.r2to, datal: r2t.r2tl, last: true };
-                    self.io.wire.send(&self.io.link.encode(&Pdu::H2cData(data), r2t.r2tl));
+                    self.io.wire.send(&self.io.codec.link.encode(&Pdu::H2cData(data), r2t.r2tl));
                     self.io.wire.send(&self.payload[..r2t.r2tl as usize]);
                 }
                 other => return Err(Failed(format!("a command failed: {other:?}"))),

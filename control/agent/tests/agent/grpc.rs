@@ -1,7 +1,7 @@
 //! The agent's gRPC interface as clients see it: mutual TLS, status codes, the watch stream and health. The data
 //! plane's binary does not exist, so a declared disk stays pending.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use addax_credentials::Identity;
 use addax_credentials::tls::TlsFiles;
 use addax_proto::engine_v1 as pb;
 use pb::event::Object;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
@@ -19,24 +18,10 @@ use tonic_health::pb::health_client::HealthClient;
 
 /// Writes a CA and a node certificate to files.
 fn certificates(dir: &Path) -> TlsFiles {
-    std::fs::create_dir_all(dir).unwrap();
-    let mut params = CertificateParams::new(Vec::new()).unwrap();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let key = KeyPair::generate().unwrap();
     let params = Identity::Host("n1".to_owned()).certificate_params().unwrap();
-    let cert = params.signed_by(&key, &authority).unwrap();
-    let write = |name: &str, text: String| -> PathBuf {
-        let path = dir.join(name);
-        std::fs::write(&path, text).unwrap();
-        path
-    };
-    TlsFiles {
-        ca: write("ca.pem", authority.pem()),
-        cert: write("cert.pem", cert.pem()),
-        key: write("key.pem", key.serialize_pem()),
-        server_name: Some(addax_credentials::AGENT_DNS_NAME.to_owned()),
-    }
+    let tls = test_pki::Ca::generate().unwrap().issue(&params).unwrap();
+    let [ca, cert, key] = test_pki::write(&tls, dir).unwrap();
+    TlsFiles { ca, cert, key, server_name: Some(addax_credentials::AGENT_DNS_NAME.to_owned()) }
 }
 
 struct Running {

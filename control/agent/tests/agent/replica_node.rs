@@ -168,7 +168,7 @@ async fn run_agent(dir: &Path, program: &Path, address: SocketAddr) -> (Cancella
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SPDK_DIR"]
-async fn a_upstream_spdk_tgt_is_a_full_replica_node() {
+async fn an_upstream_spdk_tgt_is_a_full_replica_node() {
     let mut node = Node::start(spdk_tgt()).await;
     let info = node.info("up", |info| !info.data_plane_incarnation.is_empty()).await;
     assert!(info.data_plane.starts_with("SPDK") && !info.has_mirror, "{info:?}");

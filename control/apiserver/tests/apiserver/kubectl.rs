@@ -192,26 +192,12 @@ async fn changes_are_watched() {
     server.shutdown().await;
 }
 
-/// A certificate authority, a server certificate and a client certificate, in files.
+/// Writes a client's certificate files, and returns the configuration of a server with the same CA.
 fn write_certificates(directory: &Path) -> TlsConfig {
-    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
-    let key = || KeyPair::generate().unwrap();
-    let mut authority = CertificateParams::new(Vec::new()).unwrap();
-    authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(authority, key()).unwrap();
-    let (server_key, client_key) = (key(), key());
-    let server =
-        CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap().signed_by(&server_key, &authority).unwrap();
-    let client = CertificateParams::new(vec!["client".to_owned()]).unwrap().signed_by(&client_key, &authority).unwrap();
-    for (name, pem) in [("ca", authority.pem()), ("cert", client.pem()), ("key", client_key.serialize_pem())] {
-        std::fs::write(directory.join(name), pem).unwrap();
-    }
-    TlsConfig {
-        ca_pem: authority.pem(),
-        cert_pem: server.pem(),
-        key_pem: server_key.serialize_pem(),
-        require_client_certificate: true,
-    }
+    let ca = test_pki::Ca::generate().unwrap();
+    let issue = |name: &str| ca.issue(&rcgen::CertificateParams::new([name.to_owned()]).unwrap()).unwrap();
+    test_pki::write(&issue("client"), directory).unwrap();
+    issue("127.0.0.1")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use addax_perf::wirehost::{Host, Names};
 use e2e::cluster::LocalCluster;
 use e2e::objects::wait;
 use e2e::programs::program;
+use nvme_test_host::{Host, Names};
 use serde_json::json;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");

@@ -15,10 +15,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use addax_perf::plane::procfs;
-use addax_perf::wirehost::{Host, Names, Queue};
 use e2e::engine::Engine;
 use e2e::load::Load;
 use e2e::spdk::free_port;
+use nvme_test_host::{Host, Names, Queue};
 use serde_json::json;
 
 const MIB: u64 = 1 << 20;
@@ -145,7 +145,7 @@ fn with_slow_readers(kinds: &[(&str, &str)]) {
     // Read all connections concurrently, because one may be waiting for buffers that hold another's responses.
     thread::scope(|scope| {
         for queue in &mut queues {
-            scope.spawn(|| (0..127).for_each(|_| assert!(queue.wait().unwrap().status().is_success())));
+            scope.spawn(|| (0..127).for_each(|_| assert!(queue.wait().unwrap().0.status().is_success())));
         }
     });
     print_result(&format!("slow reader: {} MiB resident", rss(&engine) / MIB));
@@ -174,7 +174,7 @@ impl FullQueues {
         let (mut sockets, mut threads) = (Vec::new(), Vec::new());
         for qid in 1..=4 {
             let queue = host.io_queue(qid, 128).unwrap();
-            sockets.push(queue.stream().try_clone().unwrap());
+            sockets.push(queue.stream.try_clone().unwrap());
             threads.push(thread::spawn(move || Self::keep_full(queue, blocks, write)));
         }
         Self { _host: host, sockets, threads }
@@ -186,7 +186,7 @@ impl FullQueues {
         let command = if write { Queue::write_command } else { Queue::read_command }(0, blocks, 4096);
         let begin = |queue: &mut Queue| queue.send(command, &data).is_ok();
         if (0..127).all(|_| begin(&mut queue)) {
-            while queue.wait().is_ok_and(|done| done.status().is_success()) && begin(&mut queue) {}
+            while queue.wait().is_ok_and(|(done, _)| done.status().is_success()) && begin(&mut queue) {}
         }
     }
 }

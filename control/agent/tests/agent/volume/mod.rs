@@ -471,7 +471,7 @@ async fn a_volume_taken_over_while_its_old_engine_sleeps_is_not_served_by_that_a
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs SPDK_DIR"]
-async fn a_upstream_engine_that_slept_through_its_replacement_is_stopped() {
+async fn an_upstream_engine_that_slept_through_its_replacement_is_stopped() {
     let _turn = TURN.lock().await;
     take_over(Cluster::start(spdk_tgt()).await).await;
 }

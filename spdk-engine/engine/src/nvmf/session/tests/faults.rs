@@ -195,7 +195,7 @@ fn more_commands_than_the_queue_is_deep() {
 fn a_termination_request_of_the_host() {
     let (host, mut session) = fresh();
     let error = TermError::sequence();
-    let mut bytes = host.link.encode(&Pdu::H2cTermReq(error), 8).to_vec();
+    let mut bytes = host.codec.link.encode(&Pdu::H2cTermReq(error), 8).to_vec();
     bytes.extend_from_slice(&[0; 8]);
     feed(&mut session, &bytes);
     assert_eq!(session.next_command(), None);

@@ -1,8 +1,9 @@
 //! The host side of a session, for tests. It writes PDUs and decodes the responses.
 
 use addax_hugepages::{BufPool, ClassConfig, MapPolicy, PoolConfig};
+use nvme_test_host::Codec;
 use nvme_wire::pdu::{C2hData, H2cData, IcReq, R2t};
-use nvme_wire::{Cqe, DataDigest, Decoded, Link, Pdu, Role, Sgl, Sqe, TermError};
+use nvme_wire::{Cqe, Pdu, Sgl, Sqe, TermError};
 
 use super::super::{Limits, Session, Target};
 use crate::reactor::net::Piece;
@@ -36,15 +37,12 @@ pub enum Got {
 
 /// The host's end.
 pub struct Host {
-    pub link: Link,
-    request: IcReq,
-    inbox: Vec<u8>,
+    pub codec: Codec,
 }
 
 impl Host {
     pub fn new(hpda: u8, header_digest: bool, data_digest: bool) -> Self {
-        let request = IcReq { pfv: 0, hpda, header_digest, data_digest, maxr2t: 0 };
-        Self { link: Link::new(Role::Host), request, inbox: Vec::new() }
+        Self { codec: Codec::new(IcReq { pfv: 0, hpda, header_digest, data_digest, maxr2t: 0 }) }
     }
 
     /// A connected host and session.
@@ -54,33 +52,22 @@ impl Host {
         feed(&mut session, &host.ic_req());
         assert_eq!(session.next_command(), None);
         host.collect(&mut session);
-        assert!(host.link.is_ready());
+        assert!(host.codec.link.is_ready());
         (host, session)
     }
 
     pub fn ic_req(&self) -> Vec<u8> {
-        self.link.encode(&Pdu::IcReq(self.request), 0).to_vec()
+        self.codec.ic_req()
     }
 
     /// A command with data in its capsule.
     pub fn capsule(&self, sqe: &Sqe, data: &[u8]) -> Vec<u8> {
-        self.with_data(&Pdu::CapsuleCmd(*sqe), data)
+        self.codec.encode(&Pdu::CapsuleCmd(*sqe), data)
     }
 
     /// A part of a command's data.
     pub fn h2c(&self, cid: u16, ttag: u16, datao: u32, data: &[u8], last: bool) -> Vec<u8> {
-        self.with_data(&Pdu::H2cData(H2cData { cid, ttag, datao, datal: data.len() as u32, last }), data)
-    }
-
-    fn with_data(&self, pdu: &Pdu, data: &[u8]) -> Vec<u8> {
-        let mut out = self.link.encode(pdu, data.len() as u32).to_vec();
-        out.extend_from_slice(data);
-        if !data.is_empty() && self.link.data_digest() {
-            let mut digest = DataDigest::new();
-            digest.update(data);
-            out.extend_from_slice(&digest.to_bytes());
-        }
-        out
+        self.codec.encode(&Pdu::H2cData(H2cData { cid, ttag, datao, datal: data.len() as u32, last }), data)
     }
 
     /// Takes all output of the session and returns the complete PDUs.
@@ -89,42 +76,25 @@ impl Host {
             let mut taken = 0;
             for piece in session.output().pieces() {
                 match piece {
-                    Piece::Bytes(b) => self.inbox.extend_from_slice(b),
-                    Piece::Memory(m) => self.inbox.extend_from_slice(&m.to_vec()),
+                    Piece::Bytes(b) => self.codec.inbox().extend_from_slice(b),
+                    Piece::Memory(m) => self.codec.inbox().extend_from_slice(&m.to_vec()),
                 }
                 taken += piece.len();
             }
             session.output().sent(taken);
         }
         let mut all = Vec::new();
-        while let Some((got, used)) = self.decode() {
-            self.inbox.drain(..used);
-            all.push(got);
+        while let Some((pdu, data)) = self.codec.decode().unwrap() {
+            all.push(match pdu {
+                Pdu::IcResp(response) => Got::IcResp { cpda: response.cpda, maxh2cdata: response.maxh2cdata },
+                Pdu::R2t(r2t) => Got::R2t(r2t),
+                Pdu::C2hData(c2h) => Got::Data(c2h, data.to_vec()),
+                Pdu::CapsuleResp(cqe) => Got::Response(cqe),
+                Pdu::C2hTermReq(error) => Got::Term(error, data.len()),
+                other => panic!("the target sent {other:?}"),
+            });
         }
         all
-    }
-
-    fn decode(&mut self) -> Option<(Got, usize)> {
-        let Decoded::Header(pdu, layout) = self.link.decode(&self.inbox).unwrap() else { return None };
-        let data = self.inbox.get(layout.data_offset as usize..layout.plen as usize)?;
-        let (data, digest) = data.split_at(layout.data_len as usize);
-        if layout.data_digest {
-            let mut expected = DataDigest::new();
-            expected.update(data);
-            assert!(expected.matches(*digest.first_chunk().unwrap()), "data digest of the target");
-        }
-        let got = match pdu {
-            Pdu::IcResp(response) => {
-                self.link.established(&self.request, &response).unwrap();
-                Got::IcResp { cpda: response.cpda, maxh2cdata: response.maxh2cdata }
-            }
-            Pdu::R2t(r2t) => Got::R2t(r2t),
-            Pdu::C2hData(c2h) => Got::Data(c2h, data.to_vec()),
-            Pdu::CapsuleResp(cqe) => Got::Response(cqe),
-            Pdu::C2hTermReq(error) => Got::Term(error, data.len()),
-            other => panic!("the target sent {other:?}"),
-        };
-        Some((got, layout.plen as usize))
     }
 }
 
