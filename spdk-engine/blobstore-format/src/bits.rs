@@ -1,6 +1,6 @@
 //! An array of bits, in the order of the masks on disk: bit `n` is bit `n % 8` of byte `n / 8`.
 
-/// A fixed number of bits. Reading outside gives "not set"; writing outside does nothing.
+/// A fixed-size bit array. Bits beyond the end read as clear, and writes to them are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bits {
     words: Vec<u64>,
@@ -25,7 +25,7 @@ impl Bits {
         bits
     }
 
-    /// Writes the bits to the start of `out`, as far as it reaches.
+    /// Writes the bits to the start of `out`, truncated to its length.
     pub fn write_to(&self, out: &mut [u8]) {
         for (chunk, word) in out.chunks_mut(8).zip(&self.words) {
             let raw = word.to_le_bytes();
@@ -44,7 +44,7 @@ impl Bits {
         self.len == 0
     }
 
-    /// Makes it `len` bits: cut off, or with clear bits added.
+    /// Resizes the array to `len` bits. Added bits are clear.
     pub fn resize(&mut self, len: u32) {
         self.words.resize(len.div_ceil(64) as usize, 0);
         self.len = len;

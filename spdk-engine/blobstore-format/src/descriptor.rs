@@ -36,7 +36,7 @@ pub enum DescriptorError {
     /// It is longer than the rest of its page.
     #[error("descriptor {kind:#04x} at byte {at} has length {length}; the page has room for {room}")]
     Overrun {
-        /// Byte within the page's descriptors.
+        /// Byte offset within the page's descriptors.
         at: usize,
         /// Its type.
         kind: u8,
@@ -48,19 +48,19 @@ pub enum DescriptorError {
     /// Its length does not fit its type.
     #[error("descriptor {kind:#04x} at byte {at} has length {length}; expected {allowed}")]
     Length {
-        /// Byte within the page's descriptors.
+        /// Byte offset within the page's descriptors.
         at: usize,
         /// Its type.
         kind: u8,
         /// Length of its payload.
         length: usize,
-        /// What the type allows.
+        /// The lengths that the type allows.
         allowed: &'static str,
     },
     /// An xattr whose parts do not add up to its length.
     #[error("the xattr at byte {at} has length {length}, but its name ({name}) and value ({value}) need {}", 4 + name + value)]
     Xattr {
-        /// Byte within the page's descriptors.
+        /// Byte offset within the page's descriptors.
         at: usize,
         /// Length of its payload.
         length: usize,
@@ -72,7 +72,7 @@ pub enum DescriptorError {
     /// A type that is not known.
     #[error("descriptor {kind:#04x} at byte {at} is of an unknown type; 0x00 to 0x06 are known")]
     Unknown {
-        /// Byte within the page's descriptors.
+        /// Byte offset within the page's descriptors.
         at: usize,
         /// Its type.
         kind: u8,
@@ -82,7 +82,7 @@ pub enum DescriptorError {
 /// A descriptor, not interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Raw<'a> {
-    /// Byte within the page's descriptors.
+    /// Byte offset within the page's descriptors.
     pub at: usize,
     /// One of [`kind`], or another.
     pub kind: u8,
@@ -90,7 +90,7 @@ pub struct Raw<'a> {
     pub payload: &'a [u8],
 }
 
-/// The descriptors in `bytes` (a page's), padding left out. Ends after the first error.
+/// Iterates over the descriptors in a page's `bytes`, skipping padding. Stops after the first error.
 pub fn iter(bytes: &[u8]) -> impl Iterator<Item = Result<Raw<'_>, DescriptorError>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -127,9 +127,9 @@ pub fn emit(kind: u8, payload: &[u8]) -> Vec<u8> {
 /// How a blob's clusters are cleared when they are released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClearMethod {
-    /// As the store does by default: unmap.
+    /// The store's default, which is unmap.
     Default = 0,
-    /// Not at all.
+    /// Clusters are not cleared.
     None = 1,
     /// Unmap.
     Unmap = 2,

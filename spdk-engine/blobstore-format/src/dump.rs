@@ -41,7 +41,7 @@ pub struct MaskDump {
     pub mask: String,
     pub start: u32,
     pub len: u32,
-    /// Bits set and in all; none when the mask cannot be read.
+    /// The number of set bits and the total number of bits; `None` if the mask cannot be read.
     pub bits: Option<(u32, u32)>,
     /// Why it cannot be read.
     pub problem: Option<String>,
@@ -56,7 +56,7 @@ pub struct XattrDump {
     pub length: usize,
 }
 
-/// A run of clusters: of the blob, on the device, and how many.
+/// A run of clusters: its first cluster in the blob, its first cluster on the device, and its length.
 #[derive(Clone, Debug, Serialize)]
 #[allow(missing_docs)]
 pub struct RunDump {

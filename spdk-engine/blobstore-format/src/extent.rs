@@ -97,7 +97,7 @@ impl ExtentTable {
         }
     }
 
-    /// Number of extent pages, those that do not exist included.
+    /// Number of table entries, including those without an allocated extent page.
     pub fn len(&self) -> u64 {
         self.runs.iter().fold(0, |sum, run| sum.saturating_add(run.count.into()))
     }
@@ -122,7 +122,7 @@ impl ExtentTable {
         })
     }
 
-    /// One descriptor's part of a table: its `num_clusters` and entries, as they are.
+    /// Parses the part of a table in one descriptor. Returns its `num_clusters` and its entries, without merging them.
     pub fn parse_piece(raw: &Raw) -> Result<(u64, Vec<TableRun>), DescriptorError> {
         check_pairs(raw)?;
         let entries = raw.payload[8..].chunks_exact(8);
@@ -153,7 +153,7 @@ pub enum ExtentPageError {
     Start {
         /// As recorded.
         found: u32,
-        /// By its place in the table.
+        /// The value that the page's position in the table requires.
         expected: u64,
     },
     /// It lists more than an extent page may.
@@ -164,14 +164,15 @@ pub enum ExtentPageError {
 /// The contents of an extent page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtentPage {
-    /// The blob's cluster that the first entry is about.
+    /// Index in the blob of the first listed cluster.
     pub start_cluster: u32,
     /// Clusters on the device; 0 where none is allocated.
     pub clusters: Vec<u32>,
 }
 
 impl ExtentPage {
-    /// The contents of a page. Its id is not looked at: after a snapshot, pages keep the id of the blob that wrote them.
+    /// Parses an extent page. Its blob ID is not checked, because after a snapshot, pages keep the ID of the blob that
+    /// wrote them.
     pub fn parse(page: &MdPage) -> Result<Self, ExtentPageError> {
         if page.sequence != 0 {
             return Err(ExtentPageError::Sequence(page.sequence));
@@ -203,7 +204,8 @@ impl ExtentPage {
         Ok(Self { start_cluster: u32_at(raw.payload, 0), clusters })
     }
 
-    /// Like [`ExtentPage::parse`] for the page at `position` of a blob's table: it has to begin with that cluster.
+    /// Like [`ExtentPage::parse`], but also checks that the page's first cluster matches `position` in the blob's
+    /// table.
     pub fn parse_at(page: &MdPage, position: u64) -> Result<Self, ExtentPageError> {
         let extents = Self::parse(page)?;
         let expected = position.saturating_mul(CLUSTERS_PER_PAGE.into());
@@ -213,7 +215,8 @@ impl ExtentPage {
         Ok(extents)
     }
 
-    /// The page on disk, written by blob `id`. There must be 1 to [`CLUSTERS_PER_PAGE`] entries; further ones are cut.
+    /// The page on disk, written by blob `id`. There must be 1 to [`CLUSTERS_PER_PAGE`] entries; excess entries are
+    /// dropped.
     pub fn emit(&self, id: BlobId) -> MdPage {
         let clusters = &self.clusters[..self.clusters.len().min(CLUSTERS_PER_PAGE as usize)];
         let mut payload = vec![0; 4 + 4 * clusters.len()];

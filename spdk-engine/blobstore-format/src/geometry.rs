@@ -39,7 +39,7 @@ pub enum GeometryError {
     Size {
         /// Bytes recorded in the super block.
         recorded: u64,
-        /// Bytes of the device.
+        /// Device size in bytes.
         device: u64,
     },
     /// The device is too small.
@@ -57,7 +57,7 @@ pub enum GeometryError {
         first: &'static str,
         /// The other.
         second: &'static str,
-        /// Begin and end of the first, begin of the second.
+        /// Start and end page of the first region, and start page of the second.
         at: (u64, u64, u64),
     },
     /// A mask's region is too small for its bits.
@@ -79,15 +79,15 @@ fn field(field: &'static str, value: impl Into<u64>, allowed: impl Into<String>)
 /// Parameters of a new store.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Bytes of the device.
+    /// Device size in bytes.
     pub device_size: u64,
-    /// Bytes of the device's logical block; becomes the io unit.
+    /// Logical block size of the device in bytes. It becomes the I/O unit.
     pub block_size: u32,
-    /// Bytes of the device's physical block.
+    /// Physical block size of the device in bytes.
     pub physical_block_size: u32,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_size: u32,
-    /// Bytes of a metadata page; 0 for the smallest possible.
+    /// Metadata page size in bytes; 0 for the smallest possible.
     pub md_page_size: u32,
     /// Metadata pages; see [`lvs::md_pages`](crate::lvs::md_pages).
     pub md_pages: u32,
@@ -98,11 +98,11 @@ pub struct Plan {
 pub struct Geometry {
     /// Bytes of the device that the store uses.
     pub size: u64,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_size: u32,
-    /// Bytes of a metadata page.
+    /// Metadata page size in bytes.
     pub md_page_size: u32,
-    /// Bytes of the smallest I/O.
+    /// I/O unit size in bytes.
     pub io_unit_size: u32,
     /// The used-page mask.
     pub used_page_mask: Region,
@@ -116,7 +116,7 @@ pub struct Geometry {
     pub md_start: u32,
     /// Pages of the metadata region.
     pub md_len: u32,
-    /// Clusters, those of the metadata included.
+    /// Total number of clusters, including metadata clusters.
     pub total_clusters: u32,
 }
 
@@ -243,7 +243,7 @@ impl Geometry {
         self.cluster_size / self.md_page_size
     }
 
-    /// Clusters taken by metadata: clusters 0 up to this one.
+    /// Number of metadata clusters. They start at cluster 0.
     pub fn md_clusters(&self) -> u32 {
         let pages = u64::from(self.md_start) + u64::from(self.md_len);
         // Not more than total_clusters, which was checked.
@@ -288,8 +288,8 @@ impl Geometry {
         }
     }
 
-    /// Bytes that the store may grow to, as SPDK reports them: what a used-cluster mask of as many pages as the
-    /// used-page mask can count.
+    /// Maximum store size in bytes, as SPDK reports it: the size that the used-cluster mask could describe if it had as
+    /// many pages as the used-page mask.
     pub fn max_growable_size(&self) -> u64 {
         let page = u64::from(self.md_page_size);
         let bytes = bytes_for(self.md_len).div_ceil(page) * page - crate::mask::HEADER as u64;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The id of a blob, as it stands on disk.
+/// The on-disk ID of a blob.
 ///
 /// A blob's id is `1 << 32` plus the index of its root page. Other values occur in damaged metadata only, except
 /// [`BlobId::INVALID`] and [`BlobId::EXTERNAL`].

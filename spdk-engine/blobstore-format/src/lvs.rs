@@ -34,7 +34,7 @@ pub enum LvsError {
         /// The xattr.
         name: &'static str,
     },
-    /// A name that is too long, or none.
+    /// A name is empty or too long.
     #[error("a name is {0} bytes long; 1 to {MAX_NAME} are allowed")]
     NameLength(usize),
     /// A name with a NUL in it.
@@ -58,8 +58,8 @@ pub enum LvsError {
     },
 }
 
-/// Metadata pages of a new store of `total_clusters` clusters, with `ratio` pages per hundred clusters. In 32 bits, as
-/// SPDK calculates.
+/// Metadata pages of a new store of `total_clusters` clusters, with `ratio` pages per hundred clusters. Uses wrapping
+/// 32-bit arithmetic, as SPDK does.
 pub fn md_pages(ratio: u32, total_clusters: u32) -> u32 {
     ratio.wrapping_mul(total_clusters) / 100
 }
@@ -83,7 +83,7 @@ pub fn created_name(name: &str) -> Result<Vec<u8>, LvsError> {
     Ok(value)
 }
 
-/// The value of a store's name, and of an lvol's after a rename: up to its NUL.
+/// Encodes a store's name, or an lvol's name after a rename: NUL-terminated, without padding.
 pub fn short_name(name: &str) -> Result<Vec<u8>, LvsError> {
     check_name(name)?;
     let mut value = name.as_bytes().to_vec();
@@ -98,7 +98,7 @@ pub fn uuid_value(uuid: Uuid) -> Vec<u8> {
     value
 }
 
-/// A UUID's value; `None` when it is not one.
+/// Parses a UUID xattr value. Returns `None` if it is malformed.
 pub fn parse_uuid(value: &[u8]) -> Option<Uuid> {
     let text = value.strip_suffix(&[0]).filter(|text| text.len() == UUID_SIZE - 1)?;
     Uuid::try_parse(std::str::from_utf8(text).ok()?).ok()

@@ -37,7 +37,7 @@ impl fmt::Display for MaskKind {
 /// Why a mask cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum MaskError {
-    /// Another mask, or none.
+    /// The header has the wrong mask type.
     #[error("the {kind}'s type is {found}; it has to be {}", *.kind as u8)]
     Type {
         /// The mask.
@@ -45,7 +45,7 @@ pub enum MaskError {
         /// The type found.
         found: u8,
     },
-    /// The length does not fit what is counted.
+    /// The length does not match the number of pages or clusters.
     #[error("the {kind}'s length is {found} bits; {allowed} are expected")]
     Length {
         /// The mask.
@@ -74,8 +74,8 @@ pub fn bytes_for(bits: u32) -> u64 {
     u64::from(bits.div_ceil(8)) + HEADER as u64
 }
 
-/// The mask of `kind` in `bytes` (the mask's pages), which must count `bits` things. A used-cluster mask may be longer,
-/// as after an interrupted growth; it is cut.
+/// Parses a mask of `kind` from its pages. Its length must be `bits`, except that a used-cluster mask may be longer, as
+/// after an interrupted expansion, and is then truncated.
 pub fn parse(kind: MaskKind, bytes: &[u8], bits: u32) -> Result<Bits, MaskError> {
     let needed = bytes_for(bits);
     if (bytes.len() as u64) < needed {
@@ -92,7 +92,7 @@ pub fn parse(kind: MaskKind, bytes: &[u8], bits: u32) -> Result<Bits, MaskError>
     Ok(Bits::from_bytes(&bytes[HEADER..], bits))
 }
 
-/// The mask as it goes into a run of pages of `room` bytes.
+/// Encodes a mask, padded to `room` bytes.
 pub fn emit(kind: MaskKind, bits: &Bits, room: usize) -> Result<Vec<u8>, MaskError> {
     let needed = bytes_for(bits.len());
     if (room as u64) < needed {

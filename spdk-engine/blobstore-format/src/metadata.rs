@@ -14,13 +14,13 @@ use crate::page::{DESCRIPTORS, MdPage};
 
 /// Names of internal xattrs.
 pub mod internal {
-    /// Of a clone: the id of its snapshot.
+    /// On a clone: the ID of its snapshot.
     pub const SNAPSHOT: &str = "SNAP";
     /// On a snapshot being created: the ID of its source blob.
     pub const SNAPSHOT_IN_PROGRESS: &str = "SNAPTMP";
-    /// Of a snapshot being deleted: the id of its clone.
+    /// On a snapshot being deleted: the ID of its clone.
     pub const SNAPSHOT_PENDING_REMOVAL: &str = "SNAPRM";
-    /// Of a clone of an external device: that device's name.
+    /// On a clone of an external device: the name of that device.
     pub const EXTERNAL_SNAPSHOT: &str = "EXTSNAP";
 }
 
@@ -53,7 +53,7 @@ pub enum MetadataError {
         /// What is wrong.
         error: DescriptorError,
     },
-    /// Made by a blobstore with features that are not known here.
+    /// The blob uses unknown incompatible features.
     #[error("invalid_flags is {0:#x}; only bits within {known:#x} are known", known = Flags::KNOWN_INVALID)]
     UnknownFlags(u64),
     /// Two ways of listing clusters in one blob.
@@ -67,7 +67,7 @@ pub enum MetadataError {
         /// A further part.
         second: u64,
     },
-    /// A length no blob can have.
+    /// The blob exceeds the maximum length.
     #[error("the blob is {0} clusters long; at most {MAX_CLUSTERS} are allowed")]
     TooLong(u64),
     /// The table does not have one entry for each 512 clusters.
@@ -100,7 +100,7 @@ pub enum MetadataError {
         /// Its length.
         length: usize,
     },
-    /// The mark of an external clone without its name.
+    /// The blob is flagged as an external clone but has no EXTSNAP xattr.
     #[error("the blob is marked as a clone of an external device, but has no EXTSNAP xattr")]
     NoExternalId,
 }
@@ -224,7 +224,7 @@ impl Metadata {
         find(&self.xattrs, name)
     }
 
-    /// Sets a user's xattr: in its place when there is one of that name, else at the end.
+    /// Sets a user xattr. An existing xattr is replaced in place, and a new one is appended.
     pub fn set_xattr(&mut self, name: &str, value: impl Into<Vec<u8>>) {
         set(&mut self.xattrs, name, value.into());
     }
@@ -239,13 +239,13 @@ impl Metadata {
         find(&self.internal_xattrs, name)
     }
 
-    /// Sets an internal xattr, and the flag that says that there are some.
+    /// Sets an internal xattr and the flag that indicates internal xattrs.
     pub fn set_internal_xattr(&mut self, name: &str, value: impl Into<Vec<u8>>) {
         set(&mut self.internal_xattrs, name, value.into());
         self.flags.invalid |= Flags::INTERNAL_XATTRS;
     }
 
-    /// Removes an internal xattr, and with the last one the flag; returns whether there was one.
+    /// Removes an internal xattr, and clears the flag if none remains. Returns whether the xattr existed.
     pub fn remove_internal_xattr(&mut self, name: &str) -> bool {
         let removed = remove(&mut self.internal_xattrs, name);
         if self.internal_xattrs.is_empty() {
@@ -480,7 +480,7 @@ impl Emitter {
         self.used = 0;
     }
 
-    /// A descriptor that is not split: into the present page, or else the next.
+    /// Appends a descriptor that cannot be split, starting a new page if it does not fit.
     fn whole(&mut self, bytes: &[u8]) {
         if bytes.len() > self.room() {
             self.next_page();
@@ -491,8 +491,8 @@ impl Emitter {
         self.used += bytes.len();
     }
 
-    /// The table, in as many parts as pages need. There is always one part, else a reader would take the blob for one
-    /// with run-length extents.
+    /// Appends the table, split into one descriptor per page. Even an empty table gets a descriptor, because a reader
+    /// would otherwise assume run-length extents.
     fn table(&mut self, table: &ExtentTable) {
         let mut rest = table.runs.as_slice();
         loop {

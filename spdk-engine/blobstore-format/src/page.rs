@@ -43,7 +43,7 @@ pub struct MdPage {
     pub id: BlobId,
     /// Number in the chain.
     pub sequence: u32,
-    /// Zero; kept.
+    /// Reserved. Zero in new pages, and preserved when written back.
     pub reserved: u32,
     /// The next page of the chain, or [`NO_PAGE`].
     pub next: u32,

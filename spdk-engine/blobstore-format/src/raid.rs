@@ -1,7 +1,8 @@
 //! The RAID superblock at the start of every member disk.
 //!
-//! Unlike a blobstore's, its CRC starts at 0 and is not inverted, and covers its `length` bytes only. Reserved bytes and
-//! flags are kept. A superblock of another major version is refused, a newer minor one is read, as SPDK does.
+//! Unlike a blobstore's, its CRC starts at 0 and is not inverted, and covers its `length` bytes only. Reserved bytes
+//! and flags are kept. A superblock of another major version is rejected and one of a newer minor version is accepted,
+//! as in SPDK.
 
 use std::fmt;
 
@@ -32,7 +33,7 @@ const AT_CRC: usize = 16;
 /// Why bytes are not a RAID superblock.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RaidError {
-    /// Fewer bytes than its header has, or than it says it has.
+    /// The input is shorter than the header or than the recorded length.
     #[error("the RAID superblock has {have} bytes; {need} are needed")]
     Short {
         /// Bytes given.
@@ -59,7 +60,7 @@ pub enum RaidError {
         /// Computed from the content.
         computed: u32,
     },
-    /// Made by a version that is not known here.
+    /// The major version is unsupported.
     #[error("the RAID superblock's version is {0}.{1}; {MAJOR}.x is known")]
     Version(u16, u16),
     /// A field that cannot have this value.
@@ -72,7 +73,7 @@ pub enum RaidError {
         /// The allowed values.
         allowed: &'static str,
     },
-    /// A name that is too long, or none, or no text.
+    /// The name is empty, too long or not valid text.
     #[error("the RAID superblock's name is {0:?}; 1 to {MAX_NAME} bytes of UTF-8 text, ended by NUL, are allowed")]
     Name(String),
 }
@@ -162,7 +163,7 @@ pub struct Member {
     pub data_size: u64,
     /// Its state.
     pub state: MemberState,
-    /// Unused; kept.
+    /// Unused, but preserved when written back.
     pub flags: u32,
     /// Its place in the array.
     pub slot: u8,
@@ -203,7 +204,7 @@ impl Member {
 pub struct RaidSuperblock {
     /// Minor version.
     pub minor: u16,
-    /// Unused; kept.
+    /// Unused, but preserved when written back.
     pub flags: u32,
     /// UUID of the array.
     pub uuid: Uuid,
@@ -217,9 +218,9 @@ pub struct RaidSuperblock {
     pub level: Level,
     /// Length of a strip, in blocks; 0 for raid1.
     pub strip_size: u32,
-    /// Unused; kept.
+    /// Unused, but preserved when written back.
     pub state: u32,
-    /// Grows with every write; the highest is the newest.
+    /// Incremented on every write. The superblock with the highest value is the newest.
     pub seq_number: u64,
     /// Number of slots in the array.
     pub num_base_bdevs: u8,
@@ -251,8 +252,8 @@ impl RaidSuperblock {
         }
     }
 
-    /// How many bytes the superblock at the start of `bytes` takes: to be read before [`RaidSuperblock::parse`], which
-    /// needs all of them. `bytes` has to hold [`HEADER`] bytes.
+    /// Returns the length of the superblock at the start of `bytes`, which must contain at least [`HEADER`] bytes. The
+    /// caller must read that length before calling [`RaidSuperblock::parse`].
     pub fn length(bytes: &[u8]) -> Result<usize, RaidError> {
         if bytes.len() < HEADER {
             return Err(RaidError::Short { have: bytes.len(), need: HEADER });
@@ -364,7 +365,7 @@ impl fmt::Debug for RaidSuperblock {
     }
 }
 
-/// The name, and the field with the name blanked: what follows the NUL is kept.
+/// Returns the name, and the field with the name zeroed so that the bytes after the NUL can be preserved.
 fn parse_name(mut field: [u8; 64]) -> Result<(String, [u8; 64]), RaidError> {
     let refused = || RaidError::Name(field.escape_ascii().to_string());
     let len = field.iter().position(|b| *b == 0).filter(|len| *len > 0).ok_or_else(refused)?;

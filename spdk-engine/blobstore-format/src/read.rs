@@ -13,8 +13,8 @@ pub trait ReadAt {
     /// Fills `buf` from byte `offset` on; an error when that reaches beyond the end.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
 
-    /// The first byte at or after `offset` that may be other than zero; `None` when only zeroes follow. Where nothing is
-    /// known of holes this is `offset` itself.
+    /// Returns the first offset at or after `offset` that may contain data, or `None` if only zeroes follow. A source
+    /// that cannot detect holes returns `offset`.
     fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
         Ok((offset < self.size()).then_some(offset))
     }
@@ -53,7 +53,7 @@ pub fn beyond(offset: u64, len: usize, size: u64) -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, format!("{len} bytes from byte {offset} on; there are {size}"))
 }
 
-/// A closure that reads, with the length of what it reads from.
+/// A read closure and the size of its data source.
 pub struct ReadFn<F> {
     /// Length in bytes.
     pub size: u64,

@@ -24,7 +24,7 @@ pub enum Mark {
 }
 
 impl Mark {
-    /// The mark on a blob. Of two marks, that of deletion counts.
+    /// Returns the mark on a blob. If both marks are present, the deletion mark takes precedence.
     pub fn of(blob: &Metadata) -> Result<Option<Self>, MetadataError> {
         if let Some(other) = blob.internal_id(internal::SNAPSHOT_PENDING_REMOVAL)? {
             return Ok(Some(Self::Deleting(other)));

@@ -30,7 +30,7 @@ pub enum SuperError {
     /// Not a blobstore.
     #[error("the signature is {:?}; a blobstore has \"SPDKBLOB\"", String::from_utf8_lossy(.0))]
     Signature([u8; 8]),
-    /// Made by a blobstore that is not known here.
+    /// The format version is unsupported.
     #[error("the super block's version is {0}; {OLDEST_VERSION} to {VERSION} are known")]
     Version(u32),
     /// Damaged.
@@ -92,7 +92,7 @@ pub struct SuperBlock {
     pub clean: u32,
     /// The blob that describes the store; [`BlobId::INVALID`] for none.
     pub super_blob: BlobId,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_size: u32,
     /// Location of the used-page mask.
     pub used_page_mask: Region,
@@ -106,17 +106,18 @@ pub struct SuperBlock {
     pub bstype: BsType,
     /// Where the mask of used blob ids lies; length 0 in old stores, which are then recovered on every load.
     pub used_blobid_mask: Region,
-    /// Bytes of the device; 0 (old) means all of it.
+    /// Device size in bytes. Old stores record 0, which means the whole device.
     pub size: u64,
-    /// Bytes of the smallest I/O; 0 (old) means 4096.
+    /// I/O unit size in bytes. Old stores record 0, which means 4096.
     pub io_unit_size: u32,
-    /// Bytes of a metadata page; 0 (old) means 4096.
+    /// Metadata page size in bytes. Old stores record 0, which means 4096.
     pub md_page_size: u32,
     reserved: Box<[u8; CRC - RESERVED]>,
 }
 
 impl SuperBlock {
-    /// A super block of the version written today, not clean, without super blob, with all sizes and places zero.
+    /// Creates a super block of the current version. It is not clean and has no super blob, and its layout fields are
+    /// zero.
     pub fn new(bstype: BsType) -> Self {
         Self {
             version: VERSION,

@@ -4,10 +4,10 @@
 //! |---|---|
 //! | [`reactor`] | One event loop per core; interfaces for the clock, disks and network |
 //! | [`bdev`] | Block device trait and basic devices |
-//! | [`raid`], [`mirror`] | SPDK's raid1; replicated volumes |
+//! | [`bdev::raid`], [`bdev::mirror`] | SPDK's raid1; replicated volumes |
 //! | [`nvme`], [`nvmf`] | NVMe/TCP initiator and target |
-//! | [`nbd`] | NBD server |
-//! | [`ublk`], [`vhost`], [`frontend`] | Frontends for the local host and for VMs; their shared code |
+//! | [`frontend::nbd`] | NBD server |
+//! | [`frontend::ublk`], [`frontend::vhost`], [`frontend`] | Local and VM frontends; their shared code |
 //! | [`listener`] | Limits and deadlines for pending connections; private sockets |
 //! | [`keyring`] | Named key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |

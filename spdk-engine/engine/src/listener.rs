@@ -32,9 +32,9 @@ use crate::reactor::timer::{TimerFn, TimerId};
 pub const HANDSHAKE_NS: Nanos = 10 * NANOS_PER_S;
 /// Delay before the next accept after a failed one.
 const ACCEPT_RETRY_NS: Nanos = 100 * NANOS_PER_MS;
-/// The limit of open files, divided by this, bounds each pool.
+/// Each pool holds at most `RLIMIT_NOFILE / DESCRIPTOR_DIVISOR` connections.
 const DESCRIPTOR_DIVISOR: u64 = 16;
-/// A source that holds more than the capacity divided by this is evicted from first.
+/// A source's share of a pool is `capacity / SHARE_DIVISOR` entries. Eviction prefers a source that exceeds it.
 const SHARE_DIVISOR: usize = 8;
 
 /// The entries of a pool, numbered in order of arrival, and the eviction policy. No I/O.
@@ -65,10 +65,10 @@ impl<T> Entries<T> {
         Some((source, value))
     }
 
-    /// Removes an entry if there is no space for another: the oldest of the source that holds the most.
+    /// If the pool is full, removes the oldest entry of the source that has the most entries.
     ///
-    /// If no source exceeds its share, the oldest entry of all is removed. Otherwise a flood with one connection per address would single
-    /// out a host that opens all its queues concurrently.
+    /// If no source exceeds its share, the oldest entry of all is removed. Without this exception, a flood with one
+    /// connection per address would always evict a legitimate host that opens all its queues concurrently.
     fn evict(&mut self, capacity: usize) -> Option<(Source, T)> {
         if self.by_age.len() < capacity {
             return None;
@@ -109,8 +109,8 @@ impl Pool {
         self.entries.borrow().by_age.len()
     }
 
-    /// Adds a connection. `close` is called at most once: when the connection is evicted, or when `deadline` has passed. It must not
-    /// hold a strong reference to the owner of the ticket.
+    /// Adds a connection. `close` is called at most once: when the connection is evicted, or when `deadline` has
+    /// passed. It must not hold a strong reference to the owner of the ticket.
     pub fn admit(self: &Rc<Self>, core: &Core, source: Source, deadline: Option<Nanos>, close: TimerFn) -> Ticket {
         // The limit is read each time because an operator can change it with prlimit(1).
         let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft / DESCRIPTOR_DIVISOR);
@@ -139,8 +139,8 @@ impl Pool {
         Ticket { core: core.clone(), pool: Rc::clone(self), id, deadline }
     }
 
-    /// Adds a connection for the duration of `handshake`, which owns its socket. The result is `None` if the connection was evicted or
-    /// [`HANDSHAKE_NS`] has passed.
+    /// Adds a connection for the duration of `handshake`, which owns its socket. The result is `None` if the connection
+    /// was evicted or [`HANDSHAKE_NS`] has passed.
     pub fn guard<F: Future>(
         self: &Rc<Self>,
         core: &Core,
@@ -170,8 +170,8 @@ struct AcceptLog(LogLimit);
 
 /// Logs a failed accept of the listener `kind`, and returns the delay before the next attempt.
 ///
-/// The listener has to retry by timer: the connection stays in the kernel's backlog, so no new readiness event announces it, and an
-/// immediate retry would spin.
+/// The listener has to retry by timer: the connection stays in the kernel's backlog, so no new readiness event
+/// announces it, and an immediate retry would spin.
 pub fn accept_failed(core: &Core, kind: &str, error: &io::Error) -> Nanos {
     if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) {
         return 0;
@@ -182,7 +182,8 @@ pub fn accept_failed(core: &Core, kind: &str, error: &io::Error) -> Nanos {
     ACCEPT_RETRY_NS
 }
 
-/// Waits for the next connection of the listener `kind`, retrying after errors. Other work of the core runs between two connections.
+/// Waits for the next connection of the listener `kind`, retrying after errors. Other work of the core runs between two
+/// connections.
 pub async fn accept<T>(core: &Core, kind: &str, watched: &Watched, mut attempt: impl FnMut() -> io::Result<T>) -> T {
     let mut delay = 0;
     loop {
@@ -227,7 +228,8 @@ mod tests {
 
     const CAPACITY: usize = 64;
 
-    /// Admits one connection per element; returns the sources that were evicted, with the positions at which they arrived.
+    /// Admits one connection per element; returns the sources that were evicted, with the positions at which they
+    /// arrived.
     fn evicted(arrivals: impl Iterator<Item = i32>) -> Vec<(Source, usize)> {
         let (mut entries, mut evicted) = (Entries::new(), Vec::new());
         for (position, source) in arrivals.enumerate() {

@@ -1,7 +1,8 @@
-//! Escaping of the log. Names that peers supply reach the log in many fields and error messages, so each record is escaped as a whole.
+//! Escaping of the log. Names that peers supply reach the log in many fields and error messages, so each record is
+//! escaped as a whole.
 //!
-//! *Invariants.* A record is one line, without characters that a terminal interprets. Escapes have the form `\u001b`, so that a JSON
-//! record stays valid.
+//! *Invariants.* A record is one line, without characters that a terminal interprets. Escapes have the form `\u001b`,
+//! so that a JSON record stays valid.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};

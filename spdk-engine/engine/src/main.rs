@@ -166,7 +166,7 @@ fn main() -> ExitCode {
     if let Some(Tool::Blob(tool)) = &args.tool {
         return blob_tool::run(tool);
     }
-    // Files and sockets are created with explicit modes, from which an inherited umask must not remove the owner's permissions.
+    // Replace the inherited umask, which could remove the owner's permissions from new files and sockets.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let reload = start_logging(&args);
     match start(args, reload) {

@@ -16,24 +16,24 @@ pub(crate) struct Clusters {
     zeroed: Bits,
     /// Cleared, but not yet flushed.
     clearing: HashSet<u32>,
-    /// Cleared, with the flush under way that makes it durable.
+    /// Cleared, and covered by a flush that is in progress.
     flushing: HashSet<u32>,
     free: u32,
-    /// No cluster below is free.
+    /// Lowest index that may be free.
     hint: u32,
 }
 
 /// A newly allocated cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Taken {
-    /// Its number on the disk.
+    /// The cluster's index on the disk.
     pub(crate) cluster: u32,
-    /// Whether it reads as zeroes, durably.
+    /// Whether the cluster is durably zeroed.
     pub(crate) zeroed: bool,
 }
 
 impl Clusters {
-    /// `total` clusters, of which the first `metadata` are taken.
+    /// Creates an allocator for `total` clusters, of which the first `metadata` are allocated.
     pub(crate) fn new(total: u32, metadata: u32) -> Self {
         let mut used = Bits::new(total);
         (0..metadata).for_each(|n| {
@@ -112,7 +112,7 @@ impl Clusters {
         self.flushing.extend(self.clearing.drain());
     }
 
-    /// The flush ended.
+    /// Records the completion of a flush.
     pub(crate) fn flush_ends(&mut self, ok: bool) {
         for cluster in std::mem::take(&mut self.flushing) {
             if ok {
@@ -153,7 +153,7 @@ impl Pages {
         self.free
     }
 
-    /// Takes the lowest page for a root or a chain.
+    /// Allocates the lowest free page for a root or chain page.
     pub(crate) fn take(&mut self) -> Option<u32> {
         let page = self.used.first_clear(self.hint)?;
         self.hint = page + 1;
@@ -161,7 +161,7 @@ impl Pages {
         Some(page)
     }
 
-    /// Takes the lowest page for extents: never page 0, which stands for "none" in an extent table.
+    /// Allocates the lowest free page for an extent page. Skips page 0, which means "none" in an extent table.
     pub(crate) fn take_for_extents(&mut self) -> Option<u32> {
         let page = self.used.first_clear(self.hint.max(1))?;
         if self.hint > 0 {

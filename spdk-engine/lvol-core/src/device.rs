@@ -27,20 +27,20 @@ pub enum DeviceError {
     Io,
 }
 
-/// A block device as the store sees it.
+/// The block device that backs a store.
 pub trait Device {
-    /// Bytes of a logical block: the unit of every request.
+    /// Logical block size in bytes. Every request is aligned to it.
     fn block_size(&self) -> u32;
 
-    /// Bytes of a physical block; metadata pages are at least so large.
+    /// Physical block size in bytes. Metadata pages are at least this large.
     fn physical_block_size(&self) -> u32 {
         self.block_size()
     }
 
-    /// Size in bytes at this moment; it may grow.
+    /// Current size in bytes. The device may be expanded.
     fn size_bytes(&self) -> u64;
 
-    /// Whether completed writes may be lost with power until a flush.
+    /// Whether the device has a volatile cache, so that a power loss may drop unflushed writes.
     fn write_cache(&self) -> bool;
 
     /// Whether [`Device::unmap`] works.
@@ -55,17 +55,17 @@ pub trait Device {
     /// Writes `data`.
     fn write<'a>(&'a self, offset: u64, data: &'a [u8]) -> DeviceFuture<'a, ()>;
 
-    /// Makes a range read as zeroes, for certain.
+    /// Zeroes a range. Unlike an unmap, this guarantees that the range reads as zeroes.
     fn write_zeroes(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()>;
 
     /// Deallocates a range. Called only if [`Device::can_unmap`].
     fn unmap(&self, offset: u64, len: u64) -> DeviceFuture<'_, ()>;
 
-    /// Makes everything that completed before durable.
+    /// Makes all previously completed writes durable.
     fn flush(&self) -> DeviceFuture<'_, ()>;
 
-    /// Copies `len` bytes within the device; the ranges never overlap. By default in pieces of at most 1 MiB through
-    /// memory.
+    /// Copies `len` bytes within the device; the ranges never overlap. The default implementation reads and writes at
+    /// most 1 MiB at a time.
     fn copy(&self, from: u64, to: u64, len: u64) -> DeviceFuture<'_, ()> {
         Box::pin(async move {
             let mut done = 0;
@@ -79,7 +79,8 @@ pub trait Device {
         })
     }
 
-    /// Copies `len` bytes from another device to this one. By default in pieces of at most 1 MiB through memory.
+    /// Copies `len` bytes from another device to this one. The default implementation reads and writes at most 1 MiB at
+    /// a time.
     fn copy_from<'a>(&'a self, source: &'a dyn Device, from: u64, to: u64, len: u64) -> DeviceFuture<'a, ()> {
         Box::pin(async move {
             let mut done = 0;

@@ -2,7 +2,7 @@
 //!
 //! Without the feature `injected-bugs`, [`is`] is always false and has no cost.
 
-/// A step that is left out or done too early.
+/// A step that is skipped or performed too early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// An extent page references a copied or zeroed cluster before it is durable.
@@ -23,16 +23,16 @@ pub enum Bug {
     LeakClusters,
     /// A new cluster is not zeroed on a disk that may show old data.
     NoZeroing,
-    /// A copy on write copies nothing.
+    /// Copy-on-write does not copy the parent's data.
     NoCopy,
-    /// The super block says clean while the store is in use.
+    /// The super block stays marked clean while the store is in use.
     StaysClean,
     /// A flush of a volume does not reach the disk.
     NoFlush,
 }
 
 impl Bug {
-    /// All of them.
+    /// All injectable bugs.
     pub const ALL: [Self; 12] = [
         Self::ExtentBeforeData,
         Self::RootBeforeChain,

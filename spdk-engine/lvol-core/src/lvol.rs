@@ -44,7 +44,7 @@ impl Lvol {
         Self { inner: inner.clone(), blob: blob.clone() }
     }
 
-    /// Store and blob, if both still exist.
+    /// Returns the store and the blob, or an error if the store was unloaded or the blob was deleted.
     pub(crate) fn parts(&self) -> Result<(&Inner, &Rc<Blob>), Error> {
         self.inner.check_loaded()?;
         self.blob.check()?;
@@ -55,7 +55,7 @@ impl Lvol {
     async fn enter(&self, writing: bool) -> Result<GateGuard<'_>, Error> {
         self.parts()?;
         let inside = self.blob.io.enter().await;
-        // It may have been deleted, or made read-only, while this waited.
+        // The volume may have been deleted or made read-only during the wait.
         self.check_io(writing)?;
         Ok(inside)
     }
@@ -74,17 +74,17 @@ impl Lvol {
         Store { inner: self.inner.clone() }
     }
 
-    /// The id of its blob.
+    /// Returns the volume's blob ID.
     pub fn id(&self) -> BlobId {
         self.blob.id
     }
 
-    /// Its name.
+    /// Returns the volume's name.
     pub fn name(&self) -> String {
         self.blob.name()
     }
 
-    /// Its UUID; `None` in a store of an older SPDK.
+    /// Returns the volume's UUID, or `None` if an older SPDK created the volume without one.
     pub fn uuid(&self) -> Option<Uuid> {
         self.blob.state.borrow().uuid
     }
@@ -99,17 +99,17 @@ impl Lvol {
         self.inner.space(&self.blob)
     }
 
-    /// Its size in bytes.
+    /// Returns the volume's size in bytes.
     pub fn size_bytes(&self) -> u64 {
         self.blob.num_clusters() * self.inner.cluster_size()
     }
 
-    /// Its cluster map, to be read on any core.
+    /// Returns the volume's cluster map, which any reactor may read.
     pub fn map(&self) -> Arc<Map> {
         self.blob.map.clone()
     }
 
-    /// The external device at the end of its chain, while it is attached.
+    /// Returns the external device at the end of the volume's backing chain, if it is attached.
     pub fn external_device(&self) -> Option<Rc<dyn Device>> {
         let external = self.blob.map.external()?;
         self.inner.external(external.id()).device.borrow().clone()
@@ -123,7 +123,7 @@ impl Lvol {
         self.inner.read(&self.blob, offset, len).await
     }
 
-    /// Writes, allocating clusters where there are none, copied from the parent where the write does not cover them.
+    /// Writes `data`. Unallocated clusters are first allocated and filled with the parent's data.
     ///
     /// Errors: [`Error::NoSpace`]; [`Error::NotPermitted`] when read-only; [`Error::Invalid`] beyond the end.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), Error> {
@@ -170,7 +170,7 @@ impl Lvol {
 
     // ---- operations ----
 
-    /// Renames it. Errors: [`Error::Exists`], [`Error::Invalid`], [`Error::NotPermitted`] when read-only.
+    /// Renames the volume. Errors: [`Error::Exists`], [`Error::Invalid`], [`Error::NotPermitted`] when read-only.
     pub async fn rename(&self, name: &str) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.rename(blob, name, false).await
@@ -182,8 +182,8 @@ impl Lvol {
         inner.rename(blob, name, true).await
     }
 
-    /// Changes its size, rounded up to whole clusters. What is cut off is lost; what is added reads as zeroes, or on a
-    /// clone as its parent.
+    /// Resizes the volume, rounding up to whole clusters. Shrinking discards the data beyond the new end. An added
+    /// range reads as zeroes or, on a clone, as the parent's data.
     ///
     /// Errors: [`Error::NotPermitted`] when read-only, [`Error::NoSpace`], [`Error::Busy`].
     pub async fn resize(&self, size_bytes: u64) -> Result<(), Error> {
@@ -197,7 +197,7 @@ impl Lvol {
         inner.set_read_only(blob).await
     }
 
-    /// Makes a read-only snapshot that takes over all clusters; this volume becomes a thin clone of it.
+    /// Creates a read-only snapshot that takes over all clusters; this volume becomes a thin clone of it.
     ///
     /// Errors: [`Error::Exists`], [`Error::Invalid`] on a read-only volume, [`Error::NoSpace`], [`Error::Busy`].
     pub async fn snapshot(&self, name: &str, uuid: Uuid) -> Result<Lvol, Error> {
@@ -206,7 +206,7 @@ impl Lvol {
         Ok(Self::new(&self.inner, &snapshot))
     }
 
-    /// Makes a thin, writable clone of this read-only volume.
+    /// Creates a thin, writable clone of this read-only volume.
     ///
     /// Errors: [`Error::Exists`], [`Error::Invalid`] when it is not read-only, [`Error::NoSpace`], [`Error::Busy`].
     pub async fn clone_to(&self, name: &str, uuid: Uuid) -> Result<Lvol, Error> {
@@ -215,8 +215,8 @@ impl Lvol {
         Ok(Self::new(&self.inner, &clone))
     }
 
-    /// Deletes it. The single clone of a snapshot inherits its clusters. Errors: [`Error::NotPermitted`] with two or more
-    /// clones, [`Error::Busy`].
+    /// Deletes the volume. The single clone of a snapshot inherits its clusters. Errors: [`Error::NotPermitted`] with
+    /// two or more clones, [`Error::Busy`].
     pub async fn delete(&self) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.delete(blob).await
@@ -231,8 +231,8 @@ impl Lvol {
         inner.inflate(blob, progress).await
     }
 
-    /// Copies what the direct parent owns and re-points to the grandparent, if any. Of a clone of an external device
-    /// everything is copied.
+    /// Copies the clusters that the direct parent owns, then makes the grandparent, if any, the parent. A clone of an
+    /// external device is fully inflated.
     ///
     /// Errors: [`Error::Invalid`] without parent, [`Error::NoSpace`], [`Error::Busy`].
     pub async fn decouple_parent(&self, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
@@ -240,11 +240,11 @@ impl Lvol {
         inner.decouple(blob, progress).await
     }
 
-    /// Makes another snapshot of the same size the parent of this thin volume. The content changes where it has no
-    /// clusters.
+    /// Makes another snapshot of the same size the parent of this thin volume. The volume's unallocated clusters then
+    /// read from the new parent.
     ///
-    /// Errors: [`Error::Exists`] when it is the parent already; [`Error::Invalid`] when it is no snapshot, of another
-    /// size, or a descendant, or this volume is not thin; [`Error::Busy`].
+    /// Errors: [`Error::Exists`] if `snapshot` is already the parent; [`Error::Invalid`] if `snapshot` is not a
+    /// snapshot, differs in size or is a descendant, or if this volume is not thin; [`Error::Busy`].
     pub async fn set_parent(&self, snapshot: &Lvol) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         let (_, parent) = snapshot.parts()?;
@@ -254,11 +254,11 @@ impl Lvol {
         inner.set_parent(blob, parent).await
     }
 
-    /// Copies the clusters of its own (not those of its ancestors) to the same offsets of another device. It must be
-    /// read-only. `progress` is called after each cluster; the first call says the total.
+    /// Copies the clusters that this volume owns, excluding those of its ancestors, to the same offsets of another
+    /// device. The volume must be read-only. `progress` is called at the start, with the total, and after each cluster.
     ///
-    /// Errors: [`Error::NotPermitted`] when not read-only; [`Error::Invalid`] when the target is too small or its blocks
-    /// do not divide the store's.
+    /// Errors: [`Error::NotPermitted`] when not read-only; [`Error::Invalid`] when the target is too small or its block
+    /// size does not divide the store's.
     pub async fn shallow_copy(&self, target: &Rc<dyn Device>, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.shallow_copy(blob, target, progress).await
@@ -301,7 +301,7 @@ impl Lvol {
     /// equals this volume once all batches are copied, in any order.
     ///
     /// Errors: [`Error::NotPermitted`] if either is writable; [`Error::Invalid`] if the target is too small or its
-    /// block size does not divide the store's; [`Error::NotFound`] if this volume is deleted during the copy.
+    /// block size does not divide the store's; [`Error::NotFound`] if this volume is deleted while it is being copied.
     pub async fn copy_difference(
         &self,
         base: Option<&Lvol>,
@@ -325,7 +325,7 @@ impl Lvol {
         state.md.xattrs.iter().map(|xattr| String::from_utf8_lossy(&xattr.name).into_owned()).collect()
     }
 
-    /// Sets a user attribute durably. `name` and `uuid` are refused.
+    /// Sets a user attribute durably. `name` and `uuid` are rejected.
     pub async fn set_xattr(&self, name: &str, value: &[u8]) -> Result<(), Error> {
         let (inner, blob) = self.parts()?;
         inner.change_xattr(blob, name, Some(value)).await

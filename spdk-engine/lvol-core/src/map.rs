@@ -22,7 +22,7 @@ use std::{
     },
 };
 
-/// Clusters of one extent page, hence of one chunk.
+/// Number of clusters per chunk. One chunk corresponds to one extent page.
 pub const CHUNK: u64 = 512;
 
 /// Entries of one chunk.
@@ -33,9 +33,10 @@ type Chunk = Arc<[AtomicU32]>;
 pub enum Place {
     /// In this cluster of the disk, which belongs to the volume.
     Own(u32),
-    /// In this cluster of the disk, which belongs to a snapshot of the chain: to be read, never written.
+    /// In this disk cluster, which belongs to an ancestor snapshot and must not be written.
     Ancestor(u32),
-    /// On the external device at the end of the chain, at the same offset; beyond its size there are zeroes.
+    /// On the external device at the end of the chain, at the same offset. Offsets beyond the device's end read as
+    /// zeroes.
     External,
     /// Unallocated; reads as zeroes.
     Zeroes,
@@ -63,12 +64,12 @@ impl External {
         Self { id, size: AtomicU64::new(0) }
     }
 
-    /// Its identity: the UUID of a bdev.
+    /// Returns the device's ID, which is the UUID of a bdev.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Its size in bytes; 0 while it is absent.
+    /// Returns the device's size in bytes, or 0 while it is absent.
     pub fn size(&self) -> u64 {
         self.size.load(Ordering::Acquire)
     }
@@ -102,12 +103,12 @@ impl Table {
         Self { clusters, chunks: (0..clusters.div_ceil(CHUNK)).map(|_| OnceLock::new()).collect(), backing }
     }
 
-    /// The same entries over another backing.
+    /// Returns a table with the same entries and a different backing.
     pub(crate) fn with_backing(&self, backing: Backing) -> Self {
         Self { clusters: self.clusters, chunks: self.chunks.clone(), backing }
     }
 
-    /// The same entries and backing for another number of clusters: cut off, or holes added.
+    /// Returns a table that is truncated, or extended with holes, to `clusters` clusters.
     pub(crate) fn resized(&self, clusters: u64) -> Self {
         let new = Self::new(clusters, self.backing.clone());
         for (n, (from, to)) in self.chunks.iter().zip(&new.chunks).enumerate() {
@@ -123,7 +124,7 @@ impl Table {
         new
     }
 
-    /// The same with other entries, leaving this table as it is.
+    /// Returns a new table with `entries` applied. This table is unchanged.
     pub(crate) fn patched(&self, entries: &[(u64, u32)]) -> Self {
         let mut new = Self::new(self.clusters, self.backing.clone());
         let touched: HashSet<u64> = entries.iter().map(|(n, _)| n / CHUNK).collect();
@@ -164,7 +165,7 @@ impl Table {
         }
     }
 
-    /// Sets the entry and returns the former one. Beyond the end nothing happens.
+    /// Sets an entry and returns its previous value. Does nothing beyond the end of the table.
     pub(crate) fn set(&self, cluster: u64, to: u32) -> u32 {
         let n = cluster / CHUNK;
         let Some(cell) = self.chunks.get(n as usize) else { return 0 };
@@ -230,7 +231,7 @@ impl Map {
         Self { generation: AtomicU64::new(0), table: RwLock::new(Arc::new(table)) }
     }
 
-    /// A view for one core.
+    /// Creates a view for use by one thread.
     pub fn view(self: &Arc<Self>) -> MapView {
         let (generation, table) = self.snapshot();
         MapView { map: self.clone(), generation, table, parent: None }
@@ -277,7 +278,7 @@ pub struct MapView {
 }
 
 impl MapView {
-    /// Clusters of the volume.
+    /// Returns the volume's size in clusters.
     pub fn clusters(&mut self) -> u64 {
         self.refresh();
         self.table.clusters
@@ -293,7 +294,7 @@ impl MapView {
         }
     }
 
-    /// Where the data of a cluster is to be read.
+    /// Returns the location from which a cluster's data is read.
     pub fn place(&mut self, cluster: u64) -> Place {
         if let Some(at) = self.own(cluster) {
             return Place::Own(at);
@@ -322,7 +323,7 @@ impl MapView {
     /// The first cluster of a range that is not a hole in the whole chain; the clusters before it read as zeroes. An external
     /// device counts as data up to its end, and everywhere while it is absent. `cluster_size` is in bytes.
     ///
-    /// A range that was never allocated costs one check per [`CHUNK`] clusters and map of the chain.
+    /// Scanning a range that was never allocated costs one check per [`CHUNK`] clusters for each map in the chain.
     pub fn first_data(&mut self, range: Range<u64>, cluster_size: u64) -> Option<u64> {
         let (mut view, mut end, mut found) = (self, range.end, None);
         loop {
@@ -342,7 +343,7 @@ impl MapView {
         }
     }
 
-    /// The view of the parent, or what ends the chain here.
+    /// Returns the parent's view or, if the chain ends here, the location that holes read from.
     fn behind(&mut self) -> Result<&mut MapView, Place> {
         match self.table.backing() {
             Backing::Zeroes => Err(Place::Zeroes),

@@ -40,7 +40,7 @@ pub struct Counts {
 }
 
 impl MemoryDevice {
-    /// A device of zeroes with blocks of 512 bytes, without a volatile cache, whose unmap reads as zeroes.
+    /// Creates a zeroed device with 512-byte blocks and no volatile cache. Unmapped ranges read as zeroes.
     pub fn new(size: u64) -> Self {
         Self {
             pieces: RefCell::default(),
@@ -55,7 +55,7 @@ impl MemoryDevice {
         }
     }
 
-    /// With another block size, in bytes.
+    /// Sets the block size in bytes.
     pub fn with_block_size(mut self, block_size: u32) -> Self {
         self.block_size = block_size;
         self
@@ -101,7 +101,7 @@ impl MemoryDevice {
         self.counts.get()
     }
 
-    /// Fills a range with a byte, as an earlier owner of the disk may have.
+    /// Fills a range with a byte, to simulate data left by a previous user of the disk.
     pub fn fill(&self, offset: u64, len: u64, byte: u8) {
         let data = vec![byte; PIECE as usize];
         let mut at = offset;
@@ -112,7 +112,7 @@ impl MemoryDevice {
         }
     }
 
-    /// A copy of what it holds now, with the same properties.
+    /// Returns an independent device with the same content and properties.
     pub fn fork(&self) -> Self {
         Self {
             pieces: self.pieces.clone(),

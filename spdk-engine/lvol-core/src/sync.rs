@@ -152,8 +152,7 @@ impl Drop for InEpoch<'_> {
     }
 }
 
-/// Runs futures with at most `limit` in flight. All run to their end, also after one failed; the first error is
-/// returned.
+/// Runs futures with at most `limit` in flight. All run to completion, even after a failure. Returns the first error.
 pub(crate) async fn all<E>(
     limit: usize,
     futures: impl IntoIterator<Item = impl Future<Output = Result<(), E>>>,

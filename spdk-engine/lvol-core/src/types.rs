@@ -18,7 +18,7 @@ pub struct FormatOptions {
     pub name: String,
     /// UUID of the store. The caller generates it, which keeps the store deterministic.
     pub uuid: Uuid,
-    /// Bytes of a cluster: a multiple of 4096 and of the metadata page size.
+    /// Cluster size in bytes: a multiple of 4096 and of the metadata page size.
     pub cluster_size: u32,
     /// How the device is cleared first; `Default` means unmap.
     pub clear_method: ClearMethod,
@@ -26,7 +26,7 @@ pub struct FormatOptions {
     pub md_pages_per_cluster_ratio: u32,
     /// Minimum metadata page size in bytes: a power of two from 4096 to 65536, or 0 to derive it from the device.
     pub md_page_size: u32,
-    /// Bytes to which the store must be able to grow; 0 for the layout that SPDK writes.
+    /// Size in bytes to which the store must be expandable; 0 for the layout that SPDK writes.
     pub max_size: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct LoadOptions {
 /// Stage of a load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoadStage {
-    /// Scanning the metadata region for root pages, after a dirty stop.
+    /// Scanning the metadata region for root pages, after an unclean shutdown.
     Scan,
     /// Reading root and chain pages.
     Blobs,
@@ -72,9 +72,9 @@ pub enum LoadStage {
 pub struct LoadProgress {
     /// The stage.
     pub stage: LoadStage,
-    /// Pages done.
+    /// Pages processed.
     pub done: u64,
-    /// Pages in all.
+    /// Total pages.
     pub total: u64,
 }
 
@@ -83,7 +83,7 @@ pub struct LoadProgress {
 pub struct DamagedBlob {
     /// Blob ID.
     pub id: BlobId,
-    /// Its name, where it could be read.
+    /// The blob's name, if it could be read.
     pub name: Option<String>,
     /// Why the blob could not be loaded.
     pub reason: String,
@@ -94,7 +94,7 @@ pub struct DamagedBlob {
 pub struct LoadReport {
     /// The allocation masks were rebuilt, because the store was not unloaded cleanly or recovery was requested.
     pub recovered: bool,
-    /// Blobs that were left out.
+    /// Blobs that were excluded because they could not be loaded.
     pub damaged: Vec<DamagedBlob>,
     /// Interrupted snapshot creations and deletions that were resolved: the name and the action taken.
     pub repaired: Vec<String>,
@@ -107,11 +107,11 @@ pub struct StoreInfo {
     pub uuid: Uuid,
     /// Name.
     pub name: String,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_size: u32,
-    /// Bytes of the unit of I/O.
+    /// I/O unit size in bytes.
     pub io_unit_size: u32,
-    /// Bytes of a metadata page.
+    /// Metadata page size in bytes.
     pub md_page_size: u32,
     /// Total data clusters.
     pub total_data_clusters: u64,
@@ -121,7 +121,7 @@ pub struct StoreInfo {
     pub total_md_pages: u32,
     /// Metadata pages free.
     pub free_md_pages: u32,
-    /// Bytes to which the device may grow and still be used in full.
+    /// Maximum device size in bytes that the store can use in full.
     pub max_growable_size: u64,
 }
 
@@ -143,7 +143,7 @@ pub struct CreateOptions {
 /// Selects one batch of the clusters that differ between two volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyPart {
-    /// The first cluster to look at.
+    /// The first cluster to examine.
     pub first: u64,
     /// Maximum number of clusters to report or copy.
     pub most: u64,
@@ -154,18 +154,18 @@ pub struct CopyPart {
 pub struct Difference {
     /// The clusters, in ascending order.
     pub differing: Vec<u64>,
-    /// Where the next part begins.
+    /// The first cluster of the next batch.
     pub next: u64,
-    /// Clusters of the volume: there is no next part when `next` is that, or more.
+    /// Volume size in clusters. This is the last batch if `next` has reached this value.
     pub clusters: u64,
 }
 
 /// Result of copying one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopiedPart {
-    /// Where the next part begins: everything before it that differs was copied.
+    /// The first cluster of the next batch. All differing clusters from the start of this batch up to it were copied.
     pub next: u64,
-    /// Clusters of the volume: there is no next part when `next` is that.
+    /// Volume size in clusters. This is the last batch if `next` has reached this value.
     pub clusters: u64,
     /// Clusters that were copied.
     pub copied: u64,
@@ -180,13 +180,13 @@ pub struct LvolInfo {
     pub name: String,
     /// UUID; `None` in a store of an older SPDK (its identifier is then `<store uuid>_<blob id in decimal>`).
     pub uuid: Option<Uuid>,
-    /// Clusters.
+    /// Size in clusters.
     pub num_clusters: u64,
     /// Clusters owned by the volume.
     pub allocated_clusters: u64,
     /// Whether clusters are allocated at their first write.
     pub thin: bool,
-    /// Whether it refuses writes.
+    /// Whether the volume rejects writes.
     pub read_only: bool,
     /// Whether it is a snapshot in SPDK's sense: it has had a clone at some point since the load.
     pub is_snapshot: bool,
@@ -200,7 +200,7 @@ pub struct LvolInfo {
     pub parent: Option<BlobId>,
     /// Name of the parent snapshot.
     pub parent_name: Option<String>,
-    /// Clones of it, by id.
+    /// Blob IDs of the volume's clones.
     pub clones: Vec<BlobId>,
     /// Identity of the external device that it is a clone of: the UUID of a bdev.
     pub external: Option<String>,
@@ -219,7 +219,7 @@ pub struct SpaceUse {
     pub exclusive: u64,
 }
 
-/// Progress of a copy.
+/// Progress of a copy operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyProgress {
     /// Clusters copied.

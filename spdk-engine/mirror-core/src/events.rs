@@ -8,7 +8,8 @@
 //!   lost, one [`Input::LegLost`] may replace the completions of all its in-flight I/O, whose buffers must not be
 //!   accessed afterwards. The mirror ignores `LegDone` for unknown I/O.
 //! - Report in `LegBack` whether the replica's boot ID has changed since its activation or its last session, because it
-//!   may then have lost unflushed writes. Between activation and connect, pass the leg to the mirror as not up.
+//!   may then have lost unflushed writes. If a replica is activated but not yet connected, open the mirror with its leg
+//!   marked as down.
 //! - Send [`Input::LegBack`] only for a new session, after the replica has ended and drained the old one (rule 13).
 //! - After [`Action::LegDrop`], close the connection and complete its I/O (`LegDone` with any result, or one
 //!   `LegLost`). Only then may the leg ID be reused.
@@ -16,18 +17,19 @@
 //!   to it has completed, which may be after `HostDone` if a leg was dropped.
 //! - Complete every [`Action::Swap`] with exactly one [`Input::SwapAnswer`] within the driver's own timeout. Report a
 //!   timeout as [`SwapOutcome::Unknown`].
-//! - After [`Event::Checkpointed`], merge the checkpoints of [`crate::Core::record`] into the membership record, and
-//!   retry until that succeeds. When the mirror has ended, do the same or pass them to the next opener (rule 24).
-//! - Read the time for an input after all earlier inputs have arrived. An engine that was suspended in between must not
-//!   complete a read based on a time from before the suspension (read lease, rule 16).
+//! - After [`Event::Checkpointed`], merge the checkpoints of [`crate::Mirror::record`] into the membership record, and
+//!   retry until that succeeds. When the mirror has stopped or closed, either merge its checkpoints in the same way or
+//!   pass them to the next opener (rule 24).
+//! - Read the clock for an input only after all earlier inputs have arrived. An engine that was suspended after it read
+//!   the clock must not complete a read based on that outdated time (read lease, rule 16).
 //! - Complete a metadata write only when it is durable (force unit access, or a subsequent flush). Complete `MetaIo`
 //!   like `LegIo`, except that a successful read uses [`Input::MetaRead`].
-//! - If checksums are enabled ([`crate::Core::keeps_sums`]), report those of a host write when sending it
-//!   ([`crate::Core::note_sums`]), and those of a read in `ReadDone`.
+//! - If checksums are enabled ([`crate::Mirror::keeps_sums`]), report those of a host write when sending it
+//!   ([`crate::Mirror::note_sums`]), and those of a read in `ReadDone`.
 //! - Hash all legs with the same key, which is generated for each rebuild and never exposed to hosts. Equal hashes then
 //!   imply equal blocks.
-//! - Fail a write of [`Payload::Copy`] with [`LegError::NoSpace`] only if a block that differs cannot be changed, and
-//!   only after writing all blocks that can be changed (rule 27).
+//! - If a write of [`Payload::Copy`] runs out of space, still write every block that can be written. Report
+//!   [`LegError::NoSpace`] only if a block that could not be written differs from the new data (rule 27).
 //! - Time out a hung transport and report it as `LegLost`. The mirror itself detects a hung disk behind a live
 //!   transport and requests [`Action::LegReset`].
 
@@ -58,7 +60,7 @@ pub struct IoId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SwapId(pub u64);
 
-/// Index of a copy buffer of `copy_window_blocks`, below [`crate::Core::copy_slots`].
+/// Index of one of the copy buffers (`copy_window_blocks` each), below [`crate::Mirror::copy_slots`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CopySlot(pub u32);
 
@@ -98,8 +100,8 @@ pub struct ReadToVerify {
 
 /// I/O operation of a host or a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-// Forces a separate tag. With the tag packed into `fua`, each of the dozen comparisons per write takes several
-// instructions.
+// `repr(u8)` gives the discriminant its own byte. Otherwise the compiler packs it into `fua`, and each of the dozen
+// comparisons per write takes several instructions.
 #[repr(u8)]
 pub enum Op {
     /// Read.
@@ -125,7 +127,7 @@ impl Op {
     }
 }
 
-/// Operation on a leg's metadata area, in blocks of [`crate::meta::META_BLOCK_BYTES`].
+/// Operation on a leg's metadata area, in blocks of [`crate::format::META_BLOCK_BYTES`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MetaOp {
     /// Read blocks.
@@ -147,7 +149,7 @@ pub enum MetaOp {
 /// Data buffer of an I/O on a leg.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Payload {
-    /// The host command this I/O serves: its buffer for reads and writes; only a label for the other operations.
+    /// The buffer of this host command. For operations without data, the ID only identifies the command.
     Host(HostId),
     /// A copy buffer.
     Copy(CopySlot),
@@ -168,7 +170,8 @@ pub enum LegError {
     Media,
     /// The data that was read does not match its checksum.
     ///
-    /// Only the mirror produces this error, when it verifies a read for a host, a rebuild or a scrub. A driver must not report it.
+    /// Only the mirror produces this error, when it verifies a read for a host, a rebuild or a scrub. A driver must not
+    /// report it.
     #[error("checksum error")]
     Corrupt,
     /// The replica rejected the session because a newer epoch exists.
@@ -191,7 +194,8 @@ pub enum HostError {
     /// No in-sync replica could read or write these blocks.
     #[error("media error")]
     Media,
-    /// Too few replicas have space for the change (rule 27); the blocks hold what they held before, or part of the new data.
+    /// Too few replicas have space for the change (rule 27). The blocks hold what they held before, or part of the new
+    /// data.
     #[error("no space")]
     NoSpace,
     /// The range is empty or reaches beyond the end of the volume.
@@ -238,7 +242,7 @@ pub enum DropReason {
     Lost,
     /// The leg failed a write that succeeded on other legs.
     WriteFailed(LegError),
-    /// The leg responds only with errors that do not confirm its session (read lease, rule 16).
+    /// The leg repeatedly failed probes with errors that do not confirm the read lease (rule 16).
     Unusable(LegError),
     /// The replica's disk lost acknowledged writes that were not flushed (rule 1).
     CacheLost,
@@ -258,7 +262,8 @@ pub enum DropReason {
     Removed,
     /// The engine stopped or closed.
     Stopped,
-    /// The leg ID is in use, or the replica is already in sync or being rebuilt.
+    /// `AddLeg` was rejected: the leg ID is invalid or in use, the replica is already in sync or has a leg, or the
+    /// volume is being expanded or closed.
     Refused,
 }
 
@@ -544,7 +549,8 @@ pub enum Event {
         /// Number of replayed I/Os.
         replayed: u32,
     },
-    /// Most in-sync replicas were lost together. The engine suspects its own connectivity and ejects none (rule 12).
+    /// Most in-sync replicas were lost together. The engine suspects its own connectivity and applies the long grace
+    /// window. If all are lost, it ejects none (rule 12).
     Suspect,
     /// `S` may not shrink further: acknowledgements wait (rule 6).
     Frozen,
@@ -574,21 +580,21 @@ pub enum Event {
     },
     /// A scrub reached the end of the volume.
     Scrubbed,
-    /// A write failed on some in-sync replicas, and its range was resynchronized on all of them.
+    /// A host write failed, and its range was resynchronized on all in-sync replicas.
     RangeRepaired {
         /// First block.
         lba: u64,
         /// Number of blocks.
         blocks: u32,
     },
-    /// Checkpoints were confirmed that the membership record may lack.
+    /// New checkpoints were confirmed, and the driver must merge them into the membership record.
     Checkpointed,
     /// A replica that reconnected, or that is to be rebuilt, is behind its confirmed checkpoint (rule 24).
     RolledBack {
         /// The evidence.
         rollback: Rollback,
-        /// Its machine has rebooted since its superblock was written. On a replica that ignores flushes, this explains the
-        /// finding without a rollback (rule 28).
+        /// The replica's machine has rebooted since the superblock was written. A replica that ignores flushes may then
+        /// be behind because it lost its cache, not because it was rolled back (rule 28).
         rebooted: bool,
     },
     /// The record changed.
@@ -618,7 +624,7 @@ pub enum Event {
     /// The resync after an unclean shutdown is complete: no dirty region remains or, without a write-intent bitmap, the
     /// full copy is done and hosts are served.
     Resynced,
-    /// The metadata area of an in-sync replica that cannot leave has failed, and the I/O is retried. Acknowledgements
+    /// Metadata I/O failed on an in-sync replica that cannot be ejected. The I/O is retried. Acknowledgements
     /// wait until its superblock has the current record.
     MetaFailed {
         /// The leg.
@@ -700,7 +706,7 @@ pub enum Input {
         /// The bytes.
         data: Arc<[u8]>,
     },
-    /// A read whose checksums must be verified ([`crate::Core::to_check`]) succeeded. Other reads and failures are
+    /// A read whose checksums must be verified ([`crate::Mirror::to_check`]) succeeded. Other reads and failures are
     /// reported with `LegDone`.
     ReadDone {
         /// The leg.
@@ -760,7 +766,8 @@ pub enum Input {
     },
     /// All hosts that were attached before this engine opened have detached or restarted.
     HostsDetached,
-    /// The number of replicas that the volume should have, for rule 27. Until it is known, the size of the in-sync set counts.
+    /// The number of replicas that the volume should have, for rule 27. Until the driver reports it, the mirror uses
+    /// the size of the in-sync set.
     ReplicaCount {
         /// The requested number.
         count: u32,
@@ -794,7 +801,8 @@ pub enum Input {
         /// The leg.
         leg: LegId,
     },
-    /// Removes a rebuild target that has no leg from the record. Ignored if the replica has a leg or is not in `R`.
+    /// Removes a rebuild target from the record when the mirror has no leg for it. Ignored if the replica has a leg or
+    /// is not in `R`.
     Abandon {
         /// The replica.
         replica: ReplicaId,
@@ -846,7 +854,7 @@ pub enum Input {
         /// ID of the new head.
         id: HeadId,
     },
-    /// Finish, flush, record a clean close.
+    /// Closes the mirror: drains in-flight I/O, flushes the replicas and records a clean close.
     Close,
     /// Sets the rate limit of rebuilds.
     CopyLimit {

@@ -53,8 +53,8 @@ pub enum InjectedBug {
     Rule10CopiedUnlocked,
     /// `k` does not increase when a set changes.
     Rule08SameNumber,
-    /// Region generations are configuration numbers, so two engines may assign the same one, and dropping a rebuild
-    /// target does not advance it.
+    /// The configuration number is used as the region generation. Two engines may then assign the same generation, and
+    /// dropping a rebuild target does not start a new one.
     Rule08StampsByNumber,
     /// A rebuild target does not take over its source's bitmap.
     Rule09JoinWithoutBits,
@@ -124,11 +124,11 @@ pub enum InjectedBug {
     Rule24ClearedWithoutCheckpoint,
     /// The region generations of every returning replica are trusted.
     Rule24GenerationsTrusted,
-    /// A rebuild target joins under a checkpoint that it had before its rebuild ended.
+    /// A rebuild target joins without a new checkpoint, so a rollback to its partly rebuilt state goes undetected.
     Rule24JoinWithoutCheckpoint,
-    /// A full replica leaves the in-sync set however few others took the write.
+    /// A replica that is out of space leaves the in-sync set even if too few other replicas completed the write.
     Rule27LeavesTooFew,
-    /// One full replica fails the write however many others took it.
+    /// A write fails when one replica is out of space, even if enough other replicas completed it.
     Rule27NeverLeaves,
     /// A write fails for lack of space, and its range is left different on the replicas.
     Rule27NotResynchronized,

@@ -20,9 +20,9 @@
 //! ([`io::read_lease`]).
 //!
 //! *Rebuild.* After `AddLeg`, a membership update adds the replica to `R`. From then on, the replica must complete
-//! every write. Its metadata area is read, and regions that differ are copied under a range lock. If it holds an
-//! earlier state, only blocks whose hashes differ are copied ([`rebuild::block_hashes`]). After a flush and the writes
-//! of its region generations, bitmap and superblock, another update adds it to `S`.
+//! every write. Its metadata area is read, and regions that differ are copied under a range lock. If the replica holds
+//! an earlier state of the volume, only blocks whose hashes differ are copied ([`rebuild::block_hashes`]). After a
+//! flush and the writes of its region generations, bitmap and superblock, another update adds it to `S`.
 //!
 //! *Checksums.* The mirror keeps checksums of the volume's data in memory ([`integrity::checksums`]) and alongside the
 //! data on each replica ([`integrity::checksum_io`]). Reads are verified. Corrupt data is read from another replica and
@@ -53,9 +53,9 @@
 //!
 //! *Failures.*
 //! - *A connection is lost*: its I/O is kept and replayed at `LegBack`. The replica is ejected after the grace window.
-//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If most are
-//!   lost, the longer window applies, so that an engine that still reaches the membership store can eventually continue
-//!   with the rest.
+//!   If all in-sync replicas are lost, the engine assumes that it is partitioned and ejects none (rule 12). If most but
+//!   not all are lost, they are ejected only after the long grace window. An engine that can still reach the membership
+//!   store then continues with the remaining replicas.
 //! - *A write fails on some replicas* (media error): a membership update removes them, and then the write is
 //!   acknowledged.
 //! - *A write fails on all replicas*: with the lock still held, the range is copied from one replica to all others, so
@@ -68,7 +68,8 @@
 //! - *A replica reports that the engine is fenced*, or the stored record has another epoch, incarnation ID or lineage:
 //!   the mirror emits [`Action::Stopped`].
 //! - *`S` cannot shrink in strict mode*: the volume freezes. A lost replica may still reconnect at any time. A new
-//!   replica can also be rebuilt and join, because the ranges of frozen writes are *settled* (see [`io::range_lock`]).
+//!   replica can also be rebuilt and join, because a rebuild may read the ranges that frozen writes keep locked (see
+//!   *settled* in [`io::range_lock`]).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![forbid(unsafe_code)]

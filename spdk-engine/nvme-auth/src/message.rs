@@ -2,7 +2,7 @@
 
 use crate::{Challenge, Concatenation, Failure};
 
-/// Message types. The second is also the protocol identifier.
+/// Values of the authentication type field. `CHAP` is also the protocol identifier.
 const COMMON: u8 = 0;
 const CHAP: u8 = 1;
 /// Capacity of each of the two lists in a protocol descriptor.

@@ -48,7 +48,7 @@ impl Secret {
         Ok(Self { bytes: checked(encoded, &[32, 48, 64])?, transform })
     }
 
-    /// The key of the responses of `nqn` (8.13.5.7).
+    /// The HMAC key with which `nqn` computes its responses (8.13.5.7).
     pub(crate) fn key(&self, nqn: &str, hash: Hash) -> hmac::Key {
         let text = format!("{nqn}NVMe-over-Fabrics");
         let bound = self.transform.map(|by| hmac::sign(&hmac::Key::new(by.hmac(), &self.bytes), text.as_bytes()));

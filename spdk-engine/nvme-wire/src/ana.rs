@@ -51,7 +51,7 @@ impl AnaState {
         matches!(self, Self::Optimized | Self::NonOptimized)
     }
 
-    /// The status of an I/O command in this state, unless it is served.
+    /// The status with which I/O fails in this state, or `None` if I/O is served.
     pub const fn refusal(self) -> Option<crate::Status> {
         match self {
             Self::Optimized | Self::NonOptimized => None,

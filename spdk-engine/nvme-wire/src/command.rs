@@ -53,7 +53,7 @@ pub enum Direction {
     HostToController,
     /// Controller to host.
     ControllerToHost,
-    /// Both, which no command over TCP may ask for.
+    /// Both, which no command over TCP may request.
     Bidirectional,
 }
 
@@ -328,7 +328,7 @@ pub enum IoCommand {
     ReservationRegister(ReservationRegister),
     /// Reservation Report.
     ReservationReport {
-        /// Bytes the host asks for.
+        /// Requested length in bytes.
         bytes: u64,
         /// Extended data structure (128-bit host identifiers).
         extended: bool,
@@ -454,12 +454,12 @@ impl CopyRange {
     }
 }
 
-/// The whole ranges in the data of a Dataset Management command, at most `count` of them.
+/// The complete ranges in the data of a Dataset Management command, at most `count` of them.
 pub fn dsm_ranges(data: &[u8], count: u16) -> impl Iterator<Item = DsmRange> + '_ {
     (0..usize::from(count)).map_while(|i| crate::layout::entry(data, i))
 }
 
-/// The whole source ranges in the data of a Copy command, at most `count` of them.
+/// The complete source ranges in the data of a Copy command, at most `count` of them.
 pub fn copy_ranges(data: &[u8], count: u16) -> impl Iterator<Item = CopyRange> + '_ {
     (0..usize::from(count)).map_while(|i| crate::layout::entry(data, i))
 }

@@ -1,7 +1,7 @@
 //! Header and data digests: CRC-32C (TCP Transport 1.0, 3.3.1.1).
 //!
-//! Both go on the wire least significant byte first. A wrong header digest ends the connection; a wrong data digest
-//! only fails the command.
+//! Both go on the wire least significant byte first. A wrong header digest terminates the connection; a wrong data
+//! digest only fails the command.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// CRC-32C of data that comes in pieces.
+/// Incremental CRC-32C of data that arrives in fragments.
 #[derive(Clone)]
 pub struct DataDigest(crc_fast::Digest);
 
@@ -38,8 +38,9 @@ impl DataDigest {
         self.value().to_le_bytes()
     }
 
-    /// Whether `received`, as it came from the wire, is the digest of all pieces so far. When not, the command ends
-    /// with [`Status::TRANSIENT_TRANSPORT_ERROR`](crate::Status::TRANSIENT_TRANSPORT_ERROR); the connection stays.
+    /// Whether `received`, as it came from the wire, is the digest of all pieces so far. On a mismatch, the command
+    /// fails with [`Status::TRANSIENT_TRANSPORT_ERROR`](crate::Status::TRANSIENT_TRANSPORT_ERROR); the connection
+    /// stays.
     pub fn matches(&self, received: [u8; DIGEST_SIZE]) -> bool {
         self.to_bytes() == received
     }

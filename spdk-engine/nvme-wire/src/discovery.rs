@@ -16,7 +16,7 @@ pub const ENTRY_SIZE: usize = 1024;
 layout! {
     /// Header of the page.
     pub struct DiscoveryHeader[1024] {
-        /// Generation: a page read in parts is consistent when this was the same at its start and at its end.
+        /// Generation counter. A page that is read in parts is consistent if this value is the same before and after.
         0 genctr: u64,
         /// Entries that follow.
         8 numrec: u64,
@@ -106,8 +106,9 @@ pub mod sectype {
 }
 
 impl DiscoveryEntry {
-    /// The entry of a subsystem, or of the discovery service itself, reached by TCP at `address`: any controller, no
-    /// secure channel. `port` is the port's index in its subsystem, `admin_queue` the entries of its admin queue.
+    /// Creates the entry of a subsystem, or of the discovery service, at the TCP `address`. It allows any controller
+    /// and requires no secure channel. `port` is the port's index in its subsystem, and `admin_queue` is the admin
+    /// queue size in entries.
     pub fn tcp(subsystem: &Nqn, address: SocketAddr, port: u16, admin_queue: u16) -> Self {
         let (subtype, eflags) = if subsystem.is_discovery() {
             (subtype::CURRENT_DISCOVERY, eflags::DUPRETINFO | eflags::EPCSD)

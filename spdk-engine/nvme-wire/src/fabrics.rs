@@ -1,8 +1,8 @@
 //! Fabrics commands (Base 2.0, 6): Connect, Disconnect, Property Get and Set, authentication.
 //!
-//! All share opcode 7Fh; the command type is in the byte a namespace identifier starts with. [`FabricsCommand::parse`]
-//! checks shape only. A Connect is answered by [`ConnectResponse`], or refused with
-//! [`ConnectError`], which names the offending field by its offset in the command or in its data.
+//! All have opcode 7Fh, and the command type is in the first byte of the NSID field. [`FabricsCommand::parse`] checks
+//! only the format. A Connect completes with a [`ConnectResponse`] or fails with a [`ConnectError`], which identifies
+//! the invalid field by its offset in the command or in its data.
 
 use crate::command::{Cqe, Sgl, Sqe, opcode};
 use crate::{NulPadded, Status};
@@ -18,7 +18,7 @@ pub mod fctype {
     pub const DISCONNECT: u8 = 0x08;
 }
 
-/// CNTLID by which a host asks for any controller (dynamic model).
+/// CNTLID by which a host requests any controller (dynamic model).
 pub const CNTLID_DYNAMIC: u16 = 0xFFFF;
 /// Highest CNTLID of a controller.
 pub const CNTLID_MAX: u16 = 0xFFEF;
@@ -46,14 +46,14 @@ pub struct Connect {
 pub mod cattr {
     /// Priority class of the queue, 2 bits.
     pub const PRIORITY: u8 = 3;
-    /// The host asks for submission queue flow control to be off.
+    /// The host requests that submission queue flow control be disabled.
     pub const DISABLE_FLOW_CONTROL: u8 = 1 << 2;
     /// The host supports deleting I/O queues one by one.
     pub const QUEUE_DELETION: u8 = 1 << 3;
 }
 
 impl Connect {
-    /// Whether the host asks for submission queue flow control to be off.
+    /// Whether the host requests that submission queue flow control be disabled.
     pub const fn disables_flow_control(&self) -> bool {
         self.cattr & cattr::DISABLE_FLOW_CONTROL != 0
     }
@@ -66,9 +66,9 @@ layout! {
         0 hostid: [u8; 16],
         /// Controller, [`CNTLID_DYNAMIC`] for any on the admin queue.
         16 cntlid: u16,
-        /// Subsystem; read it by [`crate::Nqn::from_field`].
+        /// Subsystem NQN. Parse it with [`crate::Nqn::from_field`].
         256 subnqn: NulPadded<256>,
-        /// Host; read it by [`crate::Nqn::from_field`].
+        /// Host NQN. Parse it with [`crate::Nqn::from_field`].
         512 hostnqn: NulPadded<256>,
     }
 }
@@ -77,7 +77,7 @@ layout! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid Connect parameter at byte {offset} of the {}", if *.in_data { "data" } else { "command" })]
 pub struct ConnectError {
-    /// The offset counts in the data (IATTR 1), else in the command (IATTR 0).
+    /// Whether the offset refers to the data (IATTR 1) or to the command (IATTR 0).
     pub in_data: bool,
     /// Offset in bytes (IPO).
     pub offset: u16,

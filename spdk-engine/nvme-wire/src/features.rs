@@ -23,7 +23,7 @@ pub mod fid {
     pub const RESERVATION_PERSISTENCE: u8 = 0x83;
 }
 
-/// Number of Queues, feature 07h (5.27.1.5): I/O queues asked for or allocated, 1 to 65535 of each kind.
+/// Number of Queues, feature 07h (5.27.1.5): I/O queues requested or allocated, 1 to 65535 of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NumberOfQueues {
     /// Submission queues.
@@ -41,7 +41,7 @@ impl NumberOfQueues {
     /// From Dword 11 of the command or Dword 0 of its completion, where both are 0's based.
     ///
     /// # Errors
-    /// [`Status::INVALID_FIELD`] when either is 65535, which would be one too many.
+    /// [`Status::INVALID_FIELD`] if either 0's based value is 65535, which would mean 65536 queues.
     pub const fn from_raw(raw: u32) -> Result<Self, Status> {
         let (submission, completion) = ((raw & 0xFFFF) + 1, (raw >> 16) + 1);
         if submission > 0xFFFF || completion > 0xFFFF {

@@ -24,7 +24,7 @@
 
 use crate::{Sgl, Sqe, Status};
 
-/// The opcode: of the vendor-specific range, data from controller to host.
+/// The opcode. It is in the vendor-specific range and transfers data from controller to host.
 pub const OPCODE: u8 = 0xA2;
 /// Bytes that one hash covers.
 pub const HASH_UNIT: u32 = 4096;

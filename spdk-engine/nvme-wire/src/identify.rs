@@ -105,7 +105,7 @@ layout! {
         536 sgls: u32,
         /// Maximum number of allowed namespaces; 0 if it equals NN.
         540 mnan: u32,
-        /// Subsystem; read it by [`Nqn::from_field`].
+        /// Subsystem NQN. Parse it with [`Nqn::from_field`].
         768 subnqn: NulPadded<256>,
         /// Command capsule size of I/O queues in units of 16 bytes. See [`ControllerData::in_capsule_data`].
         1792 ioccsz: u32,
@@ -186,9 +186,9 @@ pub mod oncs {
 pub mod vwc {
     /// A volatile write cache is present.
     pub const PRESENT: u8 = 1 << 0;
-    /// Flush to all namespaces at once is not supported.
+    /// Flush to all namespaces with one command is not supported.
     pub const NO_FLUSH_BROADCAST: u8 = 2 << 1;
-    /// Flush to all namespaces at once is supported.
+    /// Flush to all namespaces with one command is supported.
     pub const FLUSH_BROADCAST: u8 = 3 << 1;
 }
 
@@ -259,7 +259,7 @@ pub struct IoController<'a> {
     pub in_capsule_data: u32,
     /// Maximum outstanding commands per queue.
     pub queue_depth: u16,
-    /// Namespaces, and so ANA groups.
+    /// Maximum number of namespaces, which is also the number of ANA groups.
     pub max_namespaces: u32,
     /// ANA is reported.
     pub ana: bool,

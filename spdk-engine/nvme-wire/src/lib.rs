@@ -1,7 +1,7 @@
-//! NVMe, NVMe over Fabrics and NVMe/TCP structures, typed at the edge.
+//! Typed NVMe, NVMe over Fabrics and NVMe/TCP structures.
 //!
-//! Bytes come in, typed values go out, and the reverse. Nothing here does I/O, keeps a clock or holds state longer
-//! than one PDU header; both the target and the initiator are built on it.
+//! This crate parses bytes into typed values and encodes them again. It performs no I/O, uses no clock and buffers at
+//! most one PDU header. Both the target and the initiator are built on it.
 //!
 //! | Module | Holds | Specification |
 //! |---|---|---|
@@ -19,10 +19,10 @@
 //!
 //! # Invariants
 //! * No parser panics or allocates more than its input justifies, whatever the bytes are.
-//! * A parser that can fail says which field was wrong, in the form the peer expects to hear it: a
+//! * A parser that can fail reports the invalid field in the form that the peer expects: a
 //!   [`pdu::TermError`] for a PDU, a [`status::Status`] for a command.
 //! * All-zero is the default of every data structure, as in the specification for reserved fields.
-//! * Values are in the units their documentation gives; "0's based" fields are converted at the edge.
+//! * Values are in the units their documentation gives; "0's based" fields are converted by parsers and encoders.
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -49,9 +49,9 @@ pub struct Link {
 pub struct Layout {
     /// Type.
     pub pdu_type: PduType,
-    /// End of the header, its digest not counted.
+    /// End of the header, excluding its digest.
     pub header_len: u32,
-    /// End of the header, its digest counted.
+    /// End of the header, including its digest.
     pub header_end: u32,
     /// Start of the data; what lies between `header_end` and here is padding.
     pub data_offset: u32,
@@ -231,8 +231,8 @@ impl Link {
         }
     }
 
-    /// Reads a PDU's header from the bytes that arrived so far, which start with it. The common header is checked as
-    /// soon as its 8 bytes are there.
+    /// Parses a PDU header from the bytes received so far, which must start at the PDU. The common header is checked as
+    /// soon as its 8 bytes have arrived.
     ///
     /// # Errors
     /// Any check of the module documentation.
@@ -359,8 +359,8 @@ impl Link {
         Some(out)
     }
 
-    /// The whole termination request this end sends for `error`; `offending` is the header that caused it, as far as
-    /// it is at hand, and is cut at [`MAX_HEADER_SIZE`].
+    /// Encodes the complete termination request for `error`. `offending` is the received part of the header that caused
+    /// the error, and is truncated to [`MAX_HEADER_SIZE`].
     pub fn encode_term(&self, error: TermError, offending: &[u8]) -> EncodedHeader {
         let offending = &offending[..offending.len().min(MAX_HEADER_SIZE)];
         let pdu = match self.role {
@@ -440,7 +440,7 @@ impl HeaderDecoder {
         Self { bytes: [0; MAX_HEADER_SIZE + DIGEST_SIZE], len: 0, done: false }
     }
 
-    /// How many more bytes can be taken right now, never past the end of the header.
+    /// Returns how many more bytes the decoder can currently consume. This never extends past the end of the header.
     pub fn wants(&self, link: &Link) -> usize {
         let have = if self.done { 0 } else { self.len };
         match link.decode(&self.bytes[..have]) {
@@ -449,11 +449,11 @@ impl HeaderDecoder {
         }
     }
 
-    /// Takes what it needs from the start of `input`. Returns how many bytes were taken, and the header once it is
+    /// Consumes header bytes from the start of `input`. Returns the number of bytes consumed, and the header once it is
     /// complete.
     ///
     /// # Errors
-    /// As [`Link::decode`]. The decoder then keeps what it has, see [`HeaderDecoder::received`].
+    /// As [`Link::decode`]. The decoder then keeps the bytes received so far; see [`HeaderDecoder::received`].
     pub fn push(&mut self, link: &Link, input: &[u8]) -> Result<(usize, Option<(Pdu, Layout)>), TermError> {
         if self.done {
             self.len = 0;
@@ -479,7 +479,7 @@ impl HeaderDecoder {
         }
     }
 
-    /// The header bytes received so far of this PDU, or of the last one: what a termination request quotes.
+    /// Returns the header bytes received for the current or most recent PDU, for use in a termination request.
     pub fn received(&self) -> &[u8] {
         &self.bytes[..self.len]
     }

@@ -1,7 +1,7 @@
 //! Log pages other than ANA ([`crate::ana`]), discovery ([`crate::discovery`]) and reservation notifications
 //! ([`crate::reservation`]); Base 2.0, 5.16.
 //!
-//! A page is built whole; [`window`] cuts out what a Get Log Page asked for.
+//! A page is always built in full, and [`window`] extracts the range that a Get Log Page command requests.
 
 use crate::layout::Field;
 use crate::{SpacePadded, Status};
@@ -140,7 +140,7 @@ layout! {
     }
 }
 
-/// Namespace that heads a changed-namespaces page when more than 1024 changed.
+/// The first entry of the changed-namespaces page if more than 1024 namespaces changed.
 pub const TOO_MANY_CHANGED: u32 = 0xFFFF_FFFF;
 
 /// Changed namespaces, LID 04h: a namespace list of `nsids`, which must ascend; more than 1024 give the list with only

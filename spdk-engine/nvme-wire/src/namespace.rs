@@ -132,8 +132,7 @@ impl NamespaceData {
         &self.lbaf[usize::from(self.flbas & 0xF | self.flbas >> 1 & 0x30)]
     }
 
-    /// Bytes of data per block; `None` when the format is not one of this specification (512 bytes and more, less
-    /// than 4 GiB).
+    /// Data bytes per block, or `None` if the size is not at least 512 bytes and less than 4 GiB.
     pub fn block_size(&self) -> Option<u32> {
         match self.format().lbads {
             shift @ 9..=31 => Some(1 << shift),
@@ -156,11 +155,11 @@ pub struct Namespace {
     pub block_size: u32,
     /// Interleaved metadata per block in bytes.
     pub metadata_size: u16,
-    /// Bytes of a physical block, the smallest write without a read.
+    /// Physical block size in bytes: the smallest write that needs no read-modify-write.
     pub physical_block_size: u32,
     /// Optimal I/O boundary in blocks; 0 for none.
     pub optimal_io_boundary: u32,
-    /// Writes must be multiples of the boundary, which is then not reported as such.
+    /// Whether writes must be multiples of `optimal_io_boundary`. If so, NOIOB is reported as 0.
     pub has_write_unit: bool,
     /// Optimal write size in blocks; 0 for the largest transfer.
     pub optimal_write_blocks: u32,
@@ -178,7 +177,8 @@ pub struct Namespace {
     pub anagrpid: u32,
     /// Reservations can persist through power loss.
     pub persistent_reservations: bool,
-    /// Not reachable on this path (ANA inaccessible or persistent loss), so that use is not reported.
+    /// Whether the namespace is unreachable on this path (ANA inaccessible or persistent loss). If so, NUSE is reported
+    /// as 0.
     pub inaccessible: bool,
 }
 

@@ -126,7 +126,7 @@ fn check(text: &str) -> Result<(), NqnError> {
     if name.is_empty() {
         return Err(NqnError::Name(text.into()));
     }
-    // A colon inside the date was refused above, so that the head reaches past it.
+    // The date contains no colon, so `head` includes the whole date.
     let domain = head.get(DOMAIN_START..).unwrap_or_default();
     match domain.split('.').find(|label| !is_label(label)) {
         Some(label) => Err(NqnError::Domain { nqn: text.into(), label: label.into() }),

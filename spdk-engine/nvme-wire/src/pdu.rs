@@ -232,9 +232,9 @@ pub struct IcReq {
     pub pfv: u16,
     /// Host PDU Data Alignment: C2HData starts at multiples of (HPDA + 1) * 4 bytes. 0 to 31.
     pub hpda: u8,
-    /// The host asks for header digests.
+    /// The host requests header digests.
     pub header_digest: bool,
-    /// The host asks for data digests.
+    /// The host requests data digests.
     pub data_digest: bool,
     /// R2T PDUs the host accepts per command, 0's based.
     pub maxr2t: u32,
@@ -260,7 +260,7 @@ pub struct IcResp {
 pub struct H2cData {
     /// Command identifier (CCCID).
     pub cid: u16,
-    /// Transfer tag of the R2T this answers.
+    /// Transfer tag of the R2T that requested this data.
     pub ttag: u16,
     /// Offset of this data in the command's data, in bytes.
     pub datao: u32,
@@ -290,11 +290,11 @@ pub struct C2hData {
 pub struct R2t {
     /// Command identifier (CCCID).
     pub cid: u16,
-    /// Transfer tag, returned in the H2CData that answers.
+    /// Transfer tag, which the host returns in the corresponding H2CData PDUs.
     pub ttag: u16,
-    /// Offset of the data asked for in the command's data, in bytes.
+    /// Offset of the requested data in the command's data, in bytes.
     pub r2to: u32,
-    /// Bytes asked for.
+    /// Requested length in bytes.
     pub r2tl: u32,
 }
 

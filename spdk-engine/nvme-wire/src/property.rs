@@ -30,7 +30,7 @@ pub struct Capabilities {
     pub timeout: u8,
     /// NVM Subsystem Reset supported (NSSRS).
     pub subsystem_reset: bool,
-    /// Command Sets Supported: bit 0 NVM, bit 6 those of Identify, bit 7 none.
+    /// Command Sets Supported: bit 0 NVM, bit 6 the I/O command sets that Identify reports, bit 7 no I/O command set.
     pub command_sets: u8,
     /// Smallest host page, as log2 of bytes, 12 to 27 (MPSMIN).
     pub min_page_shift: u8,

@@ -60,7 +60,7 @@ impl ReservationType {
         !matches!(self, Self::WriteExclusive | Self::ExclusiveAccess)
     }
 
-    /// Whether those without access may still read.
+    /// Whether all hosts may read, including those that may not write.
     pub const fn allows_all_reads(self) -> bool {
         matches!(self, Self::WriteExclusive | Self::WriteExclusiveRegistrantsOnly | Self::WriteExclusiveAllRegistrants)
     }

@@ -1,14 +1,15 @@
 //! SGL descriptors (Base 2.0, 4.1.2; TCP Transport 1.0, 3.4).
 //!
-//! A command over TCP has exactly one, in its data pointer, and it only says how much data there is and whether it is
-//! in the capsule. Any other form ends the connection, as the amount of data that follows is then unknown.
+//! A command over TCP has exactly one descriptor, in its data pointer. It gives only the data length and whether the
+//! data is in the capsule. Any other form terminates the connection, because the amount of data that follows is then
+//! unknown.
 
 use crate::pdu::{Fes, TermError};
 
 /// An SGL descriptor of a form NVMe/TCP uses (Base 2.0, 4.1.2; TCP Transport 1.0, 3.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sgl {
-    /// Transport SGL Data Block, transport-specific: the data goes by data PDUs.
+    /// Transport SGL Data Block, transport-specific: the data is transferred in data PDUs.
     Transport {
         /// Bytes.
         length: u32,
@@ -51,7 +52,7 @@ impl Sgl {
     /// Reads a descriptor.
     ///
     /// # Errors
-    /// FES 6 for any other descriptor type; the address of a transport descriptor is not looked at.
+    /// FES 6 for any other descriptor type; the address of a transport descriptor is not checked.
     pub fn parse(bytes: &[u8; 16]) -> Result<Self, TermError> {
         let [a0, a1, a2, a3, a4, a5, a6, a7, l0, l1, l2, l3, _, _, _, kind] = *bytes;
         let length = u32::from_le_bytes([l0, l1, l2, l3]);
@@ -64,8 +65,8 @@ impl Sgl {
         }
     }
 
-    /// Checks the descriptor of a received command: `max_io` bytes by data PDUs, `max_in_capsule` bytes in the
-    /// capsule, which carried `capsule_data` bytes.
+    /// Checks the descriptor of a received command. The limits are `max_io` bytes for data PDUs and `max_in_capsule`
+    /// bytes for in-capsule data. `capsule_data` is the number of data bytes that the capsule carried.
     ///
     /// # Errors
     /// FES 5 when a limit is exceeded, FES 6 for an in-capsule offset other than 0, FES 1 (offset of PLEN) when the

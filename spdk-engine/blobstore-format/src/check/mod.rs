@@ -23,7 +23,7 @@ use crate::image::{Image, ImageError, Mode};
 use crate::superblock::SuperError;
 use crate::{BlobId, ReadAt};
 
-/// Findings listed of one kind; further ones are counted.
+/// Maximum number of listed findings per kind. Further findings are only counted.
 pub const MAX_OF_KIND: usize = 100;
 
 /// Severity of a finding.
@@ -56,7 +56,7 @@ pub enum Kind {
     SuperBlock,
     /// Not an lvstore.
     StoreType,
-    /// The super block's numbers do not fit each other or the device.
+    /// The super block's layout fields are inconsistent with each other or with the device.
     Geometry,
     /// The store was not unloaded cleanly.
     NotClean,
@@ -90,9 +90,9 @@ pub enum Kind {
     UnknownDescriptor,
     /// Flags that contradict the rest of the metadata.
     FlagsContradict,
-    /// Two xattrs of one name.
+    /// Two xattrs with the same name.
     DuplicateXattr,
-    /// An extent page is missing, damaged, or not the one for its place.
+    /// An extent page is missing, damaged, or does not match its position in the table.
     ExtentPage,
     /// A resize was interrupted.
     Resized,
@@ -122,11 +122,11 @@ pub enum Kind {
     SuperBlob,
     /// A name is missing or cannot be used.
     Name,
-    /// Two lvols of one name.
+    /// Two lvols with the same name.
     SameName,
     /// A UUID is missing or cannot be used.
     Uuid,
-    /// Two lvols of one UUID.
+    /// Two lvols with the same UUID.
     SameUuid,
     /// After a crash the store cannot be recovered.
     Recovery,
@@ -218,7 +218,7 @@ impl fmt::Display for Finding {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// Open it.
+    /// The store opens.
     Opens {
         /// Lvols that can be used.
         lvols: usize,
@@ -227,7 +227,7 @@ pub enum Outcome {
         /// Unfinished snapshots that are removed.
         removed: usize,
     },
-    /// Reject it, for this reason.
+    /// The store is rejected for this reason.
     Refused(String),
 }
 
@@ -243,7 +243,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether nothing is wrong: there are notes at most.
+    /// Whether the report has no errors or warnings.
     pub fn is_clean(&self) -> bool {
         self.count(Severity::Error) == 0 && self.count(Severity::Warning) == 0
     }
@@ -279,18 +279,18 @@ impl fmt::Display for Report {
     }
 }
 
-/// Why there is nothing to check.
+/// Why the check could not run.
 #[derive(Debug, Error)]
 pub enum CheckError {
-    /// It cannot be read.
+    /// The device cannot be read.
     #[error("reading at byte {offset}: {error}")]
     Io {
-        /// Where.
+        /// Byte offset.
         offset: u64,
-        /// Why.
+        /// The I/O error.
         error: io::Error,
     },
-    /// No blobstore.
+    /// The device does not contain a blobstore.
     #[error("this is not a blobstore: {0}")]
     NoBlobstore(SuperError),
 }

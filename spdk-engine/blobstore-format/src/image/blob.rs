@@ -13,7 +13,7 @@ use crate::metadata::{Extents, MetadataError, Reading};
 use crate::page::NO_PAGE;
 use crate::{BlobId, Geometry, MdPage, Metadata};
 
-/// Problems kept for one blob; further ones are only counted.
+/// Maximum number of problems kept per blob. Further problems are only counted.
 const MAX_PROBLEMS: usize = 64;
 
 /// A blob as found.

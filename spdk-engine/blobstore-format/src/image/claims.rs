@@ -16,22 +16,22 @@ struct Claim {
 /// A range that is claimed twice, by two blobs or by the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The first of them.
+    /// The first cluster or page of the range.
     pub first: u32,
-    /// How many.
+    /// Length of the range.
     pub count: u64,
     /// The owners.
     pub owners: (BlobId, BlobId),
 }
 
-/// All claims to one kind of thing, in order.
+/// All claims to clusters, or all claims to pages, in ascending order.
 pub struct Claims {
     claims: Vec<Claim>,
     limit: u64,
 }
 
 impl Claims {
-    /// The clusters that blobs claim; of those, the ones that lie on the device.
+    /// Collects the clusters that blobs claim, ignoring those beyond the end of the device.
     pub fn clusters<'a>(blobs: impl IntoIterator<Item = &'a Blob>, g: &Geometry) -> Self {
         let runs = blobs.into_iter().flat_map(|blob| {
             blob.map.claimed().map(|(_, run)| (u64::from(run.cluster), u64::from(run.length), blob.id))
@@ -71,7 +71,7 @@ impl Claims {
         })
     }
 
-    /// The claimed runs without overlap, rising: first, end.
+    /// Returns the claimed ranges as (first, end), merged and in ascending order.
     pub fn merged(&self) -> Vec<(u64, u64)> {
         let mut out: Vec<(u64, u64)> = Vec::new();
         for claim in &self.claims {
@@ -89,7 +89,7 @@ impl Claims {
         self.merged().into_iter().map(|(first, end)| end.saturating_sub(first.max(from))).sum()
     }
 
-    /// Runs that are claimed but not set in `bits`, one for each claim: the first missing one and its owner.
+    /// For each claim that is not fully set in `bits`, returns the first unset index and the claim's owner.
     pub fn unmarked<'a>(&'a self, bits: &'a Bits) -> impl Iterator<Item = (u32, BlobId)> + 'a {
         self.claims.iter().filter_map(|claim| {
             let clear = bits.first_clear(claim.first as u32).map_or(self.limit, u64::from);
@@ -97,7 +97,7 @@ impl Claims {
         })
     }
 
-    /// Runs that are set in `bits` at `from` or above, but claimed by none: first, end.
+    /// Returns the unclaimed ranges that are set in `bits` at `from` or above, as (first, end).
     pub fn unclaimed<'a>(&'a self, bits: &'a Bits, from: u32) -> impl Iterator<Item = (u32, u32)> + 'a {
         let mut merged = self.merged().into_iter().peekable();
         let mut at = u64::from(from);

@@ -8,7 +8,7 @@ use crate::extent::{CLUSTERS_PER_PAGE, Run};
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
     len: u64,
-    /// Extent pages by the cluster they begin with.
+    /// Extent pages, keyed by their first cluster.
     pages: BTreeMap<u64, Vec<u32>>,
     /// Run-length extents with the cluster each begins with.
     runs: Vec<(u64, Run)>,
@@ -62,7 +62,7 @@ impl ClusterMap {
         self.listed(self.len)
     }
 
-    /// Like [`ClusterMap::allocated`], with those beyond the end that extent pages still list.
+    /// Like [`ClusterMap::allocated`], but includes clusters beyond the blob's end that extent pages still list.
     pub(super) fn claimed(&self) -> impl Iterator<Item = (u64, Run)> + '_ {
         self.listed(u64::MAX)
     }

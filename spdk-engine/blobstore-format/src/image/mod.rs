@@ -42,7 +42,7 @@ use crate::{BlobId, Geometry, MaskKind, Metadata, ReadAt, SuperBlock};
 /// Why a store is rejected.
 #[derive(Debug, Error)]
 pub enum ImageError {
-    /// It cannot be read.
+    /// The device cannot be read.
     #[error("reading at byte {offset}: {error}")]
     Io {
         /// Byte offset.
@@ -61,7 +61,7 @@ pub enum ImageError {
         /// The type looked for.
         expected: BsType,
     },
-    /// The super block's numbers.
+    /// The super block's layout is invalid.
     #[error("the super block is wrong: {0}")]
     Geometry(#[from] GeometryError),
     /// A mask of a clean store.
@@ -87,13 +87,13 @@ pub enum ImageError {
     SuperBlob {
         /// The blob.
         blob: BlobId,
-        /// Why.
+        /// The reason.
         problem: Problem,
     },
     /// The super blob does not describe a store, or an lvol has no name.
     #[error(transparent)]
     Lvs(#[from] LvsError),
-    /// A blob for which it cannot be known which clusters are used.
+    /// A blob's used clusters cannot be determined.
     #[error("the store was not unloaded cleanly and cannot be recovered: blob {blob}: {problem}")]
     Recovery {
         /// The blob.
@@ -106,10 +106,10 @@ pub enum ImageError {
 /// How a store is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// As the super block says: by the masks when clean.
+    /// Trusts the masks if the super block is marked clean, and scans all metadata otherwise.
     #[default]
     AsMarked,
-    /// By scanning all metadata, whatever the super block says.
+    /// Scans all metadata, even if the super block is marked clean.
     Recover,
 }
 
@@ -139,7 +139,7 @@ pub struct Lost {
     pub id: BlobId,
     /// Its name, as far as it can be read.
     pub name: Option<String>,
-    /// Why.
+    /// The reason.
     pub problem: Problem,
 }
 

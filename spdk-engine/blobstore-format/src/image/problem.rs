@@ -41,7 +41,7 @@ pub enum Problem {
     Cycle {
         /// The last page.
         from: u32,
-        /// The page met again.
+        /// The page that is already in the chain.
         to: u32,
     },
     /// The contents of its chain.
@@ -76,9 +76,9 @@ pub enum Problem {
     /// The last extent page and the table give different lengths, as after an interrupted resize.
     #[error("its extent table gives {table} clusters, its last extent page {listed}: a resize was interrupted")]
     Resized {
-        /// By the table.
+        /// Length in clusters according to the table.
         table: u64,
-        /// By the extent page.
+        /// Length in clusters according to the extent page.
         listed: u64,
     },
     /// A cluster beyond the end of the device.
@@ -122,7 +122,7 @@ pub enum Problem {
     /// A clone without its snapshot.
     #[error("its parent, blob {0}, does not exist")]
     ParentMissing(BlobId),
-    /// A clone of itself, or of a clone of its own.
+    /// A blob that is its own ancestor.
     #[error("its parent, blob {0}, is itself or one of its own clones")]
     ParentCycle(BlobId),
     /// A clone whose snapshot cannot be opened.

@@ -10,7 +10,7 @@ use crate::page::{PAGE_SIZE, PageError};
 use crate::superblock::{BsType, SIZE};
 use crate::{Bits, BlobId, Geometry, MaskKind, MdPage, ReadAt, SuperBlock, mask};
 
-/// Bytes read at once.
+/// Bytes per read.
 const CHUNK: u64 = 1 << 20;
 static ZEROES: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
 
@@ -21,7 +21,7 @@ pub struct Damaged {
     pub error: PageError,
     /// The blob it seems to belong to.
     pub id: BlobId,
-    /// Its sequence number, as it seems.
+    /// The unverified sequence number.
     pub sequence: u32,
 }
 

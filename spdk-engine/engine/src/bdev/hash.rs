@@ -85,8 +85,9 @@ struct Run {
     hasher: Hasher,
     io: RefCell<Option<Io>>,
     out: BufSlice,
-    /// Number of blocks hashed so far. `piece` is the number of blocks in the current chunk.
+    /// Number of blocks hashed so far.
     done: Cell<u64>,
+    /// Number of blocks in the current chunk.
     piece: Cell<u64>,
     buffer: RefCell<Option<BufSlice>>,
     lent: RefCell<Option<BufSlice>>,

@@ -106,7 +106,8 @@ pub type CommandId = (u64, u16);
 #[derive(Debug, Clone, Copy)]
 pub struct Withdrawal {
     pub queue: u64,
-    /// The command to abort wherever possible, or `None` for all I/O of the queue that has not started.
+    /// Slot of the command to abort, even if it has started, provided that the device can abort it. `None` selects all
+    /// I/O of the queue that has not started.
     pub slot: Option<u16>,
     pub status: IoStatus,
 }
@@ -353,7 +354,7 @@ pub trait Channel {
         None
     }
     /// Returns a lower bound on the length of the extent at `lba`, up to `most` blocks, and whether it is a hole (which
-    /// reads as zeroes). Reporting data is always correct.
+    /// reads as zeroes). It is always safe to report a hole as data.
     fn extent(&self, _lba: u64, most: u64) -> (u64, bool) {
         (most, false)
     }

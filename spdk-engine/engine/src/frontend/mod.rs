@@ -1,12 +1,12 @@
 //! Code shared by the ublk and vhost-user frontends: a disk that outlives its bdev.
 //!
-//! The hosts of these frontends have no other path to fail over to, so this module provides what an NVMe host gets by
-//! reconnecting. A [`DeviceHandle`] on the control core claims the bdev. Its [`Port`] on one data core executes requests, and
-//! queues them while there is no bdev.
+//! An NVMe host reconnects and resends its I/O when a bdev goes away. The hosts of these frontends cannot, so this
+//! module holds their I/O until the bdev is back. A [`DeviceHandle`] on the control core claims the bdev. Its [`Port`]
+//! on one data core executes requests, and queues them while there is no bdev.
 //!
-//! *States.* serving → (bdev removed) → paused → ([`DeviceHandle::resume`]) → serving, until [`DeviceHandle::close`]. A bdev that
-//! reappears is not resumed automatically, because only its opener knows whether it still has all acknowledged writes
-//! (rule 1).
+//! *States.* serving → (bdev removed) → paused → ([`DeviceHandle::resume`]) → serving, until [`DeviceHandle::close`]. A
+//! bdev that reappears is not resumed automatically, because only the caller that opened it knows whether it still has
+//! all acknowledged writes (rule 1).
 //!
 //! *Invariants.* All bdevs of one device handle have the same UUID and block size. A bdev is released only after all
 //! its I/O has completed.
@@ -183,8 +183,8 @@ impl DeviceHandle {
         }
     }
 
-    /// Releases the bdev, after its clients have withdrawn. If I/O does not drain in time, this fails and the claim is
-    /// kept until it has drained.
+    /// Releases the bdev. The port's clients must have called [`Port::withdraw`] first. If I/O does not drain in time,
+    /// this fails and the claim is kept until it has drained.
     pub async fn close(&self) -> Result<(), RpcError> {
         let (paused, (done, ended)) = (self.pause(), futures::channel::oneshot::channel());
         self.app.core().spawn(async move {

@@ -31,7 +31,8 @@ const PIECES_MAX: usize = 128;
 const CLEAR_BYTES: u64 = 32 << 20;
 /// Delay before retrying after a transient error.
 const RETRY_NS: Nanos = 100 * NANOS_PER_MS;
-/// Buffers per size class that are left in the pool for NVMe hosts, which must wait if it is empty.
+/// Number of pool buffers per size class that a port leaves for NVMe hosts. A port can allocate outside the pool, but
+/// NVMe hosts must wait if the pool is empty.
 const POOL_RESERVE: u32 = 128;
 
 /// An I/O request from a host.
@@ -45,7 +46,8 @@ pub struct Request {
     pub durable: bool,
 }
 
-/// The queues of a host. `at` is a byte offset into a request's data.
+/// A source of requests, such as a virtqueue or the queues of a ublk device. `at` is a byte offset into a request's
+/// data.
 pub trait Client {
     /// Copies write data from the host. Returns false if the data is inaccessible.
     fn capture(&self, tag: u32, at: u64, into: &mut [u8]) -> bool;
@@ -76,7 +78,8 @@ impl PortId {
     /// Returns the port.
     ///
     /// # Panics
-    /// Panics unless it is called on the port's core, from a message that was sent while its device handle existed.
+    /// Panics if the port does not exist on this core. It exists for every message that was sent to the port's core
+    /// before its device handle was dropped.
     pub fn on(self, core: &Core) -> Rc<Port> {
         Rc::clone(&core.local(Ports::default).0.borrow()[&self])
     }
@@ -178,7 +181,7 @@ impl State {
     }
 }
 
-/// Request processor of one disk. See the module documentation.
+/// Executes the requests of one disk. See the module documentation.
 pub struct Port {
     shape: Shape,
     chan: RefCell<Option<Rc<Chan>>>,

@@ -32,7 +32,7 @@ pub(super) async fn secure(
     let shaken = core.timeout(params.socket_ns, tls::connect(Socket::new(core, stream), tls_key(key))).await;
     shaken.ok_or(HostError::Deadline { what: "TLS handshake" })?.map_err(|error| HostError::Handshake {
         reason: error.to_string(),
-        // A local firewall causes the same error kind, but with an OS error code.
+        // A local firewall also causes `PermissionDenied`, but unlike a denial by the target, it has an OS error code.
         is_denied: error.kind() == ErrorKind::PermissionDenied && error.raw_os_error().is_none(),
     })
 }

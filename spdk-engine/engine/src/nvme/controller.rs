@@ -1,10 +1,10 @@
 //! An association with a controller: admin queue, bring-up, keep-alive, events and I/O queues.
 //!
-//! *Flow.* [`Controller::connect`]: socket → TLS, if there is a PSK → initialization → Connect → properties (disable,
-//! enable, wait for ready) → Identify → features (queues, events, keep-alive). [`Controller::watch`] then starts
-//! keep-alives and event requests, [`Controller::namespaces`] reads the namespaces, and [`Controller::queue`] describes
-//! an I/O queue, which [`open_queue`] connects on any core. A host that generates its TLS PSK does so first, on a
-//! temporary unencrypted admin queue.
+//! *Flow.* [`Controller::connect`]: socket → TLS, if there is a PSK → initialization → Connect → properties (read
+//! capabilities, enable, wait for ready) → Identify → features (queues, events, keep-alive). [`Controller::watch`] then
+//! starts keep-alives and event requests, [`Controller::namespaces`] reads the namespaces, and [`Controller::queue`]
+//! describes an I/O queue, which [`open_queue`] connects on any core. A host that generates its TLS PSK does so first,
+//! on a temporary unencrypted admin queue.
 //!
 //! *Invariants.* Every step has a deadline. Keep-alives are sent at half the negotiated timeout, because the controller
 //! may process them late.
@@ -59,8 +59,8 @@ pub struct ControllerParams {
     pub subnqn: String,
     pub hostnqn: String,
     pub hostid: [u8; 16],
-    /// Keys for TLS and for authentication, which takes place if the controller requests it or must itself
-    /// authenticate.
+    /// Keys for TLS and DH-HMAC-CHAP. Authentication takes place if the controller requests it, or if a controller key
+    /// is configured.
     pub keys: HostKeys,
     pub header_digest: bool,
     pub data_digest: bool,

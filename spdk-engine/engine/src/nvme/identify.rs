@@ -19,7 +19,8 @@ pub struct NsLimits {
     pub transfer: u64,
     pub write_zeroes: u64,
     pub unmap: u64,
-    /// Limit for Hash Blocks, or 0 if the target does not support it. A target that does may also report holes.
+    /// Limit for Hash Blocks, or 0 if the target does not support it. A target that supports Hash Blocks may also
+    /// report holes.
     pub hash: u64,
 }
 
@@ -28,7 +29,7 @@ pub struct NsLimits {
 pub struct NamespaceInfo {
     pub nsid: u32,
     pub blocks: u64,
-    /// The globally unique identifier if there is one, else the UUID.
+    /// The NGUID if there is one, and otherwise the namespace UUID.
     pub uuid: Option<Uuid>,
     pub limits: NsLimits,
     /// Physical block size in bytes.

@@ -62,7 +62,7 @@ pub enum HostError {
     Lost { what: &'static str, loss: Loss },
     #[error("{what}: no answer within the deadline")]
     Deadline { what: &'static str },
-    #[error("the controller refuses the host or its parameters: {status}{}", refused_field(*.status, *.dw0))]
+    #[error("the controller rejected the Connect command: {status}{}", refused_field(*.status, *.dw0))]
     Refused { status: Status, dw0: u32 },
     #[error("TLS handshake: {reason}")]
     Handshake { reason: String, is_denied: bool },

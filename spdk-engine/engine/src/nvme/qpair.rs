@@ -105,7 +105,7 @@ pub struct Qpair {
     input: Input,
     output: Output,
     payload: Option<Payload>,
-    /// Number of bytes of the current receive target that are in a command's buffer.
+    /// Number of bytes that the current receive may write directly into a command's buffer.
     direct: usize,
     slots: Slots,
     fault: Option<Fault>,

@@ -1,15 +1,17 @@
 //! Connections before they belong to a controller, and the Connect command that decides where they belong.
 //!
-//! *Flow.* accepted → TLS handshake, if the host begins one → ICReq → Connect → DH-HMAC-CHAP, if the host has a key → admin queue: a new
-//! [`Controller`] here; I/O queue: moved to a data core.
+//! *Flow.* accepted → TLS handshake, if the host begins one → ICReq → Connect → DH-HMAC-CHAP, if the host has a key →
+//! admin queue: a new [`Controller`] here; I/O queue: moved to a data core.
 //!
-//! *Invariants.* Until its authentication has succeeded, a connection holds nothing but an entry in one of the target's pools, which has a
-//! deadline. In particular, its Connect reserves no controller ID, queue ID or connection permit, and does not touch a controller: these
-//! are taken, and the Connect is checked again, after the authentication. A host's admin queue is established only after everything has
-//! completed that its older connections to the subsystem had brought in, so that a retry of a write cannot be overtaken by the write itself.
+//! *Invariants.* Until its authentication has succeeded, a connection holds nothing but an entry in one of the target's
+//! pools, which has a deadline. In particular, its Connect reserves no controller ID, queue ID or connection permit,
+//! and does not touch a controller: these are taken, and the Connect is checked again, after the authentication. A
+//! host's admin queue is established only after all commands received on its older connections to the subsystem have
+//! completed, so that an original write cannot take effect after its retry.
 //!
-//! *When things fail.* A rejected Connect leaves the connection as it was; the host may try again until the deadline. If the queue cannot
-//! be established after the authentication, the last authentication command fails and the connection is closed.
+//! *Failures.* A rejected Connect leaves the connection as it was; the host may try again until the deadline. If the
+//! queue cannot be established after the authentication, the last authentication command fails and the connection is
+//! closed.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -54,7 +56,8 @@ pub struct PendingConn {
     listen: Address,
     source: Source,
     ticket: RefCell<Option<Ticket>>,
-    /// Aborts the running task: the one that has the socket before the PDUs begin, or the one that executes a command.
+    /// Aborts the running task, which either waits for the first PDU (including any TLS handshake) or executes a
+    /// command.
     task: Cell<Option<AbortHandle>>,
     conn: RefCell<Weak<Conn>>,
     channel: RefCell<Channel>,
@@ -64,7 +67,7 @@ pub struct PendingConn {
     busy: Cell<bool>,
 }
 
-/// A Connect that has been completed and takes effect when its host has authenticated.
+/// A Connect whose response has been queued, but which takes effect only after its host has authenticated.
 struct Authentication {
     gate: Rc<Gate>,
     request: Request,
@@ -137,7 +140,8 @@ impl PendingConn {
         self.target.upgrade()?.refusals.allow(core.now())
     }
 
-    /// Waits for the first PDU. The session and its buffers are allocated only then, so that an idle connection costs little.
+    /// Waits for the first PDU. The session and its buffers are allocated only then, so that an idle connection costs
+    /// little.
     async fn open(self: Rc<Self>, core: Core, stream: Box<dyn Stream>, options: TransportOptions) {
         match secure::open(Socket::new(&core, stream), &self.target).await {
             Ok(Some(Opened { stream, channel, first_byte })) => {
@@ -178,7 +182,8 @@ impl PendingConn {
         if !admitted.needs_auth {
             return self.establish(core, trigger, &admitted).await;
         }
-        // A name alone must not end or delay the sessions of a host that has a key, so an admin queue waits for nothing here.
+        // Any peer can claim a host NQN, so an admin queue must not end or delay the host's older sessions before it
+        // has authenticated. `establish` handles those sessions afterwards.
         let controller = match request.command.qid {
             0 => None,
             _ => {
@@ -287,7 +292,7 @@ impl PendingConn {
         if is_anonymous {
             let weak = Rc::downgrade(&controller);
             let evict = Rc::new(move |core: &Core| weak.upgrade().into_iter().for_each(|c| c.end(core, "evicted")));
-            // The keep alive timer is its deadline.
+            // The pool entry needs no deadline, because the keep alive timer ends an idle controller.
             controller.ticket.replace(Some(target.pools.discovery.admit(core, self.source, None, evict)));
         }
         target.count_admin_queue();
@@ -436,9 +441,10 @@ fn host_name(field: &[u8]) -> Option<Rc<str>> {
     std::str::from_utf8(&field[..end]).ok().map(Into::into)
 }
 
-/// Whether a missing subsystem of this name is reported like one that denies the host, so that a peer cannot probe for volume names.
+/// Whether a missing subsystem of this name is reported like one that denies the host, so that a peer cannot probe for
+/// volume names.
 ///
-/// Other subsystems keep the two errors apart: an engine takes a denial by a replica to mean that it was fenced.
+/// For other subsystems the two errors must differ, because an engine treats a denial by a replica as being fenced.
 pub(super) fn hides_existence(subnqn: &str) -> bool {
     subnqn.starts_with(VOLUME_PREFIX)
 }

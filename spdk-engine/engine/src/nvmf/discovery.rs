@@ -1,8 +1,8 @@
 //! The discovery log page.
 //!
-//! *Invariants.* A host sees only what it may connect to, and whether it needs TLS there. Any peer can claim a host NQN, so a
-//! subsystem at which the host has keys is listed only if the host has authenticated to the discovery subsystem. The page changes only
-//! together with its generation.
+//! *Invariants.* The page lists only the subsystems that the host may connect to, and states for each whether TLS is
+//! required. Any peer can claim a host NQN, so a subsystem at which the host has keys is listed only if the host has
+//! authenticated to the discovery subsystem. Every change to the page increments its generation counter.
 
 use nvme_wire::discovery::{DiscoveryEntry, DiscoveryLog, ExtendedAttribute, exattype};
 use serde::Deserialize;

@@ -1,6 +1,6 @@
 //! Fused Compare and Write (NVM 1.0, 2.1.3), supported on every device.
 //!
-//! *Flow.* Lock the LBA range on every data core ([`holds`]), compare, write if the data matches, and unlock.
+//! *Flow.* Lock the LBA range on every data core ([`range_lock`]), compare, write if the data matches, and unlock.
 //!
 //! *Invariants.* No other command on the namespace changes the range between the compare and the write. Cores are
 //! locked in a fixed order, so two pairs cannot deadlock. Both commands count as executing until the range is unlocked.

@@ -200,8 +200,8 @@ fn plan_unmap(queue: &IoQueue, slot: u16, ranges: u16, num_blocks: u64) -> Resul
     Ok(if list.is_empty() { Plan::Nothing } else { Plan::Unmap(disjoint(list)) })
 }
 
-/// Returns the same blocks as ranges that do not overlap, so that a command costs no more than its blocks do once. Adjacent ranges
-/// are joined while the length fits. The ranges must not be empty, and their ends must not overflow.
+/// Merges overlapping ranges, so that a command unmaps each block only once. Adjacent ranges are joined while the
+/// length fits. The ranges must not be empty, and their ends must not overflow.
 fn disjoint(mut ranges: Vec<DsmRange>) -> Vec<DsmRange> {
     let end = |range: &DsmRange| range.slba + u64::from(range.blocks);
     ranges.sort_unstable_by_key(|range| range.slba);

@@ -1,7 +1,8 @@
 //! Limits for hosts and for unauthenticated connections (`addax_nvmf_set_limits`). Control core only.
 //!
-//! *Invariants.* Only authorized hosts count against the connection limits. Unauthenticated connections are in the [`Pools`] instead.
-//! Accepting is never rate-limited: a flood would fill the kernel's backlog, and the kernel would then drop the connections of hosts too.
+//! *Invariants.* Only authorized hosts count against the connection limits. Unauthenticated connections are in the
+//! [`Pools`] instead. Accepting is never rate-limited: a flood would fill the kernel's backlog, and the kernel would
+//! then drop the connections of hosts too.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,12 +20,12 @@ pub const CONNECTING_MAX: usize = 1024;
 pub const AUTHENTICATING_MAX: usize = 1024;
 /// Unauthenticated discovery controllers.
 pub const DISCOVERY_MAX: usize = 256;
-/// Burst of discovery commands, in seconds of their rate.
+/// Allowed burst of discovery commands, as the number of seconds that they would take at the rate limit.
 const BURST_S: Nanos = 2;
 /// Maximum pause of a discovery controller. Without it, a flood would keep its source address blocked long after it
 /// ends.
 const PAUSE_NS_MAX: Nanos = NANOS_PER_S;
-/// Unauthorized connections within a second above which a listener accepts in batches.
+/// A listener accepts in batches if more than this many unauthorized connections arrive within a second.
 const STORM: u32 = 50;
 
 /// Connection limits. 0 means unlimited.
@@ -35,7 +36,8 @@ pub struct ConnectionLimits {
     pub connections_per_host: u32,
     /// Maximum number of queues on one listen address, across all hosts and subsystems.
     pub connections_per_listener: u32,
-    /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched accepts.
+    /// Commands per second of the unauthenticated discovery controllers of one source address. 0 also disables batched
+    /// accepts.
     pub unauthenticated_per_sec: u32,
 }
 
@@ -45,8 +47,8 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// The unauthenticated connections of all listeners. Each stage has its own pool, so that a flood of idle connections does not evict a
-/// host that is authenticating, even at the same address.
+/// The unauthenticated connections of all listeners. Each stage has its own pool, so that a flood of idle connections
+/// does not evict a host that is authenticating, even at the same address.
 pub struct Pools {
     pub connecting: Rc<Pool>,
     pub authenticating: Rc<Pool>,
@@ -88,7 +90,8 @@ pub fn is_below_limit(count: usize, most: u32) -> bool {
     most == 0 || count < most as usize
 }
 
-/// A rate limit for each source address: the time until which its allowance is spent. That time may run [`BURST_S`] ahead.
+/// A rate limiter per source address. Each command advances the source's virtual time by one interval. The source must
+/// wait while that time is more than [`BURST_S`] ahead of the clock.
 #[derive(Debug, Default)]
 pub struct SourceRateLimiter(RefCell<HashMap<Option<IpAddr>, Nanos>>);
 
@@ -122,7 +125,8 @@ impl Arrivals {
         self.0.update(|(second, count)| (second, count.saturating_sub(1)));
     }
 
-    /// Whether connections arrive so often that it pays to accept them in batches: each wake-up interrupts the I/O of a CPU.
+    /// Whether connections arrive so often that they should be accepted in batches. Each wake-up of the control core
+    /// takes CPU time from I/O.
     pub fn is_stormy(&self, now: Nanos) -> bool {
         self.count(now) > STORM
     }

@@ -1,6 +1,7 @@
 //! The Get Log Page command.
 //!
-//! *Invariants.* Reading a page without Retain unmasks its events. Every read clears the changed-namespaces page.
+//! *Invariants.* Reading a page without Retain unmasks its events. Reading the changed-namespaces page clears it, even
+//! with Retain.
 
 use std::collections::BTreeMap;
 

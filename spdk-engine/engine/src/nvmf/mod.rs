@@ -4,9 +4,10 @@
 //! | Module | Purpose | Core |
 //! |---|---|---|
 //! | [`target`], [`subsystem`] | subsystems, listening sockets, hosts, namespaces | control |
-//! | [`connect`], `secure`, [`limits`] | connections until their Connect and authentication; TLS; connection limits | control |
-//! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`], [`events`], [`discovery`] | admin queues | control |
-//! | [`poll_group`], [`io`], `sequences`, `fused`, `holds` | I/O queues | data |
+//! | [`connect`], `secure`, [`limits`] | pending connections; TLS; connection limits | control |
+//! | [`controller`], [`admin`], [`identify`], [`logs`], [`features`] | admin queues | control |
+//! | [`events`], [`discovery`] | asynchronous events; the discovery log page | control |
+//! | [`poll_group`], [`io`], `sequences`, `fused`, `range_lock` | I/O queues | data |
 //! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
 //! | [`reservation`] | namespace reservations | both |

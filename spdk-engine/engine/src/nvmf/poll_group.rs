@@ -98,7 +98,7 @@ pub struct OpenNamespace {
     pub ana_group: Cell<u32>,
     pub(super) sequences: SequenceLimiter,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
-    /// Whether any range of the namespace is locked ([`holds`]).
+    /// Whether any range of the namespace is locked (see `range_lock`).
     pub has_range_lock: Cell<bool>,
     running: Cell<u32>,
     idle: Waiters,
@@ -399,7 +399,8 @@ impl IoQueue {
         }
     }
 
-    /// Fails the second half, if any, of a fused command that does not reach the queue.
+    /// If the command in `slot` is the first half of a fused pair, fails the second half. Used when the authentication
+    /// gate intercepts the first half.
     #[cold]
     pub fn fail_second(&self, core: &Core, slot: u16) {
         let second = self.conn.session().take_second(slot);

@@ -5,9 +5,9 @@
 //! no new users.
 //!
 //! *Other paths.* A host that sees a volume's namespace disappear treats the volume as deleted and fails its pending
-//! I/O. So when a device that other targets may also serve ([`crate::bdev::Bdev::has_other_paths`]) is removed, no host
-//! may see the subsystem without it: the controllers end first, and Connects are rejected until a namespace is added
-//! again.
+//! I/O. Hosts must therefore not see the removal of a device that other targets may also serve
+//! ([`crate::bdev::Bdev::has_other_paths`]). The controllers end before its namespace is removed, and Connects are
+//! rejected until a namespace is added again.
 //!
 //! *Failures.* Draining has a timeout. When it expires, the caller gets an error and the removal continues in the
 //! background.

@@ -1,12 +1,12 @@
 //! Decides when a busy reactor yields its CPU to other threads.
 //!
 //! *Why.* A reactor under load never sleeps. On a machine with few CPUs, the control core may share a CPU with it, and
-//! an RPC would wait for the end of a kernel time slice. So a busy reactor yields every [`YIELD_INTERVAL_NS`]. If no other thread
-//! is runnable, that costs a microsecond.
+//! an RPC would wait for the end of a kernel time slice. So a busy reactor yields every [`YIELD_INTERVAL_NS`]. If no
+//! other thread is runnable, that costs a microsecond.
 //!
 //! *Invariant.* The thread that gets the CPU may be CPU-bound, and keep it for longer than the yield interval. The
-//! reactor then runs for as long as it was descheduled, up to [`YIELD_INTERVAL_MAX_NS`], before it yields again. So yielding
-//! alone never costs it more than half of the CPU.
+//! reactor then runs for as long as it was descheduled, up to [`YIELD_INTERVAL_MAX_NS`], before it yields again. So
+//! yielding alone never costs it more than half of the CPU.
 
 use super::driver::Nanos;
 

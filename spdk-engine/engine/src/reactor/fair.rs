@@ -1,12 +1,13 @@
 //! Fair scheduling of the computation that unauthenticated peers can cause: key exchanges and steps of TLS handshakes.
 //!
-//! *Invariants.* Jobs are grouped by [`Class`]. Classes get equal CPU time (self-clocked fair queueing), so a job waits for its own
-//! class's backlog but not for that of another. A class that has used up [`BUDGET`] without a successful handshake moves to a
-//! low-priority thread. A job whose caller was dropped leaves the queue immediately, so the queue is bounded by the pools of pending
-//! connections.
+//! *Invariants.* Jobs are grouped by [`Class`]. Classes get equal CPU time (self-clocked fair queueing), so a job waits
+//! for its own class's backlog but not for that of another. A class that has used up [`BUDGET`] without a successful
+//! handshake moves to a low-priority thread. A job whose caller was dropped leaves the queue immediately, so the queue
+//! is bounded by the pools of pending connections.
 //!
-//! *Overload within a class.* Jobs that continue a handshake run before those that begin one. The oldest and the newest job take turns:
-//! the oldest bounds the wait, and the newest lets handshakes finish while old connections are being evicted.
+//! *Overload within a class.* Jobs that continue a handshake run before those that begin one. The oldest and the newest
+//! job take turns: the oldest bounds the wait, and the newest lets handshakes finish while old connections are being
+//! evicted.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +20,8 @@ use super::driver::{NANOS_PER_S, Nanos};
 use super::net::Source;
 use super::worker::{self, Job, Worker};
 
-/// Cost that a class may cause at normal priority since its last successful handshake: about 28 exponentiations of 3072 bits.
+/// Total job cost that a class may use at normal priority, equal to about 28 exponentiations of 3072 bits. A successful
+/// handshake resets it.
 const BUDGET: u32 = 512;
 /// Idle time after which a class has its budget again.
 const FORGET_NS: Nanos = 10 * NANOS_PER_S;
@@ -32,7 +34,7 @@ static LANES: [&Worker; 2] = [&worker::PENDING, &worker::SUSPECT];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Class {
     pub source: Source,
-    /// CPU time of one job, in steps of a TLS handshake.
+    /// CPU time of one job. One unit is the time of one TLS handshake step.
     pub cost: u32,
     /// The peer has presented the host ID of a host that authenticated earlier.
     pub is_known: bool,
@@ -56,7 +58,8 @@ impl<J> Queue<J> {
         let (&newest, _) = self.jobs.last_key_value()?;
         let (&oldest, _) = self.jobs.range((newest.0, 0)..).next()?;
         let place = if self.newest_is_next { newest } else { oldest };
-        // Continuations are not counted: in strict alternation with them, new handshakes would always be taken from the same end.
+        // Only a new handshake switches between oldest and newest. If continuations switched too and the two kinds
+        // alternated, new handshakes would always be taken from the same end of the queue.
         self.newest_is_next ^= !place.0;
         self.jobs.remove(&place)
     }

@@ -5,9 +5,9 @@
 //! socket's current state, so no data that arrives in between is missed. A paused socket ([`Polled::Paused`]) is in
 //! neither.
 //!
-//! *Cost.* A socket in the list costs one receive per iteration. It is removed after [`SILENT_ITERATIONS`] busy iterations
-//! without traffic, which cost about as much as arming it and handling its next event. Polling costs nothing extra
-//! while the reactor has no other work.
+//! *Cost.* A socket in the list costs one receive per iteration. A busy reactor removes it after [`SILENT_ITERATIONS`]
+//! iterations without traffic. That many empty receives cost about as much as arming the socket and handling its next
+//! event. Polling costs nothing extra while the reactor has no other work.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;

@@ -31,8 +31,8 @@ impl Policy {
 const AVERAGE_OVER: u64 = 8;
 /// Spin time as a multiple of the average gap.
 const GAPS: u64 = 4;
-/// Longer gaps count as this many times [`Policy::spin_max_ns`], so that a busy core is recognised again soon after a
-/// pause.
+/// A gap is capped at this multiple of [`Policy::spin_max_ns`], so that the average recovers quickly when load resumes
+/// after a pause.
 const GAP_MAX: u64 = 8;
 
 /// Idle gap statistics of one reactor.

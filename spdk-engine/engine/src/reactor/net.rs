@@ -60,8 +60,8 @@ pub enum Source {
 pub trait Stream: Send + Debug {
     /// Receives into plain memory.
     fn recv(&mut self, into: &mut [u8]) -> io::Result<usize>;
-    /// Receives directly into an I/O buffer, and any following bytes into plain memory. The buffer must be in its write
-    /// phase, with the caller as its only user.
+    /// Receives directly into an I/O buffer, and any following bytes into plain memory. No other code may read or write
+    /// the buffer during the call.
     fn recv_split(&mut self, into: &Memory, then: &mut [u8]) -> io::Result<usize>;
     /// Sends at most [`MAX_PIECES`] pieces in order; the count may end within a piece.
     fn send(&mut self, pieces: &[Piece<'_>]) -> io::Result<usize>;

@@ -1,10 +1,10 @@
 //! TLS for the socket interface. A handshake wraps one [`Stream`] in another that behaves like a plain stream.
 //!
 //! *Invariants.* Handshakes compute on worker threads, and the caller enforces their timeout. A receive returns
-//! `WouldBlock` only if the socket did and no data is buffered, so socket readiness equals stream readiness. While a
-//! record waits for the socket, a send reports at least one byte as unsent, so that the caller retries when the socket
-//! is writable. The caller must pass the unsent bytes again unchanged. At most one batch is buffered, and it is dropped
-//! with the stream.
+//! `WouldBlock` only if the socket would block and no data is buffered, so the caller can wait for the socket to become
+//! readable. While a record waits for the socket, a send reports at least one byte as unsent, so that the caller
+//! retries when the socket is writable. The caller must pass the unsent bytes again unchanged. At most one batch is
+//! buffered, and it is dropped with the stream.
 //!
 //! *Failures.* The same as for a plain stream. If the server denies access, the error is `PermissionDenied`.
 

@@ -8,7 +8,7 @@ use futures::channel::oneshot;
 
 /// Maximum number of queued jobs per worker.
 pub const JOBS_MAX: usize = 1024;
-/// The nice value of a low-priority worker: about a tenth of a CPU that a reactor also uses.
+/// The nice value of a low-priority worker. If it shares a CPU with a busy reactor, it gets about a tenth of the time.
 const LOW_PRIORITY: libc::c_int = 10;
 
 /// For key exchanges of the initiator and of authenticated hosts.
@@ -55,7 +55,8 @@ impl Worker {
         let thread = std::thread::Builder::new().name(self.name.to_owned());
         let nice = self.nice;
         let work = move || {
-            // SAFETY: the call takes no pointer. On Linux it affects the calling thread only; if it fails, the priority is unchanged.
+            // SAFETY: the call takes no pointer. On Linux it affects the calling thread only; if it fails, the priority
+            // is unchanged.
             #[allow(unsafe_code)]
             let _ = unsafe { libc::nice(nice) };
             waiting.into_iter().for_each(|job| job());

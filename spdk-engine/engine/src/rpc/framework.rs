@@ -1,5 +1,5 @@
-//! Methods about the process: `rpc_get_methods`, `spdk_get_version`, `framework_*`, `thread_get_stats`, logging, signals,
-//! buffers, and Addax's own `addax_get_info` and `addax_wait_events`.
+//! Methods about the process: `rpc_get_methods`, `spdk_get_version`, `framework_*`, `thread_get_stats`, logging,
+//! signals, buffers, and Addax's own `addax_get_info` and `addax_wait_events`.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -21,7 +21,7 @@ pub const TICK_RATE: u64 = 1_000_000_000;
 /// The SPDK release whose interfaces this engine implements.
 const SPDK_COMPATIBLE: (u64, u64, u64) = (26, 9, 0);
 
-/// Tasks that wait for the run-time phase, and the one that starts it.
+/// Coordinates the transition to the runtime phase between the startup task and the RPC calls that wait for it.
 #[derive(Default)]
 pub struct InitGate {
     start: RefCell<Option<oneshot::Sender<()>>>,

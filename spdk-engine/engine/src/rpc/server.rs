@@ -5,10 +5,10 @@
 //! Responses are sent when they are ready, and matched by `id`.
 //!
 //! *Invariants.* A request is at most [`REQUEST_BYTES_MAX`] long and nested at most [`DEPTH_MAX`] deep. At most
-//! [`CONNECTIONS_MAX`] connections are open. At most [`IN_FLIGHT_MAX`] requests run per connection; beyond that, the
-//! socket is not read. A connection counts from its first complete request. Until then it is in a pool of
-//! [`PENDING_MAX`] with a deadline ([`crate::listener`]). Responses have the fields `jsonrpc`, `id`, then `result` or
-//! `error`, and end in a newline.
+//! [`CONNECTIONS_MAX`] connections are open. At most [`IN_FLIGHT_MAX`] requests run per connection; further requests
+//! wait in a bounded input buffer. A connection counts against [`CONNECTIONS_MAX`] once it has sent a complete request.
+//! Until then it is in a pool of [`PENDING_MAX`] with a deadline ([`crate::listener`]). Responses have the fields
+//! `jsonrpc`, `id`, then `result` or `error`, and end in a newline.
 //!
 //! *Failures.* Malformed JSON gets a parse error, and the connection is then closed. A client that has closed its
 //! writing side still gets its responses.
@@ -68,7 +68,7 @@ struct Inner {
     app: App,
     methods: Rc<Methods>,
     listener: RefCell<Box<dyn Listener>>,
-    /// A timer continues accepting.
+    /// Whether accepting is paused until a timer resumes it.
     is_paused: Cell<bool>,
     pending: Rc<Pool>,
     open: Rc<Cell<usize>>,
@@ -112,7 +112,7 @@ impl Drop for Server {
 fn acquire_lock_file(path: &Path) -> io::Result<Flock<File>> {
     let mut name = path.as_os_str().to_owned();
     name.push(".lock");
-    // The default path is in a directory in which any user can create a symbolic link.
+    // Do not follow symbolic links, because the default path is in a world-writable directory.
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)

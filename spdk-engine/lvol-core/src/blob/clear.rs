@@ -5,10 +5,10 @@ use crate::{error::Error, store::IN_FLIGHT, sync::all};
 use blobstore_format::descriptor::ClearMethod;
 use std::cell::RefCell;
 
-/// Clusters that one request clears at most, so that a device is not held up by a single one.
+/// Maximum number of clusters per clear request, so that one request does not stall the device.
 const RUN: u32 = 4096;
 
-/// Joins clusters to runs (first, count).
+/// Sorts clusters and merges adjacent ones into runs of (first, count).
 pub(crate) fn runs(clusters: &mut [u32]) -> Vec<(u32, u32)> {
     clusters.sort_unstable();
     let mut runs: Vec<(u32, u32)> = Vec::new();

@@ -27,11 +27,11 @@ use blobstore_format::{
 pub(crate) struct Next<'a> {
     /// Flags and attributes.
     pub(crate) md: Metadata,
-    /// Its clusters.
+    /// The cluster map.
     pub(crate) table: &'a Table,
-    /// Its extent pages.
+    /// The extent page indices.
     pub(crate) extent_pages: Vec<u32>,
-    /// Something was written that must be durable before the root.
+    /// Whether earlier writes must be flushed before the root page is written.
     pub(crate) flush_first: bool,
 }
 
@@ -86,7 +86,7 @@ fn extents(table_mode: bool, table: &Table, extent_pages: &[u32]) -> Extents {
 }
 
 impl Blob {
-    /// The root page as it is on disk; `None` when the blob is not there yet.
+    /// Encodes the blob's current root page. Returns `None` if the blob has not been written yet.
     fn emit_root(&self) -> Result<Option<MdPage>, Error> {
         let state = self.state.borrow();
         if state.chain.is_empty() {
@@ -113,8 +113,8 @@ impl Inner {
         failed.error
     }
 
-    /// Writes a chain for `md`, whose root page replaces that of `old` (if there is one), and returns its pages. They are
-    /// used from then on.
+    /// Writes a chain for `md` and returns its page indices, which stay allocated. The new root page replaces that of
+    /// `old`, if any.
     pub(crate) async fn write_chain(
         &self,
         md: &Metadata,
@@ -195,7 +195,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Commits a change of flags and attributes alone. Takes the blob's `md` mutex.
+    /// Commits a change of flags and attributes only. Takes the blob's `md` mutex.
     pub(crate) async fn commit_md(&self, blob: &Blob, change: impl FnOnce(&mut Metadata)) -> Result<(), Error> {
         let _md = blob.md.lock().await;
         let (mut md, extent_pages) = {

@@ -33,7 +33,7 @@ use std::{
 /// Maximum number of clusters allocated in one batch.
 const BATCH: usize = 64;
 
-/// An entry of a map: cluster of the blob, cluster of the disk or 0.
+/// A map entry: the cluster index in the blob, and the disk cluster or 0 for a hole.
 pub(crate) type Entry = (u64, u32);
 
 /// Entries waiting to be written, with their waiters.
@@ -135,7 +135,7 @@ impl Inner {
             }
             let entries: Vec<Entry> = taken.iter().map(|(n, taken)| (*n, taken.cluster)).collect();
             if let Err(failed) = self.write_entries(blob, &entries).await {
-                // Some may have been written although others failed: the map says which.
+                // Some entries may have been written despite the error. Free only the clusters that are not in the map.
                 let table = blob.map.table();
                 let clusters = entries.iter().filter(|(n, at)| table.get(*n) != *at).map(|(_, at)| *at).collect();
                 return Err(self.undo(Fresh { clusters, pages: Vec::new() }, failed));
@@ -188,8 +188,8 @@ impl Inner {
                 blob.state.borrow_mut().allocated += entries.len() as u64;
                 return Err(failed.error);
             }
-            // The hole may or may not be on disk. In memory it stays, so that the next write of its extent page settles
-            // it; the cluster stays reserved.
+            // The hole may or may not be on disk. It stays in the map, so the next write of its extent page persists
+            // it. The cluster stays reserved.
             self.set_uncertain();
             return Err(failed.error);
         }
@@ -198,7 +198,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Writes entries to disk and then into the map, together with those of others that wait at the same time.
+    /// Writes entries to disk and then into the map, batched with the entries of concurrent callers.
     async fn write_entries(&self, blob: &Blob, entries: &[Entry]) -> Result<(), Failed> {
         let ticket = Rc::new(Ticket::default());
         blob.queue.0.borrow_mut().extend(entries.iter().map(|entry| (*entry, ticket.clone())));
@@ -299,7 +299,7 @@ impl Inner {
     }
 }
 
-/// The extent pages of some chunks with new entries.
+/// Encodes the extent pages of the given chunks with the new entries applied.
 fn emit_pages(blob: &Blob, chunks: &BTreeMap<usize, Vec<Entry>>, place: impl Fn(usize) -> u32) -> Vec<(u32, MdPage)> {
     let table = blob.map.table();
     let pages = chunks.iter().map(|(chunk, entries)| {

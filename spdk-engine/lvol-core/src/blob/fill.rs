@@ -68,7 +68,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The external device behind a blob, and how many of `len` bytes at `offset` lie on it.
+    /// Returns the blob's external device, and how many of the `len` bytes at `offset` are within that device.
     pub(crate) fn external_of(&self, blob: &Blob, offset: u64, len: u64) -> Result<(Rc<dyn Device>, u64), Error> {
         let Some(external) = blob.map.external() else {
             return Err(Error::NoExternal("of the volume".into()));
@@ -79,7 +79,7 @@ impl Inner {
         Ok((device, shown))
     }
 
-    /// Makes a run of clusters read as zeroes, whatever they held.
+    /// Zeroes a run of clusters, unless the device reports that the run is a hole.
     pub(crate) async fn make_zero(&self, first: u32, count: u32) -> Result<(), Error> {
         let (offset, len) = (self.geometry().cluster_offset(first), u64::from(count) * self.cluster_size());
         if self.device.next_data(offset, offset + len).await? >= offset + len {
@@ -88,7 +88,7 @@ impl Inner {
         self.zero_bytes(offset, len).await
     }
 
-    /// Makes a range of the disk read as zeroes, by unmap where that is as good as writing them.
+    /// Zeroes a range of the disk. Uses unmap if unmapped ranges read as zeroes.
     pub(crate) async fn zero_bytes(&self, offset: u64, len: u64) -> Result<(), Error> {
         if self.device.can_unmap() && self.device.unmap_reads_zeroes() {
             self.device.unmap(offset, len).await?;

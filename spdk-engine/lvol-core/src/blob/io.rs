@@ -31,7 +31,7 @@ thread_local! {
     pub(crate) static PIECES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// Splits a byte range at cluster borders.
+/// Splits a byte range at cluster boundaries.
 fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piece> {
     let mut from = 0;
     std::iter::from_fn(move || {
@@ -47,7 +47,7 @@ fn pieces(offset: u64, len: u64, cluster_size: u64) -> impl Iterator<Item = Piec
     })
 }
 
-/// Reads any bytes of a device, whatever its block size.
+/// Reads a byte range that need not be aligned to the device's block size.
 async fn read_bytes(device: &dyn Device, offset: u64, len: u64) -> Result<Vec<u8>, DeviceError> {
     let block = u64::from(device.block_size().max(1));
     let (start, end) = (offset / block * block, (offset + len).next_multiple_of(block));
@@ -58,7 +58,7 @@ async fn read_bytes(device: &dyn Device, offset: u64, len: u64) -> Result<Vec<u8
 }
 
 impl Inner {
-    /// Checks that a request lies within the blob and fits its I/O unit.
+    /// Checks that a request lies within the blob and is aligned to the I/O unit.
     pub(crate) fn check_range(&self, blob: &Blob, offset: u64, len: u64) -> Result<(), Error> {
         let (unit, size) = (u64::from(self.geometry().io_unit_size), blob.num_clusters() * self.cluster_size());
         let fits = offset.checked_add(len).is_some_and(|end| end <= size);

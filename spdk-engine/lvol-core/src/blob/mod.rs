@@ -44,9 +44,9 @@ pub(crate) struct Blob {
     pub(crate) md: LocalMutex,
     /// I/O in flight through this crate.
     pub(crate) io: Gate,
-    /// An operation that changes it is running.
+    /// Whether an operation has locked the blob.
     pub(crate) locked: Cell<bool>,
-    /// It was deleted.
+    /// Whether the blob was deleted.
     pub(crate) removed: Cell<bool>,
     /// Prevents unmap from freeing clusters while an inflate depends on them.
     pub(crate) keep_clusters: Cell<bool>,
@@ -63,14 +63,14 @@ pub(crate) struct BlobState {
     pub(crate) md: Metadata,
     /// Whether clusters are listed in extent pages, rather than in the chain.
     pub(crate) table_mode: bool,
-    /// Per chunk the page that lists it, or 0.
+    /// The extent page index of each chunk, or 0 if the chunk has no extent page.
     pub(crate) extent_pages: Vec<u32>,
     /// The pages of its chain, root first.
     pub(crate) chain: Vec<u32>,
     /// Number of clusters that the blob owns.
     pub(crate) allocated: u64,
     pub(crate) parent: Parent,
-    /// Volumes that have it as their parent.
+    /// Volumes whose parent is this blob.
     pub(crate) clones: Vec<BlobId>,
     /// The blob has had a clone at some point since the load.
     pub(crate) is_snapshot: bool,
@@ -79,7 +79,7 @@ pub(crate) struct BlobState {
 }
 
 impl Blob {
-    /// A blob as it stands on disk.
+    /// Creates a blob from its on-disk state.
     pub(crate) fn new(
         md: Metadata,
         table: Table,

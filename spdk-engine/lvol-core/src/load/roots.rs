@@ -48,7 +48,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// The root pages that the mask of blob ids names.
+    /// Reads the root pages that are set in the blob ID mask.
     async fn read_roots(&mut self) -> Result<BTreeMap<BlobId, Chain>, Error> {
         let roots: Vec<u32> = self.masks.blobids.iter().collect();
         let mut open = BTreeMap::new();
@@ -100,7 +100,7 @@ impl Loader<'_> {
 
     fn scan_page(&mut self, index: u32, bytes: &[u8], open: &mut BTreeMap<BlobId, Chain>) {
         let id = BlobId::from_page(index);
-        // Cheaper than a CRC: the id and sequence number that only a root page at this place has.
+        // Only a root page at this index has this ID and sequence number 0. Checking them is cheaper than a CRC.
         if bytes[..8] != id.0.to_le_bytes() || bytes[8..12] != [0; 4] {
             return;
         }

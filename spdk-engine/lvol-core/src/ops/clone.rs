@@ -7,7 +7,7 @@ use std::rc::Rc;
 use uuid::Uuid;
 
 impl Inner {
-    /// Makes a thin, writable clone of a read-only blob.
+    /// Creates a thin, writable clone of a read-only blob.
     pub(crate) async fn clone_blob(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
         let draft = self.draft(name, uuid)?;
         if !blob.data_read_only() || !blob.md_read_only() {

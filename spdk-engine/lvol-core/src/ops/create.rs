@@ -19,7 +19,7 @@ use std::rc::Rc;
 use uuid::Uuid;
 
 impl Store {
-    /// Makes a volume. A thick one has all its clusters at once, reading as zeroes.
+    /// Creates a volume. A thick volume's clusters are allocated immediately and read as zeroes.
     ///
     /// Errors: [`Error::Exists`], [`Error::Invalid`], [`Error::NoSpace`].
     pub async fn create(&self, options: CreateOptions) -> Result<Lvol, Error> {
@@ -33,8 +33,8 @@ impl Store {
         Ok(Lvol::new(&self.inner, &blob))
     }
 
-    /// Makes a clone of an external device: a thin volume of `size_bytes` that shows that device where it was not
-    /// written. `external_id` is the UUID of the device, as text; `external` the device itself, if it is there.
+    /// Creates a clone of an external device: a thin volume of `size_bytes` whose unwritten ranges read from that
+    /// device. `external_id` is the device's UUID as text, and `external` is the device, if it is present.
     ///
     /// Errors: [`Error::Exists`]; [`Error::Invalid`] when the size is not a multiple of the cluster size.
     pub async fn clone_external(
@@ -64,7 +64,7 @@ impl Store {
     }
 }
 
-/// The EXTSNAP value for an identity: its text and a NUL.
+/// Encodes an external device's ID as an EXTSNAP value: its text followed by a NUL.
 pub(super) fn external_value(id: &str) -> Result<Vec<u8>, Error> {
     if id.is_empty() || id.len() > 255 || id.contains('\0') {
         return Err(Error::Invalid(format!("{id:?} does not name an external device; 1 to 255 bytes are allowed")));

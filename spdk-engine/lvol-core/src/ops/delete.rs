@@ -114,14 +114,14 @@ impl Inner {
         Ok(Left { clusters: left_clusters, pages: left_pages.into_iter().chain(chain).collect() })
     }
 
-    /// Zeroes the root page of a blob: it is gone.
+    /// Zeroes and flushes a blob's root page, which deletes the blob on disk.
     async fn remove_root(&self, blob: &Blob) -> Result<(), Error> {
         let root = blob.id.page().ok_or_else(|| Error::Damaged(format!("{} is not a valid blob ID", blob.id)))?;
         self.zero_page(root).await?;
         self.flush().await
     }
 
-    /// Takes a blob out of memory.
+    /// Removes a blob from the in-memory state.
     fn forget(&self, blob: &Rc<Blob>) {
         blob.removed.set(true);
         self.link(blob, Parent::None);

@@ -5,7 +5,7 @@
 //! the difference is all data of the snapshot.
 //!
 //! *Invariants.* Both volumes are read-only, so batches can be repeated and reordered. Neither is locked: they can be
-//! cloned and deleted, and a deletion aborts the copy. Each batch is durable on the target when the call returns.
+//! cloned and deleted, and a deletion aborts copying. Each batch is durable on the target when the call returns.
 
 use crate::{
     blob::Blob,

@@ -11,7 +11,7 @@ use crate::{
 use blobstore_format::{descriptor::Flags, metadata::Parent};
 use std::rc::Rc;
 
-/// Clusters between two reports of progress.
+/// Number of clusters copied between progress reports.
 const STEP: usize = 256;
 
 /// Prevents unmap from freeing a blob's clusters until dropped.
@@ -31,7 +31,7 @@ impl Drop for Keep<'_> {
 }
 
 impl Inner {
-    /// Gives a blob every cluster, and no parent.
+    /// Allocates all clusters of a blob and removes its parent.
     pub(crate) async fn inflate(&self, blob: &Rc<Blob>, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         let _operation = self.begin(&[blob])?;
         if !blob.thin() {
@@ -40,8 +40,8 @@ impl Inner {
         self.detach(blob, true, progress).await
     }
 
-    /// Copies what the direct parent owns, and makes the grandparent the parent. Of a clone of an external device
-    /// everything is copied, as SPDK does.
+    /// Copies the clusters that the direct parent owns, and makes the grandparent the parent. As in SPDK, a clone of an
+    /// external device is fully inflated.
     pub(crate) async fn decouple(&self, blob: &Rc<Blob>, progress: &dyn Fn(CopyProgress)) -> Result<(), Error> {
         let _operation = self.begin(&[blob])?;
         let parent = blob.state.borrow().parent.clone();
@@ -102,7 +102,7 @@ impl Inner {
     }
 }
 
-/// The clusters that a blob lacks: all, or those that its direct parent owns.
+/// Returns the holes of a blob to allocate: all of them, or those for which the direct parent owns a cluster.
 fn needed(blob: &Blob, all: bool) -> Vec<u64> {
     let table = blob.map.table();
     let holes = |n: &u64| table.get(*n) == 0;

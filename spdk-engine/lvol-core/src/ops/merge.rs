@@ -5,23 +5,23 @@ use crate::map::{Backing, CHUNK, Table};
 /// The clone's state after the merge.
 #[derive(Debug)]
 pub(super) struct Merge {
-    /// All its clusters.
+    /// The merged cluster map.
     pub(super) table: Table,
-    /// Its extent pages; 0 also for those of `rewrite`.
+    /// The extent page index of each chunk. It is 0 for chunks without a page, including those in `rewrite`.
     pub(super) pages: Vec<u32>,
     /// Chunks that need a new extent page.
     pub(super) rewrite: Vec<usize>,
     /// Clusters of the snapshot that the clone does not take.
     pub(super) left_clusters: Vec<u32>,
-    /// Extent pages of either that the clone does not use any more.
+    /// Extent pages of the snapshot or the clone that are no longer used.
     pub(super) left_pages: Vec<u32>,
 }
 
-/// One of the two sides.
+/// The snapshot or the clone in a merge.
 #[derive(Clone, Copy)]
 pub(super) struct Side<'a> {
     pub(super) table: &'a Table,
-    /// Per chunk an extent page or 0; all 0 for a blob that lists its clusters in the chain.
+    /// The extent page index of each chunk, or 0. All are 0 for a blob that lists its clusters in the chain.
     pub(super) pages: &'a [u32],
 }
 

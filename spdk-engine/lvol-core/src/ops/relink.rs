@@ -71,7 +71,8 @@ impl Inner {
 }
 
 impl Lvol {
-    /// Makes an external device the parent of this thin volume. The content changes where it has no clusters.
+    /// Makes an external device the parent of this thin volume. The volume's unallocated clusters then read from the
+    /// new parent.
     ///
     /// Errors: [`Error::Exists`] when it is the parent already; [`Error::Invalid`] when this volume is not thin, or the
     /// device's size is not a multiple of the cluster size.

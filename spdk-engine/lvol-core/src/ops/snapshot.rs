@@ -18,7 +18,7 @@ use std::rc::Rc;
 use uuid::Uuid;
 
 impl Inner {
-    /// Takes a snapshot of a writable blob. Its I/O is held back while the two chains are written.
+    /// Takes a snapshot of a writable blob. Its I/O is paused while the two chains are written.
     pub(crate) async fn snapshot(&self, blob: &Rc<Blob>, name: &str, uuid: Uuid) -> Result<Rc<Blob>, Error> {
         let draft = self.draft(name, uuid)?;
         if blob.data_read_only() || blob.md_read_only() {

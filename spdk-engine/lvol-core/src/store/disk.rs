@@ -89,7 +89,7 @@ fn neighbours(mut rest: &[u32], gap: u64, most: u64) -> impl Iterator<Item = &[u
 }
 
 impl Inner {
-    /// Bytes of a metadata page with `content` at its start.
+    /// Encodes `content` and pads it to the metadata page size.
     fn page_bytes(&self, content: &MdPage) -> Vec<u8> {
         let mut bytes = content.emit();
         bytes.resize(self.geometry().md_page_size as usize, 0);
@@ -152,7 +152,7 @@ impl Inner {
     pub(crate) async fn write_clean(&self) -> Result<(), Error> {
         let _guard = self.super_lock.lock().await;
         let geometry = self.geometry();
-        // As SPDK does: a device that was overwritten while in use must not get this store's masks and super block.
+        // As in SPDK, a device that was overwritten while in use must not get this store's masks and super block.
         let found = SuperBlock::parse(&read_super(&*self.device).await?).ok();
         let layout = |block: &SuperBlock| (block.cluster_size, block.md_start, block.md_len);
         if found.as_ref().map(layout) != Some(layout(&self.state.borrow().super_block)) {

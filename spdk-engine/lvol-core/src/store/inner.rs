@@ -25,7 +25,7 @@ use std::{
 };
 use uuid::Uuid;
 
-/// Requests for clearing or copying that one operation keeps in flight.
+/// Maximum number of concurrent requests per operation.
 pub(crate) const IN_FLIGHT: usize = 8;
 
 /// An external device, or its placeholder while it is absent.
@@ -46,7 +46,7 @@ pub(crate) enum Phase {
 pub(crate) struct State {
     pub(crate) geometry: Geometry,
     pub(crate) super_block: SuperBlock,
-    /// The super block on disk says that the store is in use.
+    /// Whether the on-disk super block marks the store as in use.
     pub(crate) dirty: bool,
     /// A write with an unknown outcome left something reserved that may be free. Only recovery can resolve this, so the
     /// store must not be marked clean.
@@ -121,7 +121,7 @@ impl Inner {
         self.state.borrow().blobs.get(&id).cloned()
     }
 
-    /// Makes all completed writes durable, if they are not already. Callers at the same time share flushes.
+    /// Makes all completed writes durable, if they are not already. Concurrent callers share flushes.
     pub(crate) async fn flush(&self) -> Result<(), Error> {
         if !self.device.write_cache() {
             return Ok(());
@@ -129,7 +129,7 @@ impl Inner {
         let flushes = &self.flushes;
         let wanted = flushes.started.get() + 1;
         loop {
-            // Either a flush that began after this call has ended, or it is our turn to run one.
+            // Wait until a flush that started after this call has completed, or until this caller can start one.
             let done = flushes
                 .waiting
                 .until(|| {

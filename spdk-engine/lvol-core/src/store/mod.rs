@@ -35,18 +35,18 @@ pub struct Store {
     pub(crate) inner: Rc<Inner>,
 }
 
-/// What a probe of a device found.
+/// The result of probing a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label {
     /// Whether the store was unloaded cleanly.
     pub clean: bool,
-    /// Bytes of a cluster.
+    /// Cluster size in bytes.
     pub cluster_size: u32,
-    /// Bytes of the device as recorded (0 in old stores).
+    /// Recorded device size in bytes (0 in old stores).
     pub size: u64,
 }
 
-/// Finds the external device with an identity (the UUID of a bdev, as text), or `None` while it is absent.
+/// Looks up an external device by its ID (the UUID of a bdev, as text). Returns `None` if the device is absent.
 pub type FindExternal<'a> = &'a dyn Fn(&str) -> LocalFuture<'a, Option<Rc<dyn Device>>>;
 
 /// Finds no external device.
@@ -203,7 +203,7 @@ impl Store {
         if was_absent { self.on_external(&slot.shared) } else { Vec::new() }
     }
 
-    /// An external device is being removed: the volumes that need it become degraded. Returns them.
+    /// Detaches an external device and returns the volumes that become degraded.
     pub fn detach_external(&self, external_id: &str) -> Vec<Lvol> {
         let slot = self.inner.state.borrow().externals.get(external_id).cloned();
         let Some(slot) = slot.filter(|slot| slot.device.replace(None).is_some()) else { return Vec::new() };
@@ -211,7 +211,7 @@ impl Store {
         self.on_external(&slot.shared)
     }
 
-    /// The identities of external devices that volumes wait for.
+    /// Returns the IDs of the external devices that are absent.
     pub fn missing_externals(&self) -> Vec<String> {
         let state = self.inner.state.borrow();
         let mut ids: Vec<String> = state
@@ -248,7 +248,7 @@ impl Store {
     }
 }
 
-/// Reads and checks the super block of an lvolstore.
+/// Reads and checks the super block of an lvstore.
 pub(crate) async fn read_label(device: &dyn Device) -> Result<SuperBlock, Error> {
     let bytes = read_super(device).await?;
     let super_block = SuperBlock::parse(&bytes).map_err(|error| match error {

@@ -30,7 +30,7 @@ use sim_rng::{Rng, mix};
 pub struct Setup {
     /// The disk.
     pub disk: PowerOptions,
-    /// The store and its programs.
+    /// The store and its operation sequences.
     pub layout: Layout,
 }
 
@@ -155,10 +155,10 @@ async fn reopened(world: &Rc<World>, disk: &PowerDisk, check: ImageCheck<'_>) ->
 }
 
 impl Crash<'_> {
-    /// Runs the program and makes the cuts.
+    /// Runs the operation sequence and simulates the power cuts.
     ///
     /// # Errors
-    /// The first thing that is not as it must be, with the number of the cut.
+    /// The first violation, with the number of the power cut.
     pub fn run(&self, program: &[Op]) -> Result<Cuts, String> {
         let disk = PowerDisk::new(self.setup.disk.clone());
         let external = external_disk(&self.setup, self.seed)?;

@@ -31,7 +31,7 @@ pub struct Stuck {
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Names of the tasks that were woken. Only the waker needs it to be shared safely.
+/// IDs of the tasks that were woken. The list is thread-safe only because the waker requires it.
 #[derive(Debug, Default)]
 struct Woken(Mutex<Vec<u64>>);
 

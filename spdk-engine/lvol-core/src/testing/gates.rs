@@ -48,7 +48,7 @@ impl Gates {
         self.0.borrow().pauses
     }
 
-    /// Waits until the lvol's gate is open and goes through; the I/O has ended when the guard is dropped.
+    /// Waits until the lvol's gate is open, then enters. The I/O is in flight until the guard is dropped.
     pub async fn enter(self: &Rc<Self>, lvol: BlobId) -> GateGuard {
         self.wait(|state| !state.closed.contains_key(&lvol)).await;
         *self.0.borrow_mut().inside.entry(lvol).or_default() += 1;

@@ -56,7 +56,7 @@ impl Image {
     /// Bytes `offset..offset + buf.len()`.
     ///
     /// # Panics
-    /// When the range is beyond the end: a bug of the caller that a real disk would refuse.
+    /// If the range is beyond the end. A real disk would reject such a request.
     pub fn read(&self, offset: u64, buf: &mut [u8]) {
         self.check(offset, buf.len() as u64);
         let mut at = offset;

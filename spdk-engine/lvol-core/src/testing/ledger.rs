@@ -45,7 +45,7 @@ impl Ledger {
         Self { before: model, after: None, running: None, in_flight: BTreeMap::new(), begun: Vec::new(), next: 0 }
     }
 
-    /// The state without the call that runs.
+    /// The state before the call in progress.
     pub fn model(&self) -> &Model {
         &self.before
     }
@@ -55,7 +55,7 @@ impl Ledger {
         &mut self.before
     }
 
-    /// The states that a cut may leave, and the writes whose blocks may each be found or not.
+    /// The possible states after a power cut, and the writes whose blocks may or may not have survived.
     pub fn at_cut(&self) -> AtCut {
         let candidates = std::iter::once(&self.before).chain(&self.after).cloned().collect();
         let in_flight = self.in_flight.values().filter_map(|begun| begun.call.blocks()).collect();
@@ -87,7 +87,7 @@ impl Ledger {
         }
     }
 
-    /// The call that runs ended.
+    /// Records the end of the call in progress.
     ///
     /// # Errors
     /// When a snapshot was taken without holding back I/O.
@@ -152,11 +152,11 @@ impl Ledger {
 /// The states allowed after a power cut.
 #[derive(Debug, Clone)]
 pub struct AtCut {
-    /// The state without and with the call that ran.
+    /// The states before and after the interrupted call.
     pub candidates: Vec<Model>,
     /// Writes in flight: lvol, first block, blocks, tag.
     pub in_flight: Vec<(VolId, u64, u64, Tag)>,
-    /// The call that ran.
+    /// The interrupted call.
     pub running: Option<Call>,
 }
 

@@ -48,7 +48,7 @@ impl Cell {
 /// The blocks of one allocated cluster, by their number within the lvol; those that are not listed are zero.
 pub type Cluster = BTreeMap<u64, Cell>;
 
-/// What is read where an lvol has no cluster of its own.
+/// The data source for an lvol's unallocated clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parent {
     /// Zeroes.
@@ -68,11 +68,11 @@ pub struct Volume {
     pub clusters: u64,
     /// Whether clusters are allocated at their first write.
     pub thin: bool,
-    /// Whether it refuses writes.
+    /// Whether it rejects writes.
     pub read_only: bool,
     /// Its parent.
     pub parent: Parent,
-    /// The clusters that it has of its own.
+    /// The clusters that it owns.
     pub own: BTreeMap<u64, Cluster>,
     /// Released clusters, which now read from the parent. Until the next flush, a power loss may restore their old
     /// content.
@@ -203,12 +203,12 @@ pub enum Call {
         /// Clusters.
         clusters: u64,
     },
-    /// Allocates everything and leaves the parent.
+    /// Allocates all clusters and removes the parent.
     Inflate {
         /// Which lvol.
         vol: VolId,
     },
-    /// Takes over what the parent has and leaves it for the grandparent; everything, of an external device.
+    /// Copies the parent's clusters and makes the grandparent the parent. Fully inflates an external clone.
     Decouple {
         /// Which lvol.
         vol: VolId,
@@ -288,7 +288,7 @@ pub enum Refusal {
 pub enum Verdict {
     /// It succeeds.
     Succeeds,
-    /// It is refused and changes nothing.
+    /// It is rejected and changes nothing.
     Refused(Refusal),
     /// Implementations differ; if it succeeds it does what [`Model::apply`] does.
     Open,
@@ -600,7 +600,7 @@ impl Model {
         }
     }
 
-    /// The content of a cluster as a copy on write would make it.
+    /// The content of a cluster after copy-on-write.
     fn copied(&self, vol: VolId, cluster: u64) -> Cluster {
         let blocks = cluster * self.blocks_per_cluster..(cluster + 1) * self.blocks_per_cluster;
         let cells = blocks.map(|block| (block, self.cell(vol, block)));

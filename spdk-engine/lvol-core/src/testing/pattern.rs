@@ -1,7 +1,7 @@
 //! Test data pattern. Each block repeats its write's tag and its block number, so a misplaced block identifies its
 //! origin.
 
-/// Names one write. 0 stands for zeroes.
+/// Identifies one write. 0 means zeroes.
 pub type Tag = u32;
 
 /// What a block was found to hold.
@@ -13,7 +13,7 @@ pub enum Found {
     Misplaced(Tag, u32),
     /// Parts of different writes.
     Mixed,
-    /// Nothing that a test wrote.
+    /// Data that no test wrote.
     Junk,
 }
 
@@ -37,7 +37,7 @@ pub fn blocks(block_size: usize, first: u64, count: u64, tag: Tag) -> Vec<u8> {
     bytes
 }
 
-/// Reads one block back; `number` is its place.
+/// Decodes one block. `number` is its block number.
 pub fn read(block: &[u8], number: u64) -> Found {
     let (head, rest) = block.split_at(8.min(block.len()));
     if !rest.chunks_exact(8).all(|chunk| chunk == head) {

@@ -164,7 +164,7 @@ pub struct Counts {
     pub flushes: u64,
 }
 
-/// The disk. Clones are the same disk.
+/// A handle to the disk. Its clones refer to the same disk.
 #[derive(Debug, Clone)]
 pub struct PowerDisk(Rc<RefCell<State>>);
 
@@ -241,7 +241,7 @@ impl Change {
 #[derive(Debug, Clone, Copy)]
 struct Survival {
     percent: u64,
-    /// Pieces of one change survive apart from each other.
+    /// The parts of one write survive independently.
     torn: bool,
     /// The newest change always survives.
     newest: bool,
@@ -294,7 +294,7 @@ impl PowerDisk {
         !self.0.borrow().waiting.is_empty()
     }
 
-    /// Makes the disk larger.
+    /// Expands the disk.
     pub fn set_size(&self, size: u64) {
         let mut state = self.0.borrow_mut();
         state.options.size = size;

@@ -122,7 +122,7 @@ impl Default for Shape {
     }
 }
 
-/// The program of a seed.
+/// Generates the operation sequence for a seed.
 pub fn generate(seed: u64, shape: Shape) -> Vec<Op> {
     let mut rng = Rng::new(seed);
     let mut program = vec![Op { kind: CreateThin, ..Op::drawn(&mut rng, &WEIGHTS) }];
@@ -187,7 +187,7 @@ impl Op {
         }
     }
 
-    /// The lvol that is meant. Writable ones are twice as likely.
+    /// The selected lvol. Writable ones are twice as likely.
     pub fn picked(&self, model: &Model) -> Option<VolId> {
         let writable = model.volumes.iter().filter(|(_, v)| !v.read_only).map(|(id, _)| *id);
         let all: Vec<VolId> = model.volumes.keys().copied().chain(writable.clone()).chain(writable).collect();

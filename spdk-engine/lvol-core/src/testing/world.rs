@@ -35,7 +35,7 @@ pub struct Layout {
     pub md_page_size: u32,
     /// Metadata pages for each 100 clusters.
     pub md_pages_per_cluster_ratio: u32,
-    /// Clusters of the external device; none: no clones of it.
+    /// Size of the external device in clusters. Without one, no external clones are created.
     pub external_clusters: Option<u64>,
     /// The programs.
     pub shape: Shape,
@@ -192,7 +192,7 @@ impl World {
         *self.store.borrow_mut() = None;
     }
 
-    /// Runs a program from a loaded store on.
+    /// Runs an operation sequence on a loaded store.
     ///
     /// # Errors
     /// The first difference between store and model, with the operation.
@@ -611,7 +611,7 @@ pub fn check_tree(store: &Store, model: &Model) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes over which clusters each lvol owns and checks that none is owned twice and none leaks.
+/// Copies each lvol's allocation into the model and checks that no cluster is owned twice or leaked.
 ///
 /// # Errors
 /// The first difference.

@@ -196,7 +196,7 @@ impl Program {
         }
     }
 
-    /// After a resize the model follows what is there for the part that a clone shows of its parent.
+    /// After a resize, the model adopts the actual content of the range that a clone reads from its parent.
     async fn resized(&mut self, name: &str, lvol: &Lvol, clusters: u64) {
         let model = self.lvols.get_mut(name).unwrap();
         let (old, new) = (model.content.len(), (clusters * SMALL) as usize);

@@ -2,7 +2,7 @@ use super::*;
 use crate::device::{DeviceError, DeviceFuture};
 use std::cell::Cell;
 
-/// A device that stops taking writes after so many.
+/// A device that fails after a given number of writes.
 struct Stops {
     device: MemoryDevice,
     left: Cell<u64>,

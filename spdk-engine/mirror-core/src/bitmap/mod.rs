@@ -23,8 +23,9 @@
 //! *Cost.* A write to a ready region performs one lookup and three stores. Nothing is allocated once the table has
 //! reached its limit.
 //!
-//! *Failures.* A command that needs more than a quarter of the table may exceed the limit, unless it is already
-//! exceeded. The table therefore never holds more than its limit plus the regions of one command.
+//! *Failures.* A command that needs more than a quarter of the table is admitted even if the table then exceeds its
+//! limit, but not while the table is already over the limit. The table therefore never holds more than its limit plus
+//! the regions of one command.
 
 pub(crate) mod persist;
 pub(crate) mod resync;
@@ -36,7 +37,7 @@ use crate::integrity::checksums::Sums;
 use crate::membership::record::Epoch;
 use crate::rebuild::generations::Stamps;
 
-/// The region's bit is cleared when the current round ends. A write resets this flag and those below.
+/// The region's bit is cleared when the current round ends. A write resets this flag, `COVERING` and `COVERED`.
 const COOLING: u8 = 1;
 /// The round in progress covers the region's writes (see [`crate::rollback::checkpoint`]).
 const COVERING: u8 = 2;
@@ -165,7 +166,8 @@ impl Wib {
 
     /// Whether a range contains a dirty region.
     pub(crate) fn touches_inherited(&self, (first, last): (u32, u32)) -> bool {
-        // If few dirty regions remain, a search for the next one may scan far beyond a short range.
+        // A short range is checked region by region, because a search for the next dirty region may scan far beyond the
+        // range if few dirty regions remain.
         let in_range = |(first, last): (u32, u32)| match last - first {
             0..=63 => (first..=last).any(|r| self.inherited.contains(r)),
             _ => self.inherited.next(first).is_some_and(|r| r <= last),
@@ -212,9 +214,9 @@ impl Wib {
         self.live_max / 4 * 3
     }
 
-    /// Whether the cold regions of a range may be added. A range that needs more slots than one round frees may exceed
-    /// the limit, unless it is already exceeded. Such a range would otherwise wait for many rounds, each with a flush
-    /// and a checkpoint, or indefinitely if other regions are written continuously.
+    /// Whether the cold regions of a range may be added. A range that needs more slots than one round frees is admitted
+    /// even if it does not fit, unless the table is already over its limit. Such a range would otherwise wait for many
+    /// rounds, each with a flush and a checkpoint, or indefinitely if other regions are written continuously.
     pub(crate) fn has_room(&self, range: (u32, u32)) -> bool {
         let Some(free) = self.live_max.checked_sub(self.live_len()) else { return false };
         let cold = self.cold(range);
@@ -238,7 +240,8 @@ impl Wib {
                 let block = region / BITS_PER_BLOCK;
                 self.bits.insert(region);
                 self.versions[block as usize] += 1;
-                // Read before it changes, because the on-disk checksum page still has the old generation.
+                // The old generation is saved before `stamp` replaces it, because the on-disk checksum page still
+                // carries it.
                 let before = self.stamps.get(region);
                 self.stamps.stamp(region);
                 if let Some(sums) = &mut self.sums {
@@ -277,8 +280,9 @@ impl Wib {
         (first..=last).all(|r| self.place(r).is_some_and(|p| self.live[p].ready))
     }
 
-    /// Marks a region as ready once its bit and generation are durable. `durable` and `stamped` return the version of a
-    /// bitmap block and of a generation block that all legs have. Returns `true` if any region became ready.
+    /// Marks a region as ready once its bit and generation are durable. `durable` returns the version of a bitmap block
+    /// that is durable on all legs, and `stamped` does the same for a generation block. Returns `true` if any region
+    /// became ready.
     pub(crate) fn settle(&mut self, durable: impl Fn(u32) -> u64, stamped: impl Fn(u32) -> u64) -> bool {
         let before = self.pending.len();
         let live = &mut self.live;
@@ -295,7 +299,8 @@ impl Wib {
         !self.pending.is_empty()
     }
 
-    /// Ends a write that has reached all in-sync replicas or left no differences.
+    /// Stops counting a write. The write must have succeeded on all in-sync replicas, or failed and left them
+    /// identical.
     #[inline(always)]
     pub(crate) fn end_write(&mut self, (first, last): (u32, u32)) {
         for region in first..=last {
@@ -313,7 +318,8 @@ impl Wib {
             if let Some(sums) = &mut self.sums {
                 sums.heat_unknown(region);
             }
-            // Its generation was queued at open, and no bit is cleared before that is durable.
+            // The region need not wait for its generation. The generation was assigned when the region became dirty,
+            // and no bit is cleared until it is durable.
             let (needs, needs_stamps) = (0, 0);
             match self.live_mut(region) {
                 Some(live) => (live.flags, live.last_write) = (0, now),
@@ -375,8 +381,9 @@ impl Wib {
         self.live.iter().enumerate().filter(in_use).map(|(_, live)| live)
     }
 
-    /// Selects ready regions without in-flight writes for clearing: those last written at or before `until` and, with
-    /// `make_room`, the oldest ones until a quarter of the table would be free. Returns their number.
+    /// Selects regions for clearing, among those that are ready and have no in-flight write. All regions last written
+    /// at or before `until` are selected. With `make_room`, the least recently written ones are added until a quarter
+    /// of the table would be free. Returns their number.
     pub(crate) fn cool(&mut self, until: Nanos, make_room: bool) -> usize {
         let mut quiet: Vec<(Nanos, u32)> = self
             .entries()

@@ -14,15 +14,16 @@
 //!
 //! *Acknowledgements* wait until every remaining in-sync replica has stored the record (`carried`). This step lies
 //! between the membership store's response and the host's completion (rule 6). A rebuild target must have the bitmap
-//! and a superblock before the update that adds it (rule 9). During its rebuild, new bits must be durable on it as on
-//! an in-sync replica.
+//! and a superblock before the update that adds it (rule 9). During the rebuild, a write waits until its bits are
+//! durable on the target, as it does for an in-sync replica.
 //!
 //! *Failures.* A leg whose metadata area fails is ejected, as for a failed write. The last in-sync replica cannot be
 //! ejected. Its bitmap is then meaningless, which is safe because it has no peer to differ from, and a rebuild target
-//! receives the bitmap from memory. However, a record that it has not stored could be undone by a stale record (rule
-//! 21), so the volume is frozen until the write succeeds. The write is retried after each grace window and as soon as
-//! another replica is in sync. If the write still fails once another replica is in sync, the failing replica is
-//! ejected. [`crate::io::space`] handles replicas that are merely out of space.
+//! receives the bitmap from memory. However, if the replica has not stored the current record, a stale record could go
+//! undetected and undo acknowledged writes (rule 21). The volume is therefore frozen until the superblock is written.
+//! The write is retried after each grace window and as soon as another replica is in sync. If the write still fails
+//! once another replica is in sync, the failing replica is ejected. [`crate::io::space`] handles replicas that are
+//! merely out of space.
 
 use std::sync::Arc;
 
@@ -67,8 +68,8 @@ pub(crate) struct LegMeta {
     blocks: Vec<BlockCopy>,
     superblock: BlockCopy,
     pub(crate) stamps: LegStamps,
-    /// Whether the area has space for checksum pages. The value is kept for the lifetime of the leg, so that no
-    /// outdated page is left behind.
+    /// Whether the area has space for checksum pages. Once known, the value is kept for the lifetime of the leg,
+    /// because a leg that stopped receiving pages would keep outdated ones.
     pub(crate) room: PageSpace,
     /// Time of the next retry. Set when a write fails for lack of space, and cleared when all writes have succeeded.
     full: Option<Nanos>,
@@ -125,7 +126,8 @@ impl LegMeta {
         self.is_synced() && self.is_quiet()
     }
 
-    /// Whether no write is in flight. A late completion would be mistaken for that of a later write.
+    /// Whether no write is in flight. Only then may the state be reset, because the completion of an old write would
+    /// otherwise be mistaken for that of a new one.
     fn is_quiet(&self) -> bool {
         self.superblock.sent == 0 && self.blocks.iter().all(|b| b.sent == 0) && self.stamps.is_quiet()
     }
@@ -312,8 +314,8 @@ impl Mirror {
         areas.filter(|m| !(alone && m.is_full())).all(LegMeta::has_bits)
     }
 
-    /// Whether a rebuild target has the bitmap, region generations and superblock (rule 9). It is an expected leg, so
-    /// later updates wait for it.
+    /// Whether a rebuild target has the bitmap, region generations and superblock (rule 9). Having them once is enough,
+    /// because the target is an expected leg, and writes wait until later metadata changes are durable on it.
     pub(crate) fn may_join(&self, leg: &Leg) -> bool {
         leg.meta.as_deref().is_none_or(|m| m.is_synced() && self.has_taken_over(m))
             && self.have_required_checkpoint(LegMask::of(leg.id))
@@ -338,8 +340,9 @@ impl Mirror {
             let held = held.filter(|m| all || m.broken_until().is_none());
             held.map(|m| m.blocks.get(block as usize).map_or(0, |b| b.durable)).min().unwrap_or(u64::MAX)
         };
-        // This includes a last replica whose metadata area has failed. Without its generations, an absent replica could
-        // be mistaken for up to date.
+        // The generation must always be durable on all expected legs, even on a last replica whose metadata area has
+        // failed. Otherwise, a replica that missed the write could later have a matching generation and appear up to
+        // date.
         let stamped = |block: u32| {
             let held = expected.iter().filter_map(|id| legs.get(id)).filter_map(|l| l.meta.as_deref());
             held.map(|m| m.stamps.durable(block)).min().unwrap_or(u64::MAX)
@@ -429,7 +432,7 @@ impl Mirror {
         let Some(superblock) = self.superblock(id, sequence) else { return };
         let block = match superblock.encode() {
             Ok(block) => block,
-            // A superblock that cannot be encoded is treated like a failed write.
+            // If the superblock cannot be encoded, the area is marked as failed and retried. The leg is not ejected.
             Err(error) => return self.meta_failed(id, LegError::Other, Some(error), out),
         };
         if let Some(meta) = self.meta_of(id) {
@@ -467,8 +470,9 @@ impl Mirror {
             region_blocks: wib.geometry.region_blocks(),
             state,
             // The boot ID is updated only if the replica is certain to hold every acknowledged write (rule 1).
-            // Otherwise the old one is kept: a replica that was merely unreachable at open may yet turn out to be
-            // unchanged.
+            // Otherwise the old boot ID is kept, so that this replica still shows a possible cache loss. This matters
+            // because a replica that was unreachable at open may have kept its cache, and would then be the better
+            // source.
             instance: if self.hosts_must_detach || leg.changed { &found.instance } else { &leg.instance }.clone(),
             checkpoint: if behind { found.checkpoint } else { self.checkpoints.current },
             page_series: found.page_series,

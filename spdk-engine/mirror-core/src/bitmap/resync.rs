@@ -13,17 +13,19 @@
 //! every region is dirty, and the boot ID in its superblock is not updated until the resync ends.
 //!
 //! If the volume was opened with a single in-sync replica, nothing needs copying, because all others were rebuilt from
-//! it. Its dirty regions still go through the flush, since it may not have flushed them.
+//! it. The bits of its dirty regions are still cleared only after a flush, because the replica may hold unflushed
+//! writes there.
 //!
 //! *Invariants.* A resync starts only when all expected legs are connected and the dirty bits are durable on them. No
 //! host command starts in a dirty region, so the lock waits only for copies and for commands that were running when a
 //! reconnection made the region dirty (see [`crate::rollback::reconnect`]). A slot never holds its lock while it waits
 //! for a leg, so it cannot block a rebuild.
 //!
-//! *Failures.* If the source cannot be read, another is tried. If none can, the failed replicas are ejected, and the
-//! last one needs no resync. A replica that is out of space becomes the source, because its own data needs no new
-//! space. A replica that cannot be written is ejected. If all remaining replicas may lack acknowledged writes, there is
-//! no source, and the mirror stops before the membership update.
+//! *Failures.* If the source cannot be read, another is tried. If none can be read, all but one are ejected. The
+//! remaining replica then has no peers and needs no resync. A replica that is out of space becomes the source, because
+//! its own data needs no new space. A replica that cannot be written is ejected. If all remaining replicas may lack
+//! acknowledged writes, there is no source. The mirror then stops before it sends the membership update that would
+//! remove the last valid source.
 
 use std::collections::VecDeque;
 
@@ -167,7 +169,8 @@ impl Mirror {
         }
         // Runs before the membership update is planned, so that the last good replica is not removed from the record.
         self.check_sources(out);
-        // Nothing may be written after the final flush of a close, because the record would claim that it is flushed.
+        // Nothing may be written after the final flush of a close, because the record would then mark unflushed data as
+        // clean.
         let writes = matches!(self.life, Lifecycle::Running | Lifecycle::Draining);
         if !writes || !self.may_resync() {
             return;
@@ -212,7 +215,8 @@ impl Mirror {
         }
         // Checked after the urgent regions: only the background resync must leave table space for host writes.
         regions.stalled = wib.is_crowded();
-        // A close also waits for host commands, and those may be waiting for the resync of all regions.
+        // During a close, the background resync continues only if the close depends on it, either directly or through
+        // host commands that may be waiting for the resync of all regions.
         let awaited = regions.delays_close || (self.flushes_wait && !self.host.is_empty());
         if regions.stalled || (self.life != Lifecycle::Running && !awaited) {
             return None;

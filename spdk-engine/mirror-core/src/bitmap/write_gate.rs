@@ -23,8 +23,8 @@
 //! Only one round runs at a time.
 //!
 //! *Failures.* A lost leg is waited for until it reconnects or is ejected, so a bit that cannot become durable delays a
-//! write like a missing completion. A leg that cannot flush is ejected. The last in-sync replica is treated as flushed,
-//! because it has no peer to differ from.
+//! write like a missing completion. A leg that cannot flush is ejected. If the last in-sync replica fails its flush, it
+//! is treated as flushed, because it has no peer to differ from.
 
 use std::collections::VecDeque;
 
@@ -257,10 +257,12 @@ impl Mirror {
         if flushed && self.life != Lifecycle::Running && self.broken().next().is_some() {
             return self.abandon_round(); // A close does not wait for a failed metadata area.
         }
-        // A bit may be cleared only when the region's generation is durable everywhere. After a crash, nothing else
-        // shows that the region changed.
+        // A bit may be cleared only when the region's generation is durable on every leg. Once the bit is clear, only
+        // the generation shows that the region changed.
         if !flushed || !(skips || self.meta.carried) {
-            self.marks.checkpoint = None; // Pages and checkpoint are repeated for the new leg or the new generations.
+            // A leg may have been added or a generation changed, so the checksum pages and the checkpoint must be
+            // written again.
+            self.marks.checkpoint = None;
             return;
         }
         // Checksum pages are written first, so that a replica that has the checkpoint also has the pages.

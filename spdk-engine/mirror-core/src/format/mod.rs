@@ -119,14 +119,15 @@ impl Geometry {
         }
     }
 
-    /// The layout of a volume: the smallest region of at least 1 MiB of which there are at most [`REGIONS_MAX`].
+    /// Returns the default layout of a volume. It uses the smallest region size of at least 1 MiB that results in at
+    /// most [`REGIONS_MAX`] regions.
     ///
     /// # Errors
     /// [`MetaError::RegionBlocks`] when the volume is empty.
     pub fn for_volume(size_blocks: u64, block_size: u32) -> Result<Self, MetaError> {
         let least = (REGION_BYTES_MIN / u64::from(block_size.max(1))).max(1);
-        let fair = size_blocks.div_ceil(REGIONS_MAX).max(1);
-        let region = least.max(fair).checked_next_power_of_two().unwrap_or(1 << 63);
+        let needed = size_blocks.div_ceil(REGIONS_MAX).max(1);
+        let region = least.max(needed).checked_next_power_of_two().unwrap_or(1 << 63);
         Self::new(size_blocks, region)
     }
 

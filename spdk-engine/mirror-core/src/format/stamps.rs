@@ -8,10 +8,11 @@ use crate::membership::record::Epoch;
 
 const STAMP_BYTES: usize = 8;
 const STAMPS_PER_SECTOR: usize = SECTOR_PAYLOAD / STAMP_BYTES;
-/// A region generation: the epoch of an engine, and how often the set of written replicas has changed under it.
+/// A region generation: the epoch of an engine, and a count of how often the set of replicas that receive writes has
+/// changed during that epoch.
 ///
-/// Each epoch belongs to one engine, so generations are unique within a lineage and increase over time. The `stamps`
-/// module of [`crate::Core`] explains why the configuration number is not sufficient.
+/// Each epoch belongs to one engine, so generations are unique within a lineage and increase over time. The
+/// `rebuild::generations` module explains why the configuration number is not sufficient.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Stamp(u64);
 

@@ -102,7 +102,8 @@ pub fn encode_page(area: &SumsArea, id: PageId, sums: impl Iterator<Item = u32>)
     page
 }
 
-/// A page as a replica of this series stores it.
+/// Returns a copy of an encoded page with the given series number ([`super::Superblock::page_series`]) and an updated
+/// CRC.
 #[must_use]
 pub fn page_in_series(page: &[u8], series: u32) -> Vec<u8> {
     let mut page = page.to_vec();

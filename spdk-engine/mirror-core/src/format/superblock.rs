@@ -111,8 +111,8 @@ pub struct Superblock {
     pub volume: VolumeId,
     /// The replica.
     pub replica: ReplicaId,
-    /// The last known membership record, with the epoch and instance of the engine that wrote it. `clean` is derived
-    /// from [`ReplicaState::ClosedClean`]. The checkpoints include replicas outside the in-sync set.
+    /// The last known membership record, with the epoch and incarnation ID of the engine that wrote it. `clean` is
+    /// derived from [`ReplicaState::ClosedClean`]. The checkpoints include replicas outside the in-sync set.
     pub record: Config,
     /// Block size in bytes.
     pub block_size: u32,
@@ -124,8 +124,8 @@ pub struct Superblock {
     pub instance: String,
     /// The replica's checkpoint (rule 24).
     pub checkpoint: Checkpoint,
-    /// Series of the valid checksum pages. It increases when the replica's region generations are not trusted, because
-    /// its pages may then be outdated under a current generation.
+    /// Series number that a checksum page on this replica must carry to be valid. It increases when the replica's
+    /// region generations are not trusted, because a page may then be outdated even though its generation is current.
     pub page_series: u32,
     /// Increases with every write. The valid slot with the higher number is current.
     pub sequence: u64,

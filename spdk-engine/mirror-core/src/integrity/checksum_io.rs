@@ -1,26 +1,29 @@
 //! Loads and saves checksum pages, and verifies reads.
 //!
-//! *Reading.* The checksums of the data that was read are compared with those in memory ([`crate::sums`]). If the page
-//! is not in memory, the read waits until it has been loaded from an in-sync replica. If that replica's page is
+//! *Reading.* The checksums of the data that was read are compared with those in memory ([`super::checksums`]). If the
+//! page is not in memory, the read waits until it has been loaded from an in-sync replica. If that replica's page is
 //! invalid, the next replica is tried. A mismatch counts as an error of the leg, so the read is retried on another
 //! replica.
 //!
-//! *Writing.* After the flush and before a region's bit is cleared, its page becomes durable on every expected leg:
+//! *Writing.* After the flush and before a region's bit is cleared, its page is made durable on every leg that must
+//! receive writes. The region is *cooling* during these steps:
 //! ```text
 //! cooling ─▶ flushed on all ─▶ checksums of unwritten blocks loaded ─▶ page written to all ─▶ bit cleared
 //! ```
-//! A page with the region's generation is therefore valid wherever the bit is clear and invalid wherever it is set, so
-//! a crash needs no special handling. A page with another generation is also invalid: an engine without checksums wrote
-//! to the region, the volume was reverted, or the region was rebuilt. The only other validity marker is the replica's
-//! series (see [`crate::reconnect`]). If a replica lacks the page of an inactive region, after a join or after a scrub
-//! has learned the checksums, such pages are written one at a time.
+//! A page that has the region's generation is therefore valid if the region's bit is clear, and is treated as invalid
+//! if the bit is set. A crash thus needs no special handling. A page with another generation is also invalid: an engine
+//! without checksums wrote to the region, the volume was reverted, or the region was rebuilt. Finally, a page must
+//! carry the series number from the replica's superblock, which increases when the replica's metadata is not trusted
+//! (see [`crate::rollback::reconnect`]). A replica may lack the pages of inactive regions after a join, or after a
+//! scrub has computed previously unknown checksums. Such pages are written one at a time.
 //!
 //! *Invariants.* At most one page per region is in flight to a leg. A region that is written while its page is in
 //! flight stays active, and its page is written again.
 //!
 //! *Failures.* A leg whose metadata area is too small for pages is skipped. An unreadable page is invalid. A leg that
-//! fails to write a page is ejected, unless it is out of space, in which case it has no older page there either. If the
-//! last in-sync replica fails, no bit is cleared and no region becomes active until its metadata area recovers.
+//! fails to write a page is ejected, unless it is out of space. In that case the page's blocks were never allocated, so
+//! they cannot hold an outdated page. If the last in-sync replica fails, no bit is cleared and no region becomes active
+//! until its metadata area recovers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -114,7 +117,7 @@ impl Pages {
     }
 }
 
-/// The series of a leg on which pages can be read and written now.
+/// Returns the series number of a leg's checksum pages, or `None` if its pages cannot be read or written now.
 fn series_of(leg: &Leg) -> Option<u32> {
     leg.meta.as_deref().filter(|m| leg.is_sendable() && m.room == PageSpace::Yes)?.page_series()
 }
@@ -200,8 +203,8 @@ impl Mirror {
     /// Handles a completed read and its checksums.
     pub(crate) fn apply_read_done(&mut self, leg: LegId, io: IoId, sums: Arc<[u32]>, out: &mut Vec<Action>) {
         if let Some(entry) = self.io.take(io, leg) {
-            // The leg is credited before the verification, which may wait for a page and must not make the leg look
-            // hung.
+            // The completion is recorded before the read is verified. Verification may wait for a page, and the leg
+            // would otherwise appear hung during that wait.
             self.legs.record_completed(leg, &entry, Ok(()));
             self.check_read(Unchecked { leg, entry, sums, gone: false }, out);
         }
@@ -331,18 +334,18 @@ impl Mirror {
         if load.leg.is_some() {
             return self.pages.loads.push(load);
         }
-        let may_tell = |l: &Leg| {
+        let may_have_page = |l: &Leg| {
             let meta = l.meta.as_deref().filter(|m| m.broken_until().is_none() && m.room != PageSpace::No);
             l.role == Role::Member && l.eject.is_none() && meta.is_some()
         };
-        let waited_for = self.legs.mask(may_tell).without(load.tried);
+        let waited_for = self.legs.mask(may_have_page).without(load.tried);
         let ready = waited_for.and(self.legs.mask(|l| series_of(l).is_some()));
         let local = self.legs.mask(|l| l.local).and(ready);
         if inherited || waited_for.is_empty() {
             if let Some(table) = self.sums_mut() {
                 table.merge(load.region, None);
             }
-            self.rescan = true; // Reads, or a clearing round, may wait for it.
+            self.rescan = true; // Reads or a clearing round may be waiting for this page.
             return;
         }
         let leg = local.iter().next().or_else(|| ready.iter().next());
@@ -462,9 +465,10 @@ impl Mirror {
         let wanted = !save.of_round || wib.is_cooling(region);
         let Some(sums) = wib.sums.as_mut() else { return };
         let current = save.page.as_ref().is_some_and(|(of, _)| *of == stamp);
-        let goes_on = wanted && current;
-        if !goes_on && !save.sent.is_empty() {
-            return self.pages.saves.push(save); // In-flight writes must complete first, or they could overwrite a newer page.
+        let still_valid = wanted && current;
+        if !still_valid && !save.sent.is_empty() {
+            // In-flight writes must complete first, or they could overwrite a newer page.
+            return self.pages.saves.push(save);
         }
         if !wanted {
             return; // The region is being written again.
@@ -531,8 +535,8 @@ impl Mirror {
         self.pages.saves.iter_mut().for_each(|save| save.done.remove(leg));
     }
 
-    /// Whether checksum pages allow a close. Pages of active regions exist only in memory, so a close waits for them
-    /// unless a metadata area has failed.
+    /// Whether a close may proceed without waiting for checksum pages to be saved. Pages of active regions exist only
+    /// in memory, so a close waits for them unless a metadata area has failed.
     pub(crate) fn pages_are_saved(&self) -> bool {
         !self.has_unsaved_pages() || self.broken().next().is_some()
     }

@@ -6,15 +6,15 @@
 //! Free ─▶ Locking ─▶ Loading ─▶ Asking ─────────▶ evaluated ─▶ part: Reading ─▶ Writing ─▶ next part … ─▶ Free
 //!        (range lock: Copy)  │  every replica reads and                 └ from a good replica to the bad ones
 //!                            │  returns checksums
-//!                            └ checksum pages ([`crate::pages`])
+//!                            └ checksum pages (see `checksum_io`)
 //! ```
-//! [`evaluate_block`] evaluates each checksum block. A known checksum identifies the correct replicas. Without one, identical
-//! replicas are assumed correct and their checksum is learned. If they differ, there is no vote: the mismatch is
-//! reported and left unchanged.
+//! [`evaluate_block`] evaluates each checksum block. A known checksum identifies the correct replicas. If the checksum
+//! is unknown and all replicas agree, they are assumed to be correct, and their checksum is stored (*learned*). If they
+//! differ, there is no vote: the mismatch is reported and left unchanged.
 //!
-//! *Invariants.* A scrub runs only while all replicas are connected and in sync, and no rebuild is in progress. No host
-//! writes to a locked window. Data is verified before it is used for a repair. [`crate::pace`] controls the rate of a
-//! pass.
+//! *Invariants.* A scrub runs only while all replicas are connected and in sync, and no rebuild is in progress. Host
+//! writes to a window wait while it is locked. Data is verified before it is used for a repair.
+//! [`crate::rebuild::throttle`] controls the rate of a pass.
 //!
 //! *Failures.* If a leg is lost, the window is abandoned and restarts when the leg has reconnected or been ejected.
 //! Unreadable blocks are repaired from another replica. A replica that fails the write is ejected, unless it is out of
@@ -177,8 +177,8 @@ impl Scrub {
     }
 }
 
-/// Evaluates one checksum block, given the expected checksum, if known, and that of each replica. `None` means
-/// unreadable.
+/// Evaluates one checksum block. `right` is the expected checksum, or `UNKNOWN`. `held` has the checksum that each
+/// replica returned, or `None` if the replica could not read the block.
 fn evaluate_block(right: u32, held: &[(LegId, Option<u32>)]) -> Finding {
     let all = held.iter().fold(LegMask::EMPTY, |all, (leg, _)| all.or(LegMask::of(*leg)));
     let mut readable = held.iter().filter_map(|(_, sum)| *sum);
@@ -285,7 +285,7 @@ impl Mirror {
             return None;
         }
         if !self.pages.is_complete() {
-            return None; // Learned checksums are saved first. Their completion resumes the pass.
+            return None; // The pass resumes once the pages with learned checksums have been saved.
         }
         if self.now < self.scrub.not_before {
             self.pace.waits = Some(self.scrub.not_before);
@@ -524,7 +524,8 @@ impl Mirror {
         self.scrub.window.sent = targets;
         let payload = Payload::Copy(self.scrub_slot());
         for leg in targets.iter() {
-            // Written with FUA, because the region's bit may be clear or about to be cleared.
+            // Written with FUA, because the region's bit may be clear or about to be cleared, in which case no resync
+            // would restore the repaired data after a crash.
             let range = BlockRange { lba: part.lba, blocks: part.blocks };
             self.send(leg, Owner::Scrub, Op::Write { fua: true }, range, payload, out);
         }

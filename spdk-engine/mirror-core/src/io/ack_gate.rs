@@ -2,10 +2,10 @@
 //! 10).
 //!
 //! The gate holds the committed record and at most one pending membership update. A leg is *required* while its replica
-//! is in `S` of the committed record **or** of a proposed record whose outcome is unknown. Acknowledgements depend on
-//! nothing else. As a result:
-//! - A failed replica stays required until the update that removes it has succeeded, so this acknowledgement and all
-//!   later ones wait (rule 6).
+//! is in `S` of the committed record **or** of a proposed record whose outcome is unknown. No other state determines
+//! whether a leg is required. As a result:
+//! - A replica that fails a write stays required until the update that removes it has succeeded, so the
+//!   acknowledgements of that write and of all later writes wait (rule 6).
 //! - A rebuild target is required before the update that adds it is sent (rule 10), and for as long as the outcome is
 //!   unknown (rule 7).
 //!
@@ -13,8 +13,8 @@
 //! membership store commits it or returns a record. All attempts expect the same version, so at most one can take
 //! effect, and any request that is still queued then fails. Re-reading the record would give no such guarantee.
 //!
-//! *Failures.* If the stored record is neither the base nor the proposal, another engine owns the volume or the record
-//! was rewritten. The caller then stops permanently.
+//! *Failures.* If the stored record is neither the one that the update expects nor the one that it proposes, another
+//! engine owns the volume or the record was rewritten. The caller then stops permanently.
 
 use crate::events::{Nanos, SwapId, SwapOutcome, SwapReason};
 use crate::membership::record::Config;

@@ -1,11 +1,11 @@
-//! Replicas whose data plane acknowledges flushes without passing them to a volatile cache (rule 28).
+//! Replicas whose data plane acknowledges flushes without flushing the disk's volatile cache (rule 28).
 //!
 //! Nothing on such a replica counts as flushed, its metadata area included. Once its boot ID changes (rule 1), the
-//! replica may lack any write, even after a clean close, and neither its bitmap nor its region generations show which.
-//! It is then copied in full.
+//! replica may have lost any of its writes, even after a clean close. Neither its bitmap nor its region generations
+//! show which writes were lost. The replica therefore receives a full copy.
 //!
-//! The boot ID (`instance`) encodes this property, so each superblock records whether the data plane that wrote the
-//! superblock ignored flushes.
+//! The boot ID (`instance`) of such a replica has a special prefix. Each superblock stores the boot ID, and therefore
+//! records whether flushes were ignored when it was written.
 
 const PREFIX: &str = "ignores-flushes/";
 

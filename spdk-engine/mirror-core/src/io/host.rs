@@ -8,8 +8,8 @@
 //!           └─▶ Confirming (read: the in-sync replicas confirm the lease) ─▶ completed
 //! ```
 //! A running write or flush tracks four sets of legs: `need` (its destinations), `sent` (in flight), `ok` and `failed`.
-//! It is acknowledged when `need ∩ expected ⊆ ok`, where `expected` is the mirror's current set of required legs. A
-//! membership update that removes a replica therefore unblocks the command without modifying it.
+//! It is acknowledged when `need ∩ expected ⊆ ok`, where `expected` is the current set of required legs and mirrored
+//! rebuild targets. A membership update that removes a replica therefore unblocks the command without modifying it.
 //!
 //! *Invariants.* At most `max_inflight` commands are in flight. A slot is reused only with a new generation, so a late
 //! completion cannot be attributed to another command.
@@ -218,8 +218,8 @@ impl Mirror {
         }
         let (lba, blocks) = if op == Op::Flush { (0, 0) } else { (lba, blocks) };
         let HostKey { slot, .. } = self.host.insert(HostOp::new(id, op, lba, blocks));
-        let met = !self.copies.is_idle() || !self.scrub.is_quiesced();
-        self.pace.host_began(self.now, slot, met);
+        let has_background_io = !self.copies.is_idle() || !self.scrub.is_quiesced();
+        self.pace.host_began(self.now, slot, has_background_io);
         if op != Op::Read && self.snapshot.is_some() && self.holds_changes() {
             self.hold_back(slot);
         } else if op != Op::Read && self.expansion_holds() {
@@ -316,9 +316,9 @@ impl Mirror {
             self.send(leg, owner, Op::Read, op.range(), Payload::Host(op.id), out);
             return;
         }
-        let may_come =
+        let eligible =
             self.legs.mask(|l| l.role == crate::mirror::legs::Role::Member && l.eject.is_none() && !l.unequal);
-        if may_come.without(op.failed).is_empty() {
+        if eligible.without(op.failed).is_empty() {
             let error = op.error.map_or(HostError::Media, host_error);
             self.answer(slot, Err(error), out);
         }
@@ -385,10 +385,10 @@ impl Mirror {
             return; // Common case: no leg has failed, and some are still outstanding.
         }
         let leaving = self.legs.mask(Leg::is_failed);
-        let may_answer = missing.without(op.failed.or(leaving));
+        let awaited = missing.without(op.failed.or(leaving));
         // Failures are evaluated only after all legs have responded, because the decision depends on which legs
         // succeeded.
-        if may_answer.is_empty() {
+        if awaited.is_empty() {
             self.handle_failures(slot, op, missing.and(op.failed).without(leaving), out);
         }
         if self.frozen {
@@ -420,12 +420,14 @@ impl Mirror {
             return; // Waits for the membership update that removes the failed legs (rule 6).
         }
         let staying = self.legs.mask(|l| l.role == crate::mirror::legs::Role::Member && l.eject.is_none());
-        // A settled write may have been copied to a replica that has joined since.
+        // A replica that joined after the write was settled has the data from its rebuild, although it is not in
+        // `op.ok`.
         let holders = if op.settled { staying.without(op.failed) } else { op.ok.and(staying) };
-        let someone_has_it = !holders.is_empty();
+        let has_holder = !holders.is_empty();
         let member_full = !op.full.and(fresh).and(staying).is_empty() && op.op != Op::Flush;
-        if someone_has_it && (op.settled || !member_full || self.may_go_on_with(holders)) {
-            // `error` is the last one that any leg reported.
+        if has_holder && (op.settled || !member_full || self.may_go_on_with(holders)) {
+            // `op.error` is the most recent error across all legs. If it is `NoSpace`, legs that failed for another
+            // reason are reported with `Other` instead.
             let other = op.error.filter(|error| *error != LegError::NoSpace).unwrap_or(LegError::Other);
             // The write is not acknowledged yet. It completes when the update that removes these legs has committed
             // (rule 6).
@@ -445,8 +447,8 @@ impl Mirror {
         }
         if let Some(live) = self.host.get_mut(slot) {
             live.stage = Stage::Repairing;
-            // The host can act on a lack of space, so that error takes precedence, unless only a rebuild target is
-            // full.
+            // If an in-sync replica is out of space, the host gets `NoSpace`, because it can act on that error. A full
+            // rebuild target does not count.
             live.error = Some(if member_full { LegError::NoSpace } else { LegError::Media });
         }
         // The content of the range is now unknown, and a rebuild may read it before the host sees the error.
@@ -490,8 +492,8 @@ impl Mirror {
         }
     }
 
-    /// Settles frozen writes that every healthy in-sync replica has. A rebuild may then read their ranges, so that a
-    /// new replica can join.
+    /// Marks a frozen write as *settled* once every healthy in-sync replica has completed it. A rebuild may then read
+    /// the write's range, so that a new replica can join.
     fn settle_frozen(&mut self) {
         let healthy = self.legs.mask(Leg::is_healthy_member);
         if healthy.is_empty() {

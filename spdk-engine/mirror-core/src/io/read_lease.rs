@@ -42,7 +42,7 @@ pub(crate) struct Lease {
     pub(crate) valid_until: Nanos,
     /// Number of reads that wait for the lease.
     pub(crate) held: usize,
-    /// A read found less than half of the lease left.
+    /// Probes must be sent, because less than half of the lease remained when a read checked it.
     renew: bool,
 }
 
@@ -138,7 +138,8 @@ impl Mirror {
         let Some(leg) = self.legs.get_mut(id) else { return };
         leg.probing = false;
         match result {
-            // A lost session is reported by another input, and the new session is probed separately.
+            // `Gone` does not count as a failed probe: the lost connection is handled separately, and the leg is probed
+            // again after it reconnects.
             Ok(())
             | Err(LegError::Media | LegError::Corrupt | LegError::NoSpace | LegError::Gone | LegError::Fenced) => {
                 leg.failed_probes = 0

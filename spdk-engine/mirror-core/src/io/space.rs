@@ -6,12 +6,12 @@
 //!
 //! - *Host data* ([`crate::io::host`]): if the replica may leave, the write is acknowledged after the membership
 //!   update. Otherwise the range is resynchronized ([`crate::io::write_repair`]), and then the write fails.
-//! - *The metadata area* (this module): if the replica may leave, it does so once the others hold all metadata.
-//!   Otherwise changes that need new metadata fail before any data is sent, and the metadata write is retried after
-//!   each grace window.
-//! - *A resync* ([`crate::io::write_repair`], [`crate::bitmap::resync`]): the full replica becomes the source in either
-//!   case, because its own content needs no space.
-//! - *A rebuild* ([`crate::rebuild`]): the rebuild ends in either case, because its target is not in sync.
+//! - *The metadata area* (this module): if the replica may leave, it is ejected once enough other replicas have
+//!   completed their metadata writes. Otherwise changes that need new metadata fail before any data is sent, and the
+//!   metadata write is retried after each grace window.
+//! - *A resync* ([`crate::io::write_repair`], [`crate::bitmap::resync`]): whether or not it may leave, the full replica
+//!   becomes the source, because keeping its own data needs no new space.
+//! - *A rebuild* ([`crate::rebuild`]): a full rebuild target is always dropped, because it is not in sync.
 //!
 //! *Invariants.* Nothing here delays a read. A full metadata area is never treated as up to date, so no data is sent,
 //! and no change is acknowledged, without the write-intent bits and the superblock that rules 6 and 18 require.

@@ -3,8 +3,8 @@
 //! A write fails if it fails on every in-sync replica, or if too many are out of space (rule 27). The replicas may then
 //! hold old data, new data or a mixture, and successive reads could return different results. While the write's range
 //! is still locked, the repair therefore copies the range from one replica to all other legs, window by window, and
-//! only then returns the error. It prefers a source that *failed* the write, because the other replicas already have
-//! space for the old content.
+//! only then returns the error. The repair prefers a source that *failed* the write. Such a replica may have no space
+//! for the new data, whereas the others already have space for the old data.
 //!
 //! *States.* queued ─▶ Read ─▶ Reading ─▶ Writing ─▶ (next window) … ─▶ settling ─▶ completed.
 //!
@@ -13,8 +13,8 @@
 //!
 //! *Failures.* If the source cannot be read, the repair restarts from another replica. If none can be read, all but one
 //! are ejected, so that all reads see the same data. A replica that has no space for a window writes the blocks that
-//! fit and then becomes the source of that window. Each block therefore ends up with the content of a replica that
-//! cannot change it. A leg that fails the write for any other reason is ejected.
+//! fit and then becomes the source of that window. If a full replica cannot overwrite a block, its data for that block
+//! is therefore copied to all other replicas. A leg that fails the write for any other reason is ejected.
 
 use std::collections::VecDeque;
 
@@ -52,7 +52,8 @@ struct Active {
 #[derive(Debug, Clone, Copy)]
 struct Queued {
     slot: u32,
-    /// Legs that lack data that a rebuild may already have read. They are used as the source only as a last resort.
+    /// Legs that missed an earlier repair of this range. They are used as the source only as a last resort, because a
+    /// rebuild may already have copied the repaired data.
     without: LegMask,
 }
 
@@ -116,7 +117,7 @@ impl Mirror {
     }
 
     /// Returns the legs that must not be the source of a repair, because they lacked the range when it was settled. If
-    /// no other leg remains, their data becomes authoritative, and rebuilds are restarted because they may have copied
+    /// only such legs remain, none is excluded, and the rebuild targets are dropped because they may have copied
     /// different data.
     fn excluded_sources(&mut self, without: LegMask) -> LegMask {
         if without.is_empty() || !self.legs.mask(stays).without(without).is_empty() {
@@ -200,8 +201,8 @@ impl Mirror {
         if active.sent.is_empty()
             && let Some(leg) = active.full.iter().next()
         {
-            // The full replica needs no new space for its own data. On the other replicas, that data needs less space
-            // than the data that did not fit.
+            // The full replica needs no new space for its own data. It therefore becomes the source, and its data is
+            // copied to the other replicas.
             let Active { offset, skipped, .. } = active;
             let sources = active.sources.or(LegMask::of(active.source));
             self.repairs.active = Some(Active { offset, skipped, sources, ..fresh(active.slot, leg, active.tried) });
@@ -230,7 +231,8 @@ impl Mirror {
     }
 
     /// Marks the range as final on every remaining leg. Rebuilds may read it, but hosts may not yet. The next repair
-    /// may start, because this one may be waiting for a rebuild that needs the ranges of later repairs.
+    /// starts without waiting for this host command to complete. Otherwise a deadlock is possible: the command may be
+    /// waiting for a rebuild, and the rebuild for a range that a later repair has locked.
     fn settle_repair(&mut self, active: Active) -> bool {
         self.repairs.active = None;
         let skipped = active.skipped.or(self.pending_removals());

@@ -13,17 +13,17 @@
 //! | healthy | `grace_ns` (`grace_long_ns` if announced) | ejected, if `S` may shrink |
 //! | healthy, `S` is at `minInSync` | – | frozen; the replica may reconnect at any time |
 //!
-//! A lost rebuild target is also dropped after `grace_ns`, but only once something waits for it. Until then,
-//! `grace_long_ns` applies.
+//! A lost rebuild target is dropped after `grace_ns` if a host command or another operation is waiting for it.
+//! Otherwise, `grace_long_ns` applies.
 //!
 //! [`partition`]: crate::membership::partition
 //!
 //! *Invariants.* The last remaining in-sync replica is never marked for ejection. `k` increases with every update of a
 //! set.
 //!
-//! *Failures.* The mirror stops if an update reveals another owner. A rebuild target that fails before its join is sent
-//! is dropped immediately. If it fails after the join is sent, it counts as in sync and is removed by a separate
-//! update.
+//! *Failures.* The mirror stops if an update reveals another owner. A rebuild target is dropped immediately if it fails
+//! before the update that adds it to `S` is sent. If it fails after that update is sent, it counts as in sync and is
+//! removed by a separate update.
 
 pub(crate) mod partition;
 pub mod record;
@@ -81,7 +81,7 @@ impl Mirror {
     }
 
     pub(crate) fn apply_leg_back(&mut self, now: Nanos, id: LegId, cache_lost: bool, out: &mut Vec<Action>) {
-        // The driver may report only the new session. The old session's I/O is lost regardless.
+        // The driver may send `LegBack` without a preceding `LegLost`. The old session's I/O is lost regardless.
         self.mark_lost(now, id, false, out);
         self.fail_inflight(id, out);
         if let Some(leg) = self.legs.get_mut(id) {
@@ -97,7 +97,7 @@ impl Mirror {
 
     /// Starts using the leg's new session. Returns whether the leg is back in use.
     pub(crate) fn resume_leg(&mut self, id: LegId, out: &mut Vec<Action>) -> bool {
-        let asked = self.removal_is_pending(id);
+        let removal_sent = self.removal_is_pending(id);
         self.meta.pump = true;
         let Some(leg) = self.legs.get_mut(id) else { return false };
         let cache_lost = std::mem::take(&mut leg.cache_lost);
@@ -105,7 +105,7 @@ impl Mirror {
         leg.hashless = false; // A different data plane may serve the replica now.
         self.copies.forget_hashes(id);
         let Some(leg) = self.legs.get_mut(id) else { return false };
-        if leg.eject == Some(DropReason::Lost) && !asked {
+        if leg.eject == Some(DropReason::Lost) && !removal_sent {
             // The grace window expired, but no membership update was sent, so the ejection can be canceled.
             leg.eject = None;
             if leg.unequal && !leg.changed {
@@ -114,9 +114,10 @@ impl Mirror {
             // Acknowledgements must again wait until this replica has stored the record (rule 6).
             self.meta.carried = false;
             self.update_expected();
-        } else if leg.eject == Some(DropReason::Removed) && asked {
-            // The update that removes it may have committed, and its data may have been deleted since. Its metadata
-            // must not be rewritten to look in sync (rules 9 and 22).
+        } else if leg.eject == Some(DropReason::Removed) && removal_sent {
+            // The update that removes it may have committed, and its data may have been deleted since. The leg is
+            // therefore treated as lost, because writing metadata to it would make the replica appear to be in sync
+            // (rules 9 and 22).
             leg.eject = Some(DropReason::Lost);
             self.update_expected();
             return false;
@@ -124,8 +125,8 @@ impl Mirror {
             return false; // Already dropped, or will be when the membership update commits.
         }
         let Some(leg) = self.legs.get(id) else { return false };
-        // Checked before the replay, which restores in-flight writes but not acknowledged writes that the cache lost
-        // (rule 1).
+        // Cache loss is checked before the replay. The replay resends only in-flight writes, so it cannot restore
+        // acknowledged writes that the cache lost (rule 1).
         let lost =
             cache_lost && (leg.has_unflushed() || ignores_flushes(&leg.instance)) && !self.injects_ignored_cache_loss();
         if lost && !self.eject_or_drop(id, DropReason::CacheLost) {
@@ -344,16 +345,17 @@ impl Mirror {
         Some(since.saturating_add(window))
     }
 
-    /// Whether a leg is a rebuild target that nothing else waits for. The short timeouts exist to bound host latency.
-    /// If no host is waiting, they would only abort a rebuild whenever a busy node stalls.
+    /// Whether a leg is a rebuild target whose unavailability delays nothing but its own rebuild. The short timeouts
+    /// exist to bound host latency. If no host is waiting, they have no benefit, and would abort the rebuild whenever a
+    /// busy node stalls.
     pub(crate) fn delays_only_its_rebuild(&self, id: LegId) -> bool {
-        let is_served = |op: &HostOp| op.op == Op::Read && matches!(op.stage, Stage::Running | Stage::Confirming);
+        let is_started_read = |op: &HostOp| op.op == Op::Read && matches!(op.stage, Stage::Running | Stage::Confirming);
         self.legs.get(id).is_some_and(|l| matches!(l.role, Role::Announced | Role::Copying | Role::Flushing))
             && self.life == Lifecycle::Running
             && self.snapshot.is_none()
             && self.revert.is_none()
             && self.marks.is_idle()
-            && (0..self.host.slots()).filter_map(|slot| self.host.get(slot)).all(is_served)
+            && (0..self.host.slots()).filter_map(|slot| self.host.get(slot)).all(is_started_read)
     }
 
     pub(crate) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
@@ -499,7 +501,7 @@ impl Mirror {
         }
     }
 
-    /// Drops a leg whose replica is not in `S` of any record.
+    /// Drops a leg whose replica is not in `S` of the committed or the pending record.
     fn drop_leg(&mut self, id: LegId, out: &mut Vec<Action>) {
         // The copy ends before the leg ID is freed, so that a new leg cannot inherit its windows.
         self.end_copy(id);

@@ -9,9 +9,10 @@
 //!
 //! *Unhealthy replicas.* A replica is
 //! - *lost* if its connection is down;
-//! - *silent* if it is connected but has completed no I/O that was sent after the latest loss, counting only losses
-//!   whose short grace window has expired;
-//! - *gone* if it left `S` as lost less than `grace_long_ns` before the earliest current loss, and has not returned.
+//! - *silent* if it is connected, another replica has been lost for at least `grace_ns`, and it has not completed any
+//!   I/O that was sent after that loss;
+//! - *gone* if it was ejected for a lost connection and has not returned. Ejections that precede the earliest current
+//!   loss by `grace_long_ns` or more do not count.
 //!
 //! *Invariants.* A responsive replica causes no delay, so a single failure is handled within `grace_ns`. Each leg has
 //! at most one probe in flight. No probe is sent while all legs are connected. If most replicas really have failed,
@@ -84,13 +85,14 @@ impl Mirror {
         bad * 2 > counted.len() + gone
     }
 
-    /// Whether most legs are unhealthy, given that the connected legs in `these` have been unhealthy since `first`.
-    /// Rebuild targets count too, because they may join before the result is acted on.
-    pub(crate) fn most_are_unhealthy(&self, first: Nanos, these: LegMask) -> bool {
+    /// Whether most replicas are unhealthy. In addition to *lost* and *gone* replicas, this counts the legs in
+    /// `unresponsive`, which have been slow or silent since the time `first`. Rebuild targets count too, because they
+    /// may join before the result is acted on.
+    pub(crate) fn most_are_unhealthy(&self, first: Nanos, unresponsive: LegMask) -> bool {
         let gone = self.gone.since(first, self.options.grace_long_ns);
         let counted = self.legs.mask(|l| is_counted(l) || (l.is_mirrored_rebuild_target() && !l.is_failed()));
         let lost = self.legs.mask(|l| !l.is_up()).and(counted);
-        let bad = lost.or(these.and(counted)).len() + gone;
+        let bad = lost.or(unresponsive.and(counted)).len() + gone;
         !self.injects_ignored_peers() && bad * 2 > counted.len() + gone
     }
 

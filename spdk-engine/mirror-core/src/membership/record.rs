@@ -281,8 +281,9 @@ pub struct Config {
     pub clean: bool,
     /// The volume's snapshots.
     pub tree: Tree,
-    /// The checkpoint that is confirmed durable on each in-sync replica (rule 24). Entries rise without a change of the
-    /// version, so a membership store applies [`Self::keep_checkpoints`] to every record that it writes.
+    /// The checkpoint that is confirmed durable on each in-sync replica (rule 24). Checkpoints advance without changing
+    /// the record's version, so a compare-and-swap could overwrite them with older ones. A membership store therefore
+    /// applies [`Self::keep_checkpoints`] to every record that it writes.
     pub checkpoints: Checkpoints,
 }
 

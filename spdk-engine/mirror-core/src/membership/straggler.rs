@@ -3,8 +3,8 @@
 //! Keep-alives show nothing about the disk behind a transport, and a write waits for every in-sync replica. While I/O
 //! is in flight, the mirror therefore checks each leg's oldest outstanding I/O four times per `hung_ns`. A leg is
 //! *hung* if an I/O has been outstanding for `hung_ns`, or [`FLUSH_WINDOWS`] times as long for a flush. If its peers
-//! are healthy, it is ejected as if its grace window had expired. Its connection is reset, so that none of its I/O can
-//! complete after the drain of its next session (rule 13).
+//! are healthy, it is ejected as if its grace window had expired. Its connection is reset. The replica drains the old
+//! session before it accepts a new one, so no old I/O can complete afterwards (rule 13).
 //!
 //! *Invariants.* A slow replica is not ejected immediately if most other replicas are slow too. A peer is *healthy*
 //! only if none of its I/O has been outstanding for more than half the limit, and it has completed an I/O sent after
@@ -72,17 +72,17 @@ impl Mirror {
             return;
         }
         let outstanding = self.outstanding();
-        let debt = |l: &Leg| outstanding.get(l.id.0 as usize).copied().flatten();
-        let hung = self.legs.mask(|l| l.is_sendable() && debt(l).is_some_and(|d| d.due <= now));
-        let Some(asked) = hung.iter().filter_map(|id| outstanding[id.0 as usize]).map(|d| d.sent).min() else { return };
+        let pending_io = |l: &Leg| outstanding.get(l.id.0 as usize).copied().flatten();
+        let hung = self.legs.mask(|l| l.is_sendable() && pending_io(l).is_some_and(|d| d.due <= now));
+        let Some(first) = hung.iter().filter_map(|id| outstanding[id.0 as usize]).map(|d| d.sent).min() else { return };
         let soon = now.saturating_add(self.options.hung_ns / 2);
-        let slow = self.legs.mask(|l| debt(l).is_some_and(|d| d.due <= soon));
-        let unheard = self.legs.mask(|l| l.confirmed.is_none_or(|at| at < asked));
+        let slow = self.legs.mask(|l| pending_io(l).is_some_and(|d| d.due <= soon));
+        let unheard = self.legs.mask(|l| l.confirmed.is_none_or(|at| at < first));
         self.probe_unheard(unheard.without(slow), out);
         let bad = slow.or(unheard);
-        let timeout = if self.most_are_unhealthy(asked, bad) { self.options.grace_long_ns } else { 0 };
-        let somebody_is_well = self.legs.iter().any(|l| l.is_healthy_member() && !bad.contains(l.id));
-        for id in hung.iter().filter(|_| timeout == 0 || somebody_is_well) {
+        let timeout = if self.most_are_unhealthy(first, bad) { self.options.grace_long_ns } else { 0 };
+        let any_healthy = self.legs.iter().any(|l| l.is_healthy_member() && !bad.contains(l.id));
+        for id in hung.iter().filter(|_| timeout == 0 || any_healthy) {
             let timeout = if self.delays_only_its_rebuild(id) { self.options.grace_long_ns } else { timeout };
             if outstanding[id.0 as usize].is_some_and(|d| d.due.saturating_add(timeout) <= now) {
                 self.end_hung(now, id, out);
@@ -99,9 +99,9 @@ impl Mirror {
             let counted = entry.sent.max(self.stragglers.since);
             let due = counted.saturating_add(self.options.hung_ns.saturating_mul(windows));
             for leg in entry.legs.iter() {
-                if let Some(debt) = outstanding.get_mut(leg.0 as usize) {
-                    let known = debt.unwrap_or(Outstanding { due, sent: entry.sent });
-                    *debt = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
+                if let Some(of_leg) = outstanding.get_mut(leg.0 as usize) {
+                    let known = of_leg.unwrap_or(Outstanding { due, sent: entry.sent });
+                    *of_leg = Some(Outstanding { due: known.due.min(due), sent: known.sent.min(entry.sent) });
                 }
             }
         }

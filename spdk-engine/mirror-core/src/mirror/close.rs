@@ -36,11 +36,12 @@ impl Mirror {
             self.life = Lifecycle::ClosingFlush { sent: LegMask::EMPTY, done: LegMask::EMPTY };
         }
         if self.life == Lifecycle::ClosingMeta && self.is_stuck_on_meta() {
-            return self.closed(out); // The metadata area may never recover.
+            return self.closed(out); // Does not wait for a failed metadata area, which may never recover.
         }
         if self.life == Lifecycle::ClosingMeta && self.meta.carried && self.meta_is_settled() {
-            // Dirty regions keep their bits, and the record stays unclean. It also stays unclean while hosts have to
-            // detach, because the next engine must also reject those hosts.
+            // Dirty regions keep their bits, and the record stays unclean. The record also stays unclean until
+            // previously attached hosts have detached (`hosts_must_detach`), because the next engine must reject those
+            // hosts too.
             if self.inherited_left() > 0 || self.hosts_must_detach || self.has_unsaved_pages() {
                 return self.closed(out);
             }
@@ -55,7 +56,8 @@ impl Mirror {
             }
         }
         self.life = Lifecycle::ClosingFlush { sent, done };
-        // Clearing a region's bit would make the region's outdated checksum page count as valid.
+        // Bits must stay set while checksum pages are unsaved, because clearing a region's bit would make its outdated
+        // page on disk count as valid.
         let stuck = self.is_stuck_on_meta() || self.has_unsaved_pages();
         if self.expected.without(done).is_empty() && (self.meta.carried || stuck) {
             self.life = Lifecycle::ClosingMeta;

@@ -115,7 +115,7 @@ pub(crate) struct Leg {
     pub(crate) changed: bool,
     /// The opener found that the replica was rolled back (rule 24), and the replica has not been rebuilt yet.
     pub(crate) rolled_back: bool,
-    /// Since the leg was last used, a new session has reported that the replica may have lost its cache (rule 1).
+    /// `LegBack` has reported that the replica may have lost its cache (rule 1), and the leg has not resumed yet.
     pub(crate) cache_lost: bool,
     /// Time at which to retry a failed read of the replica's superblock over a new session.
     pub(crate) verify_at: Option<Nanos>,
@@ -132,8 +132,8 @@ pub(crate) struct Leg {
     pub(crate) changes_flushed: u64,
     /// Number of in-flight I/Os of any kind.
     pub(crate) inflight: u32,
-    /// Send time of the latest I/O that the leg has completed. No newer engine had been activated on the replica by
-    /// then.
+    /// Send time of the most recently sent I/O that the leg has completed. No newer engine had been activated on the
+    /// replica by then.
     pub(crate) confirmed: Option<Nanos>,
     /// A probe is in flight.
     pub(crate) probing: bool,
@@ -410,7 +410,8 @@ pub(crate) struct IoEntry {
     pub(crate) owner: Owner,
     pub(crate) reads: bool,
     pub(crate) changes: bool,
-    /// Number of writes that this I/O makes durable, if it is a flush. Each flush is sent to a single leg.
+    /// For a flush, the value of [`Leg::changes`] up to which it makes writes durable, if that is known. Each flush is
+    /// sent to a single leg.
     pub(crate) covers: Option<u64>,
     /// Time at which the I/O was sent.
     pub(crate) sent: Nanos,

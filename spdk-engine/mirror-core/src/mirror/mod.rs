@@ -101,8 +101,9 @@ pub struct Mirror {
     pub(crate) checkpoints: Checkpointer,
     /// A rolled-back replica had to stay in `S`: writes wait until it is rebuilt (rule 24).
     pub(crate) writes_wait: bool,
-    /// A replica that may lack acknowledged writes had to stay in `S`. Flushes wait until it has them, because they
-    /// would otherwise make those writes durable on fewer than `minInSync` replicas (rule 1).
+    /// A replica that may lack acknowledged writes had to stay in `S`. Host flushes wait until the replica is
+    /// resynchronized, because a flush would otherwise succeed while those writes are durable on fewer than `minInSync`
+    /// replicas (rule 1).
     pub(crate) flushes_wait: bool,
     pub(crate) regions: Regions,
     pub(crate) pages: Pages,
@@ -163,7 +164,7 @@ impl Mirror {
         }
         // Read before `open_wib`, which takes `params.meta`.
         let served = params.meta.as_ref().and_then(|m| m.served);
-        let changed = params.meta.as_ref().map_or((false, false), |m| (m.reverted, m.outdated));
+        let reverted_and_outdated = params.meta.as_ref().map_or((false, false), |m| (m.reverted, m.outdated));
         let wib = open_wib(&mut params)?;
         let legs = open_legs(&params, wib.as_ref())?;
         let options = params.options;
@@ -195,7 +196,7 @@ impl Mirror {
             repairs: Repairs::default(),
             lease: Lease::default(),
             wib,
-            meta: MetaState::new(changed),
+            meta: MetaState::new(reverted_and_outdated),
             served,
             marks: Marks::default(),
             regions: Regions::new(region_slots, regions),
@@ -387,7 +388,7 @@ impl Mirror {
             self.pump_regions(out);
             self.pump_marks();
             self.pump_clear(out);
-            self.pump_marks(); // Reuses freed slots in the same metadata write.
+            self.pump_marks(); // Uses the slots that `pump_clear` freed, so one metadata write has both changes.
             self.arm_checkpoint();
         }
         // Runs after the bitmap steps, so that one metadata write carries all their changes.
@@ -488,7 +489,7 @@ impl Mirror {
         result: Result<(), LegError>,
         out: &mut Vec<Action>,
     ) {
-        // Results from a dropped leg are ignored.
+        // Any result from a dropped leg is passed to the owner as `Gone`, so a success no longer counts.
         let dropped = self.legs.get(id).is_none_or(|l| l.role == Role::Dropped);
         let result = if dropped { Err(LegError::Gone) } else { result };
         match entry.owner {
@@ -541,13 +542,13 @@ impl Mirror {
     /// ejection.
     pub(crate) fn update_expected(&mut self) {
         let gate = &self.gate;
-        let rebuild_targets_count = !self.injects_unmirrored_join();
+        let awaits_targets = !self.injects_unmirrored_join();
         let early = self.injects_early_ack();
         self.expected = self.legs.mask(|l| {
             if l.role == Role::Dropped || (early && l.eject.is_some()) {
                 return false;
             }
-            gate.requires(&l.replica) || (rebuild_targets_count && l.is_mirrored_rebuild_target())
+            gate.requires(&l.replica) || (awaits_targets && l.is_mirrored_rebuild_target())
         });
         self.lease.required = self.legs.mask(|l| l.role != Role::Dropped && gate.requires(&l.replica));
         // The cached expiry was computed for the previous set of legs.

@@ -132,15 +132,16 @@ pub(crate) fn open_wib(params: &mut OpenParams) -> Result<Option<Wib>, CoreError
         let number = u32::try_from(params.config.config_number.0).unwrap_or(u32::MAX);
         wib.stamps.by_number = (options.bug == Some(crate::InjectedBug::Rule08StampsByNumber)).then_some(number);
     }
-    // This engine's resync changes the dirty regions, and a revert changes all regions.
+    // Regions whose data changes need a new generation: the dirty regions, which this engine will resynchronize, and
+    // all regions after a revert.
     wib.stamp_inherited();
     #[allow(unused_mut)]
-    let mut afresh = meta.reverted;
+    let mut stamps_all = meta.reverted;
     #[cfg(feature = "injected-bugs")]
     {
-        afresh &= options.bug != Some(crate::InjectedBug::Rule09RevertKeepsStamps);
+        stamps_all &= options.bug != Some(crate::InjectedBug::Rule09RevertKeepsStamps);
     }
-    if afresh {
+    if stamps_all {
         wib.stamp_all();
     }
     Ok(Some(wib))

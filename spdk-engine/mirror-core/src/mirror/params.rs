@@ -39,8 +39,8 @@ pub struct MetaInit {
     /// generation (rule 9).
     pub reverted: bool,
     /// The superblock of an in-sync replica still lists a removed replica. Reads wait until all in-sync replicas have
-    /// stored the record, because recovery could otherwise trust a replica that lacks the data that was read (rules 6
-    /// and 21).
+    /// stored the current record. Otherwise, a recovery could trust the removed replica, which may lack data that a
+    /// host has already read (rules 6 and 21).
     pub outdated: bool,
 }
 
@@ -75,7 +75,8 @@ pub struct Options {
     pub lease_ns: Nanos,
     /// Maximum time that a read waits for the lease before it fails with a path error.
     pub lease_hold_ns: Nanos,
-    /// Region size in blocks, a power of two. 0 selects the default for the volume's size, which all replicas share.
+    /// Region size in blocks, a power of two. 0 selects the default, which depends on the volume's size. All replicas
+    /// use the same region size.
     pub region_blocks: u64,
     /// Maximum number of active regions. It bounds the resync after a crash, not counting regions that were already
     /// dirty.
@@ -96,8 +97,8 @@ impl Default for Options {
         Self {
             grace_ns: 1_000_000_000,
             grace_long_ns: 10_000_000_000,
-            // Longer than a disk's own retries and shorter than a host's timeout. An ejected replica is rebuilt
-            // quickly.
+            // Longer than a disk's own retries and shorter than a host's timeout. An unnecessary ejection costs little,
+            // because the replica is rebuilt quickly.
             hung_ns: 2_000_000_000,
             swap_retry_ns: 100_000_000,
             // Eight host queues of depth 128, the typical maximum of one Linux initiator per volume.
@@ -115,8 +116,8 @@ impl Default for Options {
             // 8 GiB in 1 MiB regions: enough to keep random writes in active regions, and resynchronized in seconds.
             live_regions_max: 8192,
             clear_idle_ns: 5_000_000_000,
-            // Half of the 10 s for which a rollback may go unnoticed; the rest is for the flush and the membership
-            // store.
+            // A rollback by up to 10 s may go undetected. This interval takes half of that time, and leaves the other
+            // half for the flush and the write to the membership store.
             checkpoint_interval_ns: 5_000_000_000,
             // Shorter than the typical command timeout, after which a host resets the path itself.
             snapshot_hold_max_ns: 20_000_000_000,

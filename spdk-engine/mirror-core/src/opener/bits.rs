@@ -11,7 +11,7 @@
 //! |---|---|---|---|
 //! | enough for `minInSync` | any | those | union of their bitmaps; the others are rebuilt in full |
 //! | some, not enough | strict | all activated | every region |
-//! | none | available, or one is left | one | every region; the others are rebuilt in full |
+//! | none | available, or strict with a single source | one | every region; the others are rebuilt in full |
 //! | none, but some have metadata areas | strict | all activated | every region |
 //! | none has a metadata area | strict | all activated | the mirror runs a full resync first |
 //! | too few unchanged (see [`power`]) | strict | all activated | every region, copied from the unchanged ones |
@@ -194,8 +194,8 @@ impl Opener {
         let Some(source) = self.best_source(promoted) else { return promoted.clone() };
         let some_have_meta = self.legs.iter().any(|l| l.meta);
         if base.members_min() > 1 && promoted.len() > 1 && some_have_meta {
-            // The areas could not be read, but they are still used, because superblocks must store this decision (rule
-            // 6).
+            // No metadata area could be read, but the mirror must still write to them, because the superblocks must
+            // store the new record (rule 6).
             self.inherited = Some(RegionBits::full(regions));
             return promoted.clone();
         }
@@ -267,7 +267,8 @@ impl Opener {
         let used = self.resync_from.is_none() && legs.iter().any(|l| l.meta);
         let inherited = self.inherited.take();
         let served = self.served;
-        // All in-sync replicas stored a clean record when the volume was closed.
+        // Whether the record in the superblock of every in-sync replica satisfies `what`. This is assumed after a clean
+        // close, because all of them stored the final record then.
         let all_carry = |what: &dyn Fn(&Config) -> bool| {
             let mut members = legs.iter().filter(|l| l.meta && config.in_sync.contains(&l.replica));
             self.was_clean || members.all(|l| self.superblocks.get(&l.replica).is_some_and(|s| what(&s.record)))

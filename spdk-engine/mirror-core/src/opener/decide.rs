@@ -37,8 +37,8 @@ impl Opener {
         let Some(base) = self.config.clone() else { return };
         let (promoted, dropped) = self.promoted_of(&base);
         let mut next = base.clone();
-        // Rollbacks are checked first. This excludes replicas as sources and may reset `was_clean`, which is read
-        // below.
+        // The rollback check runs first, because it removes rolled-back replicas from the sources and may reset
+        // `was_clean`, which is read below.
         let mut sources = match self.verify(&mut next, &promoted, out) {
             Ok(sources) => sources,
             Err(error) => return self.fail(error, out),
@@ -62,10 +62,10 @@ impl Opener {
         if self.skips_drop() {
             next = base.clone();
         }
-        // If a rolled-back replica stays in `S`, the record must be updated. Otherwise the evidence of the rollback
-        // could be lost with the peer that supplied it.
-        let accuses = self.legs.iter().any(|leg| leg.rolled_back);
-        if next.in_sync == base.in_sync && next.rebuilding == base.rebuilding && !accuses {
+        // If a rolled-back replica stays in `S`, the record must be updated. The checkpoint that reveals the rollback
+        // may exist only in a peer's superblock, and would be lost if that peer failed.
+        let has_rollback = self.legs.iter().any(|leg| leg.rolled_back);
+        if next.in_sync == base.in_sync && next.rebuilding == base.rebuilding && !has_rollback {
             self.config = Some(next.clone());
             out.push(OpenAction::Event(OpenEvent::Decided { config: next, dropped }));
             self.ready(out);

@@ -138,7 +138,8 @@ pub fn force_open(evidence: &ForceEvidence) -> Result<Forced, ForceRefusal> {
     let reachable: BTreeSet<&ReplicaId> = record.in_sync.iter().filter(is_current).collect();
     let needed = record.members_min().min(record.in_sync.len());
     if let Some(member) = reachable.first().copied() {
-        // If one good replica is reachable, a normal open succeeds and the rolled-back replicas are rebuilt.
+        // Rolled-back replicas count towards `needed` here, because a normal open rebuilds them from a reachable
+        // replica that was not rolled back.
         if record.in_sync.iter().filter(is_reachable).count() >= needed {
             return Err(ForceRefusal::NotNeeded(member.clone()));
         }

@@ -29,8 +29,8 @@
 //! No wait is needed if all of `S` is activated, after a clean close, or if all older engines are known to have
 //! terminated. Otherwise, the sets are decided only after the lease and a margin have elapsed since the first
 //! activation of an in-sync replica. The wait comes *before* the update of the sets. If a smaller `S` were recorded
-//! first and this engine were replaced, the next one could activate all of that `S` and would not wait for the oldest
-//! engine. The wait ends early if the remaining replicas are activated.
+//! first and this engine were then replaced, its successor could activate all of the smaller `S` and skip the wait,
+//! while the old engine's lease is still valid. The wait ends early if the remaining replicas are activated.
 //!
 //! *Invariants.* At most one membership update is in flight. An update with an unknown outcome is resent unchanged
 //! until the membership store responds (rule 7). `Ready` or `Failed` is emitted once, as the last action.
@@ -157,7 +157,7 @@ impl Opener {
         matches!(self.phase, Phase::Finished)
     }
 
-    /// Returns the value to pass to the next attempt if this one has failed.
+    /// Returns the value for [`OpenerParams::unserved`] of the next attempt, in case this attempt fails.
     #[must_use]
     pub fn unserved_epoch(&self) -> Option<UnservedEpoch> {
         let raised = self.config.as_ref()?.epoch;
@@ -221,8 +221,8 @@ impl Opener {
         let mut next = record.clone();
         next.epoch = record.epoch.next();
         next.engine_incarnation = self.params.engine_incarnation.clone();
-        // Cleared together with the epoch, before any write is possible, so that a later crash cannot look like a clean
-        // close.
+        // The update that raises the epoch also clears `clean`. This happens before any write is possible, so that a
+        // later crash cannot look like a clean close.
         next.clean = false;
         if let Some(previous) = &self.params.previous {
             next.keep_checkpoints(previous);
@@ -265,8 +265,8 @@ impl Opener {
         let next_version = cas.next.version();
         match outcome {
             SwapOutcome::Committed => self.cas_committed(out),
-            // An earlier attempt has committed. This arm must come first, or the next one would treat that record as
-            // foreign.
+            // An earlier attempt has committed. This arm must come first, or the next arm would mistake this opener's
+            // own update for that of another engine.
             SwapOutcome::Refused { current } if current.version() == next_version => self.cas_committed(out),
             SwapOutcome::Refused { current } if current.version() != cas.base.version() => {
                 self.cas_lost(current, out);
@@ -280,7 +280,7 @@ impl Opener {
     }
 
     /// Handles a concurrent change of the record. Until this opener's epoch is committed, the old engine may still
-    /// update it, and the raise is retried on the new record.
+    /// update the record. In that case, the opener tries again to raise the epoch, starting from the updated record.
     fn cas_lost(&mut self, current: Config, out: &mut Vec<OpenAction>) {
         let Phase::Raising(cas) = &self.phase else {
             self.fail(OpenError::Superseded, out);
@@ -475,9 +475,11 @@ impl Opener {
         let geometry = self.geometry();
         let Some(config) = self.config.take() else { return };
         self.phase = Phase::Finished;
-        // The driver adds a disconnected replica of `R` later. Every in-sync replica needs a leg.
+        // A disconnected rebuild target is filtered out below, and the driver adds it later. A disconnected in-sync
+        // replica is kept, because every in-sync replica needs a leg.
         let legs = std::mem::take(&mut self.legs);
-        // Runs before disconnected legs are filtered out, because any replica with a metadata area requires a bitmap.
+        // This runs before disconnected legs are filtered out, because the mirror must keep a bitmap if any replica has
+        // a metadata area, even a disconnected one.
         let meta = self.meta_init(geometry, &config, &legs);
         let legs = legs.into_iter().filter(|l| l.up || config.in_sync.contains(&l.replica)).collect();
         out.push(OpenAction::Ready(Box::new(OpenParams {

@@ -18,9 +18,10 @@
 //! A replica that was not activated in time is not considered. If no replica is known to be unchanged and an activated
 //! one could not be read, the open fails and is retried.
 //!
-//! A replica without a superblock is unchanged. A mirror acknowledges nothing before every in-sync replica has one, so
-//! either the first open was interrupted, or the writes were served by raid1, which gives no guarantee about power
-//! loss. A superblock that has vanished is a rollback (see [`super::verify`]).
+//! A replica without a superblock is unchanged. A mirror acknowledges nothing before every in-sync replica has a
+//! superblock. A missing superblock therefore means that the first open was interrupted, or that the volume was served
+//! by the `raid1` device of upstream SPDK, which gives no guarantee about power loss. A superblock that has vanished is
+//! a rollback (see [`super::verify`]).
 //!
 //! *Failures.* A replica with an unreadable superblock counts as changed. A replica without a metadata area cannot
 //! store a boot ID and counts as unchanged.

@@ -37,8 +37,9 @@ use crate::format::Superblock;
 use crate::membership::record::{Config, ConfigNumber, EngineIncarnation, Epoch, Lineage, ReplicaId, Tree};
 use crate::rollback::{Checkpoint, Rollback, merge_checkpoints};
 
-/// Upper bound on how often engines may have raised the epoch in a lost record without any replica seeing it. It
-/// exceeds hours of open attempts with all replicas unavailable. Region generations allow 65 536 such steps.
+/// Upper bound on how often engines may have raised the epoch in a lost record without any replica seeing it. Even
+/// hours of open attempts with all replicas unavailable raise the epoch by less. A region generation stores the epoch
+/// in 32 bits, which allows for 65 536 recoveries.
 const EPOCHS_UNSEEN: u64 = 1 << 16;
 
 /// Returns the epoch with which a recovery fences replicas before reading them, given all known epochs.
@@ -121,8 +122,8 @@ pub enum Recovery {
     /// The stored record is current, and the recovery hold may end.
     Keep,
     /// The stored record is current, but replicas have a higher epoch, usually from the fence. The new record has a new
-    /// epoch and author. It is never marked clean, because an engine that acknowledged nothing and did not close
-    /// cleanly may have been activated since.
+    /// epoch and author. It is never marked clean, because a later engine may have activated the replicas and then
+    /// crashed without acknowledging a write.
     Raise(Box<Config>),
     /// The stored record is missing or stale and must be replaced with this one.
     Rebuild(Box<Config>),
@@ -161,8 +162,8 @@ pub fn recover(evidence: &Evidence) -> Recovery {
     }
 }
 
-/// Adds to `record` the checkpoints that the replicas and the stored record list as confirmed on its in-sync replicas
-/// in `lineage`.
+/// Sets the checkpoints of `record` to the highest confirmed checkpoint of each of its in-sync replicas. The
+/// checkpoints are taken from the superblocks and the stored record, ignoring any whose lineage is not `lineage`.
 #[must_use]
 pub fn with_checkpoints(mut record: Config, lineage: &Lineage, evidence: &Evidence) -> Config {
     let read = evidence.replicas.values().filter_map(|report| match report {
@@ -197,10 +198,10 @@ fn newest<'a>(
 
 fn choose_record(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaView)], newest: &Config) -> Recovery {
     let promoted = known.iter().map(|(_, k)| k.promoted).max().unwrap_or_default();
-    let carried = known.iter().map(|(_, k)| k.record.epoch).max().unwrap_or_default();
+    let superblock_epoch = known.iter().map(|(_, k)| k.record.epoch).max().unwrap_or_default();
     if let Some(record) = &evidence.record
         && record.lineage == newest.lineage
-        && record.epoch >= carried
+        && record.epoch >= superblock_epoch
         && record.config_number >= newest.config_number
     {
         return keep(record, promoted, evidence);
@@ -231,8 +232,8 @@ fn choose_record(evidence: &Evidence, known: &[(&ReplicaId, &ReplicaView)], newe
     Recovery::Rebuild(Box::new(with_checkpoints(rebuilt, &newest.lineage, evidence)))
 }
 
-/// Returns the newest snapshot tree. A stale record is preferred at the same version, because it may have details that
-/// superblocks lack.
+/// Returns the newest snapshot tree. If the versions are equal, the tree of the stored record is preferred, because
+/// superblocks do not store the last snapshot.
 fn newest_tree(recorded: Option<&Config>, newest: &Config) -> Tree {
     match recorded {
         Some(record) if record.tree.version >= newest.tree.version => record.tree.clone(),

@@ -7,7 +7,8 @@
 //!
 //! *Behavior.* The replica is reactivated, reconnected and read again, up to [`READS_MAX`] times and within
 //! `OpenWaits::bits_wait_ns`. The facts from the last activation apply, because the replica may have lost power since
-//! the previous one. A replica that does not return in time is *unread* and may be unchanged.
+//! the previous one. A replica that does not reconnect in time is *unread*: it may still hold every acknowledged write
+//! (see [`super::power`]).
 //!
 //! *Failures.* The open fails if a replica has a newer epoch. After the last attempt, the area counts as unreadable.
 
@@ -46,7 +47,7 @@ impl Opener {
     }
 
     /// Returns the number of read attempts so far if the replica is being reactivated for a retry.
-    fn is_promoted_again(&self, replica: &ReplicaId) -> Option<u32> {
+    fn attempts_if_retrying(&self, replica: &ReplicaId) -> Option<u32> {
         match self.bits.get(replica) {
             Some(MemberBits::Again { reads, at: None }) if matches!(self.phase, Phase::ReadingBits { .. }) => {
                 Some(*reads)
@@ -63,7 +64,7 @@ impl Opener {
         result: Result<ReplicaFacts, PromoteError>,
         out: &mut Vec<OpenAction>,
     ) {
-        let Some(reads) = self.is_promoted_again(replica) else { return };
+        let Some(reads) = self.attempts_if_retrying(replica) else { return };
         let Some(leg) = self.legs.iter_mut().find(|l| l.replica == *replica) else { return };
         match result {
             Ok(facts) => {
@@ -83,7 +84,7 @@ impl Opener {
     /// Handles the result of the reconnection that follows a reactivation.
     pub(super) fn apply_connected_again(&mut self, now: Nanos, leg: LegId, up: bool, out: &mut Vec<OpenAction>) {
         let Some(replica) = self.legs.iter().find(|l| l.leg == leg).map(|l| l.replica.clone()) else { return };
-        let Some(reads) = self.is_promoted_again(&replica) else { return };
+        let Some(reads) = self.attempts_if_retrying(&replica) else { return };
         let Some(init) = self.legs.iter_mut().find(|l| l.leg == leg) else { return };
         init.up = up;
         if !up {

@@ -62,8 +62,8 @@ pub struct OpenerParams {
     pub dead_engines: BTreeSet<EngineIncarnation>,
     /// Epoch that the driver's previous attempts raised without serving I/O; see [`UnservedEpoch`].
     pub unserved: Option<UnservedEpoch>,
-    /// [`crate::Mirror::record`] of the driver's previous mirror, whose checkpoints the membership store may lack (rule
-    /// 24).
+    /// The last record of the driver's previous mirror ([`crate::Mirror::record`]). It may list checkpoints that never
+    /// reached the membership store (rule 24).
     pub previous: Option<Config>,
     /// Limits and timeouts of the mirror.
     pub options: Options,
@@ -73,8 +73,8 @@ pub struct OpenerParams {
 
 /// State left by a failed open: the record has an epoch whose engine never served I/O.
 ///
-/// A bitmap is trusted only if the last engine that served I/O wrote the replica's superblock. This value identifies
-/// that engine to the driver's next attempt ([`crate::Opener::unserved_epoch`]).
+/// A replica's bitmap is trusted only if its superblock was written by the last engine that served I/O. This value
+/// identifies that engine to the driver's next attempt ([`crate::Opener::unserved_epoch`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnservedEpoch {
     /// Epoch of the last engine that may have served.
@@ -334,7 +334,7 @@ pub enum OpenEvent {
     },
     /// An in-sync replica was restored to an earlier image (rule 24).
     RolledBack(Rollback),
-    /// The sets were decided.
+    /// The opener has chosen the new in-sync and rebuilding sets.
     Decided {
         /// The new record.
         config: Config,

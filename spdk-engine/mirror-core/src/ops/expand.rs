@@ -99,7 +99,8 @@ impl Mirror {
                 let until = self.now.saturating_add(hold_ns.min(self.options.snapshot_hold_max_ns));
                 let (stage, waiting) = (Stage::Draining, VecDeque::new());
                 self.expansion = Some(Expansion { num_blocks, geometry, stage, until, waiting });
-                // An image from before the devices were expanded must be behind the checkpoint that the record gets.
+                // The record must get a new checkpoint, so that a rollback to a disk image from before the expansion is
+                // detected (rule 24).
                 self.checkpoints.wanted = true;
                 if self.injects_publish_before_update() {
                     out.push(Action::ExpandDone { num_blocks, result: Ok(()) });
@@ -195,8 +196,8 @@ impl Mirror {
                 self.send(leg, Owner::ExpandFlush, Op::Flush, BlockRange::EMPTY, Payload::None, out);
             }
         }
-        let over = need.without(done).is_empty() && self.no_ejection_pending();
-        self.set_expansion(if over { Stage::Settling } else { Stage::Flushing { sent, done } });
+        let flushed = need.without(done).is_empty() && self.no_ejection_pending();
+        self.set_expansion(if flushed { Stage::Settling } else { Stage::Flushing { sent, done } });
     }
 
     /// Whether no in-sync replica is waiting to be removed. Such a replica could not store the new record.

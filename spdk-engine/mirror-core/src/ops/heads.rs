@@ -4,10 +4,11 @@
 //! served earlier. An activation names the head of the membership record ([`crate::OpenAction::Promote`]).
 //! [`change_over`] decides how the replica responds, and [`may_go`] decides which other heads it deletes afterwards.
 //!
-//! *Invariants.* An in-sync replica is activated only if it serves the record's head. The data of a replica outside `S`
-//! is overwritten by its rebuild, so only the ID matters there. A former head is deleted only when the replica's
-//! superblock names its successor, because a stale record may require it until then. A prepared head is deleted at a
-//! higher epoch, when no membership update can name it any more.
+//! *Invariants.* An in-sync replica is activated only if it serves the record's head. A replica outside `S` only needs
+//! a head with the right ID, because its rebuild overwrites the data. A former head is deleted only when the replica's
+//! superblock names the new head. Until then, a stale record may still require the former head. A prepared head is
+//! deleted once the replica is activated for a later epoch than the one in which the head was prepared, because no
+//! membership update can then name it.
 //!
 //! *Failures.* [`Over::Refused`] leaves the replica unchanged.
 
@@ -48,8 +49,8 @@ pub struct Spare {
 }
 
 /// Whether a replica that was activated for epoch `promoted` may delete a spare head. `carried` is true if the
-/// superblock names the current head. It is `None` if the replica has no metadata area, and therefore cannot be used
-/// for recovery.
+/// superblock names the current head. It is `None` if the replica has no metadata area, in which case no record can be
+/// recovered from that replica.
 #[must_use]
 pub fn may_go(spare: Spare, promoted: Epoch, carried: Option<bool>) -> bool {
     match carried {

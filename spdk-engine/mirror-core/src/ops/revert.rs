@@ -16,11 +16,11 @@
 //! *Region generations.* A replica that missed the revert has different data everywhere, but its generations look
 //! valid. If the opener finds an in-sync replica whose superblock lacks the record's head, all regions therefore get a
 //! new generation ([`crate::MetaInit::reverted`]). Superblocks are written after the generations (rule 9). No resync is
-//! needed, because each replica serves either head as a whole.
+//! needed, because a replica switches heads atomically and never serves a mixture of both.
 //!
 //! *Hosts.* Attached hosts may have cached the old content, so the driver admits none, and any command that arrives
 //! fails with a path error. After the next open, no command succeeds until every in-sync replica has stored the new
-//! head. A stale record could otherwise undo data that was already read (rule 21).
+//! head. Otherwise, a stale record could undo the revert after hosts had read the reverted data (rule 21).
 //!
 //! *Invariants.*
 //! - A revert starts only while no command is in flight and no snapshot is in progress.
@@ -117,7 +117,8 @@ impl Mirror {
             return self.end_revert(RevertError::NoReplicaHasSnapshot, out);
         }
         if !self.injects_unprepared_replica() {
-            // Do not eject replicas that may have missed it only because the engine is partitioned (rule 12).
+            // If the engine may be partitioned, the replicas that lack the head may be healthy, so they are not ejected
+            // (rule 12).
             let suspect = self.suspect && !missed.is_empty();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -130,7 +131,8 @@ impl Mirror {
         if let Some(revert) = &mut self.revert {
             revert.stage = Stage::Recording { prepared };
         }
-        // The record must carry a checkpoint that no image without the new head has (rule 24).
+        // The record must get a new checkpoint, so that a rollback to a disk image without the new head is detected
+        // (rule 24).
         self.require_checkpoint();
     }
 

@@ -18,8 +18,8 @@
 //! - Paused commands keep their order and count towards `max_inflight`.
 //!
 //! *Failures.* See [`SnapshotError`]. Writes resume immediately, and the driver must delete any snapshots that were
-//! taken. The pause ends at its deadline regardless of the driver. If the membership update is pending then, it
-//! completes without the pause, because all in-sync replicas already have the snapshot.
+//! taken. The pause ends at its deadline regardless of the driver. If the membership update is still pending at the
+//! deadline, writes resume and the update continues, because all in-sync replicas already have the snapshot.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -129,7 +129,8 @@ impl Mirror {
             return self.end_snapshot(Err(SnapshotError::NoReplicaTookSnapshot), out);
         }
         if !self.injects_missed_snapshot() {
-            // Do not eject replicas that may have missed it only because the engine is partitioned (rule 12).
+            // If the engine may be partitioned, the replicas that missed the snapshot may be healthy, so they are not
+            // ejected (rule 12).
             let suspect = self.suspect && !missed.is_empty() && !self.injects_eject_while_suspect();
             if missed.len() > self.may_still_leave() || suspect {
                 let missed = missed.iter().filter_map(|id| self.legs.get(id)).map(|l| l.replica.clone()).collect();
@@ -142,7 +143,8 @@ impl Mirror {
         if let Some(snapshot) = &mut self.snapshot {
             snapshot.stage = Stage::Recording { taken };
         }
-        // The record must carry a checkpoint that no image without the snapshot has (rule 24).
+        // The record must get a new checkpoint, so that a rollback to a disk image without the snapshot is detected
+        // (rule 24).
         self.require_checkpoint();
     }
 
@@ -153,7 +155,8 @@ impl Mirror {
         }
     }
 
-    /// A replica has reconnected. A snapshot that is still draining waits for the resync; a later one fails.
+    /// A replica has reconnected. If writes are still draining, the snapshot waits for the resync. In a later stage it
+    /// fails, unless its membership update is already pending.
     pub(crate) fn interrupt_snapshot(&mut self, out: &mut Vec<Action>) {
         if self.snapshot.as_ref().is_some_and(|s| s.stage != Stage::Draining) && !self.is_recording() {
             self.end_snapshot(Err(SnapshotError::Reconnected), out);

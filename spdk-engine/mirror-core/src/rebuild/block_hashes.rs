@@ -33,7 +33,7 @@ pub(crate) struct HashComparison {
     source: Option<LegId>,
     answers: Vec<(LegId, Arc<[u8]>)>,
     /// Legs that failed to hash this window.
-    mute: LegMask,
+    failed: LegMask,
     /// For each hash, the targets on which its blocks differ. Empty until all legs have responded.
     differs: Vec<LegMask>,
 }
@@ -41,7 +41,7 @@ pub(crate) struct HashComparison {
 impl HashComparison {
     /// Resets the state.
     pub(crate) fn begin(&mut self) {
-        (self.source, self.mute) = (None, LegMask::EMPTY);
+        (self.source, self.failed) = (None, LegMask::EMPTY);
         self.answers.clear();
         self.differs.clear();
     }
@@ -93,24 +93,24 @@ impl HashComparison {
 impl Copies {
     /// Drops the hashes of a leg that has reconnected, because its data may have changed.
     pub(crate) fn forget_hashes(&mut self, leg: LegId) {
-        self.comparisons.iter_mut().for_each(|ask| ask.forget(leg));
+        self.comparisons.iter_mut().for_each(|comparison| comparison.forget(leg));
     }
 }
 
 impl Mirror {
     /// Sends outstanding hash requests, and compares the hashes once all legs have responded.
     pub(crate) fn step_hashes(&mut self, slot: u32, window: Window, out: &mut Vec<Action>) {
-        let tells = self.hashable_targets(slot, window);
-        if tells.is_empty() {
+        let hashable = self.hashable_targets(slot, window);
+        if hashable.is_empty() {
             return self.copy_all(slot, out);
         }
         let Some(source) = self.hash_source(slot, window) else { return self.copy_all(slot, out) };
-        let asked = tells.or(LegMask::of(source));
-        let ask = &self.copies.comparisons[slot as usize];
-        let answered = asked.iter().filter(|leg| ask.has(*leg)).count();
+        let asked = hashable.or(LegMask::of(source));
+        let comparison = &self.copies.comparisons[slot as usize];
+        let answered = asked.iter().filter(|leg| comparison.has(*leg)).count();
         // Outstanding requests must complete first, because `sent` tracks the window's writes afterwards.
         if answered == asked.len() && window.sent.is_empty() {
-            return self.compare_hashes(slot, window, tells, out);
+            return self.compare_hashes(slot, window, hashable, out);
         }
         for leg in asked.without(window.sent).iter() {
             let waits = !self.copies.comparisons[slot as usize].has(leg);
@@ -124,7 +124,7 @@ impl Mirror {
     /// Returns the targets that can be queried for hashes.
     fn hashable_targets(&self, slot: u32, window: Window) -> LegMask {
         let hashless = self.legs.mask(|l| l.hashless);
-        self.copies.by_hash(window.targets).without(hashless).without(self.copies.comparisons[slot as usize].mute)
+        self.copies.by_hash(window.targets).without(hashless).without(self.copies.comparisons[slot as usize].failed)
     }
 
     /// Returns the in-sync replica to compare with.
@@ -133,7 +133,7 @@ impl Mirror {
             return Some(source);
         }
         let behind = self.behind_settled(window.lba, window.blocks);
-        let unable = self.legs.mask(|l| l.hashless).or(self.copies.comparisons[slot as usize].mute);
+        let unable = self.legs.mask(|l| l.hashless).or(self.copies.comparisons[slot as usize].failed);
         let source = self.legs.choose_source(false, behind.or(unable))?;
         self.copies.comparisons[slot as usize].source = Some(source);
         Some(source)
@@ -156,10 +156,10 @@ impl Mirror {
         self.step_copy(slot, out);
     }
 
-    fn compare_hashes(&mut self, slot: u32, window: Window, tells: LegMask, out: &mut Vec<Action>) {
+    fn compare_hashes(&mut self, slot: u32, window: Window, hashable: LegMask, out: &mut Vec<Action>) {
         let hash_blocks = self.copies.hash_blocks;
         let hashes = window.blocks.div_ceil(hash_blocks) as usize;
-        let equal = self.copies.comparisons[slot as usize].compare(hashes, window.targets.without(tells));
+        let equal = self.copies.comparisons[slot as usize].compare(hashes, window.targets.without(hashable));
         for (leg, same) in equal {
             let blocks = |i: usize| {
                 let first = u32::try_from(i).unwrap_or(u32::MAX).saturating_mul(hash_blocks);
@@ -211,20 +211,20 @@ impl Mirror {
             return;
         }
         let bytes = window.blocks.div_ceil(hash_blocks) as usize * HASH_BYTES;
-        let ask = &mut self.copies.comparisons[slot as usize];
+        let comparison = &mut self.copies.comparisons[slot as usize];
         let Some(leg) = self.legs.get_mut(id) else { return };
         match (result, arrived.filter(|data| data.len() == bytes)) {
             (Ok(()), Some(data)) => {
                 self.copies.healed.hash_bytes += if leg.local { 0 } else { data.len() as u64 };
-                ask.answers.push((id, data));
+                comparison.answers.push((id, data));
             }
-            (Err(LegError::Gone), _) => ask.forget(id),
+            (Err(LegError::Gone), _) => comparison.forget(id),
             (Err(LegError::Media | LegError::NoSpace), _) => {
-                ask.forget(id);
-                ask.mute.insert(id);
+                comparison.forget(id);
+                comparison.failed.insert(id);
             }
             _ => {
-                ask.forget(id);
+                comparison.forget(id);
                 leg.hashless = true;
             }
         }
@@ -252,9 +252,9 @@ mod tests {
         of.iter().flat_map(|h| [*h; HASH_BYTES]).collect()
     }
 
-    fn parts(ask: &HashComparison, window: &Window, hash_blocks: u32) -> Vec<((u32, u32), LegMask)> {
+    fn parts(comparison: &HashComparison, window: &Window, hash_blocks: u32) -> Vec<((u32, u32), LegMask)> {
         let mut found: Vec<((u32, u32), LegMask)> = Vec::new();
-        while let Some(part) = ask.part(found.last().map_or(0, |((at, len), _)| at + len), window, hash_blocks) {
+        while let Some(part) = comparison.part(found.last().map_or(0, |((at, len), _)| at + len), window, hash_blocks) {
             found.push(part);
         }
         found
@@ -264,26 +264,26 @@ mod tests {
     fn parts_are_runs_that_the_same_targets_lack() {
         let [source, one, two, blind] = [0, 1, 2, 3].map(LegId);
         let mask = |legs: &[LegId]| legs.iter().fold(LegMask::EMPTY, |m, l| m.or(LegMask::of(*l)));
-        let mut ask = HashComparison { source: Some(source), ..HashComparison::default() };
-        ask.answers =
+        let mut comparison = HashComparison { source: Some(source), ..HashComparison::default() };
+        comparison.answers =
             vec![(one, hashes(&[1, 9, 9, 4, 5])), (source, hashes(&[1, 2, 3, 4, 5])), (two, hashes(&[1, 2, 9, 9, 9]))];
-        let equal = ask.compare(5, LegMask::EMPTY);
+        let equal = comparison.compare(5, LegMask::EMPTY);
         let count = |leg: LegId| equal.iter().find(|(l, _)| *l == leg).map(|(_, s)| s.iter().filter(|s| **s).count());
         assert_eq!((count(one), count(two), count(source)), (Some(3), Some(2), None));
         // The last hash covers three blocks only.
         let window = Window { blocks: 35, targets: mask(&[one, two]), ..FREE };
         let expected = vec![((8, 8), mask(&[one])), ((16, 8), mask(&[one, two])), ((24, 11), mask(&[two]))];
-        assert_eq!(parts(&ask, &window, 8), expected);
+        assert_eq!(parts(&comparison, &window, 8), expected);
         // A dropped target needs no further parts.
         let rest = Window { targets: mask(&[one]), ..window };
-        assert_eq!(parts(&ask, &rest, 8), [((8, 16), mask(&[one]))]);
+        assert_eq!(parts(&comparison, &rest, 8), [((8, 16), mask(&[one]))]);
         // A target that returns no hashes receives the whole window.
-        ask.answers = vec![(source, hashes(&[1, 2])), (one, hashes(&[1, 2]))];
-        ask.compare(2, mask(&[blind]));
+        comparison.answers = vec![(source, hashes(&[1, 2])), (one, hashes(&[1, 2]))];
+        comparison.compare(2, mask(&[blind]));
         let window = Window { blocks: 2, targets: mask(&[one, blind]), ..FREE };
-        assert_eq!(parts(&ask, &window, 1), [((0, 2), mask(&[blind]))]);
+        assert_eq!(parts(&comparison, &window, 1), [((0, 2), mask(&[blind]))]);
         // Without a comparison there is no part.
-        ask.begin();
-        assert!(parts(&ask, &window, 1).is_empty());
+        comparison.begin();
+        assert!(parts(&comparison, &window, 1).is_empty());
     }
 }

@@ -3,20 +3,21 @@
 //! A replica that was absent holds the generations from the time when it left. A region whose generation differs from
 //! that of the in-sync replicas was changed without it. The current generation advances:
 //! - with every engine, because it includes the epoch;
-//! - whenever a set of the record changes, or a replica stops receiving writes. All regions in which replicas may
-//!   differ then get the new generation before acknowledgements resume.
+//! - whenever the in-sync set or the rebuilding set changes, or a replica stops receiving writes. All regions in which
+//!   replicas may differ then get the new generation before acknowledgements resume.
 //!
 //! A region gets the current generation in the same durable step that sets its bit. A generation is therefore written
 //! once per region and engine, and writes to active regions cost nothing.
 //!
-//! *Why `k` is not sufficient.* It does not show precisely when a replica received writes. A replica in `R` that is
-//! disconnected at open misses writes although no set has changed. A failed rebuild target misses writes until its
-//! membership update commits, which may take as long as the membership store is unavailable. A membership store that
-//! was restored from a backup also reuses numbers.
+//! *Why the configuration number `k` cannot serve as the generation.* It does not show precisely when a replica
+//! received writes. A replica in `R` that is disconnected at open misses writes although no set has changed. A failed
+//! rebuild target misses writes until its membership update commits, which may take as long as the membership store is
+//! unavailable. A membership store that was restored from a backup also reuses numbers.
 //!
 //! *After an unclean shutdown*, in-sync replicas may hold different generations for a region whose update was in
-//! flight. Either no data was sent for it, since data waits for the bit and the generation on all replicas, or its bit
-//! is set and the next engine assigns a new generation. Any of the values is correct, and the highest is used.
+//! flight. Data is sent only after the bit and the generation are durable on all replicas. So either the region's data
+//! is unchanged, or its bit is set and the next engine assigns a new generation. Any of the values is correct, and the
+//! highest is used.
 //!
 //! *Invariants.* Each block of generations has a version, which increases with every change. Generations never
 //! decrease.

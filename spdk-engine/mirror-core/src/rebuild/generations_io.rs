@@ -9,13 +9,14 @@
 //! The current generations come from in-sync replicas whose superblock was written by the last engine that served I/O
 //! (see [`crate::rebuild::generations`]).
 //!
-//! *A rebuild target* holds the generations from the time when it left. It *lacks* a region if its generation differs,
-//! if its own bit is set, or if the region is active or dirty in this engine. It lacks all regions if its superblock
-//! belongs to another volume, lineage or layout, or if its generations are not trusted (see
-//! [`crate::rollback::reconnect`]). Only the regions that it lacks are copied. While the target lacks a region, it
-//! stores a generation for that region that no other replica has. That generation is durable *before* the target's
-//! bitmap is overwritten. The target takes over the generations of copied regions after they are flushed. An
-//! interrupted rebuild therefore resumes by comparing again, even after an engine crash.
+//! *A rebuild target* holds the generations from the time when it left. It *lacks* a region if its generation for the
+//! region differs from that of the in-sync replicas, if the region's bit is set in the target's bitmap, or if the
+//! region is active or dirty in this engine. It lacks all regions if its superblock belongs to another volume, lineage
+//! or layout, or if its generations are not trusted (see [`crate::rollback::reconnect`]). Only the regions that it
+//! lacks are copied. While the target lacks a region, its stored generation for that region matches no in-sync replica.
+//! This non-matching generation is made durable *before* the target's bitmap is overwritten, because until then the
+//! bitmap may be the only record that the region is lacking. The target takes over the generations of copied regions
+//! after they are flushed. An interrupted rebuild therefore resumes by comparing again, even after an engine crash.
 //!
 //! *Invariants.* At most one write is in flight per block and leg. A superblock with this engine's epoch is written
 //! only after all generations. A rebuild target joins only when all its generations are durable.
@@ -65,7 +66,8 @@ enum Origin {
 pub(crate) struct LegStamps {
     area: Area,
     origin: Origin,
-    /// The generations as read from the leg. Freed once settled.
+    /// The generations as read from the leg. They are freed once the leg is *settled*, that is, once they have been
+    /// compared with those in memory.
     held: Vec<Stamp>,
     /// The bitmap as read from the leg.
     bits: RegionBits,
@@ -194,10 +196,10 @@ impl Mirror {
     fn find_stamps(&mut self) {
         let members = || self.legs.iter().filter(|l| l.role == Role::Member && !l.is_failed());
         let areas = || members().filter_map(|l| Some((l.is_up(), l.meta.as_deref()?)));
-        let may_tell = |m: &LegMeta| m.broken_until().is_none();
-        let waits = areas().any(|(up, m)| up && may_tell(m) && !m.stamps.is_read());
-        let nobody = areas().all(|(_, m)| !m.stamps.is_read()) && areas().any(|(_, m)| may_tell(m));
-        if waits || nobody {
+        let readable = |m: &LegMeta| m.broken_until().is_none();
+        let waits = areas().any(|(up, m)| up && readable(m) && !m.stamps.is_read());
+        let none_read = areas().all(|(_, m)| !m.stamps.is_read()) && areas().any(|(_, m)| readable(m));
+        if waits || none_read {
             return;
         }
         if let Some(wib) = self.wib.as_mut() {
@@ -370,7 +372,9 @@ impl Mirror {
                 if !lacking.contains(r) {
                     return held == stamps.get(r);
                 }
-                // A generation of this lineage that differs now can never match an in-sync replica again.
+                // If the target lacks a region, its stored generation must never match that of the in-sync replicas. An
+                // outdated generation from this lineage need not be overwritten: generations only increase, so it
+                // cannot match later.
                 held == Stamp::UNKNOWN || (mine.origin != Origin::Foreign && held != stamps.get(r))
             };
             let right = (from..to).all(is_right);

@@ -25,9 +25,9 @@
 //! *Invariants.* A slot's buffer serves one window at a time and is not reused until its I/O has completed. Windows are
 //! read only from replicas in `S`. A job outlives neither its leg nor the mirror.
 //!
-//! *Failures.* The windows of a lost target wait until it reconnects or is dropped. With a metadata area, it then
-//! restarts (see [`crate::rollback::reconnect`]). A failed read is retried on the next source. If all sources fail, or
-//! if a write fails, the rebuild ends and the target is dropped. The volume stays available.
+//! *Failures.* The windows of a lost target wait until it reconnects or is dropped. If a target with a metadata area
+//! reconnects, its rebuild restarts (see [`crate::rollback::reconnect`]). A failed read is retried on the next source.
+//! If all sources fail, or if a write fails, the rebuild ends and the target is dropped. The volume stays available.
 
 mod block_hashes;
 pub(crate) mod generations;
@@ -217,7 +217,8 @@ impl Copies {
         units.map(|unit| self.range_of(unit)).map(|(start, end)| end - start).sum()
     }
 
-    /// Starts or restarts a job. It copies everything, or the regions later passed to [`Self::plan`].
+    /// Starts or restarts a job. If `everything` is set, the job copies all regions. Otherwise, it waits for
+    /// [`Self::plan`] to name the regions.
     pub(crate) fn begin(&mut self, leg: LegId, everything: bool) {
         self.jobs.retain(|j| j.leg != leg);
         let todo = everything.then(|| RegionBits::full(self.units()));
@@ -416,7 +417,7 @@ impl Mirror {
         }
         let wanted = self.copied_to();
         let Some(run) = self.choose_run(wanted) else { return false };
-        // Do not throttle while a barrier blocks hosts or while the volume is closing.
+        // Do not throttle while a full resync blocks host I/O or while the volume is closing.
         let paced = self.barrier.is_none() && self.life == Lifecycle::Running;
         if let (true, Err(at)) = (paced, self.pace.may_begin(self.now)) {
             self.pace.waits = Some(at);
@@ -457,8 +458,8 @@ impl Mirror {
         let Some(window) = self.copies.windows.get(slot as usize).copied() else { return };
         // The job may have ended since the grant, and the slot may already wait for another range.
         if window.stage == Stage::Locking && window.lock.is_some_and(|key| self.locks.is_granted(key)) {
-            let comparisons = !self.copies.by_hash(window.targets).is_empty();
-            self.copies.windows[slot as usize].stage = if comparisons { Stage::Hashing } else { Stage::Read };
+            let by_hash = !self.copies.by_hash(window.targets).is_empty();
+            self.copies.windows[slot as usize].stage = if by_hash { Stage::Hashing } else { Stage::Read };
             self.step_copy(slot, out);
         }
     }
@@ -473,7 +474,8 @@ impl Mirror {
             Stage::Read | Stage::Writing if window.need.is_empty() => self.next_part(slot, out),
             Stage::Hashing => self.step_hashes(slot, window, out),
             Stage::Read => {
-                // A copy does not wait for settled writes, so it must avoid sources that do not have them yet.
+                // A copy does not wait for the range lock of a settled write (see `io::range_lock`), so it must avoid
+                // sources that do not have that write yet.
                 let behind = self.behind_settled(window.lba, window.blocks);
                 // Rotate among all sources. A local replica alone would limit the rebuild to its own speed.
                 let Some(source) = self.legs.choose_source(false, window.tried.or(behind)) else {
@@ -501,9 +503,9 @@ impl Mirror {
     /// Switches to an unverified copy if no source has correct data but some return corrupt data, so that corruption
     /// does not prevent a rebuild. Returns `true` if the window must be read again.
     fn fall_back_to_unverified(&mut self, slot: u32) -> bool {
-        let may_come = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
+        let sources = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
         let Some(window) = self.copies.windows.get_mut(slot as usize) else { return false };
-        if window.unverified || window.corrupt.and(may_come).is_empty() || !may_come.without(window.tried).is_empty() {
+        if window.unverified || window.corrupt.and(sources).is_empty() || !sources.without(window.tried).is_empty() {
             return false;
         }
         window.unverified = true;
@@ -520,8 +522,8 @@ impl Mirror {
             }
             return;
         }
-        let may_come = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
-        if may_come.without(window.tried).is_empty() {
+        let sources = self.legs.mask(|l| l.role == Role::Member && l.eject.is_none() && !l.unequal);
+        if sources.without(window.tried).is_empty() {
             for target in window.need.iter() {
                 self.eject_or_drop(target, DropReason::NoSource);
             }
@@ -673,8 +675,8 @@ impl Mirror {
         }
     }
 
-    /// Advances the full resync of strict mode. It maintains one source, and unblocks hosts when all replicas are
-    /// identical.
+    /// Advances the full resync of strict mode. It chooses a new source if the current one is ejected, and unblocks
+    /// hosts when all replicas are identical.
     fn pump_full_resync(&mut self, out: &mut Vec<Action>) {
         let Some(barrier) = self.barrier else { return };
         let staying = |l: &Leg| l.role == Role::Member && l.eject.is_none();

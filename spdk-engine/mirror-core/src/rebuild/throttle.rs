@@ -4,7 +4,7 @@
 //! - The baseline is the 99th-percentile latency of commands that did not coincide with a copy. Reads and writes are
 //!   tracked separately.
 //! - A command that coincided with a copy and took more than [`WORSE_PERCENT`] of the baseline widens the gap by a
-//!   quarter. Every other command narrows it slightly, so that the gap is stable when one command in 200 is slow.
+//!   quarter. All other commands narrow it slightly, so that the gap is stable when one command in 200 is slow.
 //!
 //! The gap therefore settles where the 99th-percentile latency is at most doubled. While hosts are idle, there is no
 //! gap. While they are active, windows are small, and copying pauses periodically to measure the baseline. [`GAP_MAX`]
@@ -20,10 +20,11 @@
 use crate::events::{Nanos, Op};
 
 const MS: Nanos = 1_000_000;
-/// Latency, in percent of the baseline, above which a command slows the rebuild. It is below the 200% target because
-/// the baseline is measured between copies and may be up to 20% too high.
+/// Latency, in percent of the baseline, above which a command slows the rebuild. The goal is to keep latency within
+/// 200% of normal. The threshold is lower, because the baseline is measured between copies and may be up to 20% too
+/// high.
 const WORSE_PERCENT: Nanos = 150;
-/// Gap after the first slow command. A much smaller gap is rounded to zero.
+/// Gap after the first slow command. A gap that shrinks below half of this value becomes zero.
 const GAP_MIN: Nanos = MS / 10;
 /// Maximum gap. With [`BUSY_WINDOW_BYTES`], it corresponds to 16 MiB/s.
 const GAP_MAX: Nanos = 4 * MS;
@@ -69,7 +70,7 @@ struct TrackedCommand {
     at: Nanos,
     /// Number of windows started before the command arrived.
     windows: u64,
-    met: bool,
+    overlapped: bool,
     live: bool,
 }
 
@@ -122,8 +123,8 @@ impl Throttle {
         self.copying = copying;
     }
 
-    /// Records the arrival of a host command. `met` is true if a window is in flight.
-    pub(crate) fn host_began(&mut self, now: Nanos, slot: u32, met: bool) {
+    /// Records the arrival of a host command. `overlapped` is true if a window is in flight.
+    pub(crate) fn host_began(&mut self, now: Nanos, slot: u32, overlapped: bool) {
         if !self.is_on || !self.copying {
             return;
         }
@@ -132,7 +133,7 @@ impl Throttle {
             self.began.resize(slot + 1, TrackedCommand::default());
         }
         self.live += u32::from(!self.began[slot].live);
-        self.began[slot] = TrackedCommand { at: now, windows: self.windows, met, live: true };
+        self.began[slot] = TrackedCommand { at: now, windows: self.windows, overlapped, live: true };
         self.last_host_io = now;
     }
 
@@ -147,8 +148,8 @@ impl Throttle {
             Op::Flush => return, // Flush latency depends on earlier writes.
             _ => &mut self.changes,
         };
-        let met = began.met || began.windows != self.windows;
-        if !met {
+        let overlapped = began.overlapped || began.windows != self.windows;
+        if !overlapped {
             usual.note(took);
             self.samples += 1;
             if self.samples >= BASELINE_SAMPLES {
@@ -156,7 +157,7 @@ impl Throttle {
             }
         }
         let Some(usual) = usual.known() else { return };
-        if met && took > usual.saturating_mul(WORSE_PERCENT) / 100 {
+        if overlapped && took > usual.saturating_mul(WORSE_PERCENT) / 100 {
             self.gap = (self.gap + self.gap / 4).clamp(GAP_MIN, GAP_MAX);
         } else {
             self.gap -= (self.gap / 800).max(1).min(self.gap);
@@ -204,7 +205,8 @@ impl Throttle {
 
     /// Records the start of a window of `bytes`.
     pub(crate) fn began(&mut self, now: Nanos, bytes: u64) {
-        // Concurrent windows are accounted sequentially, so that the limit applies over any interval.
+        // Windows that start together are charged as if they ran one after another, so that a burst cannot exceed the
+        // rate limit.
         let ahead = self.last.saturating_add(self.limit_gap);
         self.last = if self.limit > 0 && self.limit_gap > 0 { now.max(ahead) } else { now };
         let gap = u128::from(bytes) * 1_000_000_000 / u128::from(self.limit.max(1));

@@ -1,26 +1,29 @@
 //! Advancing checkpoints, so that a rollback leaves evidence (rule 24; see [`crate::rollback`]).
 //!
-//! *Flow.* A checkpoint is the last part of a round (see [`crate::bitmap::write_gate`]), after the flush and before bits are cleared:
+//! *Flow.* A *round* flushes the replicas and then clears the write-intent bits of idle regions (see
+//! [`crate::bitmap::write_gate`]). The checkpoint advances between these two steps:
 //! ```text
 //! flushed on all ─▶ Writing: the next checkpoint ─▶ Spreading: every superblock lists ─▶ bits clear;
 //!                   is durable on all               the checkpoint as confirmed          Event::Checkpointed
 //! ```
 //! A write is *covered* once a round that began after its completion has ended. A round begins every
-//! `checkpoint_interval_ns` while uncovered writes exist, after a replica has received its first superblock of a session, and
-//! before a close or an expansion. The runner copies the confirmed checkpoints to the membership record at each
-//! `Event::Checkpointed`; no host I/O waits for that. Every membership update carries them as well.
+//! `checkpoint_interval_ns` while uncovered writes exist, and also after the first superblock write of a replica's
+//! session and before a close or an expansion. At each `Event::Checkpointed`, the driver copies the confirmed
+//! checkpoints to the membership record. No host I/O waits for that. Every membership update carries them as well.
 //!
-//! A join, a snapshot and a revert cannot wait for a round, which needs every replica. They advance the checkpoint without a
-//! flush ([`Mirror::require_checkpoint`]), and their membership update waits only for the replicas that it names.
+//! A join, a snapshot and a revert cannot wait for a round, which needs every replica. They advance the checkpoint
+//! without a flush ([`Mirror::require_checkpoint`]), and their membership update waits only for the replicas that it
+//! names.
 //!
 //! *Invariants.*
-//! - A bit is cleared only when the writes to its region are covered. So a replica that is restored to an image which lacks a
-//!   write is either behind a checkpoint that all its peers list, or differs from them only where their bits are set.
+//! - A bit is cleared only when the writes to its region are covered. If a replica is restored to a disk image that
+//!   lacks a write, there are therefore two cases. Either the replica is behind a checkpoint that all its peers list,
+//!   or it differs from them only in regions whose bits are set.
 //! - A checkpoint is confirmed by the completion of a durable write only, never by a read, which may come from a cache.
 //! - An idle volume has no timer and writes no checkpoint.
 //!
-//! *When things fail.* A round waits for a lost replica until it is back or has left. A last in-sync replica whose metadata area
-//! fails is skipped; its confirmed checkpoint stays where it was.
+//! *Failures.* A round waits for a lost replica until it reconnects or is ejected. If the metadata area of the last
+//! in-sync replica fails, the round skips that replica, and its confirmed checkpoint does not advance.
 
 use crate::events::{Action, Event, LegId, Nanos};
 use crate::format::{CHECKPOINTS_MAX, Superblock};
@@ -41,7 +44,8 @@ pub(crate) enum Phase {
 pub(crate) struct Checkpointer {
     /// The checkpoint that superblocks are written with.
     pub(crate) current: Checkpoint,
-    /// Includes replicas that have left the in-sync set: their region generations are trusted only by this evidence.
+    /// The confirmed checkpoint of each replica. Replicas that have left the in-sync set are included, because their
+    /// entry decides whether their region generations are trusted when they return.
     pub(crate) confirmed: Checkpoints,
     /// When to look for uncovered writes.
     pub(crate) due: Option<Nanos>,
@@ -76,7 +80,7 @@ impl Mirror {
         record
     }
 
-    /// Runs the timer. Called between rounds; returns whether a round has to begin.
+    /// Handles the expiry of the checkpoint timer, and returns whether a round must begin. Called between rounds.
     pub(crate) fn checkpoint_is_due(&mut self, out: &mut Vec<Action>) -> bool {
         let (Some(wib), state) = (&self.wib, &mut self.checkpoints) else { return false };
         if state.due.take_if(|due| *due <= self.now).is_some() {
@@ -88,14 +92,16 @@ impl Mirror {
         state.wanted
     }
 
-    /// Writes to active regions take the fast path, which arms no timer, so the timer runs while any region is active.
+    /// Arms the checkpoint timer if any region is active or an `Event::Checkpointed` is outstanding. Writes to active
+    /// regions take the fast path, which cannot arm the timer itself.
     pub(crate) fn arm_checkpoint(&mut self) {
         if self.checkpoints.unreported || self.wib.as_ref().is_some_and(|wib| wib.live_len() > 0) {
             self.checkpoints.due.get_or_insert(self.now.saturating_add(self.options.checkpoint_interval_ns));
         }
     }
 
-    /// Requests a checkpoint that ends with `Event::Checkpointed`. It need not cover any write.
+    /// Requests an `Event::Checkpointed`, even if no write is uncovered. The round in progress emits it if that round
+    /// has not reached its checkpoint yet. Otherwise, a new round does.
     pub(crate) fn request_report(&mut self) {
         let state = &mut self.checkpoints;
         *(if self.marks.precedes_checkpoint() { &mut state.reports } else { &mut state.wanted }) = true;
@@ -108,13 +114,15 @@ impl Mirror {
         state.unreported |= self.wib.as_mut().is_some_and(crate::bitmap::Wib::begin_covering);
     }
 
-    /// Advances the checkpoint of a round that has flushed; `None` when it is confirmed everywhere.
+    /// Advances the checkpoint after the flush of a round. Returns the phase that is still in progress, or `None` once
+    /// the checkpoint is confirmed on all legs.
     pub(crate) fn step_checkpoint(&mut self, phase: Option<Phase>) -> Option<Phase> {
         let mut phase = phase.unwrap_or_else(|| Phase::Writing(self.advance_checkpoint()));
         loop {
             match phase {
                 Phase::Writing(version) if self.have_superblock(self.expected, version) => {
-                    // It advances again, so that an image without the new evidence is itself detected.
+                    // The next superblock write lists the checkpoint that was just confirmed. The checkpoint advances
+                    // again for that write, so that a rollback to a disk image without the list is also detected.
                     phase = Phase::Spreading(self.advance_checkpoint());
                 }
                 Phase::Spreading(version) if self.have_superblock(self.expected, version) => return None,
@@ -134,12 +142,13 @@ impl Mirror {
         }
     }
 
-    /// A round was abandoned: the next one takes its place.
+    /// Handles an abandoned round. If it was to emit `Event::Checkpointed`, a new round is requested.
     pub(crate) fn abandon_checkpoint(&mut self) {
         self.checkpoints.wanted |= std::mem::take(&mut self.checkpoints.reports);
     }
 
-    /// Requests a round if writes are uncovered, and returns whether none is needed. Only while no write is in flight.
+    /// Requests a round if any write is uncovered. Returns `true` if there is no round to wait for. Call it only while
+    /// no write is in flight.
     pub(crate) fn cover_writes(&mut self) -> bool {
         let Some(wib) = self.wib.as_ref().filter(|_| self.broken().next().is_none()) else { return true };
         if self.marks.is_idle() && !self.checkpoints.wanted && wib.has_uncovered() {
@@ -148,14 +157,14 @@ impl Mirror {
         self.marks.is_idle() && !self.checkpoints.wanted
     }
 
-    /// Returns the version of the superblock that holds the new checkpoint.
+    /// Advances the checkpoint, and returns the version of the superblock that will hold it.
     fn advance_checkpoint(&mut self) -> u64 {
         self.checkpoints.current.sequence += 1;
         self.meta.refresh()
     }
 
-    /// Replicas have changed other than by a host's write. The membership update that records the change must also record a
-    /// checkpoint that no earlier image of them has.
+    /// Advances the checkpoint for a join, a snapshot or a revert, which change replicas without a host write. The
+    /// membership update must record the new checkpoint, so that a rollback to an earlier disk image is detected.
     pub(crate) fn require_checkpoint(&mut self) {
         self.checkpoints.required = self.advance_checkpoint();
     }
@@ -165,7 +174,7 @@ impl Mirror {
         self.have_superblock(legs, self.checkpoints.required)
     }
 
-    /// The same for all in-sync replicas.
+    /// Whether the checkpoint of [`Self::require_checkpoint`] is confirmed on all in-sync replicas.
     pub(crate) fn members_have_required_checkpoint(&self) -> bool {
         self.have_required_checkpoint(self.legs.mask(|l| l.role == Role::Member))
     }
@@ -173,12 +182,14 @@ impl Mirror {
     /// A leg has completed the write of a superblock with this checkpoint.
     pub(crate) fn confirm_checkpoint(&mut self, id: LegId, checkpoint: Checkpoint) {
         let Some(leg) = self.legs.get_mut(id) else { return };
-        leg.rolled_back &= leg.changed; // The metadata of a rebuild target is this engine's from now on.
+        // This engine has now rewritten the metadata of a rebuild target, so it no longer counts as rolled back. An
+        // in-sync replica keeps the flag while it awaits its resync.
+        leg.rolled_back &= leg.changed;
         let replica = leg.replica.clone();
         self.learn_checkpoints(&Checkpoints::from([(replica, checkpoint)]), true);
     }
 
-    /// Takes what the superblock of an in-sync replica lists about replicas outside the in-sync set.
+    /// Merges the checkpoints that the superblock of an in-sync replica lists for replicas outside the in-sync set.
     pub(crate) fn inherit_checkpoints(&mut self, superblock: &Superblock) {
         if superblock.record.lineage == self.gate.config.lineage {
             self.learn_checkpoints(&superblock.record.checkpoints, false);
@@ -188,7 +199,8 @@ impl Mirror {
     fn learn_checkpoints(&mut self, from: &Checkpoints, of_members: bool) {
         let (confirmed, in_sync) = (&mut self.checkpoints.confirmed, &self.gate.config.in_sync);
         merge_checkpoints(confirmed, from, |replica| of_members || !in_sync.contains(replica));
-        // A superblock has room for a bounded number. A replica that is forgotten is compared in full when it returns.
+        // A superblock holds at most `CHECKPOINTS_MAX` entries. If a replica whose entry was dropped returns, its
+        // rebuild compares every region.
         while confirmed.len() > CHECKPOINTS_MAX {
             let departed = confirmed.iter().filter(|(replica, _)| !in_sync.contains(*replica));
             let oldest: Option<ReplicaId> = departed.min_by_key(|(_, at)| **at).map(|(replica, _)| replica.clone());

@@ -1,12 +1,13 @@
 //! The evidence by which a rolled-back replica is recognized (rule 24).
 //!
-//! *What it is.* Every superblock holds a [`Checkpoint`], which only rises. When a replica has completed a durable write of
-//! its superblock, that checkpoint is *confirmed* on the replica. The membership record and the superblocks of the peers
-//! list the confirmed checkpoint of each replica ([`Checkpoints`]). A replica whose superblock is behind its entry in any
-//! such list was restored to an earlier image.
+//! *What it is.* Every superblock holds a [`Checkpoint`], which only rises. When a replica has completed a durable
+//! write of its superblock, that checkpoint is *confirmed* on the replica. The membership record and the superblocks of
+//! the peers list the confirmed checkpoint of each replica ([`Checkpoints`]). A replica whose superblock is behind its
+//! entry in any such list was restored to an earlier image.
 //!
-//! *Invariants.* An entry states a fact about one replica, so lists of any age can be merged. A higher checkpoint on a peer
-//! proves nothing: a crash can interrupt a checkpoint between two replicas. A replica without an entry is not checked.
+//! *Invariants.* An entry states a fact about one replica, so lists of any age can be merged. A replica is not rolled
+//! back merely because a peer's own checkpoint is higher: the engine may have crashed after writing the checkpoint to
+//! only some replicas. A replica without an entry is not checked.
 
 pub(crate) mod checkpoint;
 pub(crate) mod reconnect;
@@ -27,7 +28,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// The checkpoint of a replica with this superblock, or without one.
+    /// Returns the checkpoint in a superblock, or the default if the replica has no superblock.
     #[must_use]
     pub fn of(superblock: Option<&Superblock>) -> Self {
         superblock.map(|superblock| superblock.checkpoint).unwrap_or_default()

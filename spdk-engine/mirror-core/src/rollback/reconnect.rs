@@ -8,16 +8,18 @@
 //! | behind the confirmed one | no | the mirror stops, and the opener decides using this mirror's evidence |
 //! | not behind | | it is used again; regions with uncovered writes are resynchronized first |
 //!
-//! The last row exists because an image that is newer than the confirmed checkpoint is indistinguishable from the
-//! current state. The resync prefers a source that stayed connected, and the bitmap and the region generations of the
+//! The resync in the last row is needed because a rollback to a disk image taken after the confirmed checkpoint cannot
+//! be detected. The resync prefers a source that stayed connected, and the bitmap and the region generations of the
 //! replica are compared again.
 //!
-//! *A rebuild target* restarts its rebuild based on its metadata area, because no checkpoint covers copied data.
+//! *A rebuild target* that reconnects restarts its rebuild from the progress recorded in its metadata area, because no
+//! checkpoint would reveal the loss of copied data.
 //!
-//! *Region generations* of a rebuild target are trusted only if it is not behind the checkpoint that the in-sync
-//! replicas list for it, and has not itself seen a later one confirmed. The second case means that the in-sync replicas
-//! may have been rolled back unnoticed. In both cases, and without an entry, every region is compared and the target's
-//! checksum pages are invalid.
+//! *Region generations* of a rebuild target are checked against the confirmed checkpoint that the in-sync replicas list
+//! for it. The generations are not trusted if the target is behind that checkpoint, or if the target's superblock lists
+//! a later confirmed checkpoint for the target than the in-sync replicas do. The second case means that the in-sync
+//! replicas may have been rolled back unnoticed. In both cases, and also if the in-sync replicas list no checkpoint for
+//! the target, every region is compared and the target's checksum pages are invalid.
 //!
 //! *Failures.* A failed superblock read is retried. The replica is ejected when its grace window ends.
 
@@ -32,11 +34,12 @@ use crate::rollback::{Checkpoint, Checkpoints, Rollback};
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) checkpoint: Checkpoint,
-    /// The entry for the replica itself.
+    /// The checkpoint that the superblock lists as confirmed on this replica itself.
     own: Option<Checkpoint>,
     /// The boot ID in the superblock (rule 1).
     pub(crate) instance: String,
-    /// The series of its checksum pages, or the next series once its metadata is distrusted.
+    /// The series number that valid checksum pages on the replica carry. It is incremented if the replica's metadata is
+    /// not trusted, which invalidates all existing pages.
     pub(crate) page_series: u32,
 }
 
@@ -53,7 +56,7 @@ impl Found {
     }
 }
 
-/// The event for a leg that is behind its entry in `confirmed`.
+/// Returns an `Event::RolledBack` if the checkpoint found on a leg is behind the leg's entry in `confirmed`.
 fn detect(leg: &Leg, found: &Found, confirmed: &Checkpoints) -> Option<Action> {
     let rollback = Rollback::detect(&leg.replica, found.checkpoint, confirmed)?;
     Some(Action::Event(Event::RolledBack { rollback, rebooted: found.instance != leg.instance }))
@@ -104,7 +107,8 @@ impl Mirror {
         };
         let Some(leg) = self.legs.get(id) else { return };
         if leg.rolled_back && leg.changed {
-            // Its checkpoint does not advance while it is repaired, so nothing shows whether it kept what it has received.
+            // The checkpoint of a rolled-back replica does not advance during its resync, so the mirror cannot check
+            // whether the replica still has the data that was copied to it.
             return self.stop(StopReason::RolledBack { leg: id }, out);
         }
         match detect(leg, &found, &self.checkpoints.confirmed) {
@@ -119,8 +123,8 @@ impl Mirror {
         }
     }
 
-    /// Checks an in-sync replica against the record again, because its session may be newer than the opener's read.
-    /// Returns `false` if it was rolled back.
+    /// Checks an in-sync replica against the record again, because it may have reconnected since the opener read its
+    /// superblock. Returns `false` if it was rolled back.
     pub(crate) fn verify_member(&mut self, id: LegId, found: &Found, out: &mut Vec<Action>) -> bool {
         let leg = self.legs.get(id).filter(|l| l.role == Role::Member && !l.rolled_back && !l.is_failed());
         let Some(event) = leg.and_then(|leg| detect(leg, found, &self.gate.config.checkpoints)) else { return true };
@@ -143,7 +147,7 @@ impl Mirror {
         self.update_expected();
     }
 
-    /// Schedules a resync of everything written to a replica after its confirmed checkpoint, which it may lack.
+    /// Schedules a resync of all writes since the replica's confirmed checkpoint, because the replica may lack them.
     fn resync_uncovered(&mut self, id: LegId, out: &mut Vec<Action>) {
         if let Some(meta) = self.meta_of(id) {
             meta.forget();

@@ -1,14 +1,14 @@
 //! Per-core I/O channel of a logical volume.
 //!
 //! *Flow.* [`Inner::submit`] looks up the clusters in the shared map. An I/O that is contiguous on disk is forwarded
-//! with a translated LBA, without an allocation or a message. Other I/O is split (`pieces.rs`). Writes to unallocated
-//! clusters and operations that release clusters need a request to the lvstore's owner core (`asks.rs`), after which a
-//! write restarts from the lookup.
+//! with a translated LBA, without an allocation or a message. Other I/O is split (`split.rs`). Writes to unallocated
+//! clusters and operations that release clusters need a request to the lvstore's owner core (`requests.rs`), after
+//! which a write restarts from the lookup.
 //!
-//! *Invariants.* All in-flight disk I/O is tracked in the lvstore's [`InFlightCounter`](super::flights::InFlightCounter) and in this
-//! channel, so that the lvstore can wait for it. A stopped channel queues new I/O and submits nothing. An I/O that
-//! waits for the owner core is not in flight on the disk: it does not delay a stop, and its lookup is repeated when the
-//! response arrives.
+//! *Invariants.* All in-flight disk I/O is tracked in the lvstore's
+//! [`InFlightCounter`](super::inflight::InFlightCounter) and in this channel, so that the lvstore can wait for it. A
+//! stopped channel queues new I/O and submits nothing. An I/O that waits for the owner core is not in flight on the
+//! disk: it does not delay a stop, and its lookup is repeated when the response arrives.
 //!
 //! *Failures.* Disk statuses pass through unchanged. A write fails with Capacity Exceeded if no cluster can be
 //! allocated, and with Namespace is Write Protected if the volume is read-only. A missing external device results in
@@ -76,7 +76,7 @@ impl Channel for LvolChannel {
         let (first, within) = clusters.locate(lba);
         let end = (lba + most).div_ceil(clusters.blocks);
         let cluster_size = clusters.blocks * u64::from(self.inner.volume.store.block_size);
-        // The map is being modified while the channel is stopped, so report data.
+        // The map may be changing while the channel is stopped. Report the range as data, which is always safe.
         let data =
             if self.inner.stopped.get() { first } else { view.first_data(first..end, cluster_size).unwrap_or(end) };
         let count = (data - first).max(1);

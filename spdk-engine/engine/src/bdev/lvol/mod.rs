@@ -10,8 +10,8 @@
 //! | `examine` | control core | Finds lvstores on new bdevs |
 //! | `owner` | owner core | The lvstore itself, channel requests |
 //! | `device`, `hooks` | owner core | The lvstore's disk, quiescing across cores |
-//! | `channel`, `pieces`, `asks` | every data core | Volume I/O |
-//! | `percore`, `flights` | every data core | Per-core lvstore state |
+//! | `channel`, `split`, `requests` | every data core | Volume I/O |
+//! | `percore`, `inflight` | every data core | Per-core lvstore state |
 //! | `shared`, `durability` | all | State shared between cores, the bdev |
 //!
 //! *I/O flow.* Lookup in the shared map → the base bdev's channel on the same core. Only I/O that changes the map

@@ -83,7 +83,7 @@ fn slice(bufs: &Bufs, mut start: usize, mut len: usize) -> Bufs {
 }
 
 impl Inner {
-    /// Reads a range that is not within a single cluster on disk.
+    /// Reads a range that spans several clusters or lies on the external device.
     pub(super) fn read_split(self: &Rc<Self>, core: &Core, io: Io) {
         let pieces = self.cut(&io, |place| match place {
             Place::Own(at) | Place::Ancestor(at) => Some(at),

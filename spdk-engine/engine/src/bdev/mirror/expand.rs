@@ -4,8 +4,8 @@
 //! that the engine sees the new sizes, and the state machine does the rest. The bdev is then resized and hosts are
 //! notified.
 //!
-//! *Failures.* Returns `EBUSY` with a reason if the size is unchanged. Returns `ENODEV` if the mirror does not exist or
-//! was deleted during the call, in which case the membership record has the volume's size.
+//! *Failures.* Returns `EBUSY` with a reason if the expansion failed and the volume keeps its size. Returns `ENODEV` if
+//! the mirror does not exist or was deleted during the call, in which case the membership record has the volume's size.
 
 use std::collections::BTreeSet;
 

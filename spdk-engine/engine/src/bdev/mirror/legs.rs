@@ -31,7 +31,8 @@ use crate::reactor::driver::{NANOS_PER_S, Nanos};
 use crate::rpc::params::{decode, invalid_parameters};
 use crate::rpc::{RpcError, RpcResult};
 
-/// Maximum number of metadata blocks per read. The superblocks and the write-intent bitmap of the largest volume take 35.
+/// Maximum number of metadata blocks per read. The superblocks and the write-intent bitmap of the largest volume occupy
+/// 35 blocks.
 const READ_BLOCKS_MAX: u32 = 256;
 /// Timeout of a metadata read.
 const READ_DEADLINE_NS: Nanos = 5 * NANOS_PER_S;

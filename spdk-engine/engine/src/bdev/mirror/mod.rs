@@ -369,8 +369,8 @@ async fn drop_leg(app: &App, name: &str, replica: &str) -> Result<(), RpcError> 
     if removed.await == Some(true) { Ok(()) } else { Err(RpcError::errno(libc::ENOENT)) }
 }
 
-/// `addax_mirror_set_boot_id`: sets the boot ID that the next session of a lost leg will find. The agent calls it
-/// before admitting that session, so that the leg never reconnects as if it had lost no data.
+/// `addax_mirror_set_boot_id`: sets the boot ID that a replica will have when its lost leg reconnects. The agent calls
+/// it before it admits the new session, so that the mirror cannot miss that the replica has lost unflushed writes.
 async fn set_instance(app: &App, params: Option<Value>) -> RpcResult {
     let request: SetBootId = decode(params, invalid_parameters)?;
     let mirror = Mirrors::find(app, &request.name)?;

@@ -1,7 +1,7 @@
 //! The `nvme` bdev: one namespace of an attached controller.
 //!
-//! [`NvmeBdev`] describes the device. Its channel is a [`Router`] over its paths or, for a caller that replays I/O
-//! itself, a user of the core's [`PathQueue`] for its only path.
+//! [`NvmeBdev`] describes the device. Its channel is normally a [`Router`] over its paths. With `addax_no_replay` there
+//! is only one path, and the channel submits directly to the core's [`PathQueue`].
 //!
 //! *Invariants.* A namespace keeps its bdev as long as its identifier and format are unchanged; its size may change.
 //! Flush is sent to the controller whenever it has a volatile write cache, regardless of SPDK's `enable_flush`, because
@@ -108,7 +108,8 @@ impl NvmeBdev {
         self.routes.change(core, |routes| {
             for route in routes.list.iter_mut().filter(|route| route.shared.id == id) {
                 route.namespace.ana_state = now.ana_state;
-                // A target that does not serve the namespace may not know that it was expanded.
+                // Ignore the size from a path whose ANA state is unusable, because that target may not know that the
+                // namespace was expanded.
                 counts = !routes.is_multi || route.rank() != Rank::Unusable;
             }
         });

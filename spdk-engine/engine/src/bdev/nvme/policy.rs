@@ -66,8 +66,8 @@ impl Turn {
 }
 
 impl Policy {
-    /// Chooses the path that follows `last`, or `None` if no path is usable. With `fails_back`, an earlier path of
-    /// equal rank takes over.
+    /// Chooses the path that follows `last`, or `None` if no path is usable. In active-passive mode, `fails_back`
+    /// selects the first path with the best rank, even if `last` has the same rank.
     #[must_use]
     pub fn choose(&self, paths: &[Candidate], last: Turn, fails_back: bool) -> Option<Turn> {
         let best = paths.iter().map(|path| path.rank).min().filter(|best| *best != Rank::Unusable)?;

@@ -6,15 +6,15 @@
 //!
 //! *Invariants.* An I/O belongs to at most one session. When a session ends, its socket is closed first. Only then is
 //! its I/O replayed on the next session or, with `addax_no_replay`, completed with a path error. I/O is sent in arrival
-//! order. Watchers are notified only of losses that failed I/O: [`PathState::Down`] after all I/O has completed with a
-//! path error, then [`PathState::Up`] when a new session serves the channel. The first session and a session that takes
-//! over queued I/O are not reported, because a caller that replays on `Up` would duplicate I/O that is already in
-//! flight. The I/O of a multipath bdev is returned to its [`super::router`] instead.
+//! order. Watchers are notified only if the loss of a session causes I/O to fail: [`PathState::Down`] after all I/O has
+//! completed with a path error, then [`PathState::Up`] when a new session serves the channel. The first session and a
+//! session that takes over queued I/O are not reported, because a caller that replays on `Up` would duplicate I/O that
+//! is already in flight. The I/O of a multipath bdev is returned to its [`super::router`] instead.
 //!
 //! *Failures.* A lost connection is reported to the control core, which ends the whole session. A caller that replays
 //! I/O itself does not have to wait for the command timeout when the target hangs: if I/O makes no progress for
-//! [`PROGRESS_NS`], the controller is probed with a Keep Alive ([`ctrl::ask`]). A controller that responds is only
-//! slow, and keeps its session.
+//! [`PROGRESS_NS`], the controller is probed with a Keep Alive ([`ctrl::probe_liveness`]). A controller that responds
+//! is only slow, and keeps its session.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -198,7 +198,8 @@ impl PathQueue {
         self.tasks.borrow().len()
     }
 
-    /// Returns I/O that another path can take to its router, in arrival order. Called while there is no session.
+    /// Hands each I/O that can be retried on another path back to its router, in arrival order. Called while there is
+    /// no session.
     pub fn hand_back(self: &Rc<Self>, core: &Core) {
         let mut tasks = self.tasks.borrow_mut();
         let keys: Vec<usize> = tasks.iter().filter(|(_, task)| task.can_reroute()).map(|(key, _)| key).collect();
@@ -439,7 +440,7 @@ impl IoSink for Marker {
     }
 }
 
-/// Owner of one session's connection. It forwards events to the queue while that is in this session.
+/// Owner of one session's connection. It forwards the connection's events to the queue.
 struct SessionOwner {
     queue: Weak<PathQueue>,
     session: u64,

@@ -143,7 +143,7 @@ pub struct RetryContext {
 
 impl std::fmt::Debug for RetryContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Trip").field("since", &self.since).finish_non_exhaustive()
+        f.debug_struct("RetryContext").field("since", &self.since).finish_non_exhaustive()
     }
 }
 

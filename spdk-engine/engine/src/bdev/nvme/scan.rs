@@ -5,8 +5,8 @@
 //! run one at a time, and a change reported during a scan triggers another scan.
 //!
 //! *Failures.* A namespace whose bdev cannot be registered is skipped with a warning. With `addax_no_replay`, a
-//! namespace whose UUID is in use (by the exported bdev itself, in the same process) is registered under a derived UUID
-//! instead.
+//! namespace whose UUID is already in use is registered under a derived UUID instead. This happens when the same
+//! process also exports that namespace.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -103,8 +103,8 @@ impl Ctrl {
         });
     }
 
-    /// Returns the core that does all I/O if the controller has fewer queues than there are cores. Mirror legs use the
-    /// mirror's home instead.
+    /// Returns the core that does all I/O if the controller has no more I/O queues than there are data cores. Mirror
+    /// legs use the mirror's home instead.
     fn home(&self, controller: &Controller) -> Option<CoreId> {
         let cores = self.core().data_cores();
         let is_short = !self.shared.no_replay && controller.io_queues() as usize <= cores.len();

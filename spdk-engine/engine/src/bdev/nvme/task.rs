@@ -3,9 +3,9 @@
 //! *Invariants.* The I/O completes when all commands sent for it have completed. No further commands are sent after the
 //! first failure. A replay restarts from the first block, since no part of the I/O has been acknowledged.
 //!
-//! *Holes.* Write Zeroes goes to a target that reports holes ([`nvme_wire::hash`]) in batches. The last command of a
-//! batch requests the length of the hole that follows it, and the next batch begins after that hole. The first batch
-//! has one command, so an empty range costs one command.
+//! *Holes.* If the target can report holes ([`nvme_wire::hash`]), Write Zeroes commands are sent in batches. The last
+//! command of a batch requests the length of the hole that follows it, and the next batch begins after that hole. The
+//! first batch has one command, so an empty range costs one command.
 
 use addax_hugepages::Buf;
 use nvme_wire::command::{BlockRange, DsmRange};
@@ -17,7 +17,7 @@ use crate::bdev::{Bufs, Io, IoOp};
 use crate::nvme::data::each_part;
 use crate::nvme::{Command, Data, NsLimits};
 
-/// Write Zeroes commands of a batch that begins with data.
+/// Number of Write Zeroes commands in each batch after the first.
 const BATCH: u32 = 64;
 
 /// An I/O in progress.

@@ -29,7 +29,7 @@ use crate::reactor::driver::{NANOS_PER_MS, NANOS_PER_S, Nanos};
 use crate::reactor::timer::TimerId;
 pub use rpc::register;
 
-/// Minimum burst duration, so that a late core or host loses no throughput.
+/// Minimum burst duration, so that a short delay on a core or a host does not reduce the throughput.
 const SLACK_MS: u64 = 20;
 
 /// Rate limits, where 0 means unlimited. As in SPDK, a megabyte is one MiB.
@@ -53,7 +53,8 @@ struct Rate {
 }
 
 impl Rate {
-    /// Reserves `amount / unit` and returns the time from which it may be used. Credit from before `since` has expired.
+    /// Charges `amount` against a limit of `per_second * unit` per second, and returns the earliest time at which the
+    /// I/O may start. Credit from before `since` has expired.
     fn book(&self, amount: u64, unit: u64, since: Nanos) -> Nanos {
         let per_second = self.per_second.load(Relaxed).saturating_mul(unit);
         if per_second == 0 || amount == 0 {

@@ -7,8 +7,8 @@
 //! number (`operational`). A superblock's member table changes only together with the slots, and is then written with a
 //! higher sequence number.
 //!
-//! *Failures.* Errors are the errnos that SPDK returns. A rejected call changes nothing, except that after
-//! [`Array::claimed`] the caller may have to drop the slot's claim.
+//! *Failures.* Errors are the errnos that SPDK returns. A rejected call changes nothing. If [`Array::claimed`] fails,
+//! the caller must release its claim on the device.
 //!
 //! Source: SPDK's raid module, and section 11 of the on-disk format.
 

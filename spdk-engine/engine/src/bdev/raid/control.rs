@@ -5,8 +5,8 @@
 //! can wait for I/O without another one interleaving.
 //!
 //! *Invariants.* A member is claimed while it belongs to a RAID. A member is removed with all I/O blocked, after the
-//! other members' superblocks record the removal. Only then do the writes that it failed complete. The last in-sync
-//! member is never removed because of a failure.
+//! other members' superblocks record the removal. Writes that failed on that member complete only after that. The last
+//! in-sync member is never removed because of a failure.
 //!
 //! *Failures.* A member whose superblock cannot be written is failed. If no member can be written, the error is logged
 //! and the writes that depended on it fail. Stuck I/O delays a change for up to [`HOLD_DEADLINE_NS`], after which the

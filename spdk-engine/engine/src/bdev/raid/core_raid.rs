@@ -2,7 +2,7 @@
 //!
 //! *Flow.* I/O that matches a hold waits in a queue. A read goes to the member with the fewest blocks being read, and
 //! is retried on the others if it fails. All other I/O goes to every member; the rebuild target gets only the part
-//! below the boundary.
+//! below the boundary, which is the first block that has not been rebuilt yet.
 //!
 //! *Invariants.* There is one instance per core and RAID, regardless of the number of channels. An I/O with the usual
 //! one or two buffers allocates nothing. A write that a member failed completes only after the control core has removed
@@ -71,7 +71,7 @@ pub(super) struct Running {
     /// For reads: the member that was tried first, and the next slot to try.
     pub(super) first: Option<MemberId>,
     pub(super) next: u8,
-    /// Members that failed it, for everything but reads.
+    /// Members on which the I/O failed. Not used for reads.
     pub(super) failed: SmallVec<[MemberId; 2]>,
 }
 

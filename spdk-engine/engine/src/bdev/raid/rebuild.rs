@@ -120,7 +120,7 @@ pub async fn stop(raid: &Rc<Raid>, process: &Rc<Process>, errno: i32) {
     if process.ended.get().is_none() {
         let (sender, ended) = oneshot::channel();
         process.waiting.borrow_mut().push(sender);
-        // This wait is bounded: every copy step has a timeout and checks the stop flag.
+        // This wait is bounded: every step of the rebuild has a timeout and checks the stop flag.
         let _ = ended.await;
     }
     finish(raid, process).await;

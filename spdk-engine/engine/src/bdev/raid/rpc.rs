@@ -218,7 +218,7 @@ struct Refusal {
 }
 
 /// Claims and activates a device that an RPC call adds. Must run in a job. If the device has a superblock of this RAID,
-/// returns it so that the caller can join the device with it.
+/// returns that superblock instead, and the caller passes it to [`examine::found`].
 async fn take_new(raid: &Rc<Raid>, name: &str) -> Result<Option<(RaidSuperblock, Arc<Entry>)>, Refusal> {
     let at_once = |errno| Refusal { errno, at_once: true };
     let later = |errno| Refusal { errno, at_once: false };

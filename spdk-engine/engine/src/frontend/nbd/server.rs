@@ -125,8 +125,8 @@ async fn accept(app: App, mut listener: Box<dyn Listener>, exports: Rc<Exports>,
     let watched = Watched::new(&core, listener.raw());
     for number in 0.. {
         let stream = listener::accept(&core, KIND, &watched, || listener.accept()).await;
-        // Capture the exports now, so that a name that is reassigned during the handshake does not lead to a different
-        // bdev.
+        // Capture the exports now. If an export is replaced during the handshake, the client must not get a different
+        // bdev than the one that was announced to it.
         let known = exports.borrow().values().map(|export| (export.offer(), Rc::downgrade(export))).unzip();
         let tls = tls.as_ref().map(|tls| Rc::clone(&tls.borrow()));
         let served = connection(app.clone(), stream, known, tls, number);

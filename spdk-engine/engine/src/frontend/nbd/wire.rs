@@ -1,4 +1,5 @@
-//! Big-endian fields, and the requests and replies of the transmission phase. No I/O; no input panics.
+//! Big-endian fields, and the requests and replies of the transmission phase. This module performs no I/O and does not
+//! panic on any input.
 
 use nvme_wire::Status;
 

@@ -20,8 +20,8 @@ const NOTICE_NS: Nanos = 10 * NANOS_PER_S;
 const POLL_NS: Nanos = 10 * NANOS_PER_MS;
 /// Time to wait for the ID of a removed device to be released, which happens when its last user closes it.
 const RELEASE_NS: Nanos = 2 * NANOS_PER_S;
-/// A request never fails because of this timeout. But Linux 6.12 notices the crash of a server that held all tags of a
-/// queue only when it expires.
+/// A request never fails because of this timeout. It is short because Linux 6.12 does not notice the crash of a server
+/// that held all tags of a queue until the timeout expires.
 const IO_TIMEOUT_MS: &str = "1000";
 
 /// A handle to the ublk driver.

@@ -61,7 +61,7 @@ struct Disk {
 #[serde(deny_unknown_fields)]
 struct CreateTarget {
     cpumask: Option<String>,
-    /// Selects one of two copy modes in SPDK. Ignored, because this engine has only one.
+    /// Disables ublk's user copy feature in SPDK. Ignored, because this engine always uses that feature.
     #[serde(default, rename = "disable_user_copy")]
     _disable_user_copy: bool,
 }

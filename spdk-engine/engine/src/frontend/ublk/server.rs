@@ -1,10 +1,12 @@
 //! The queues of one device, on the core of its port.
 //!
-//! *Flow.* The ring is polled in each iteration while it has traffic, and watched otherwise → port → the results of an
-//! iteration are committed in one system call, which also fetches the next requests.
+//! *Flow.* Requests arrive on an io_uring, which is polled in each iteration while it has traffic, and watched
+//! otherwise. The port executes them. The results of an iteration are committed in one system call, which also fetches
+//! the next requests.
 //!
-//! *Invariants.* Each tag is either being fetched or open. The kernel cannot stop a device that has open requests, so
-//! call [`refuse`] before stopping it, and [`close`] afterwards.
+//! *Invariants.* Each tag either has a pending fetch or an open request, which is one that was fetched and not yet
+//! completed. The kernel cannot stop a device that has open requests, so call [`refuse`] before stopping it, and
+//! [`close`] afterwards.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

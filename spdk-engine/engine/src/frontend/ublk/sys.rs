@@ -29,8 +29,8 @@ impl Control {
         Ok(Self { core: core.clone(), file: File::options().read(true).write(true).open("/dev/ublk-control")? })
     }
 
-    /// Sends one command for device `id`, and returns `payload` as the driver left it. The driver blocks on a kernel
-    /// thread, which is interrupted after `limit_ns`.
+    /// Sends one command for device `id`, and returns `payload` as the driver left it. The command may block a kernel
+    /// worker thread, but not the reactor. It is interrupted after `limit_ns`.
     pub async fn command<T: FromBytes + IntoBytes + Copy>(
         &self,
         (op, id, data): (u32, u32, u64),
@@ -46,7 +46,8 @@ impl Control {
         let fields = ControlCommand { id, queue: u16::MAX, bytes, address, data, reserved: 0 };
         command[..size_of::<ControlCommand>()].copy_from_slice(fields.as_bytes());
         let entry = opcode::UringCmd80::new(Fd(self.file.as_raw_fd()), op).cmd(command).build();
-        // SAFETY: the only address in the entry is the payload's, which stays until the completion and for which any bytes are valid.
+        // SAFETY: the only address in the entry is that of the payload. The payload stays allocated until the
+        // completion, and any bit pattern is valid for its type.
         unsafe { ring.submission().push(&entry) }.map_err(io::Error::other)?;
         ring.submit()?;
         let watched = Watched::new(&self.core, ring.as_raw_fd());

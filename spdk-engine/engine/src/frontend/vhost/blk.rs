@@ -62,7 +62,8 @@ pub fn config(shape: &Shape, sectors: u64) -> [u8; 256] {
     put(24, &[blocks_at_once.ilog2() as u8]);
     put(26, &(blocks_at_once as u16).to_le_bytes());
     put(34, &QUEUES_MAX.to_le_bytes());
-    // Discards: sectors, ranges, alignment. Zeroes: sectors, ranges, whether they may leave holes.
+    // The fields are max_discard_sectors, max_discard_seg, discard_sector_alignment, max_write_zeroes_sectors,
+    // max_write_zeroes_seg and write_zeroes_may_unmap.
     let alignment = shape.block_size / SECTOR_BYTES as u32;
     put(36, [CLEAR_SECTORS_MAX, 1, alignment, CLEAR_SECTORS_MAX, 1, 1].map(U32::new).as_bytes());
     space

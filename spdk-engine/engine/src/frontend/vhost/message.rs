@@ -1,5 +1,5 @@
-//! The messages of vhost-user that a block device needs (QEMU's `docs/interop/vhost-user`), in the machine's byte order. No I/O; no
-//! input panics.
+//! The messages of vhost-user that a block device needs (QEMU's `docs/interop/vhost-user`), in the machine's byte
+//! order. This module performs no I/O and does not panic on any input.
 
 use std::fs::File;
 

@@ -4,10 +4,10 @@
 //! *Flow.* A controller listens → `session` handles the peer's `message`s on the control core → each `ring` runs on the
 //! core of the disk's port, parses requests with `blk`, and logs them in `inflight` for the next process.
 //!
-//! *Invariants.* A controller serves one peer at a time, and the next one waits. A connection becomes the peer with its
-//! first complete message, so idle connections block no other. A controller outlives its device ([`crate::frontend`]).
-//! The guest is not trusted. Any process that can reach the socket is trusted: it may use the disk, and could crash the
-//! engine by truncating memory that it has shared.
+//! *Invariants.* A controller serves one peer at a time, and the next one waits. A connection becomes the peer only
+//! when it has sent a complete message, so an idle connection cannot block others. A controller outlives its device
+//! ([`crate::frontend`]). The guest is not trusted. Any process that can reach the socket is trusted: it may use the
+//! disk, and could crash the engine by truncating memory that it has shared.
 
 mod blk;
 mod inflight;
@@ -251,7 +251,7 @@ impl Controller {
 async fn delete(app: &App, controller: &Rc<Controller>) -> RpcResult {
     controller.is_ending.set(true);
     controller.changed.wake();
-    // Bounded by the deadline of a ring's stop.
+    // This wait is bounded because stopping a ring has a timeout.
     controller.changed.until(|| controller.has_ended.get()).await;
     let closed = controller.device_handle.close().await;
     app.module(Controllers::default).0.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, controller));

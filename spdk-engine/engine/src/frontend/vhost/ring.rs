@@ -1,10 +1,11 @@
 //! One running virtqueue, on the core of its disk's port.
 //!
-//! *Flow.* A kick, or the end of a poll iteration with completions → take the available requests → port → status, used
-//! ring → one interrupt per iteration. An idle ring uses no CPU.
+//! *Flow.* The available requests are taken after a kick, and at the end of a poll iteration that had completions. The
+//! port executes them. Each completed request gets its status and is added to the used ring, and the guest gets at most
+//! one interrupt per iteration. An idle ring uses no CPU.
 //!
-//! *Invariants.* A head is open at most once, which bounds the number of requests. After [`stop`], guest memory is not
-//! accessed.
+//! *Invariants.* Each head descriptor has at most one outstanding request, which bounds the number of requests. After
+//! [`stop`], guest memory is not accessed.
 //!
 //! *Failures.* If the driver violates the protocol, the ring takes no more requests until it is restarted, as after a
 //! reset.
@@ -34,7 +35,7 @@ use crate::reactor::{Core, OnReady, WatchId};
 
 /// Maximum number of requests taken before other work on the core runs.
 const BATCH: usize = 64;
-/// Time that a stop waits for requests that no later start could resubmit.
+/// Time that [`stop`] waits for outstanding requests if the ring has no in-flight log from which to resubmit them.
 const STOP_NS: Nanos = 30 * NANOS_PER_S;
 
 type Fault = Box<dyn Error>;

@@ -268,8 +268,8 @@ impl Session {
     }
 }
 
-/// Returns the socket once a complete or malformed message can be read from it. The message stays unread, so that a pending connection
-/// cannot pass descriptors to this process.
+/// Returns the socket once a complete or malformed message can be read from it. The message stays unread, so that a
+/// pending connection cannot pass descriptors to this process.
 pub async fn first_message(core: &Core, socket: UnixStream) -> io::Result<UnixStream> {
     let mut bytes = [0; size_of::<Header>() + BODY_BYTES_MAX];
     let peek = || {

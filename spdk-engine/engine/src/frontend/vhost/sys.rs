@@ -71,7 +71,8 @@ pub fn map(file: File, offset: u64, bytes: u64, address: u64) -> io::Result<Gues
 
 /// Copies a buffer into guest memory. Returns false if the range is not mapped.
 pub fn copy_to_guest(memory: &GuestMemoryMmap, to: GuestAddress, data: &BufSlice) -> bool {
-    // SAFETY: the handle keeps the bytes alive for this call, and like all its users this one reaches them by raw copies only.
+    // SAFETY: `data` keeps the bytes alive for this call. Like all other users of the buffer, this function accesses
+    // them only through raw copies.
     let from = unsafe { VolatileSlice::new(data.as_mut_ptr(), data.len()) };
     let mut done = 0;
     memory.get_slices(to, data.len()).all(|place| {

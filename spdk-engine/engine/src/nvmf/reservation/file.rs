@@ -53,7 +53,8 @@ pub fn store(path: &Path, device: Uuid, state: &Reservations) -> io::Result<()> 
         registrants: state.registrants.clone(),
     };
     let beside = path.with_added_extension("new");
-    // A file that an interrupted attempt has left would keep its mode and owner. If it cannot be removed, the open fails.
+    // Remove any temporary file of an interrupted attempt, because reusing it would keep its mode and owner. If it
+    // cannot be removed, the open fails.
     let _ = fs::remove_file(&beside);
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(&serde_json::to_vec(&stored)?)?;

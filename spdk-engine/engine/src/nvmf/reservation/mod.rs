@@ -1,16 +1,16 @@
 //! NVMe reservations, which let hosts that share a namespace fence each other.
 //!
-//! *Flow.* A command goes from its data core to the namespace's [`ReservationManager`] on the control core: `rules` → `file` →
-//! every data core → notifications → completion. Data cores check I/O against their own copy of the state.
+//! *Flow.* A command goes from its data core to the namespace's [`ReservationManager`] on the control core: `rules` →
+//! `file` → every data core → notifications → completion. Data cores check I/O against their own copy of the state.
 //!
 //! *Invariants.* Each namespace has one change in progress at a time. Before the command completes, the change is
 //! durable (if it persists) and known to every core. Preempt and Abort also waits for all commands that the preempted
 //! hosts had started. A device that other processes may serve supports reservations only if they are stored
 //! [`outside`], because those processes would not see them otherwise.
 //!
-//! *Failures.* A change that cannot be stored in time fails and is not applied, but may take effect after a restart. An
-//! externally stored change stays proposed and blocks other changes. It takes effect when it is confirmed, without
-//! notifications.
+//! *Failures.* A change that cannot be stored in time fails and is not applied, but may take effect after a restart. If
+//! the external store does not confirm a change in time, the change stays proposed and blocks other changes. A late
+//! confirmation applies it, but hosts get no notifications.
 
 mod file;
 mod inbox;

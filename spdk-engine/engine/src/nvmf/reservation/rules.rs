@@ -1,7 +1,7 @@
 //! The registrants and reservation holder of a namespace: the rules of Base 2.0, 8.19, as a value type without I/O.
 //!
-//! *Invariants.* The holder is a registrant. With an All Registrants type, any one of them represents all. A host is
-//! registered at most once. A rejected request changes nothing.
+//! *Invariants.* The holder is a registrant. With an All Registrants type, every registrant is a holder, and `held`
+//! names an arbitrary one. A host is registered at most once. A rejected request changes nothing.
 
 use nvme_wire::IoCommand;
 use nvme_wire::Status;

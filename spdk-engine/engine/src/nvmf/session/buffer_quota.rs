@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use addax_hugepages::BufPool;
 
-/// Fixed-point value for all buffers of one size, and a host's quota of it.
+/// Usage is a fixed-point fraction. `WHOLE` represents all buffers of one size class, and a host may use `HOST_QUOTA`.
 const WHOLE: u32 = 1 << 24;
 const HOST_QUOTA: u32 = WHOLE / 4;
 
@@ -17,7 +17,7 @@ const HOST_QUOTA: u32 = WHOLE / 4;
 #[derive(Debug, Clone, Default)]
 pub struct BufferQuota(Arc<AtomicU32>);
 
-/// One connection's quota usage. Without an account, it is unlimited.
+/// One connection's quota usage. It is unlimited if `quota` is `None`.
 #[derive(Debug, Default)]
 pub(super) struct QuotaUsage {
     quota: Option<BufferQuota>,

@@ -159,7 +159,7 @@ struct Payload {
     slot: u16,
     /// Padding still to be skipped.
     skip: u32,
-    /// Offset in the command's data of the PDU's data, and its length.
+    /// Offset and length of the PDU's payload within the command's data.
     start: u32,
     len: u32,
     /// Bytes received of it.
@@ -177,7 +177,7 @@ pub struct Session {
     output: Output,
     payload: Option<Payload>,
     slots: Slots,
-    /// Bytes of the current receive target that are in a command's buffer.
+    /// Number of bytes that the current receive may write directly into a command's buffer.
     direct: usize,
     /// Number of commands whose R2T data has not fully arrived.
     receiving: u32,
@@ -188,7 +188,8 @@ pub struct Session {
     muted: bool,
     /// Number of commands that an unauthenticated peer may still send.
     unauthenticated: Option<u8>,
-    /// The last command, if it is the first half of a fused pair. `first_failed` is set if it was one and has failed.
+    /// The most recent command, if it is the first half of a fused pair. If that half fails before the second arrives,
+    /// this is cleared and `first_failed` is set.
     lone: Option<u16>,
     first_failed: bool,
     /// One of the three fields above is set, so the next command cannot take the fast path.
@@ -521,8 +522,8 @@ impl Session {
         Ok(())
     }
 
-    /// Allocates a buffer outside the pool for an unauthenticated connection or an admin queue, which any peer can
-    /// obtain through discovery.
+    /// Allocates a buffer outside the pool for an unauthenticated connection or an admin queue. Admin queues do not use
+    /// the pool because any peer can open one to the discovery subsystem.
     #[cold]
     fn take_unpooled(&mut self, index: u16, length: u32) {
         let to_host = self.slots.get(index).direction == Direction::ControllerToHost;

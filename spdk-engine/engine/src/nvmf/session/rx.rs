@@ -53,8 +53,9 @@ impl Input {
         self.head = self.tail;
     }
 
-    /// Consumes `to` bytes and returns those from `from` on: shared with the buffer, or copied when too many buffers are held
-    /// already. Shared bytes cannot be borrowed again, which is why they do not stay unread.
+    /// Consumes `to` unread bytes and returns the range `from..to` of them. The result shares the input buffer, or is
+    /// copied if too many buffers are already pinned. The bytes must be consumed here because [`Self::unread`] cannot
+    /// borrow shared bytes.
     pub fn part(&mut self, from: usize, to: usize, pool: &BufPool) -> BufSlice {
         let (from, to) = (self.head + from, self.head + to);
         self.head = to;

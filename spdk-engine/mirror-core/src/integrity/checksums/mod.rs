@@ -1,14 +1,15 @@
 //! In-memory table of the expected checksums of the volume's blocks.
 //!
 //! The table performs no I/O. It holds a *page* of checksums for some regions. The page of an active region (see
-//! [`crate::wib`]) exists only in memory, and is saved before the region's bit is cleared. Pages of other regions are
-//! loaded when the region is read, and a bounded number of them are cached.
+//! [`crate::bitmap`]) exists only in memory, and is saved before the region's bit is cleared. Pages of other regions
+//! are loaded when the region is read, and a bounded number of them are cached.
 //! ```text
 //! absent ──read──▶ unread ──page found, or none──▶ loaded, cold ──evicted──▶ absent
 //!    │               │                                  │
-//!    └──first write──┴─────────▶ active ◀───────────────┘   unwritten entries are *untouched*: the on-disk value applies
+//!    └──first write──┴─────────▶ active ◀───────────────┘   unwritten entries are *untouched*: the disk has them
 //! ```
-//! A write therefore never loads a page. Untouched entries are filled in when they are read or when the region cools.
+//! A write therefore never loads a page. Untouched entries are loaded from disk when a read needs them, or before the
+//! page is saved.
 //!
 //! *Invariants.* A checksum either matches the data of every in-sync replica or is unknown. A range with an in-flight
 //! write is never queried (rule 3). A partially written checksum block is unknown, and unknown blocks are not verified.
@@ -69,7 +70,8 @@ enum Values {
 struct Page {
     region: u32,
     values: Values,
-    /// Generation that an on-disk page must have to supply the untouched entries, or `None` if there are none.
+    /// The untouched entries may be loaded only from an on-disk page with this generation. `None` if no entry is
+    /// untouched.
     base: Option<Stamp>,
     live: bool,
     /// A load is queued or in flight.
@@ -84,7 +86,8 @@ pub(crate) struct Sums {
     pub(crate) options: SumOptions,
     pub(crate) area: SumsArea,
     tag: u32,
-    /// Base-2 logarithm of the blocks per checksum. `region_shift` is that of the checksums per region.
+    /// Base-2 logarithms of the number of blocks per checksum (`unit_shift`) and of the number of checksums per region
+    /// (`region_shift`).
     unit_shift: u32,
     region_shift: u32,
     /// For each region, its index in `pages` plus one, or 0 if it has no page.
@@ -95,8 +98,8 @@ pub(crate) struct Sums {
     cold: u32,
     hand: usize,
     wanted: VecDeque<u32>,
-    /// Regions for which a disk may have a page with the current generation. The set is complete for active regions,
-    /// because their generations belong to this engine, so only this table can have produced such a page.
+    /// Regions for which a disk may have a page with the current generation. The set is complete for active regions:
+    /// this engine assigned their generations, so no other engine can have written such a page.
     paged: RegionBits,
 }
 
@@ -379,7 +382,8 @@ impl Sums {
         let page = self.page(region)?;
         let id = PageId { region, stamp, tag: self.tag };
         match &page.values {
-            // This is almost always a fully deallocated region, which is not worth a write.
+            // A region with one value throughout is almost always fully deallocated. Its page is written only if it
+            // must replace an earlier page of the same generation.
             Values::Same(_) if !self.paged.contains(region) => None,
             Values::Same(same) => {
                 let same = if *same == UNTOUCHED { UNKNOWN } else { *same };

@@ -67,8 +67,8 @@ impl Mirror {
                     return None; // The slow path loads their checksum pages.
                 }
             } else {
-                // This is the last check, because it counts the write if it succeeds, and there is no fallback after
-                // that.
+                // `begin_write` must be the last check. If it succeeds, it has counted the write, and the command can
+                // no longer fall back to the slow path.
                 marked = wib.begin_write(regions, now);
                 if !marked {
                     return None;

@@ -3,8 +3,9 @@
 //! Each range in the table belongs to a read, a write or a copy. A range waits for every *earlier* range that it
 //! conflicts with, so locks are granted in arrival order and cannot deadlock. The one exception is that copies overtake
 //! host commands that are themselves waiting. Such a command may depend on the copy (a rebuild while the volume is
-//! frozen, or a resync). A copy visits each block once, so it cannot starve hosts. It waits only for running commands,
-//! which wait for no range. In the table, each row is a later range and each column is an earlier one.
+//! frozen, or a resync). Copies visit each block once, so they cannot starve hosts. Copies and resyncs wait for a host
+//! command only if it is already running, and a running command waits for no lock. The following table shows whether a
+//! later range (row) waits for an earlier one (column).
 //!
 //! | | Read | Copy | Resync | Write | Settled |
 //! |---|---|---|---|---|---|
@@ -84,7 +85,7 @@ struct Range<T> {
     held: Held,
     blockers: u32,
     /// Another range has overlapped this one at some time.
-    met: bool,
+    overlapped: bool,
     owner: T,
 }
 
@@ -128,7 +129,7 @@ pub struct RangeLocks<T> {
     /// Position in `ranges` of each slot.
     positions: Vec<u32>,
     free: Vec<u32>,
-    crowd: RangeFilter,
+    range_filter: RangeFilter,
     next_seq: u64,
     /// Ranges granted by one release, to be sorted by arrival.
     fresh: Vec<(u64, T)>,
@@ -144,7 +145,7 @@ impl<T: Copy> RangeLocks<T> {
             ranges: Vec::with_capacity(capacity),
             positions: Vec::with_capacity(capacity),
             free: Vec::with_capacity(capacity),
-            crowd: RangeFilter::new(granule_shift),
+            range_filter: RangeFilter::new(granule_shift),
             next_seq: 0,
             fresh: Vec::new(),
             ignore: Ignore::default(),
@@ -161,7 +162,7 @@ impl<T: Copy> RangeLocks<T> {
     pub fn acquire(&mut self, start: u64, end: u64, kind: LockKind, owner: T) -> (LockKey, bool) {
         let held = Held::from(kind);
         // Checked before the insertion, or the range would conflict with itself.
-        let blockers = if self.crowd.is_free(start, end) { None } else { self.count_blockers(start, end, held) };
+        let blockers = if self.range_filter.is_free(start, end) { None } else { self.count_blockers(start, end, held) };
         let key = self.insert(start, end, held, blockers, owner);
         (key, blockers.is_none_or(|count| count == 0))
     }
@@ -177,7 +178,7 @@ impl<T: Copy> RangeLocks<T> {
     #[must_use]
     #[inline(always)]
     pub fn is_free(&self, start: u64, end: u64) -> bool {
-        self.crowd.is_free(start, end) || self.overlaps_none(start, end)
+        self.range_filter.is_free(start, end) || self.overlaps_none(start, end)
     }
 
     /// Scans all ranges. The filter gives a false positive for one in 60 random writes at queue depth 32, and a scan is
@@ -191,7 +192,7 @@ impl<T: Copy> RangeLocks<T> {
     #[must_use]
     #[inline(always)]
     pub fn is_alone(&self, key: LockKey) -> bool {
-        self.position(key).is_some_and(|at| !self.ranges[at].met)
+        self.position(key).is_some_and(|at| !self.ranges[at].overlapped)
     }
 
     #[inline(always)]
@@ -209,7 +210,7 @@ impl<T: Copy> RangeLocks<T> {
         };
         let seq = self.next_seq;
         self.next_seq += 1;
-        self.crowd.add(start, end);
+        self.range_filter.add(start, end);
         self.ranges.push(Range {
             seq,
             slot,
@@ -217,7 +218,7 @@ impl<T: Copy> RangeLocks<T> {
             end,
             held,
             blockers: blockers.unwrap_or(0),
-            met: blockers.is_some(),
+            overlapped: blockers.is_some(),
             owner,
         });
         LockKey { seq, slot }
@@ -230,7 +231,7 @@ impl<T: Copy> RangeLocks<T> {
             self.positions[moved.slot as usize] = position as u32;
         }
         self.free.push(gone.slot);
-        self.crowd.remove(gone.start, gone.end);
+        self.range_filter.remove(gone.start, gone.end);
         gone
     }
 
@@ -239,7 +240,7 @@ impl<T: Copy> RangeLocks<T> {
     fn count_blockers(&mut self, start: u64, end: u64, held: Held) -> Option<u32> {
         let mut blockers = None;
         for range in self.ranges.iter_mut().filter(|r| r.overlaps(start, end)) {
-            range.met = true;
+            range.overlapped = true;
             let blockers = blockers.get_or_insert(0);
             if !self.ignore.must_wait(range.held, held) {
                 continue;
@@ -326,12 +327,14 @@ impl<T: Copy> RangeLocks<T> {
         granted.extend(self.fresh.drain(..).map(|(_, owner)| owner));
     }
 
-    /// Unblocks ranges that waited for `before`, except those that also conflict with `after`.
+    /// Unblocks the ranges that waited for `before`, a range that was just released or settled. `after` is its new
+    /// state, or `None` if it was released. Ranges that conflict with the new state keep waiting.
     fn unblock(&mut self, before: Range<T>, after: Option<Held>, granted: &mut Vec<T>) {
         let ignore = self.ignore;
         for range in self.ranges.iter_mut().filter(|r| r.overlaps(before.start, before.end)) {
             // Between a copy and a host command, whichever ran first blocks the other, regardless of arrival order. A
-            // waiting command has been overtaken by all copies, and a running command has no copy ahead of it.
+            // released copy was therefore blocking only commands that are not granted yet, and a command was blocking
+            // copies only if the command was granted.
             let waits_for_it = match (before.held.is_host(), range.held.is_host()) {
                 (false, true) => range.blockers > 0,
                 (true, false) => before.blockers == 0,

@@ -4,8 +4,8 @@
 //! or from zeroes. It reads no data.
 //!
 //! `addax_lvol_copy_difference` copies one batch of the difference between two snapshots to a bdev, and responds once
-//! the data is durable there. The caller drives the copy batch by batch, so it can be resumed at any point and from any
-//! source. The response is delayed as needed to respect the node's rebuild rate limit.
+//! the data is durable there. The caller requests one batch at a time, so copying can be resumed at any point and from
+//! any source. The response is delayed as needed to respect the node's rebuild rate limit.
 //!
 //! `addax_lvol_rebase` makes a snapshot the parent of a volume without changing the volume's contents, even while the
 //! volume is being written. Each call copies a bounded number of clusters and returns how many remain, because the

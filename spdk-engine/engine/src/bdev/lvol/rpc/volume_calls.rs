@@ -41,8 +41,8 @@ struct Preallocate {
     bytes: u64,
 }
 
-/// Writes zeroes to the first bytes of a volume that has no clusters yet. Unlike a thick volume, this also allocates the blocks of
-/// a sparse file or a thin device under the store.
+/// Writes zeroes to the first bytes of a volume that has no clusters yet. Thick provisioning only reserves clusters,
+/// whereas these writes also allocate the blocks of a sparse file or a thin device under the lvstore.
 async fn preallocate(app: &App, params: Option<Value>) -> RpcResult {
     let Preallocate { name, bytes } = decode(params, decode_failed)?;
     let lvols = Lvols::of(app);
@@ -68,7 +68,8 @@ fn bytes_of(mib: u64) -> Result<u64, i32> {
     mib.checked_mul(MIB).ok_or(libc::ENOSPC)
 }
 
-/// Applies the volumes that an operation created or changed, and returns the bdev name of the first as the RPC result.
+/// Registers or updates the bdevs of the volumes that an operation created or changed, and returns the bdev name of the
+/// first as the RPC result.
 pub(super) fn apply_volumes(lvols: &Lvols, store: &Rc<LvolStore>, volumes: Vec<NewVolume>) -> Value {
     let mut names = Vec::new();
     for new in volumes {

@@ -27,7 +27,7 @@ impl Departures {
             ),
             R::Lost => (
                 FailureCause::ConnectionLost,
-                "the connection to the replica was lost and did not return in time".to_owned(),
+                "the engine lost its connection to the replica and could not reconnect in time".to_owned(),
             ),
             R::WriteFailed(error) | R::CopyFailed(error) => {
                 (FailureCause::IoError, format!("a write to the replica failed: {error}"))

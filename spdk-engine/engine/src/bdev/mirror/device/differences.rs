@@ -1,10 +1,11 @@
-//! Copies onto a leg whose disk is full (rule 27).
+//! Copying data to a leg whose disk is full (rule 27).
 //!
 //! A resync writes whole windows, although most blocks are already equal. Those blocks may lie in a snapshot or in a hole of a
-//! sparse file, where writing them needs space. After a copy has failed for lack of space, the window is therefore read from the
-//! leg, and only the blocks that differ are written, each by itself.
+//! sparse file, where writing them needs space. After writing a window has failed for lack of space, the window is
+//! therefore read from the leg, and only the blocks that differ are written, each by itself.
 //!
-//! *Invariants.* Nothing is written once the mirror state machine has given up the I/O, which it does when the session is lost.
+//! *Invariants.* Nothing is written once the mirror state machine has stopped tracking the I/O, which happens when the
+//! leg's session is lost.
 
 use std::rc::Rc;
 
@@ -49,7 +50,7 @@ impl Device {
             let block = smallvec::smallvec![data.slice(index * size..(index + 1) * size)];
             awaited::try_run(core, &channel, IoOp::Write { fua: false }, (lba + index as u64, 1), block)
         });
-        // Any other failure matters more than the lack of space.
+        // If the writes failed for different reasons, report an error other than Capacity Exceeded.
         let failures = join_all(writes).await.into_iter().filter_map(Result::err);
         failures.min_by_key(|status| status.is(Status::CAPACITY_EXCEEDED)).map_or(Ok(()), Err)
     }

@@ -3,12 +3,12 @@
 //! A [`Port`] is a leg's channel together with its completion sink. An I/O's tag is the state machine's own I/O ID, so
 //! no lookup table is needed. Common I/O takes the fast path (`mirror_core::Core::submit_fast`): it is submitted to all
 //! its legs in one step, and completions are counted without an action list. All other I/O goes through
-//! [`Device::input_at`]. All commands of a poll iteration are decided before the first is submitted, because copying
-//! data in between would evict the state machine's tables from the CPU cache.
+//! [`Device::input_at`]. The state machine accepts all commands of a poll iteration and selects their legs before the
+//! first is submitted, because copying data in between would evict the state machine's tables from the CPU cache.
 //!
-//! *Invariants.* Decided I/O is submitted before any later action of the state machine, and before a leg is reset. A
-//! port lives as long as its leg exists or it has I/O in flight. No I/O completes before its submit call returns, so
-//! the tables may stay borrowed during that call.
+//! *Invariants.* I/O accepted on the fast path is submitted before any later action of the state machine, and before a
+//! leg is reset. A port lives as long as its leg exists or it has I/O in flight. No I/O completes before its submit
+//! call returns, so the tables may stay borrowed during that call.
 //!
 //! *Failures.* Late and failed completions are handled in [`super`].
 

@@ -22,8 +22,9 @@ use crate::reactor::Core;
 /// The process-wide rebuild rate limit. See the module documentation.
 #[derive(Debug, Default)]
 pub struct RebuildLimit {
-    /// Limit from the command line in bytes per second. The next field is the limit set by RPC. 0 means unlimited.
+    /// Limit from the command line in bytes per second. 0 means unlimited.
     given: u64,
+    /// Limit set by RPC in bytes per second. 0 means unlimited.
     requested: AtomicU64,
     rebuilding: AtomicU64,
 }
@@ -47,7 +48,8 @@ impl RebuildLimit {
         [self.given, self.requested.load(Ordering::Relaxed)].into_iter().filter(|limit| *limit > 0).min()
     }
 
-    /// Returns the minimum time in nanoseconds that an additional copy operation on this node must take for `bytes`.
+    /// Returns the minimum time in nanoseconds for copying `bytes` outside a mirror. The caller gets the share that one
+    /// more rebuilding mirror would get.
     #[must_use]
     pub fn time_for(&self, bytes: u64) -> u64 {
         let sharing = self.rebuilding.load(Ordering::Relaxed).saturating_add(1);

@@ -98,8 +98,9 @@ struct Leg {
     replica: String,
     chans: LegChans,
     state: LegState,
-    /// Boot ID of the replica (rule 1). `next_instance` is the one that the next session will find, if it differs.
+    /// Boot ID of the replica (rule 1).
     instance: String,
+    /// Boot ID that the replica will have in the next session, if it differs from the current one.
     next_instance: Option<String>,
     copied: u64,
     /// Whether the session was ended because the leg did not complete I/O.
@@ -302,8 +303,8 @@ impl Device {
         }
     }
 
-    /// Adds a connected replica as a rebuild target. It gets the first free leg number from `first` on, so that numbers
-    /// are not reused soon. Returns false if all numbers are in use.
+    /// Adds a connected replica as a rebuild target. The search for a free leg number starts at `first`, which the
+    /// caller advances on each call so that numbers are not reused soon. Returns false if all numbers are in use.
     pub fn add_leg(
         self: &Rc<Self>,
         core: &Core,
@@ -325,7 +326,7 @@ impl Device {
         true
     }
 
-    /// Sets the boot ID that the next session of a replica's leg will find. If it differs from the current one,
+    /// Sets the boot ID that a replica will have when its leg reconnects. If it differs from the current one,
     /// unflushed writes are lost (rule 1). Returns false if the replica has no leg.
     pub fn set_instance(self: &Rc<Self>, core: &Core, replica: &str, instance: &str) -> bool {
         let found = {
@@ -855,8 +856,8 @@ impl Device {
         }
         let (leg, io, result) = (run.leg, run.io, leg_result(status));
         if result == Err(LegError::Gone) && !status.is(Status::HOST_PATHING_ERROR) {
-            // The target returned this error on a live session. End the untrusted session, so that its loss and its
-            // replacement are reported and the mirror does not wait for the leg in vain.
+            // The target returned this error on a live session. The state machine now treats the leg as gone and waits
+            // for it to reconnect, so reset the session to make that happen.
             self.reset_leg(core, leg);
         }
         match (run.part, result) {

@@ -47,8 +47,9 @@ const PROGRESS_STEPS: u64 = 50;
 /// Detected corruption and the state of the latest scrub.
 #[derive(Default)]
 pub(super) struct Findings {
-    /// Name of the latest scrub. `should_sleep` is set if it ran to completion.
+    /// Name of the latest scrub.
     scrub: String,
+    /// Whether the latest scrub ran to completion.
     finished: bool,
     last_reported: u64,
     /// Whether some corruption could not be repaired.
@@ -209,7 +210,7 @@ impl Device {
         self.event(core, |name| Event::Corruption { name, range: place });
     }
 
-    /// What is known of the volume's integrity, for RPC answers.
+    /// Describes the volume's integrity for RPC responses.
     pub(super) fn describe_integrity(&self, status: &mirror_core::Status) -> MirrorIntegrity {
         let block = u64::from(self.block_size);
         let found = |found: mirror_core::Found| ScrubResults {

@@ -71,7 +71,7 @@ pub struct Ctrl {
     pub(super) bdevs: RefCell<BTreeMap<u32, Arc<NvmeBdev>>>,
     wake: RefCell<Option<oneshot::Sender<()>>>,
     waiters: RefCell<Vec<oneshot::Sender<bool>>>,
-    /// Whether I/O currently fails, including on cores that request a queue now.
+    /// Whether I/O fails instead of waiting for a session. This also applies to cores that request a queue later.
     failing: Cell<bool>,
     /// The last session that was put to use.
     restored: Cell<u64>,
