@@ -109,12 +109,12 @@ pub fn append(archive: &mut tar::Builder<impl Write>, name: &str, bytes: &[u8]) 
 /// Packs the files into a size-limited archive. A file that is too long is truncated to its end and named `<name>.end`.
 /// For a missing file, `<name>.missing` holds the reason.
 pub(crate) fn pack(files: &Files) -> io::Result<Vec<u8>> {
-    for most in (0..12).map(|step| LOG_BYTES as usize >> (2 * step)) {
+    for limit in (0..12).map(|step| LOG_BYTES as usize >> (2 * step)) {
         let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
         for (name, content) in files {
             match content {
-                Ok(bytes) if bytes.len() > most => {
-                    append(&mut archive, &format!("{name}.end"), &bytes[bytes.len() - most..])?
+                Ok(bytes) if bytes.len() > limit => {
+                    append(&mut archive, &format!("{name}.end"), &bytes[bytes.len() - limit..])?
                 }
                 Ok(bytes) => append(&mut archive, name, bytes)?,
                 Err(why) => append(&mut archive, &format!("{name}.missing"), why.as_bytes())?,

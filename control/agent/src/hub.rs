@@ -7,8 +7,8 @@
 //! for being slow. It sees the latest state of each object, and intermediate changes may be coalesced. Changes are
 //! delivered in order.
 //!
-//! *Failures.* The last [`DELETIONS_MAX`] deletions are retained. A watcher that is further behind gets [`Behind`] and must
-//! restart its watch.
+//! *Failures.* The last [`DELETIONS_MAX`] deletions are retained. A watcher that is further behind gets [`Behind`] and
+//! must restart its watch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -84,19 +84,17 @@ impl Hub {
     }
 
     fn change(&self, key: Key, object: Object, gone: bool) {
-        let version = {
-            let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-            match table.entries.get(&key) {
-                Some(entry) if entry.object == object => return,
-                None if gone => return,
-                _ => {}
-            }
-            table.version += 1;
-            let version = table.version;
-            table.entries.insert(key, Entry { version, object, gone });
-            table.prune_deletions();
-            version
-        };
+        let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        match table.entries.get(&key) {
+            Some(entry) if entry.object == object => return,
+            None if gone => return,
+            _ => {}
+        }
+        table.version += 1;
+        let version = table.version;
+        table.entries.insert(key, Entry { version, object, gone });
+        table.prune_deletions();
+        // Published under the lock, so that concurrent changes cannot make the version go backwards.
         self.version.send_replace(version);
     }
 

@@ -5,8 +5,7 @@
 //! call, and removed once it is no longer needed. The bundled data plane reads the files before the call returns.
 //! Upstream SPDK reads them for every connection and counts references to them.
 //!
-//! *Invariants.* Keys never appear in logs, errors, process arguments or RPC parameters. Only the owner can access key
-//! files.
+//! *Invariants.* Keys never appear in logs, errors, process arguments or RPC parameters. Key files have mode 0600.
 //!
 //! *Failures.* Files left by a cancelled call are removed the next time the agent connects to the data plane.
 
@@ -196,12 +195,12 @@ impl Plane {
         keys: &Keys,
         deadline: Duration,
     ) -> Result<Value, AgentError> {
-        let mut loans = Vec::new();
+        let mut guards = Vec::new();
         let call = async {
             for (parameter, key) in keys.by_parameter() {
                 let name = format!("{PREFIX}{}", Uuid::new_v4().simple());
                 self.lent.lock().insert(name.clone());
-                loans.push(KeyGuard { lent: &self.lent, name: name.clone() });
+                guards.push(KeyGuard { lent: &self.lent, name: name.clone() });
                 self.add_key(&name, key.clone()).await?;
                 params[parameter] = name.into();
             }
@@ -209,11 +208,11 @@ impl Plane {
         };
         let answer = call.await;
         if self.is_own() {
-            for loan in &loans {
-                self.remove_key(&loan.name).await;
+            for guard in &guards {
+                self.remove_key(&guard.name).await;
             }
-        } else if !loans.is_empty() {
-            drop(loans);
+        } else if !guards.is_empty() {
+            drop(guards);
             self.sweep_keys().await;
         }
         answer
@@ -257,8 +256,8 @@ impl Plane {
             own.filter_map(|path| Some(path.extension()?.to_str()?.to_owned())).collect::<Vec<_>>()
         };
         let mut names = blocking(list).await.unwrap_or_default();
-        // Check calls in progress before reading the reference counts, so that the counts include every call that has
-        // finished.
+        // Exclude the keys of calls in progress before reading the reference counts. In the opposite order, a call
+        // could finish in between, and the outdated count would show its key as unused.
         names.retain(|name| name.starts_with(PREFIX) && !self.lent.lock().contains(name));
         if names.is_empty() {
             return;

@@ -4,8 +4,9 @@
 //! has changed, a disk with a volatile cache may have lost unflushed writes. An agent that sees a new boot ID on the
 //! same machine knows that all earlier processes have ended.
 //!
-//! *Invariants.* Two machines are never mistaken for one: an unknown machine ID matches no ID, not even itself. Agent
-//! state that is moved to another machine therefore proves nothing about processes there.
+//! *Invariants.* Two machines are never mistaken for one: an unknown machine ID matches no ID, not even itself. If the
+//! agent's state is moved to another machine, the new boot ID is therefore not taken as proof that the processes on the
+//! original machine have ended.
 //!
 //! *Failures.* An ID that cannot be read is unknown. With an unknown boot ID, disks with a volatile cache are assumed
 //! to have lost unflushed writes whenever a volume is opened after an unclean shutdown.
@@ -17,7 +18,8 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Machine ID from the firmware. It comes from the kernel rather than from a system image, which many machines may
 /// share.
 const PRODUCT_UUID: &str = "/sys/class/dmi/id/product_uuid";
-/// Maximum length of an ID. A replica's metadata area has space for it plus the ID of one opening of a disk.
+/// Maximum length of an ID. For a remote disk, the agent appends a UUID to the boot ID each time it opens the disk, and
+/// the result must fit into a replica's metadata area.
 const TEXT_BYTES_MAX: usize = 64;
 
 /// One boot of a machine.

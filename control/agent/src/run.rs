@@ -263,10 +263,10 @@ impl Agent {
     /// # Errors
     /// See [`RunError`].
     pub async fn serve(self, shutdown: CancellationToken) -> Result<(), RunError> {
-        let Self { config, listener, services, plane, shutdown: parts } = self;
+        let Self { config, listener, services, plane, shutdown: tasks } = self;
         let (health, health_service) = tonic_health::server::health_reporter();
         health.set_serving::<pb::events_server::EventsServer<Services>>().await;
-        tokio::spawn(publish_health(health, plane, parts.clone()));
+        tokio::spawn(publish_health(health, plane, tasks.clone()));
         let tls = config.tls.as_ref().map(|files| Ok::<_, RunError>(files.read()?.acceptor()?)).transpose()?;
         if tls.is_none() {
             tracing::warn!("the agent serves gRPC without TLS, so every client has full access");
@@ -281,7 +281,8 @@ impl Agent {
             .layer(from_fn_with_state(config.node.clone(), authorize));
         let address = listener.local_addr().unwrap_or(config.listen);
         tracing::info!(node = %config.node, %address, "the agent is up");
-        // Watch streams end with `parts`, a child of this token, so that the connections can drain.
+        // Cancelling `shutdown` also cancels its child `tasks`, which ends the watch streams so that the connections
+        // can drain.
         addax_listener::serve(listener, CONNECTIONS_MAX, &shutdown, |stream, handshake| {
             let (tls, router, shutdown) = (tls.clone(), router.clone(), shutdown.clone());
             let prepare = move |caller: Option<Identity>| {
@@ -299,7 +300,7 @@ impl Agent {
             }
         })
         .await;
-        parts.cancel();
+        tasks.cancel();
         Ok(())
     }
 }
@@ -328,14 +329,14 @@ async fn publish_info(
 /// Applies the rebuild rate limit whenever the limit changes or the data plane restarts.
 pub(crate) async fn limit_rebuilds(mut plane: watch::Receiver<PlaneStatus>, mut limit: watch::Receiver<u64>) {
     loop {
-        let able = plane
+        let target = plane
             .borrow_and_update()
             .plane
             .clone()
             .filter(|plane| plane.has("addax_set_rebuild_limit") && !plane.client.is_closed());
         let bytes_per_second = *limit.borrow_and_update();
-        if let Some(able) = able
-            && let Err(error) = able.client.addax_set_rebuild_limit(bytes_per_second).await
+        if let Some(target) = target
+            && let Err(error) = target.client.addax_set_rebuild_limit(bytes_per_second).await
         {
             tracing::warn!(%error, "cannot set the rebuild rate limit on the data plane");
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -12,8 +12,8 @@
 //! - A local device is probed again immediately before it is written.
 //! - An lvstore that was created elsewhere on a local device is opened only if the spec names its UUID, which confirms
 //!   that no other node uses it.
-//! - If the path no longer leads to the device, the device is reopened through the agent's handle, which may be the
-//!   last reference.
+//! - If the path no longer leads to the device, the device is reopened through the agent's file handle, because that
+//!   handle may be all that keeps a deleted disk file alive.
 //!
 //! *Failures.* On a [`Refusal`], the device is closed, and the operation can be retried.
 
@@ -37,8 +37,8 @@ use crate::supervise::Plane;
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// Metadata pages per 100 clusters. An lvol needs one page, plus one for every thousand clusters.
 const MD_PAGES_PER_100_CLUSTERS: u32 = 10;
-/// Minimum number of metadata pages, capped at the disk's cluster count. Small disks need it because every snapshot of
-/// every replica is an lvol too.
+/// Minimum number of metadata pages. A disk with fewer clusters than this gets one page per cluster. Small disks need
+/// this minimum because every snapshot is an lvol and takes at least one page.
 const MD_PAGES_MIN: u64 = 2048;
 /// Growth limit of a new lvstore, in clusters per metadata page. Growth adds no metadata pages, and one page describes
 /// at most 512 clusters of one lvol.
@@ -135,7 +135,7 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
     let refuse = |reason, message: String, fingerprint: String| {
         UseDecision::Refuse(Refusal { fingerprint, ..NotReady::lasting(reason, message).into() })
     };
-    let is_begun_here = begun(record, device).is_some();
+    let has_pending_format = pending_format(record, device).is_some();
     match seen {
         Seen::Local(Content::Empty) if desired.create => UseDecision::Form { wipe: false },
         Seen::Local(Content::Empty) => refuse(
@@ -155,7 +155,7 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
         ),
         Seen::Local(Content::Blobstore { store: Store::Named(names), fingerprint }) => {
             match decide_lvstore_use(record, device, names.uuid, &names.name, fingerprint) {
-                UseDecision::Open { uuid, name } if begun(record, device) != Some(name.as_str()) => {
+                UseDecision::Open { uuid, name } if pending_format(record, device) != Some(name.as_str()) => {
                     let text = format!(
                         "the device holds the lvstore '{name}' ({uuid}), which is used once it is requested by UUID"
                     );
@@ -164,11 +164,12 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
                         ..NotReady::lasting(DiskReason::LvstoreFound, text).into()
                     })
                 }
-                verdict => verdict,
+                decision => decision,
             }
         }
-        // This agent's format was interrupted. An lvstore that has been in use never looks like this.
-        Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if is_begun_here && desired.create => {
+        // This agent's format was interrupted. Wiping loses no data, because this lvstore has no name yet and therefore
+        // was never used.
+        Seen::Local(Content::Blobstore { store: Store::Unfinished, .. }) if has_pending_format && desired.create => {
             UseDecision::Form { wipe: true }
         }
         Seen::Local(Content::Blobstore { fingerprint, .. }) => refuse(
@@ -190,7 +191,7 @@ fn decide_use(record: &DiskRecord, device: &str, seen: Seen) -> UseDecision {
 
 /// Like [`decide_use`], for a device that holds an lvstore.
 fn decide_lvstore_use(record: &DiskRecord, device: &str, uuid: Uuid, name: &str, fingerprint: String) -> UseDecision {
-    if begun(record, device) == Some(name) || !record.desired.create {
+    if pending_format(record, device) == Some(name) || !record.desired.create {
         return UseDecision::Open { uuid, name: name.to_owned() };
     }
     let text = format!("the device holds the lvstore '{name}' ({uuid}): import it, or erase it");
@@ -198,7 +199,7 @@ fn decide_lvstore_use(record: &DiskRecord, device: &str, uuid: Uuid, name: &str,
 }
 
 /// Returns the name of the lvstore whose creation was started on this device, if any.
-fn begun<'a>(record: &'a DiskRecord, device: &str) -> Option<&'a str> {
+fn pending_format<'a>(record: &'a DiskRecord, device: &str) -> Option<&'a str> {
     record.forming.as_ref().filter(|forming| forming.device == device).map(|forming| forming.lvstore.as_str())
 }
 
@@ -254,7 +255,7 @@ impl Attach<'_> {
         };
         let step = match self.hold(held).await {
             Ok(()) => self.decide(&device).await,
-            // The lock holder may have the device open, so leave it alone.
+            // Return without closing the device, because the disk or agent that holds the lock may be using it.
             Err(refusal) => return (device, Err(refusal)),
         };
         // Close the device only after a persistent error. After a transient one, replicas may still be using it.
@@ -266,8 +267,9 @@ impl Attach<'_> {
         (device, step)
     }
 
-    /// Returns the expected lvstore if the data plane already has it open, for example from before an agent restart. It
-    /// was checked then, and replicas may be using it. Returns `None` if no lvstore is expected or open.
+    /// Returns the expected lvstore if the data plane already has it open, for example from before an agent restart.
+    /// The lvstore was checked when it was opened, and replicas may be using it. Returns `None` if no lvstore is
+    /// expected or open.
     async fn open_already(&self) -> Option<Result<Lvstore, Refusal>> {
         let expected = self.expected_store().ok()??;
         match self.store().await {
@@ -293,8 +295,8 @@ impl Attach<'_> {
         }
     }
 
-    /// Opens the lvstore through `held` if the disk's path no longer refers to the held device. `None` means that
-    /// `held` can be closed.
+    /// Opens the lvstore through `held` if the disk's path no longer refers to the held device. Returns `None` if the
+    /// path is still valid or the held device is no longer usable; the caller may then close `held`.
     async fn reopen_detached(&self, held: &Arc<File>, lvstore: Uuid) -> Option<Result<Step, Refusal>> {
         let ((path, _), file, via) = (self.local()?, held.clone(), health::handle_path(held));
         let is_needed = move || {
@@ -329,7 +331,7 @@ impl Attach<'_> {
         }
         match self.expected_store()? {
             Some(expected) => self.known(expected).await,
-            None => self.unseen(device).await,
+            None => self.inspect_new_disk(device).await,
         }
     }
 
@@ -382,7 +384,7 @@ impl Attach<'_> {
     /// Opens a known disk, which must hold the expected lvstore.
     async fn known(&self, expected: Uuid) -> Result<Step, Refusal> {
         let changed = |what: String, found: Option<Uuid>| {
-            let text = format!("the device holds {what} instead of the lvstore {expected}");
+            let text = format!("expected lvstore {expected}, but the device holds {what}");
             Err(Refusal { found, ..NotReady::lasting(DiskReason::DiskChanged, text).into() })
         };
         let mut name = String::new();
@@ -425,7 +427,7 @@ impl Attach<'_> {
         }
     }
 
-    async fn unseen(&self, device: &str) -> Result<Step, Refusal> {
+    async fn inspect_new_disk(&self, device: &str) -> Result<Step, Refusal> {
         if self.local().is_none() {
             let store = self.open_store().await?;
             let seen = Seen::Remote { store: store.clone(), fingerprint: remote_fingerprint(device) };
@@ -439,7 +441,7 @@ impl Attach<'_> {
         if self.is_open().await? {
             // A format may have completed after an agent restart or a timeout.
             if let Some(store) =
-                self.open_store().await?.filter(|s| begun(self.record, device) == Some(s.name.as_str()))
+                self.open_store().await?.filter(|s| pending_format(self.record, device) == Some(s.name.as_str()))
             {
                 return Ok(Step::Use(store));
             }
@@ -530,8 +532,8 @@ impl Attach<'_> {
             trsvcid: trsvcid.to_string(),
             subnqn: subnqn.clone(),
             hostnqn: addax_api::nqn::disk_host_nqn(self.node, &self.record.desired.name),
-            // Keep the bdev until the target returns, but fail its I/O sooner: a replica that cannot be written blocks
-            // its volume until it is ejected.
+            // Keep the bdev for as long as the target is unreachable, but fail its I/O after a timeout. Otherwise, a
+            // replica on this disk would block writes to its volume until the replica is ejected.
             ctrlr_loss_timeout_sec: -1,
             reconnect_delay_sec: 2,
             fast_io_fail_timeout_sec: 10,
@@ -553,7 +555,9 @@ impl Attach<'_> {
         let device = self.device().await?;
         self.check_device(&device)?;
         match decide_use(self.record, &device, Seen::Local(self.content().await?)) {
-            verdict if begun(self.record, &device).is_some() && verdict == (UseDecision::Form { wipe }) => Ok(()),
+            decision if pending_format(self.record, &device).is_some() && decision == (UseDecision::Form { wipe }) => {
+                Ok(())
+            }
             UseDecision::Refuse(refusal) => Err(refusal),
             _ => Err(NotReady::transient(DiskReason::DeviceFailed, "the device changed just before formatting").into()),
         }

@@ -12,8 +12,9 @@
 //! | A read or the write fails, or the check does not complete | `AtRisk`: `DeviceFailed`, `DeviceReadOnly` |
 //!
 //! *The heartbeat page* is the unused page between the lvstore's metadata and its first data cluster. Each check
-//! expects the random token that the previous check wrote there, which reveals an earlier image of the same lvstore. An
-//! lvstore whose metadata ends exactly at a cluster boundary has no such page, and is checked by reads alone.
+//! expects the random token that the previous check wrote there. A different token reveals that the device was
+//! overwritten with an earlier image of the same lvstore. An lvstore whose metadata ends exactly at a cluster boundary
+//! has no such page, and is checked by reads alone.
 //!
 //! *Invariants.* The heartbeat page is written only right after the device was seen to hold the expected lvstore. A
 //! device that changed under the data plane may mix old and new metadata, so [`Monitor::condemn`] marks the device as
@@ -51,7 +52,7 @@ const HUNG_POLLS: u32 = 3;
 /// Delay before a failed check is repeated. The failure may be transient: a read can race with the data plane's write
 /// of the super block, and a path can fail over.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(500);
-/// A disk file that has not changed for this long is no longer being copied.
+/// If a disk file has not been modified for this long, the agent assumes that no image is being copied onto it.
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 const HEARTBEAT: &[u8] = b"addax-heartbeat\0";
@@ -366,13 +367,14 @@ pub(super) fn find_open(pid: i32, path: &Path, lvstore: Uuid) -> Option<PathBuf>
     if is_open && is_intact {
         return Some(path.to_owned());
     }
-    // The descriptors of a data plane in another container cannot be listed.
+    // Fall back to `path` if no descriptor matches, because the descriptors of a data plane in another container cannot
+    // be listed.
     let found = devices.into_iter().map(|(descriptor, _)| descriptor).find(|descriptor| has_lvstore(descriptor));
     found.or_else(|| (is_open || is_intact).then(|| path.to_owned()))
 }
 
-/// Rejects a device that [`Monitor::condemn`] has marked. A file that was truncated while it was closed is marked here,
-/// because it would look intact again after it was extended.
+/// Rejects a device that [`Monitor::condemn`] has marked. Also marks and rejects a file that was truncated while the
+/// disk was closed, because extending the file later would hide the data loss.
 pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), NotReady> {
     let mark = page(CONDEMNED, lvstore, Uuid::nil());
     let marked_at = || {
@@ -380,8 +382,9 @@ pub(super) fn refuse_condemned(path: &Path, lvstore: Uuid) -> Result<(), NotRead
         let geometry = device.layout(lvstore).ok()??;
         let offset = heartbeat_offset(&geometry).filter(|offset| offset + PAGE_SIZE as u64 <= device.size)?;
         // A file that is still changing may be an image that is being copied into place.
-        let is_still = device.file.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > COPY_PAUSE_MAX);
-        if device.is_file && device.size < geometry.size && is_still && device.read_page(offset).ok()? != mark {
+        let is_quiescent =
+            device.file.metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > COPY_PAUSE_MAX);
+        if device.is_file && device.size < geometry.size && is_quiescent && device.read_page(offset).ok()? != mark {
             device.write_page(offset, &mark).ok()?;
         }
         (device.read_page(offset).ok()? == mark).then_some(offset / PAGE_SIZE as u64)
@@ -414,7 +417,7 @@ fn read_only(path: &Path) -> NotReady {
 
 pub(super) fn overwritten(place: &Path) -> NotReady {
     let message = format!(
-        "{} was truncated, or overwritten while the disk was in use, so its content cannot be trusted, and it was closed. \
+        "{} was truncated or overwritten while in use. Addax closed the disk because its contents cannot be trusted. \
          Remove the disk once its replicas have been replaced, or copy a complete image of the disk over it",
         place.display()
     );

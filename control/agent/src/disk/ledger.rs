@@ -4,9 +4,9 @@
 //! one, a previous head) is charged the clusters that it has allocated. An operation that raises the sum of these
 //! reservations and charges is admitted only if the sum stays within the disk's limit.
 //!
-//! *Invariant.* Concurrent operations never exceed the limit together. [`Ledger::admit`] lists the lvols and then,
-//! under the lock, adds every grant that has been outstanding at any time since just before the listing. Space
-//! allocated under a grant is therefore counted at least once: in the listing, as a grant, or both.
+//! *Invariant.* Concurrent operations never exceed the limit together. [`Ledger::admit`] first lists the lvols. Then,
+//! under the lock, it adds the bytes of every [`Grant`] that was outstanding when the listing started or has been
+//! issued since. Space allocated under a grant is therefore counted at least once: in the listing, as a grant, or both.
 //!
 //! *Failures.* A rejected operation reserves nothing. [`AgentError::NoSpace`] reports the required and the unreserved
 //! space.
@@ -24,8 +24,8 @@ use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::meta_lvol_name;
 
-/// Maximum number of admission attempts while other grants are outstanding. Such grants may be counted twice, so a
-/// retry can succeed.
+/// Maximum number of admission attempts while other grants are outstanding. Their space may be counted twice (as a
+/// grant and in the lvol listing), so a rejected claim may fit on a retry.
 const ATTEMPTS: u32 = 4;
 /// Pause between these attempts. The pause is short because host I/O may be waiting for a snapshot.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -42,7 +42,7 @@ struct State {
     /// `None` if the disk has no limit.
     limit: Option<i64>,
     is_measured: bool,
-    /// Unmanaged lvols, which the limit already excludes.
+    /// Names of the unmanaged lvols. They are not charged, because their space was already subtracted from the limit.
     unmanaged: BTreeSet<String>,
     /// Maps each replica's name to the name of its head lvol and the replica's size.
     replicas: BTreeMap<String, (String, i64)>,
@@ -65,7 +65,7 @@ pub enum Claim<'a> {
     Copy(u64),
 }
 
-/// Space that an operation may allocate until this is dropped.
+/// Space that an operation may allocate until the grant is dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct Grant {

@@ -15,10 +15,10 @@
 //!   given as permission. A local device is read before the data plane opens it. An lvstore created elsewhere is opened
 //!   only by UUID (the disk reports [`DiskReason::LvstoreFound`] until then), because another node may be using it.
 //! - Lvols that are not replicas of this node are counted and listed, but never modified.
-//! - A disk with replicas cannot be removed, but it can be released; see [`Disks::release`]. The owner task makes that
-//!   decision, so a caller that has timed out changes nothing.
-//! - A disk's location can change, but not to another device while the disk is open. That device would be a duplicate
-//!   without the latest writes.
+//! - A disk with replicas cannot be removed, but it can be released; see [`Disks::release`]. The owner task decides
+//!   whether to remove the disk, and skips a request whose caller has already timed out.
+//! - A disk's location can change, but while the disk is open, the new location must refer to the same device. A
+//!   different device could at best hold a duplicate of the disk, which would lack the latest writes.
 //!
 //! *Failures.* The state carries a machine-readable reason and a human-readable message. The agent keeps retrying, so a
 //! device that returns is used again. A disk that is open but at risk (see `health`) is reported as unusable, so that
@@ -124,7 +124,8 @@ pub struct NotReady {
     pub reason: DiskReason,
     /// Human-readable message.
     pub message: String,
-    /// Whether the disk itself is missing, replaced or undeclared, so that waiting for the data plane will not help.
+    /// Whether the problem is persistent, such as a missing, replaced or undeclared disk. It is false for a transient
+    /// problem, such as a data plane that is restarting.
     pub lasting: bool,
 }
 

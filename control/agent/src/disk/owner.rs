@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* The identity is durable before the disk first becomes `Ready`. The name and device of a new lvstore
 //! are durable before it is created. A disk is removed and its device unlocked only when no data plane can have it
-//! open. This task checks that no replica uses the disk and blocks new replicas in one atomic step.
+//! open. Before a removal, this task atomically checks that no replica uses the disk and blocks new replicas.
 //!
 //! *Failures.* The disk becomes `NotReady` if its lvstore disappears (the device was unplugged), is replaced, or is on
 //! a remote namespace whose target is lost. It is used again when the device returns. If the device disappears and
@@ -178,7 +178,7 @@ impl Owner {
     }
 
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
-        self.tell();
+        self.publish();
         let mut plane = self.context.plane.clone();
         plane.mark_unchanged();
         let shutdown = self.context.shutdown.clone();
@@ -244,20 +244,22 @@ impl Owner {
         let is_moved = !is_same_place(&self.record.desired.place, &record.desired.place);
         if is_moved && !self.is_open_at(&record.desired.place).await {
             self.close_old_location().await?;
-            // The lvstore identifies the disk at its new location. The device found there is recorded later.
+            // Clear the recorded device identity, so that the lvstore UUID alone identifies the disk at its new
+            // location. The device found there is recorded later.
             record.identity.iter_mut().for_each(|identity| identity.device.clear());
             record.forming = None;
         }
         if !matches!(self.state, DiskState::Ready(_)) {
-            // The recorded identity may come from an outdated state directory.
+            // Drop a recorded identity that conflicts with the UUID in the spec, because it may come from an outdated
+            // state directory.
             record.identity.take_if(|identity| record.desired.uuid.is_some_and(|uuid| uuid != identity.lvstore));
         }
         self.records.put(&record).await?;
         self.table.set_place(self.name(), record.desired.place.clone());
         self.record = record;
-        // The monitor watches the old path.
+        // If the disk has moved, drop the monitor, which still watches the old path.
         self.monitor.take_if(|_| is_moved);
-        self.tell();
+        self.publish();
         Ok(())
     }
 
@@ -285,7 +287,7 @@ impl Owner {
         self.close().await?;
         self.held = None;
         self.found = None;
-        self.away(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
+        self.set_not_ready(NotReady::transient(DiskReason::Starting, "the disk is being opened"));
         Ok(())
     }
 
@@ -346,7 +348,7 @@ impl Owner {
     async fn advance(&mut self, thorough: bool) {
         let plane = match self.plane() {
             Ok(plane) => plane,
-            Err(away) => return self.away(away),
+            Err(away) => return self.set_not_ready(away),
         };
         let ready = match &self.state {
             DiskState::Ready(ready) => Some(ready.clone()),
@@ -361,8 +363,8 @@ impl Owner {
                 Ok(LvstoreCheck::Open(store)) => return self.check(&ready, &store, thorough).await,
                 Ok(LvstoreCheck::Reopened) => tracing::warn!(disk = %self.name(), "the device was briefly unavailable"),
                 Ok(LvstoreCheck::Lost(_)) if self.lost < LOST_CHECKS => return,
-                Ok(LvstoreCheck::Lost(refusal)) => return self.away(refusal.away),
-                Ok(LvstoreCheck::Gone(away)) => self.away(away),
+                Ok(LvstoreCheck::Lost(refusal)) => return self.set_not_ready(refusal.away),
+                Ok(LvstoreCheck::Gone(away)) => self.set_not_ready(away),
                 Err(error) => return tracing::warn!(disk = %self.name(), %error, "cannot check the disk"),
             }
         }
@@ -377,7 +379,7 @@ impl Owner {
                     // this path.
                     self.held = None;
                 }
-                self.away(refusal.away);
+                self.set_not_ready(refusal.away);
             }
         }
     }
@@ -407,7 +409,8 @@ impl Owner {
         if !thorough {
             return Ok(LvstoreCheck::Open(store));
         }
-        // A namespace is removed with its lvol and is not restored when the lvol returns.
+        // An export without namespaces shows that the device was briefly gone: the data plane removes a namespace
+        // together with its lvol, and does not restore it when the lvol returns.
         let nqns: Vec<String> = self.table.replicas(self.name()).iter().map(|replica| replica_nqn(replica)).collect();
         let subsystems = ready.plane.client.nvmf_get_subsystems().await?;
         let is_bare = subsystems.iter().any(|found| found.namespaces.is_empty() && nqns.contains(&found.nqn));
@@ -445,7 +448,7 @@ impl Owner {
             self.records.put(&record).await?;
             self.record = record;
         }
-        self.away(NotReady::transient(DiskReason::Formatting, "the disk is being formatted"));
+        self.set_not_ready(NotReady::transient(DiskReason::Formatting, "the disk is being formatted"));
         tracing::info!(disk = %self.name(), forming = ?self.record.forming, wipe, "formatting");
         self.attach(plane).form(wipe).await
     }
@@ -480,7 +483,7 @@ impl Owner {
         if thorough || self.grown_for != grown_for || (has_changed && self.measured.elapsed() >= REPORT) {
             self.measure().await;
         }
-        self.tell();
+        self.publish();
     }
 
     /// Acts on the health and the size of the device. Returns false if the device was lost.
@@ -552,15 +555,15 @@ impl Owner {
     /// Closes a device that no longer returns correct data. If that fails, the next check of the device tries again.
     async fn close_lost(&mut self, plane: &Plane, away: NotReady) {
         let overwritten = self.monitor.take().filter(|_| away.reason == DiskReason::DeviceOverwritten);
-        self.away(away);
+        self.set_not_ready(away);
         if let Some(monitor) = &overwritten {
             monitor.condemn().await;
         }
         if let Err(error) = self.attach(plane).close().await {
             return tracing::warn!(disk = %self.name(), %error, "cannot close the lost device");
         }
-        // Mark the device again. An image may have been copied onto it in the meantime, and closing the lvstore writes
-        // to that image.
+        // Mark the device again. If a disk image was copied onto it after the first mark, that image is no longer
+        // trustworthy either, because closing the lvstore has written to it.
         if let Some(monitor) = &overwritten {
             monitor.condemn().await;
         }
@@ -596,7 +599,7 @@ impl Owner {
         }
     }
 
-    fn away(&mut self, away: NotReady) {
+    fn set_not_ready(&mut self, away: NotReady) {
         let known = matches!(&self.state, DiskState::NotReady(before) if *before == away);
         if !known {
             if away.reason != DiskReason::DataPlaneDown && away.reason != DiskReason::Formatting {
@@ -605,17 +608,17 @@ impl Owner {
             self.state = DiskState::NotReady(away);
             self.table.set_state(self.name(), self.state.clone());
         }
-        self.tell();
+        self.publish();
     }
 
     // --- usage ---
 
     /// Measures the disk's usage and publishes it.
     async fn measure(&mut self) {
-        let begun = Instant::now();
+        let started = Instant::now();
         self.update_usage().await;
-        self.measured = begun;
-        self.next_measure = Instant::now() + begun.elapsed() * (MEASURE_SHARE - 1);
+        self.measured = started;
+        self.next_measure = Instant::now() + started.elapsed() * (MEASURE_SHARE - 1);
     }
 
     async fn update_usage(&mut self) {
@@ -629,7 +632,7 @@ impl Owner {
                 Err(error) => tracing::warn!(disk = %self.name(), %error, "cannot list the lvols"),
             }
         }
-        self.tell();
+        self.publish();
     }
 
     async fn count(&self, ready: &ReadyDisk) -> Result<Usage, RpcError> {
@@ -663,7 +666,7 @@ impl Owner {
         self.file_system.map(|space| space.settled(self.usage.file_system))
     }
 
-    fn tell(&self) {
+    fn publish(&self) {
         let mut disk = pb::Disk {
             name: self.name().to_owned(),
             spec: Some(status::desired(&self.record.desired)),

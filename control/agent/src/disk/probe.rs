@@ -207,8 +207,8 @@ pub fn block_size(path: &Path) -> Result<u32, ProbeError> {
         read => read.map_err(io)?,
     }
     // Old blobstores do not record the block size. Their blocks are one page.
-    let said = SuperBlock::parse(&head).ok().map(|super_block| super_block.io_unit_size);
-    Ok(said.filter(|size| (512..BLOCK_SIZE).contains(size)).unwrap_or(BLOCK_SIZE))
+    let reported = SuperBlock::parse(&head).ok().map(|super_block| super_block.io_unit_size);
+    Ok(reported.filter(|size| (512..BLOCK_SIZE).contains(size)).unwrap_or(BLOCK_SIZE))
 }
 
 /// Probes a device that the data plane has not opened yet.
@@ -371,9 +371,9 @@ pub fn has_cache(path: &Path) -> bool {
 fn has_block_cache(sys: &Path, device: u64) -> bool {
     let directory = sysfs_directory(sys, device);
     // A partition has no `queue` directory in sysfs, so fall back to that of its parent disk.
-    let said =
+    let reported =
         ["queue/write_cache", "../queue/write_cache"].iter().find_map(|at| fs::read_to_string(directory.join(at)).ok());
-    said.is_none_or(|said| said.trim() != "write through")
+    reported.is_none_or(|reported| reported.trim() != "write through")
 }
 
 #[cfg(test)]

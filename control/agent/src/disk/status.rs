@@ -47,8 +47,8 @@ pub(super) fn usage(disk: &mut pb::Disk, usage: &Usage) {
     disk.used_bytes = usage.used;
     disk.file_system =
         usage.file_system.map(|space| pb::FileSystem { size_bytes: space.size, available_bytes: space.available });
-    let may_take = |lvol: &super::Unmanaged| if lvol.is_snapshot { lvol.allocated } else { lvol.size };
-    disk.unmanaged_bytes = usage.unmanaged.iter().map(may_take).sum();
+    let max_bytes = |lvol: &super::Unmanaged| if lvol.is_snapshot { lvol.allocated } else { lvol.size };
+    disk.unmanaged_bytes = usage.unmanaged.iter().map(max_bytes).sum();
     disk.snapshot_bytes = usage.snapshots;
     disk.unmanaged_count = u32::try_from(usage.unmanaged.len()).unwrap_or(u32::MAX);
     let lvol = |lvol: &super::Unmanaged| pb::Lvol {

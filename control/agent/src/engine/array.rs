@@ -7,7 +7,8 @@
 //! - A rebuild target counts as rebuilt only after it has been idle (in the array, with no rebuild running) for
 //!   [`SETTLE`], and the bytes written to its device have reached the volume's size. SPDK also shows a base device as
 //!   idle before its rebuild starts, and after the rebuild has *failed* until the device is reset and removed.
-//! - Only time during which the array was polled counts. A long gap between two polls proves nothing.
+//! - Idle time accumulates only while the array is polled regularly. A long gap between two polls does not show that
+//!   the target was idle throughout.
 //! - The removal of a lost replica from the membership record precedes all other steps. Only one membership update is
 //!   pending at a time, and the last in-sync replica is never removed.
 //!
@@ -77,8 +78,9 @@ impl View {
         Self { bases, placeholders, rebuilding, written: BTreeMap::new() }
     }
 
-    /// Returns whether the array can be adopted under this record: it must be serving, and only from replicas. An array
-    /// left by an interrupted open contains null devices, which return undefined data.
+    /// Returns whether the array can be adopted under this record: the record is not marked clean, the array contains
+    /// an in-sync replica, and all of its base devices are replicas. An array left by an interrupted open contains null
+    /// devices, which return undefined data.
     pub(super) fn may_be_adopted(&self, config: &MirrorConfig) -> bool {
         self.placeholders == 0 && !config.clean && config.in_sync.iter().any(|replica| self.bases.contains_key(replica))
     }
@@ -124,8 +126,8 @@ enum Rebuild {
 }
 
 fn rebuild_of(state: &State, view: &View, rebuild_target: &str) -> Rebuild {
-    let rest = state.idle.get(rebuild_target).copied().unwrap_or_default();
-    if !view.idle(rebuild_target) || rest < SETTLE {
+    let idle_for = state.idle.get(rebuild_target).copied().unwrap_or_default();
+    if !view.idle(rebuild_target) || idle_for < SETTLE {
         return Rebuild::Runs;
     }
     let written = view.written.get(rebuild_target).copied().unwrap_or(0);
@@ -229,17 +231,17 @@ impl State {
             self.joining.retain(|replica, _| !view.bases.contains_key(replica));
         }
         let passed = self.looked.replace(now).map_or(Duration::ZERO, |before| now.saturating_duration_since(before));
-        self.rest(view.as_ref(), passed.min(POLL_CREDIT_MAX));
+        self.add_idle_time(view.as_ref(), passed.min(POLL_CREDIT_MAX));
         self.seen = view;
         differs
     }
 
-    fn rest(&mut self, view: Option<&View>, passed: Duration) {
+    fn add_idle_time(&mut self, view: Option<&View>, passed: Duration) {
         let idle_targets = view.map(|view| view.idle_targets(&self.config)).unwrap_or_default();
         let idle = idle_targets.into_iter().map(|(replica, _)| {
             // Idle time starts at the first idle observation, because the state before it is unknown.
-            let rest = self.idle.get(&replica).map_or(Duration::ZERO, |rest| *rest + passed);
-            (replica, rest)
+            let idle_for = self.idle.get(&replica).map_or(Duration::ZERO, |idle_for| *idle_for + passed);
+            (replica, idle_for)
         });
         self.idle = idle.collect();
     }
@@ -275,9 +277,9 @@ impl State {
         };
         let view = self.seen.clone().unwrap_or_default();
         let leg = |replica: &String, rebuild_target: bool| {
-            let rested = view.written.get(replica).map_or(0, |bytes| num_blocks.min(bytes / u64::from(BLOCK_SIZE)));
+            let written = view.written.get(replica).map_or(0, |bytes| num_blocks.min(bytes / u64::from(BLOCK_SIZE)));
             let running = view.rebuilding.as_ref().filter(|(busy, _)| busy == replica);
-            let copied = running.map_or(rested, |(_, blocks)| *blocks);
+            let copied = running.map_or(written, |(_, blocks)| *blocks);
             let bdev = view.bases.get(replica).or(self.joining.get(replica))?;
             Some(LegStatus {
                 replica: replica.clone(),

@@ -92,8 +92,8 @@ pub(super) fn parse_leg(bdev: &str) -> Option<(&str, &str, u64)> {
     parse_controller(bdev.strip_suffix("n1")?)
 }
 
-/// Returns whether a replica's data plane is upstream SPDK, which must be fenced before every new session. The
-/// supervisor synthesizes the incarnation IDs of such processes.
+/// Returns whether a replica's data plane is upstream SPDK, which must be fenced before every new session. Such a
+/// process has no incarnation ID of its own, so the supervisor gives it one that starts with `pid-`.
 pub(super) fn is_upstream(plane_instance: &str) -> bool {
     plane_instance.starts_with("pid-")
 }

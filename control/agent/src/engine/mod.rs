@@ -142,7 +142,7 @@ impl Signals {
         state.progress.insert(replica.to_owned(), (copied, total));
         let now = Instant::now();
         // A separate event reports the end of a rebuild, so the last progress update can be delayed.
-        if state.progress_reported.is_none_or(|told| now.duration_since(told) >= PROGRESS_INTERVAL) {
+        if state.progress_reported.is_none_or(|last| now.duration_since(last) >= PROGRESS_INTERVAL) {
             state.progress_reported = Some(now);
             self.changes.notify_one();
         }
@@ -325,7 +325,7 @@ impl Engines {
         let pb::SetAllowedHostsRequest { volume, allowed_hosts: hosts, access_policy } = request;
         check_hosts(&hosts)?;
         let (handle, access_policy) =
-            (self.handle(&volume).ok_or_else(|| not_found(&volume))?, parse_terms(access_policy)?);
+            (self.handle(&volume).ok_or_else(|| not_found(&volume))?, parse_policy(access_policy)?);
         self.ask(&handle, |reply| Command::SetHosts { hosts, access_policy, reply }).await
     }
 
@@ -493,7 +493,7 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
         uuid,
         members,
         allowed_hosts: request.allowed_hosts,
-        access_policy: parse_terms(request.access_policy)?,
+        access_policy: parse_policy(request.access_policy)?,
         frontend,
         reservations: request.reservations,
         replica_count: request.replica_count,
@@ -504,12 +504,14 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
     })
 }
 
-fn parse_terms(access_policy: Option<pb::AccessPolicy>) -> Result<AccessPolicy, AgentError> {
+fn parse_policy(access_policy: Option<pb::AccessPolicy>) -> Result<AccessPolicy, AgentError> {
     match access_policy.unwrap_or_default() {
         access_policy if access_policy.secrets.len() <= HOSTS_MAX => Ok(AccessPolicy::parse(access_policy)),
-        access_policy => {
-            Err(invalid("terms.secrets", access_policy.secrets.len(), format!("at most {HOSTS_MAX} are allowed")))
-        }
+        access_policy => Err(invalid(
+            "access_policy.secrets",
+            access_policy.secrets.len(),
+            format!("at most {HOSTS_MAX} are allowed"),
+        )),
     }
 }
 

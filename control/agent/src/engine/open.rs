@@ -9,17 +9,19 @@
 //! - A replica counts as having a metadata area if the mirror's data plane finds that namespace in this epoch's
 //!   session. A data plane without mirror support keeps no write-intent bitmap, so no metadata areas are reported for
 //!   it, and the next engine does not trust the bitmaps on those replicas.
-//! - An engine is declared dead (read lease, rule 16) only on this agent's own evidence: the engine that last served
-//!   here has ended or is removed first, and no other engine has opened the volume between that engine and this agent's
-//!   later attempts.
-//! - An attempt that fails before a mirror exists reports the epoch that it raised but did not use, so that the next
-//!   attempt trusts the bitmap of the last engine that served. This report is cleared as soon as a mirror may be
-//!   created.
+//! - The opener does not wait for the read lease (rule 16) of a *dead* engine, so the agent declares an engine dead
+//!   only if it can verify this on its own node. The engine that last served on this node is dead if it has ended, or
+//!   if this attempt removes it first. If that engine is dead, so are the engines of any failed attempts that this
+//!   agent has made since, unless another engine has opened the volume in between.
+//! - If an attempt raises the epoch but fails before a mirror exists, it reports that epoch as unused. The next attempt
+//!   then knows that nothing was written in that epoch, and still trusts the write-intent bitmap of the last engine
+//!   that served. This report is cleared as soon as a mirror may be created.
 //! - The caller persists the engine's incarnation ID before that ID is written to the membership store.
-//! - An in-sync replica that has never admitted an engine holds no data, although the membership record lists it,
-//!   because its disk was wiped or replaced. It is not used, unless this is the first epoch or no in-sync replica has
-//!   admitted an engine (the first open failed). If the record has a checkpoint for it, a mirror's opener detects it as
-//!   rolled back instead (rule 24).
+//! - If the membership record lists a replica as in sync but the replica has never admitted an engine, its disk was
+//!   wiped or replaced and it holds no data. Such a replica is not used, except in the first epoch or if no in-sync
+//!   replica has admitted an engine, which means that the first open failed. This check is skipped if the record has a
+//!   checkpoint for the replica and the data plane supports mirrors, because the opener then detects the replica as
+//!   rolled back (rule 24).
 //!
 //! *Failures.* The attempt fails, and everything that it attached is removed. The caller retries with a new instance. A
 //! failed attempt leaves a raised epoch, which is harmless.
@@ -90,20 +92,21 @@ impl FailedAttempts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Records the opener's state after each step. `None` clears it, because a mirror may now start and write.
+    /// Records the opener's state after each step. The caller passes `None` once a mirror may start and write, which
+    /// clears everything recorded about failed attempts.
     fn note(&self, instance: &EngineIncarnation, opener: Option<&Opener>) {
-        let mut vain = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match opener {
             Some(opener) if opener.unserved_epoch().is_none() => {}
             Some(opener) => {
-                vain.raised = opener.unserved_epoch();
+                state.raised = opener.unserved_epoch();
                 if opener.follows_dead() {
-                    vain.dead.insert(instance.clone());
+                    state.dead.insert(instance.clone());
                 } else {
-                    vain.dead.remove(instance);
+                    state.dead.remove(instance);
                 }
             }
-            None => *vain = FailedAttemptsState::default(),
+            None => *state = FailedAttemptsState::default(),
         }
     }
 }
@@ -284,7 +287,7 @@ impl<'a> Run<'a> {
             }
             OpenAction::ReadMeta { leg, block, blocks } => self.read_meta(leg, block, blocks),
             OpenAction::WakeAt { at } => self.wake_at = Duration::from_nanos(at),
-            OpenAction::Event(event) => self.tell(&event),
+            OpenAction::Event(event) => self.report_event(&event),
             OpenAction::Ready(params) => self.done = Some(Ok(*params)),
             OpenAction::Failed { reason } => self.done = Some(Err(reason)),
         }
@@ -328,7 +331,7 @@ impl<'a> Run<'a> {
         }));
     }
 
-    fn tell(&self, event: &OpenEvent) {
+    fn report_event(&self, event: &OpenEvent) {
         tracing::info!(volume = %self.attempt.volume(), ?event, "opening");
         self.progress.send_modify(|progress| match event {
             OpenEvent::EpochRaised { epoch, .. } => progress.raised = epoch.0,
@@ -356,9 +359,11 @@ async fn promote_and_attach(
     (members, head, confirmed): (&[String], DesiredHead, Option<Checkpoint>),
     known: &Mutex<Known>,
 ) -> Result<ReplicaFacts, PromoteError> {
-    // A manager may still provide the replica's address.
+    // Treat a replica without an address as unreachable rather than unusable, because a manager may send the address
+    // while this attempt runs.
     let member = attempt.member(replica).ok_or(PromoteError::Unreachable)?;
-    // Epoch 1 is a volume's first open, so no replica can have held data before.
+    // The check for an emptied replica is skipped in two cases. In epoch 1, no replica can have held data yet. With a
+    // confirmed checkpoint, a mirror's opener detects the rollback itself (rule 24).
     let opener_verifies = confirmed.is_some() && attempt.plane.has_mirror();
     if identity.epoch > 1 && members.iter().any(|name| name == replica) && !opener_verifies {
         check_not_emptied(attempt, &member, members, known).await?;
@@ -388,7 +393,8 @@ pub(super) fn boot_id_of(replica: &pb::Replica) -> String {
     }
 }
 
-/// Rejects an in-sync replica that has never admitted an engine if another one has; see the module's invariants.
+/// Rejects an in-sync replica that has never admitted an engine, unless the same is true of all in-sync replicas. See
+/// the module's invariants.
 async fn check_not_emptied(
     attempt: &Attempt,
     member: &DesiredMember,
@@ -470,7 +476,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
         let next = rebuild_all_but_source(config, &source);
         // Commit this before the array exists, so that replicas that may differ are out of the in-sync set before any
         // host I/O.
-        settle(attempt, config, &next).await?;
+        update_record(attempt, config, &next).await?;
         mirror.config.0 = config_to_mirror(&next);
     }
     let config = mirror_to_config(&mirror.config.0).map_err(|error| AgentError::Internal(error.to_string()))?;
@@ -478,7 +484,8 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
     // Close the connections to replicas that the opener did not select.
     let legs: BTreeSet<&str> = params.legs.iter().map(|leg| leg.replica.as_str()).collect();
     let wanted = |replica: &str, epoch| epoch == identity.epoch && legs.contains(replica);
-    build::detach_others(&attempt.plane.client, &identity.volume, wanted).await?;
+    let detached = build::detach_others(&attempt.plane.client, &identity.volume, wanted).await;
+    detached.inspect_err(|_| device.stop_tasks())?;
     Ok(Opened {
         plane: attempt.plane.clone(),
         device,
@@ -502,7 +509,7 @@ fn rebuild_all_but_source(config: &Config, source: &str) -> Config {
 }
 
 /// Updates the membership record, or fails the attempt.
-async fn settle(attempt: &Attempt, now: &Config, next: &Config) -> Result<(), AgentError> {
+async fn update_record(attempt: &Attempt, now: &Config, next: &Config) -> Result<(), AgentError> {
     match attempt.membership_store.swap(&attempt.volume(), &now.version(), next).await {
         SwapOutcome::Committed => Ok(()),
         SwapOutcome::Refused { .. } => {

@@ -6,9 +6,9 @@
 //!
 //! *Missing guarantees.*
 //! - The array acknowledges a write as soon as its remaining base devices have it. The loss of a replica is recorded
-//!   after the acknowledgement instead of before it (loss, rule 6), and writes never freeze below `minInSync`. If the
-//!   array loses a replica and fails before the membership update, a replica without the last acknowledged writes may
-//!   be opened. `Volume.status` reports `consistency: bestEffort`.
+//!   after the acknowledgement instead of before it (contrary to rule 6). Writes continue even if fewer than
+//!   `minInSync` replicas remain. If the array loses a replica and fails before the membership update, a replica
+//!   without the last acknowledged writes may be opened. `Volume.status` reports `consistency: bestEffort`.
 //! - A lost session can reconnect for two seconds without fencing, contrary to session rules 13 and 14. With the
 //!   options of [`Client::set_upstream_options`], a write of the lost session is not replayed: it fails, and the array
 //!   drops the base device. Without these options, the write is replayed and may overwrite newer data.
@@ -81,10 +81,10 @@ impl Raid {
             client.bdev_null_delete(pad).await?;
         }
         let joining = rebuild_targets.iter().map(|leg| (leg.replica.clone(), leg.bdev_name.clone())).collect();
-        Ok(Self::over(client, &params.volume, num_blocks, State::new(params.config.0.clone(), joining), signals))
+        Ok(Self::start(client, &params.volume, num_blocks, State::new(params.config.0.clone(), joining), signals))
     }
 
-    /// Adopts a running array under the record for which it was created.
+    /// Adopts a running array if it matches the current membership record, `config`.
     pub(super) async fn adopt(
         client: Client,
         config: MirrorConfig,
@@ -94,16 +94,16 @@ impl Raid {
         let Some(raid) = client.find_raid(&mirror_name(volume)).await? else { return Ok(None) };
         let view = View::of(volume, config.epoch, &raid);
         if raid.state != "online" || !view.may_be_adopted(&config) {
-            // The array is deleted before the volume is reopened.
+            // The unusable array can stay for now, because the next open deletes it first.
             return Ok(None);
         }
         let num_blocks = config.size / u64::from(BLOCK_SIZE);
         let mut state = State::new(config, BTreeMap::new());
         state.see(Some(view), Instant::now());
-        Ok(Some(Self::over(client, volume, num_blocks, state, signals)))
+        Ok(Some(Self::start(client, volume, num_blocks, state, signals)))
     }
 
-    fn over(client: Client, volume: &str, num_blocks: u64, state: State, signals: Arc<Signals>) -> Self {
+    fn start(client: Client, volume: &str, num_blocks: u64, state: State, signals: Arc<Signals>) -> Self {
         let raid = Self {
             client,
             volume: volume.to_owned(),
@@ -123,18 +123,18 @@ impl Raid {
 
     async fn watch(self, signals: Arc<Signals>) {
         // Log a persistent error only once.
-        let mut told = String::new();
+        let mut last_error = String::new();
         while !self.client.is_closed() {
-            match self.look().await {
+            match self.poll_once().await {
                 Ok(true) => {
                     signals.swaps.notify_one();
                     signals.stale();
                 }
-                Ok(false) => told.clear(),
-                Err(error) if error.to_string() == told => {}
+                Ok(false) => last_error.clear(),
+                Err(error) if error.to_string() == last_error => {}
                 Err(error) => {
                     tracing::warn!(volume = %self.volume, %error, "cannot poll the array");
-                    told = error.to_string();
+                    last_error = error.to_string();
                 }
             }
             tokio::select! {
@@ -147,7 +147,7 @@ impl Raid {
     }
 
     /// Polls the array once and takes the next step. Returns whether the engine's tasks must be notified.
-    async fn look(&self) -> Result<bool, RpcError> {
+    async fn poll_once(&self) -> Result<bool, RpcError> {
         let found = self.client.find_raid(&mirror_name(&self.volume)).await?;
         let view = match found.filter(|raid| raid.state == "online") {
             Some(raid) => Some(self.view(&raid).await?),

@@ -16,8 +16,8 @@
 //!   one on which the decision was based. Each request is executed at most once.
 //! - An unreachable older engine may still serve reads from unfenced (quarantined or lost) replicas until its read
 //!   lease expires (rule 16). The next engine does not wait for that lease if it can fence all in-sync replicas. The
-//!   recovery therefore commits the new record only after the lease, counted from the last fence, has expired. After a
-//!   clean shutdown, there is no such engine.
+//!   recovery therefore waits for one lease period after it has fenced the last replica, and only then commits the new
+//!   record. After a clean shutdown, there is no such engine.
 //! - No data is written to a replica, and unused or quarantined replicas are not fenced.
 //! - If the recovery history shows that a replica's lineage has been superseded, the recovery treats that replica as
 //!   empty.
@@ -64,6 +64,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of replicas in a request, including quarantined ones.
 const REPLICAS_MAX: usize = 40;
 const NO_SUPERBLOCK: &str = "it has no superblock";
+/// The result of a recovery that confirms the membership record.
+const RECORD_IS_CURRENT: &str = "the membership record is current: no replica has newer metadata";
 
 /// A validated recovery request.
 #[derive(Clone, Debug)]
@@ -161,9 +163,9 @@ fn parse(request: pb::RecoverVolumeRequest) -> Result<Request, AgentError> {
         replicas.insert(replica, place);
     }
     let lost = request.lost.iter().map(|replica| id("lost", replica)).collect::<Result<BTreeSet<_>, _>>()?;
-    if let Some(unauthenticated) = lost.iter().find(|replica| !replicas.contains_key(*replica)) {
+    if let Some(unknown) = lost.iter().find(|replica| !replicas.contains_key(*replica)) {
         let known = replicas.keys().map(ReplicaId::as_str).collect::<Vec<_>>().join(", ");
-        return Err(invalid("lost", unauthenticated, format!("must be one of the volume's replicas: {known}")));
+        return Err(invalid("lost", unknown, format!("must be one of the volume's replicas: {known}")));
     }
     let not_after = match request.not_after_unix_ms {
         0 => None,
@@ -198,10 +200,10 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
         RecordError::NotFound => AgentError::NotFound { kind: "volume", name: request.volume.clone() },
         RecordError::Unavailable => AgentError::Unavailable("the API server does not respond".to_owned()),
     })?;
-    if let Some(account) = api::find(&history.accounts, &request.id) {
-        return match account.outcome {
-            RecoveryOutcome::Done => Ok(account.message.clone()),
-            RecoveryOutcome::Rejected => Err(AgentError::Forbidden(account.message.clone())),
+    if let Some(entry) = api::find(&history.accounts, &request.id) {
+        return match entry.outcome {
+            RecoveryOutcome::Done => Ok(entry.message.clone()),
+            RecoveryOutcome::Rejected => Err(AgentError::Forbidden(entry.message.clone())),
         };
     }
     let text = Uuid::new_v4().to_string();
@@ -220,11 +222,11 @@ impl Work<'_> {
 
     async fn force(&self, chosen: &ReplicaId) -> Result<String, AgentError> {
         let Some(record) = &self.history.record else {
-            let text = "status.config is absent: only a volume that has a record can be forced open; recover it first";
+            let text = "the volume has no membership record to force open; run `addax volume recover` first";
             return Err(AgentError::Forbidden(text.to_owned()));
         };
         let refused = |refusal: ForceRefusal| AgentError::Forbidden(refusal.to_string());
-        let mut found = self.look().await;
+        let mut found = self.query_replicas().await;
         // Validate before raising the epoch, so that a rejected request fences nothing.
         self.decide_force(record, &found, chosen, None).map_err(refused)?;
         let epoch = self.epochs(&found).max().unwrap_or_default().next();
@@ -241,11 +243,11 @@ impl Work<'_> {
         let forced = self.decide_force(&raised, &found, chosen, held).map_err(refused)?;
         let message = forced_open_message(chosen, record, knows.as_ref(), &forced);
         let quarantined = forced.discarded.iter().map(|replica| replica.as_str().to_owned()).collect();
-        let account = self.account(message, Some(record), &forced.config, quarantined);
+        let entry = self.history_entry(message, Some(record), &forced.config, quarantined);
         if !record.clean {
             self.wait_for_lease_expiry(fenced).await;
         }
-        self.conclude(Some(&raised), forced.config, account).await
+        self.conclude(Some(&raised), forced.config, entry).await
     }
 
     /// Returns the head that a replica serves (snapshots, rule 19).
@@ -293,12 +295,12 @@ impl Work<'_> {
     // --- recovery from the replicas' superblocks ---
 
     async fn rebuild(&self) -> Result<String, AgentError> {
-        let found = self.look().await;
+        let found = self.query_replicas().await;
         self.check_all_reachable(&found)?;
         if let Some(record) = self.unused(&found) {
-            let message = "the record is right: no replica was ever used".to_owned();
-            let account = self.account(message, Some(record), record, Vec::new());
-            return self.conclude(Some(record), record.clone(), account).await;
+            let message = "the membership record is current: no replica was ever used".to_owned();
+            let entry = self.history_entry(message, Some(record), record, Vec::new());
+            return self.conclude(Some(record), record.clone(), entry).await;
         }
         let epoch = fence_epoch(self.epochs(&found));
         let raised = match &self.history.record {
@@ -313,19 +315,19 @@ impl Work<'_> {
             with_checkpoints(Config { clean: self.is_clean(&reports), ..raised.clone() }, &raised.lineage, &evidence)
         };
         let (next, message) = match (&raised, recover(&evidence)) {
-            (Some(raised), Recovery::Keep) => (keep(raised), "the record is right: no replica is newer".to_owned()),
+            (Some(raised), Recovery::Keep) => (keep(raised), RECORD_IS_CURRENT.to_owned()),
             // Nothing contradicts the record: the replicas are older, or the operator has excluded them.
             (Some(raised), Recovery::Ask(ManualRecoveryReason::NoData)) if self.is_ahead(raised, &found, &reports) => {
-                (keep(raised), "the record stays: no replica that was read contradicts it".to_owned())
+                (keep(raised), "the membership record was kept: no replica that was read contradicts it".to_owned())
             }
-            // A replica has since been fenced with a higher epoch.
-            (_, Recovery::Raise(config)) => (*config, "the record is right: no replica is newer".to_owned()),
+            // The record is current, but its epoch must be raised because a replica was fenced with a higher one.
+            (_, Recovery::Raise(config)) => (*config, RECORD_IS_CURRENT.to_owned()),
             (_, Recovery::Keep) => {
                 return Err(AgentError::Internal("cannot keep a membership record that does not exist".to_owned()));
             }
             (_, Recovery::Rebuild(config)) => {
                 let message = format!(
-                    "the record was rebuilt from the replicas: in sync {}, configuration {}",
+                    "the membership record was rebuilt from the replicas (in sync: {}; configuration {})",
                     names(&config.in_sync),
                     config.config_number
                 );
@@ -334,21 +336,21 @@ impl Work<'_> {
             (_, Recovery::Wait(unread)) => return Err(AgentError::Forbidden(unread_text(&unread, &reasons))),
             (_, Recovery::Ask(reason)) => return Err(AgentError::Forbidden(undecided_message(&reason, &reports))),
         };
-        let mut account = self.account(message, self.history.record.as_ref(), &next, lost);
-        if account.from.is_none() {
+        let mut entry = self.history_entry(message, self.history.record.as_ref(), &next, lost);
+        if entry.from.is_none() {
             // The old record is missing, so use the newest one stored on the replicas.
-            account.from = newest_known(&reports);
+            entry.from = newest_known(&reports);
         }
         // Without lost replicas, all replicas were read and therefore fenced, so no wait is needed.
         if !self.request.lost.is_empty() && !self.is_clean(&reports) {
             self.wait_for_lease_expiry(fenced).await;
         }
-        self.conclude(raised.as_ref(), next, account).await
+        self.conclude(raised.as_ref(), next, entry).await
     }
 
     /// Rejects the request, before anything changes, if a required replica cannot be read.
     fn check_all_reachable(&self, found: &BTreeMap<ReplicaId, Found>) -> Result<(), AgentError> {
-        let missing = found.iter().filter(|(replica, _)| self.counts(replica)).filter_map(|(replica, found)| {
+        let missing = found.iter().filter(|(replica, _)| self.must_read(replica)).filter_map(|(replica, found)| {
             let reason = missing_text(*found)?;
             Some((replica.clone(), reason.to_owned()))
         });
@@ -358,9 +360,9 @@ impl Work<'_> {
     }
 
     /// Returns whether the replica must be read: it is neither quarantined nor declared lost.
-    fn counts(&self, replica: &ReplicaId) -> bool {
-        let aside = self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
-        !aside && !self.request.lost.contains(replica)
+    fn must_read(&self, replica: &ReplicaId) -> bool {
+        let is_quarantined = self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
+        !is_quarantined && !self.request.lost.contains(replica)
     }
 
     /// Returns the record if it and all in-sync replicas show that the volume was never opened.
@@ -379,9 +381,9 @@ impl Work<'_> {
         }
     }
 
-    /// Returns whether an in-sync replica is present but no replica that was read is as recent as the record. This
-    /// happens if a recovery created the record and it is still unused, or if replicas without superblocks (upstream
-    /// SPDK engines write none) were declared lost.
+    /// Returns whether the record is ahead of the replicas: an in-sync replica exists and has been used, but every
+    /// replica counts as empty. This happens if a recovery created the record and no engine has opened the volume
+    /// since, or if replicas without superblocks (upstream SPDK engines write none) were declared lost.
     fn is_ahead(
         &self,
         record: &Config,
@@ -395,7 +397,7 @@ impl Work<'_> {
     /// Returns whether the record and all of its in-sync replicas show a clean shutdown.
     fn is_clean(&self, reports: &BTreeMap<ReplicaId, Report>) -> bool {
         let Some(record) = &self.history.record else { return false };
-        let says_so = |member: &ReplicaId| {
+        let shows_clean = |member: &ReplicaId| {
             let knows = match reports.get(member) {
                 Some(Report::Knows(knows)) => knows,
                 _ => return false,
@@ -403,7 +405,7 @@ impl Work<'_> {
             let knows = &knows.record;
             knows.clean && knows.config_number == record.config_number && knows.lineage == record.lineage
         };
-        record.clean && record.in_sync.iter().all(says_so)
+        record.clean && record.in_sync.iter().all(shows_clean)
     }
 
     /// Fences and reads every required replica. Returns the reports, and the reasons for unreadable replicas.
@@ -412,8 +414,9 @@ impl Work<'_> {
         found: &BTreeMap<ReplicaId, Found>,
         epoch: Epoch,
     ) -> (BTreeMap<ReplicaId, Report>, BTreeMap<ReplicaId, String>) {
-        let aside = |replica: &ReplicaId| self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
-        let asked = found.iter().filter(|(replica, _)| !aside(replica));
+        let is_quarantined =
+            |replica: &ReplicaId| self.history.quarantined.iter().any(|old| old.replica == replica.as_str());
+        let asked = found.iter().filter(|(replica, _)| !is_quarantined(replica));
         let reads = asked.map(|(replica, found)| async move {
             let report = match found {
                 _ if self.request.lost.contains(replica) => Ok(Some(Report::Empty)),
@@ -432,7 +435,8 @@ impl Work<'_> {
         let confirmed: BTreeSet<ReplicaId> =
             known.chain(&self.history.record).flat_map(|record| record.checkpoints.keys().cloned()).collect();
         for (replica, report) in read {
-            // A replica that once had a superblock and has none now was rolled back to before its first use (rule 24).
+            // A replica with a confirmed checkpoint once had a superblock. If it has none now, it was rolled back to
+            // its unused state and counts as empty (rule 24).
             let emptied = confirmed.contains(&replica).then_some(Report::Empty);
             let report = report.and_then(|report| report.or(emptied).ok_or_else(|| NO_SUPERBLOCK.to_owned()));
             let report = report.unwrap_or_else(|reason| {
@@ -449,8 +453,8 @@ impl Work<'_> {
         let Some(superblock) = self.fence_and_read(replica, epoch).await? else { return Ok(None) };
         let present = self.history.record.as_ref().map(|record| record.lineage.as_str());
         let found = superblock.record.lineage.as_str();
-        let is_over = |account: &RecoveryHistoryEntry| account.from.as_ref().is_some_and(|from| from.lineage == found);
-        if present.is_some_and(|present| present != found) && self.history.accounts.iter().any(is_over) {
+        let replaced = |entry: &RecoveryHistoryEntry| entry.from.as_ref().is_some_and(|from| from.lineage == found);
+        if present.is_some_and(|present| present != found) && self.history.accounts.iter().any(replaced) {
             return Ok(Some(Report::Empty));
         }
         Ok(Some(Report::Knows(Box::new(ReplicaView::of(&superblock, epoch)))))
@@ -459,7 +463,7 @@ impl Work<'_> {
     // --- I/O ---
 
     /// Queries every replica's agent without changing anything.
-    async fn look(&self) -> BTreeMap<ReplicaId, Found> {
+    async fn query_replicas(&self) -> BTreeMap<ReplicaId, Found> {
         let asks = self.request.replicas.iter().map(|(replica, place)| async move {
             let found = match place {
                 Some(member) => self.context.peers.replica(member).await,
@@ -522,10 +526,11 @@ impl Work<'_> {
             // The session only reads superblocks, so it needs no encryption.
             keys: Keys::generate(false).map_err(|error| error.to_string())?,
         };
-        let promoted = self.promote(member, &identity).await.map_err(|error| format!("not fenced: {error}"))?;
+        let promoted =
+            self.promote(member, &identity).await.map_err(|error| format!("it cannot be fenced: {error}"))?;
         let attached =
             build::attach(self.plane, &identity, member, &promoted.data_plane_incarnation, &self.context.peers).await;
-        if !attached.map_err(|error| format!("not connected: {error}"))? {
+        if !attached.map_err(|error| format!("the connection to it failed: {error}"))? {
             return Ok(None);
         }
         let (client, device) = (&self.plane.client, build::meta_bdev(&identity, replica.as_str()));
@@ -557,7 +562,7 @@ impl Work<'_> {
         }
     }
 
-    fn account(
+    fn history_entry(
         &self,
         message: String,
         from: Option<&Config>,
@@ -583,14 +588,14 @@ impl Work<'_> {
         &self,
         expect: Option<&Config>,
         config: Config,
-        account: RecoveryHistoryEntry,
+        entry: RecoveryHistoryEntry,
     ) -> Result<String, AgentError> {
         self.request.check_time()?;
-        let (volume, message) = (self.request.volume.as_str(), account.message.clone());
-        tracing::warn!(volume, request = %account.id, by = %account.requested_by, action = account.action.as_str(),
+        let (volume, message) = (self.request.volume.as_str(), entry.message.clone());
+        tracing::warn!(volume, request = %entry.id, by = %entry.requested_by, action = entry.action.as_str(),
             lineage = %config.lineage, epoch = config.epoch.0, config_number = config.config_number.0,
-            in_sync = ?config.in_sync, quarantined = ?account.quarantined, "replacing the membership record: {message}");
-        let conclusion = Conclusion { config, account, generation: self.request.generation };
+            in_sync = ?config.in_sync, quarantined = ?entry.quarantined, "replacing the membership record: {message}");
+        let conclusion = Conclusion { config, account: entry, generation: self.request.generation };
         let expect = expect.map(Config::version);
         for _ in 0..UPDATE_ATTEMPTS {
             match self.context.membership_store.conclude(volume, expect.as_ref(), &conclusion).await {
@@ -646,26 +651,26 @@ fn names(replicas: &BTreeSet<ReplicaId>) -> String {
 
 fn forced_open_message(chosen: &ReplicaId, record: &Config, knows: Option<&Superblock>, forced: &Forced) -> String {
     let knew = match knows {
-        Some(s) => format!("it had configuration {} of lineage {}", s.record.config_number, s.record.lineage),
-        None => NO_SUPERBLOCK.to_owned(),
+        Some(s) if s.record.lineage == record.lineage => format!("was at configuration {}", s.record.config_number),
+        Some(s) => format!("was at configuration {} of another lineage, {}", s.record.config_number, s.record.lineage),
+        None => "had no superblock".to_owned(),
     };
     let loss = match forced.lossless {
-        true => "it was in sync, nothing is lost",
+        true => "it was in sync, so nothing is lost",
         false => "acknowledged writes that it missed are lost",
     };
     format!(
-        "the volume was recovered from replica {chosen}: {knew}, the record was at {} of {}; {loss}; \
-         quarantined: {}",
-        record.config_number,
-        record.lineage,
-        names(&forced.discarded)
+        "the volume was recovered from replica {chosen}; {loss}. Quarantined replicas: {}. The replica {knew}, and the \
+         membership record was at configuration {}",
+        names(&forced.discarded),
+        record.config_number
     )
 }
 
 fn unread_text(unread: &BTreeSet<ReplicaId>, reasons: &BTreeMap<ReplicaId, String>) -> String {
     let why = |replica: &ReplicaId| format!("{replica}: {}", reasons.get(replica).map_or("not read", String::as_str));
     let why: Vec<String> = unread.iter().map(why).collect();
-    format!("every known replica must be read or declared lost; could not read {}", why.join("; "))
+    format!("every replica must be read, or declared lost with --lost; cannot read {}", why.join("; "))
 }
 
 fn undecided_message(reason: &ManualRecoveryReason, reports: &BTreeMap<ReplicaId, Report>) -> String {
@@ -678,5 +683,5 @@ fn undecided_message(reason: &ManualRecoveryReason, reports: &BTreeMap<ReplicaId
         }
     });
     let knows: Vec<String> = knows.collect();
-    format!("{reason}: {}; declare the replicas to exclude as lost", knows.join(", "))
+    format!("{reason}: {}; to exclude a replica, pass it with --lost", knows.join(", "))
 }

@@ -41,9 +41,9 @@ impl Engines {
         let asked: Vec<_> =
             planes.iter().map(|plane| plane.client.call_as::<Latencies>(METHOD, Value::Null, DEADLINE)).collect();
         let mut all = pb::GetIoStatsResponse::default();
-        for told in futures::future::join_all(asked).await.into_iter().flatten() {
-            all.bounds_ns = told.bounds_ns;
-            all.stats.extend(told.bdevs.into_iter().filter_map(|Device { name, read, write, errors }| {
+        for latencies in futures::future::join_all(asked).await.into_iter().flatten() {
+            all.bounds_ns = latencies.bounds_ns;
+            all.stats.extend(latencies.bdevs.into_iter().filter_map(|Device { name, read, write, errors }| {
                 let (volume, replica, _) =
                     volume_of(&name).map(|volume| (volume, "", 0)).or_else(|| parse_leg(&name))?;
                 Some(pb::IoStats { volume: volume.to_owned(), replica: replica.to_owned(), read, write, errors })

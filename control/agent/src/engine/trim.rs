@@ -65,8 +65,8 @@ async fn trim(uuid: Uuid, done: &mut pb::Trim) -> io::Result<()> {
 }
 
 /// Parses the byte count from `fstrim` output such as "/mnt: 1 GiB (1073741824 bytes) trimmed".
-fn trimmed(said: &str) -> Option<u64> {
-    said.rsplit_once(" bytes")?.0.rsplit(['(', ' ']).next()?.parse().ok()
+fn trimmed(output: &str) -> Option<u64> {
+    output.rsplit_once(" bytes")?.0.rsplit(['(', ' ']).next()?.parse().ok()
 }
 
 /// Returns one writable mount point for each file system on the volume.

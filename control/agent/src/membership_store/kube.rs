@@ -5,8 +5,8 @@
 //! of the object, the update reads and compares again.
 //!
 //! *Invariants.* Except for the status fields that an operation changes, the object is written back as it was read,
-//! including unknown fields. Once a `PUT` with an unknown outcome has been sent, the result is `Unknown`, because the
-//! request may still be queued somewhere.
+//! including unknown fields. If a `PUT` gets no definite response, the operation returns `Unknown` without retrying,
+//! because the API server may still apply the request.
 //!
 //! *Concurrency.* When a node fails, many volumes lose a replica at the same time. At most [`REQUESTS_MAX`] requests
 //! are in flight, because each needs a connection, and opening a thousand connections takes longer than the requests
@@ -50,7 +50,7 @@ pub struct KubeStore {
 
 impl std::fmt::Debug for KubeStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("KubeArbiter").finish_non_exhaustive()
+        f.debug_struct("KubeStore").finish_non_exhaustive()
     }
 }
 
@@ -135,7 +135,7 @@ impl KubeStore {
         match self.write(volume, &object).await {
             Ok(_) => Attempt::Settled(SwapOutcome::Committed),
             Err(kube::Error::Api(status)) if status.code == 409 => Attempt::Conflict,
-            Err(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429 => {
+            Err(kube::Error::Api(status)) if is_final_rejection(status.code) => {
                 tracing::error!(volume, code = status.code, message = %status.message, "the API server rejected the membership record");
                 Attempt::Settled(SwapOutcome::Refused { current })
             }
@@ -181,8 +181,8 @@ impl KubeStore {
     ) -> Option<WriteOutcome> {
         let Ok(mut object) = self.object(volume).await else { return Some(WriteOutcome::Unknown) };
         let Ok(history) = history_of(volume, &object) else { return Some(WriteOutcome::Unknown) };
-        if let Some(account) = recovery::find(&history.accounts, &conclusion.account.id) {
-            let done = account.outcome == RecoveryOutcome::Done;
+        if let Some(entry) = recovery::find(&history.accounts, &conclusion.account.id) {
+            let done = entry.outcome == RecoveryOutcome::Done;
             return Some(if done { WriteOutcome::Done } else { WriteOutcome::Refused });
         }
         if history.record.as_ref().map(Config::version).as_ref() != expect {
@@ -195,7 +195,7 @@ impl KubeStore {
         match self.write(volume, &object).await {
             Ok(_) => Some(WriteOutcome::Done),
             Err(kube::Error::Api(status)) if status.code == 409 => None,
-            Err(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429 => {
+            Err(kube::Error::Api(status)) if is_final_rejection(status.code) => {
                 tracing::error!(volume, code = status.code, message = %status.message, "the API server rejected the membership record");
                 Some(WriteOutcome::Refused)
             }
@@ -205,6 +205,12 @@ impl KubeStore {
             }
         }
     }
+}
+
+/// Whether a retry would get the same HTTP status. Expired credentials (401) and throttling (429) are temporary, and
+/// must not stop an engine.
+fn is_final_rejection(code: u16) -> bool {
+    (400..500).contains(&code) && !matches!(code, 401 | 429)
 }
 
 /// Writes a recovery result into the object's status and leaves other fields unchanged.

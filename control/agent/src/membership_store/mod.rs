@@ -12,7 +12,8 @@
 //!
 //! *Recoveries and reservations.* [`MembershipStore::conclude`] lets a recovery create a missing record, or replace a
 //! record with one of a new lineage. It writes the record, the history entry and the list of quarantined replicas
-//! atomically. A volume's reservations are stored alongside its record and are fenced by it.
+//! atomically. A volume's reservations are stored alongside its record, and only the engine that the record names can
+//! change them.
 //!
 //! *Failures.* An unreachable store yields `Unavailable` or `Unknown`. Callers wait and retry, and no write is
 //! acknowledged in the meantime.
@@ -156,7 +157,7 @@ pub(crate) fn decide_update(current: &Config, expect: &ConfigVersion, next: &Con
     }
 }
 
-/// Compares the record with that of an engine whose checkpoints are to be recorded.
+/// Decides whether to merge the checkpoints of an engine's record, `of`, into the stored record, `current`.
 pub(crate) fn decide_checkpoints(current: &Config, of: &Config) -> UpdateDecision {
     if current.engine_incarnation != of.engine_incarnation {
         return UpdateDecision::Refuse;

@@ -6,8 +6,8 @@
 //!
 //! *Invariants.*
 //! - The served data is not touched, so no later write can end up in an older snapshot (rule 19).
-//! - The destination lvol has a temporary name. An lvol with the name of a snapshot that the replica record marks as
-//!   copied is complete. Any other such lvol that the volume's record does not list is from an abandoned attempt, and
+//! - The destination lvol has a temporary name. An lvol with the snapshot's final name is a complete copy only if the
+//!   replica record says so. Any other lvol with that name was left by an abandoned attempt to take the snapshot, and
 //!   is deleted when the copy completes.
 //! - Completion is recorded before the lvol gets its final name. From the moment that the replica record lists the
 //!   copy, requests to take a snapshot of that name are rejected.
@@ -15,7 +15,8 @@
 //!
 //! *Failures.* Leftovers of an attempt are identified by the record or by name, and are reused or deleted. The caller
 //! sees that no copy is running and retries. Upstream SPDK cannot rebase an lvol, so the copied snapshot and its
-//! sibling both remain children of the parent. The parent can be deleted only after one of them has been deleted.
+//! sibling both remain children of the parent. The parent can then be deleted only after one of its two children has
+//! been deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ const SAVE_PROGRESS_BYTES: u64 = 256 << 20;
 const REBASE_CLUSTERS: u64 = 16;
 /// Pause between rebase steps.
 pub(super) const REBASE_PAUSE: Duration = Duration::from_millis(50);
-/// Number of steps in which a copy's progress is reported.
+/// A copy's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
 const STEPS: u64 = 20;
 
 /// A pending rebase of an lvol onto a snapshot, both given by name.
@@ -83,7 +84,7 @@ impl Owner {
         if !is_data {
             self.data_lvol(&record)?;
         }
-        let part = self.ready_part(&disk, &record, &request, is_data).await?;
+        let part = self.prepare_destination(&disk, &record, &request, is_data).await?;
         let request = CopyRequest { base: part.base, ..request };
         let (replica, address) = (self.name.clone(), self.data_address());
         tracing::info!(replica, %snapshot, base = ?part.base, from = part.done, "copying a snapshot");
@@ -96,7 +97,7 @@ impl Owner {
     }
 
     /// Returns the destination lvol, reusing the recorded one if possible.
-    async fn ready_part(
+    async fn prepare_destination(
         &mut self,
         disk: &ReadyDisk,
         record: &ReplicaRecord,
@@ -105,9 +106,9 @@ impl Owner {
     ) -> Result<Part, AgentError> {
         let client = &disk.plane.client;
         // A partial copy on another base cannot be resumed, because the sources may lack that base.
-        let goes_on =
+        let is_resumable =
             |part: &Part| part.snapshot == request.snapshot && (part.base.is_none() || part.base == request.base);
-        if let Some(part) = record.part.clone().filter(goes_on)
+        if let Some(part) = record.part.clone().filter(is_resumable)
             && client.find_bdev(&part.lvol.to_string()).await?.is_some_and(|bdev| bdev.size() >= request.size)
         {
             return Ok(part);
@@ -156,13 +157,13 @@ impl Owner {
         let now = copying.progress.borrow().clone();
         // A task that ended without reporting a result has failed.
         let ended = now.ended.or(copying.progress.has_changed().is_err().then_some(false));
-        let noted = match (ended, self.record.as_ref().and_then(|record| record.part.clone())) {
+        let saved = match (ended, self.record.as_ref().and_then(|record| record.part.clone())) {
             (Some(true), Some(part)) => self.complete(part).await,
             (None, Some(part)) if now.done < part.done + SAVE_PROGRESS_BYTES => Ok(()),
             (_, Some(part)) => self.save_part(Some(Part { done: now.done, ..part })).await,
             (_, None) => Ok(()),
         };
-        if let Err(error) = noted {
+        if let Err(error) = saved {
             tracing::warn!(replica = %self.name, %error, "cannot record the snapshot copy yet");
             self.copy_failed = Some((Instant::now(), error.to_string()));
         }
@@ -213,8 +214,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Queues the siblings of a copied snapshot for a rebase onto it, so that each snapshot in the chain can be
-    /// deleted.
+    /// Queues a rebase of the other children of `base` onto the copied snapshot. This makes the chain linear again,
+    /// which matters because a snapshot with more than one child cannot be deleted.
     async fn queue_rebases(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
         if !disk.plane.has_mirror() {
             return Ok(());
@@ -228,11 +229,13 @@ impl Owner {
             Some(copy) => lvol == copy,
             None => snapshot_of_lvol(&self.name, lvol).is_some_and(|of| record.copied.contains(&of)),
         };
-        let mut grown = disk.plane.client.relatives_of(&disk.lvol_alias(base)).await?.clones;
-        grown.retain(is_own);
-        let Some(copy) = grown.iter().position(is_copy).map(|index| grown.swap_remove(index)) else { return Ok(()) };
+        let mut children = disk.plane.client.relatives_of(&disk.lvol_alias(base)).await?.clones;
+        children.retain(is_own);
+        let Some(copy) = children.iter().position(is_copy).map(|index| children.swap_remove(index)) else {
+            return Ok(());
+        };
         let over = |lvol: String| Rebase { lvol, snapshot: copy.clone() };
-        self.over.extend(grown.into_iter().map(over));
+        self.over.extend(children.into_iter().map(over));
         Ok(())
     }
 
@@ -243,7 +246,8 @@ impl Owner {
         if self.copy_failed.as_ref().is_some_and(|(at, _)| at.elapsed() < PAUSE) {
             return;
         }
-        // A head has its space reserved; a snapshot grows by the clusters that are copied into it.
+        // Rebasing a snapshot needs a grant, because it copies clusters into the snapshot. Rebasing a head needs none,
+        // because the head's full size is already reserved.
         let cluster = disk.cluster_bytes.max(1);
         let grant = match snapshot_of_lvol(&self.name, &next.lvol) {
             None => None,
@@ -257,7 +261,7 @@ impl Owner {
             Ok(left) if left > 0 => return,
             Ok(_) => tracing::info!(replica = %self.name, lvol, over = snapshot, "rebased"),
             Err(error) if error.is_busy() => return,
-            // The lvol's data is the same with or without the rebase.
+            // Skip this rebase. That is safe, because a rebase does not change the lvol's data.
             Err(error) => tracing::warn!(replica = %self.name, lvol, %error, "cannot rebase the lvol"),
         }
         self.over.remove(0);
@@ -292,15 +296,15 @@ impl Owner {
                 client.bdev_lvol_delete(&lvol.uuid.to_string()).await?;
             }
         }
-        let there: BTreeSet<Uuid> = lvols.iter().filter_map(|l| snapshot_of_lvol(&self.name, &l.name)).collect();
-        if !record.copied.is_subset(&there) {
-            record.copied.retain(|snapshot| there.contains(snapshot));
+        let existing: BTreeSet<Uuid> = lvols.iter().filter_map(|l| snapshot_of_lvol(&self.name, &l.name)).collect();
+        if !record.copied.is_subset(&existing) {
+            record.copied.retain(|snapshot| existing.contains(snapshot));
             self.save(record.clone()).await?;
         }
         let mut bases = BTreeSet::new();
         for copy in &record.copied {
-            let kin = client.relatives_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, copy))).await?;
-            bases.extend(kin.base_snapshot);
+            let relatives = client.relatives_of(&disk.lvol_alias(&snapshot_lvol_name(&self.name, copy))).await?;
+            bases.extend(relatives.base_snapshot);
         }
         for base in bases {
             self.queue_rebases(disk, &base, None).await?;

@@ -5,7 +5,7 @@
 //!
 //! *Invariants.* The replica record names the source before the lvol is created, and names the lvol once it is
 //! complete. An lvol that the record does not name is from an interrupted call: it was never exported, and is
-//! recreated. It is never replaced by an empty lvol.
+//! recreated. The agent never substitutes an empty lvol for the clone.
 //!
 //! *Failures.* If the snapshot is missing, nothing is started ([`AgentError::Forbidden`]). If it was deleted after the
 //! record was written, the replica is permanently damaged.

@@ -36,7 +36,7 @@ use crate::rpc::{AttachParams, DifferencePart, Listener, NewSubsystem};
 
 /// Delay before a failure is reported, and therefore before the next attempt.
 pub(super) const PAUSE: Duration = Duration::from_secs(5);
-/// Deadline of a part at its source, and the extra time allowed on this node.
+/// Deadline for the source to copy one part. The destination waits `PART_SLACK` longer for the response.
 const PART_DEADLINE: Duration = Duration::from_secs(30);
 const PART_SLACK: Duration = Duration::from_secs(10);
 /// Minimum and maximum size of a part in bytes, and the target duration of copying one part.
@@ -151,9 +151,9 @@ pub(super) struct Copy {
 
 impl Copy {
     pub(super) fn start(self, copier: Copier) -> Copying {
-        let (progress, told) = watch::channel(Progress { done: self.done, ..Progress::default() });
+        let (progress, receiver) = watch::channel(Progress { done: self.done, ..Progress::default() });
         let snapshot = self.request.snapshot;
-        Copying { snapshot, progress: told, task: tokio::spawn(self.run(copier, progress)) }
+        Copying { snapshot, progress: receiver, task: tokio::spawn(self.run(copier, progress)) }
     }
 
     async fn run(mut self, copier: Copier, progress: watch::Sender<Progress>) {

@@ -65,8 +65,9 @@ pub(super) async fn make(
     let has = |nsid| found.namespaces.iter().any(|namespace| namespace.nsid == nsid);
     let keep = keep.filter(|_| has(DATA_NSID));
     drain(client, &nqn, found.hosts(), keep).await?;
-    // Use UUIDs that differ from the bdevs', because this node's data plane may attach the namespaces itself. Add the
-    // metadata area first, so that a host that sees the data sees it too.
+    // Give each namespace a UUID that differs from that of its lvol. This node's data plane may attach the namespace
+    // itself, and it cannot have two bdevs with the same UUID. Add the metadata area first, so that a host that sees
+    // the data sees it too.
     if let Some(meta) = lvols.meta
         && !has(META_NSID)
     {

@@ -1,8 +1,8 @@
 //! Converts an lvol that another system wrote (SPDK, Longhorn v2, Mayastor) into the data of a replica.
 //!
-//! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if no other writable
-//! lvol depends on it. The others, and all snapshots on upstream SPDK, which cannot rename them, stay unmanaged and
-//! keep backing the replica.
+//! No data is copied or changed: the lvol and its snapshots are renamed. A snapshot is taken over if the adopted lvol
+//! is the only writable lvol that depends on it. Any other snapshot stays unmanaged and continues to back the replica.
+//! On upstream SPDK, which cannot rename snapshots, all snapshots stay unmanaged.
 //!
 //! *Invariants.* The record names the lvol and its snapshots before anything is renamed, and every step can be
 //! repeated. The writable lvol is renamed first, and the rename addresses it by its original name, so only one replica
@@ -41,13 +41,13 @@ pub(super) async fn plan(disk: &ReadyDisk, mut record: ReplicaRecord, name: &str
     client.find_bdev(&lvol.uuid.to_string()).await?.ok_or_else(external)?;
     let head = client.relatives_of(&lvol.uuid.to_string()).await?;
     let (mut tree, mut is_exclusive) = (SnapshotTree::new(), disk.plane.has("addax_lvol_rename_snapshot"));
-    let mut kin = head.clone();
-    while let Some(parent) = kin.base_snapshot.clone() {
-        kin = client.relatives_of(&disk.lvol_alias(&parent)).await?;
+    let mut relatives = head.clone();
+    while let Some(parent) = relatives.base_snapshot.clone() {
+        relatives = client.relatives_of(&disk.lvol_alias(&parent)).await?;
         is_exclusive =
             is_exclusive && managed_by(&parent).is_none() && add_subtree(disk, &lvols, name, parent, &mut tree).await?;
     }
-    if kin.esnap_clone {
+    if relatives.esnap_clone {
         return Err(external());
     }
     let mut description = VolumeDescription::default();
@@ -77,9 +77,9 @@ async fn add_subtree(
     let (mut added, mut pending) = (SnapshotTree::new(), vec![root]);
     while let Some(name) = pending.pop() {
         let Some(lvol) = lvols.iter().find(|lvol| lvol.name == name && lvol.is_snapshot) else { return Ok(false) };
-        let kin = disk.plane.client.relatives_of(&lvol.uuid.to_string()).await?;
-        pending.extend(kin.clones.iter().filter(|clone| *clone != head && !tree.contains_key(*clone)).cloned());
-        added.insert(name, (lvol.uuid, kin));
+        let relatives = disk.plane.client.relatives_of(&lvol.uuid.to_string()).await?;
+        pending.extend(relatives.clones.iter().filter(|clone| *clone != head && !tree.contains_key(*clone)).cloned());
+        added.insert(name, (lvol.uuid, relatives));
     }
     tree.append(&mut added);
     Ok(true)

@@ -2,14 +2,14 @@
 //!
 //! These steps prepare a head from a snapshot alongside the served head, switch to it when the replica is fenced, and
 //! delete obsolete heads. A head is an lvol. One created by a revert is named after the replica and the head's UUID.
-//! [`mirror_core::heads`] decides when to switch and what to delete.
+//! [`mirror_core::ops::heads`] decides when to switch and what to delete.
 //!
 //! *Invariants.*
 //! - Only the admitted engine can prepare a head, and doing so does not change the served data.
 //! - A head is added to the record before its lvol is created, and removed after its lvol is deleted, so no lvol is
 //!   leaked.
-//! - The served head and the admitted epoch change in one update of the record. An export of another lvol is recreated
-//!   before any host is admitted.
+//! - The served head and the admitted epoch change in one update of the record. An export that still serves the
+//!   previous head is recreated before any host is admitted.
 //!
 //! *Failures.* [`AgentError`]. A head left by a failed call is in the record, and is deleted once an engine with a
 //! higher epoch is admitted. A failed deletion is retried every [`HEAD_CLEANUP_INTERVAL`].
@@ -31,7 +31,7 @@ use crate::state::{ReplicaRecord, SpareHead, head_lvol_name, head_of_lvol, snaps
 pub(super) const HEAD_CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Converts a head's name to the mirror's ID type.
-fn named(head: &str) -> Result<Option<HeadId>, ConfigError> {
+fn head_id(head: &str) -> Result<Option<HeadId>, ConfigError> {
     if head.is_empty() { Ok(None) } else { HeadId::new(head).map(Some) }
 }
 
@@ -41,17 +41,17 @@ fn damaged(error: ConfigError) -> AgentError {
 
 /// Updates the record for the head that a new engine requests. Returns whether the served lvol changes.
 pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epoch: u64) -> Result<bool, AgentError> {
-    let place = record.heads.iter().position(|spare| spare.head == desired.head && spare.lvol.is_some());
+    let index = record.heads.iter().position(|spare| spare.head == desired.head && spare.lvol.is_some());
     if std::mem::take(&mut record.head_unconfirmed) {
-        // The head ID was derived from an lvol name, which stays the same when a rebuild assigns a new head ID. If the
-        // replica has only one head, assume that it is the requested one.
+        // The recorded head ID was derived from an lvol name. It may be outdated, because a rebuild assigns a new head
+        // ID without renaming the lvol. If the replica has only one head, assume that it is the requested one.
         if record.heads.is_empty() || record.head == desired.head {
             (record.head, record.head_parent) = (desired.head.clone(), desired.of.clone());
         }
         record.heads.iter_mut().for_each(|spare| spare.epoch = epoch);
     }
-    let (serves, wanted) = (named(&record.head).map_err(damaged)?, named(&desired.head).map_err(damaged)?);
-    match change_over(serves.as_ref(), wanted.as_ref(), place.is_some(), desired.member) {
+    let (serves, wanted) = (head_id(&record.head).map_err(damaged)?, head_id(&desired.head).map_err(damaged)?);
+    match change_over(serves.as_ref(), wanted.as_ref(), index.is_some(), desired.member) {
         Over::Stays => return Ok(false),
         Over::Renames => {
             record.head.clone_from(&desired.head);
@@ -65,8 +65,8 @@ pub(super) fn promoted_to(record: &mut ReplicaRecord, desired: &DesiredHead, epo
             return Err(AgentError::Forbidden(text));
         }
     }
-    let Some(place) = place else { return Ok(false) };
-    let spare = record.heads.swap_remove(place);
+    let Some(index) = index else { return Ok(false) };
+    let spare = record.heads.swap_remove(index);
     let left = SpareHead {
         head: std::mem::replace(&mut record.head, spare.head),
         lvol: std::mem::replace(&mut record.lvol, spare.lvol),
@@ -139,19 +139,19 @@ impl Owner {
 
     /// Deletes heads that can no longer be needed.
     pub(super) async fn delete_obsolete_heads(&mut self) {
-        if let Err(error) = self.tidy().await {
+        if let Err(error) = self.try_delete_obsolete_heads().await {
             tracing::debug!(replica = %self.name, %error, "cannot delete obsolete heads yet");
         }
     }
 
-    async fn tidy(&mut self) -> Result<(), AgentError> {
+    async fn try_delete_obsolete_heads(&mut self) -> Result<(), AgentError> {
         let record = self.known_record()?.clone();
         if record.heads.is_empty() || record.head_unconfirmed {
             return Ok(());
         }
         let disk = self.require_disk()?;
         self.data_lvol(&record)?;
-        let carried = match &record.meta {
+        let is_head_confirmed = match &record.meta {
             Some(_) => {
                 // An unreadable superblock does not confirm the head.
                 let superblock = read_superblock(&disk, &record).await.unwrap_or_default();
@@ -162,7 +162,7 @@ impl Owner {
         };
         for spare in &record.heads {
             let of = Spare { epoch: Epoch(spare.epoch), left: spare.left };
-            if may_go(of, Epoch(record.activated_epoch), carried) {
+            if may_go(of, Epoch(record.activated_epoch), is_head_confirmed) {
                 self.delete_head(spare).await?;
             }
         }

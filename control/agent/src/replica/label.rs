@@ -5,12 +5,12 @@
 //! created; in both cases, only the cache has the record.
 //!
 //! *Invariants.*
-//! - A saved record is durable in the label or in the cache. A label that could not be written is written again until
-//!   it succeeds.
+//! - A saved record is durable in the label or in the cache. A failed label write is retried until it succeeds.
 //! - After each opening of the disk the record is the one that [`restore::choose`] or [`restore::derive`] returns.
-//! - A record that this process did not create may have rolled back with its disk or its node, or may be on a copy of
-//!   the disk. The first engine is therefore checked against the membership record and the Replica object, both freshly
-//!   read.
+//! - A record that this process did not create may be stale, because its disk or its node may have been restored from
+//!   an older image, or the disk may be a duplicate. Before the replica first admits an engine under such a record, the
+//!   agent therefore reads the membership record and the Replica object, and checks the engine's epoch and the
+//!   replica's placement against them.
 //!
 //! *Failures.* While the API server is unreachable, a replica whose record has not been checked admits no new session.
 
@@ -96,7 +96,7 @@ impl Owner {
 
     /// Makes a record durable. After a failure the disk is read again, because it may hold either version.
     pub(super) async fn save(&mut self, mut record: ReplicaRecord) -> Result<(), AgentError> {
-        // Whether the replica is running or pending deletion is state of this node, and needs no label write.
+        // The `running` and `deleted` flags are local to this node, so a change to them alone needs no label write.
         let is_local_change = self.record.as_ref().is_some_and(|old| {
             old.labeled && *old == ReplicaRecord { running: old.running, deleted: old.deleted, ..record.clone() }
         });

@@ -249,8 +249,8 @@ impl Replicas {
         let handle = self.owner_on(&request.name, &request.disk)?;
         let pb::StartReplicaRequest { volume, size_bytes: size, create, adopt_lvol, .. } = request;
         let desired = DesiredReplica { volume, size, source, adopt_lvol };
-        // If nothing is created, the owner frees the name itself, because this call may be cancelled before the
-        // response.
+        // If no replica is created, the owner task frees the name. This function cannot do that, because it may be
+        // cancelled before the response arrives.
         call_owner(&handle, |reply| Command::Start { desired, create, reply }).await
     }
 
@@ -284,8 +284,8 @@ impl Replicas {
         self.delete_by(name, disk, None).await
     }
 
-    /// Deletes a replica and its data if the record in `permit` is newer than the replica. Succeeds if the replica does
-    /// not exist.
+    /// Deletes a replica and its data. If `permit` is given, its membership record must be newer than the replica's
+    /// superblock and admitted epoch. Succeeds if the replica does not exist.
     ///
     /// # Errors
     /// [`AgentError::Forbidden`] if the replica is at least as recent as the record.
@@ -300,7 +300,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Raises a replica's epoch; see the proto file.
+    /// Fences older engines and admits a new one; see `ActivateReplica` in `engine.proto`.
     ///
     /// # Errors
     /// See [`AgentError`].

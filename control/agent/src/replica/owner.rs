@@ -1,8 +1,8 @@
 //! The owner task of one replica, which manages its record, lvols, export and epoch.
 //!
 //! *States.* `Stopped` (not exported), `Starting` (the disk is unavailable or the export failed; retried), `Running`,
-//! and `Error` (damaged; needs a call to recover). A *deleted* replica is no longer reported, and its lvols are deleted
-//! when its disk returns.
+//! and `Error` (damaged; retried only on the next start request). A *deleted* replica is no longer reported, and its
+//! lvols are deleted when its disk returns.
 //!
 //! *Invariants.*
 //! - Fencing proceeds in this order: validate, end and drain all sessions, persist the engine's epoch and incarnation
@@ -13,9 +13,10 @@
 //! - A fence request for the same epoch and incarnation ID also drains existing sessions, so every session starts with
 //!   no I/O in flight.
 //! - Whether the replica should run is durable, so the agent and data plane can restart without a manager.
-//! - A record is created before its lvol, and only if no lvol has that name. An lvol that its record does not name yet
-//!   was therefore created for it and is empty. An lvol without a record or a meta lvol is unmanaged: it is never used
-//!   as a replica and never deleted (deletion, rule 22).
+//! - A record is created before its lvol, and only if no lvol has that name. Therefore, if an lvol has the replica's
+//!   name but the record does not have its UUID yet, the lvol was created for this replica and is empty. An lvol that
+//!   has neither a record nor an accompanying meta lvol is unmanaged: it is never used as a replica and never deleted
+//!   (deletion, rule 22).
 //! - A disk is not used until the record has been compared with it, which happens each time the disk is opened (see
 //!   `label`).
 //! - The meta lvol carries the label, so it is created after the data lvol and deleted last. A new meta lvol must read
@@ -82,7 +83,7 @@ enum Export {
     Stopped,
     /// The export is requested but does not exist, for this reason.
     Waiting(String),
-    /// The replica is exported from this opening of its disk.
+    /// The replica is exported. `opening` is the value of [`ReadyDisk::opening`] when the export was created.
     Running {
         opening: Uuid,
         /// Incarnation ID of the data plane.
@@ -122,6 +123,21 @@ pub(super) struct Owner {
     pub(super) copies_checked: Option<Uuid>,
 }
 
+/// A timer that keeps its deadline when another branch of a `select!` wins, so that frequent events cannot starve it.
+struct Timer(Option<tokio::time::Instant>);
+
+impl Timer {
+    /// Completes once `is_armed` has been true for `delay`.
+    fn fire(&mut self, is_armed: bool, delay: Duration) -> impl Future<Output = ()> {
+        self.0 = is_armed.then(|| self.0.unwrap_or_else(|| tokio::time::Instant::now() + delay));
+        async move {
+            let Some(deadline) = self.0 else { return std::future::pending().await };
+            tokio::time::sleep_until(deadline).await;
+            self.0 = None;
+        }
+    }
+}
+
 impl Owner {
     pub(super) fn new(name: &str, disk: &str, disks: Disks, context: ReplicaContext) -> Self {
         let (disk_state, disk_usage) = (disks.state(disk), disks.usage(disk));
@@ -150,13 +166,14 @@ impl Owner {
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
         self.load().await;
         // Set once the replica exists or a command has arrived. From then on, an owner without a record exits.
-        let mut begun = self.record.is_some();
+        let mut exit_without_record = self.record.is_some();
         self.disk_state.mark_unchanged();
         self.settle().await;
         let shutdown = self.context.shutdown.clone();
+        let [mut retry_timer, mut cleanup_timer, mut rebase_timer] = [const { Timer(None) }; 3];
         loop {
             self.end_if_gone().await;
-            if begun && self.record.is_none() {
+            if exit_without_record && self.record.is_none() {
                 return self.end(&mut commands);
             }
             let ready = matches!(&*self.disk_state.borrow(), DiskState::Ready(_));
@@ -168,7 +185,7 @@ impl Owner {
                 () = shutdown.cancelled() => return,
                 command = commands.recv() => {
                     let Some(command) = command else { return };
-                    begun = true;
+                    exit_without_record = true;
                     self.apply(command, &mut commands).await;
                 }
                 changed = self.disk_state.changed() => match changed {
@@ -180,17 +197,18 @@ impl Owner {
                     self.checked = checked;
                     self.tell();
                 }
-                () = tokio::time::sleep(RETRY), if retry => self.settle().await,
-                () = tokio::time::sleep(HEAD_CLEANUP_INTERVAL), if has_spares => self.delete_obsolete_heads().await,
+                () = retry_timer.fire(retry, RETRY) => self.settle().await,
+                () = cleanup_timer.fire(has_spares, HEAD_CLEANUP_INTERVAL) => self.delete_obsolete_heads().await,
                 () = next_progress(&mut self.copying) => self.handle_copy_progress().await,
-                () = tokio::time::sleep(REBASE_PAUSE), if ready && !self.over.is_empty() => self.rebase_step().await,
+                () = rebase_timer.fire(ready && !self.over.is_empty(), REBASE_PAUSE) => self.rebase_step().await,
             }
         }
     }
 
     /// Frees the name of a replica that has no record.
     fn end(&self, commands: &mut mpsc::Receiver<Command>) {
-        // A later owner of the name may have registered itself since the queue was closed.
+        // Clean up only once. After the queue is closed, a new owner task may have registered a replica with the same
+        // name.
         if !commands.is_closed() {
             self.disks.unregister(&self.disk, &self.name);
             self.context.hub.remove(Key::Replica(self.name.clone()));
@@ -250,8 +268,8 @@ impl Owner {
         }
     }
 
-    /// Replies to a command that may leave no replica. In that case the name is free before the caller has the
-    /// response.
+    /// Replies to a command after which the replica may not exist. In that case, the name is freed before the response
+    /// is sent.
     fn reply_last<T>(&self, commands: &mut mpsc::Receiver<Command>, reply: Reply<T>, result: Result<T, AgentError>) {
         if self.record.is_none() {
             self.end(commands);
@@ -346,7 +364,8 @@ impl Owner {
             let text = format!("replica '{}' is of volume '{}', not of '{volume}'", self.name, record.volume);
             return Err(AgentError::Exists(text));
         }
-        // The source of a record that was derived from the lvols may differ from the original one.
+        // Compare the source only on creation, because a record that was derived from the lvols may not have the
+        // replica's original source.
         if create && record.source != *source {
             let text = format!("replica '{}' was created from {:?}, not from {source:?}", self.name, record.source);
             return Err(AgentError::Exists(text));
@@ -376,7 +395,8 @@ impl Owner {
         if let Some(source) = &source {
             self.check_source(&disk, source).await?;
         }
-        // An lvol that is adopted already counts against the limit, as an unmanaged lvol.
+        // Skip the space check when adopting an lvol, because it already counts against the disk's limit as an
+        // unmanaged lvol.
         if adopt_lvol.is_empty() {
             let _reserved = self.ledger().admit(&disk, Claim::Size(&self.name, size)).await?;
         }
@@ -411,15 +431,15 @@ impl Owner {
         if let Some(record) = self.record.clone().filter(|record| record.running) {
             self.save(ReplicaRecord { running: false, ..record }).await?;
         }
-        let unmade = self.unexport().await;
+        let unexported = self.unexport().await;
         if !self.is_damaged() {
-            self.export = match &unmade {
+            self.export = match &unexported {
                 Ok(()) => Export::Stopped,
                 Err(error) => Export::Waiting(format!("not stopped yet: {error}")),
             };
         }
         self.tell();
-        unmade
+        unexported
     }
 
     /// Removes the export. An exited data plane has none. An unreachable one may still have the export and its
@@ -442,7 +462,8 @@ impl Owner {
     /// Deletes the lvols and then the record. If the disk is missing, the record is kept and marked as deleted.
     async fn delete(&mut self, permit: Option<Permit>) -> Result<(), AgentError> {
         if self.record.is_none() {
-            // The disk may hold the replica, unless it has been searched or is gone.
+            // Report success only if the disk has been searched or is persistently unavailable. A disk that is
+            // temporarily unavailable may still hold the replica.
             return match self.disk_now() {
                 DiskState::NotReady(away) if !away.lasting => self.require_disk().map(drop),
                 _ => Ok(()),
@@ -474,7 +495,8 @@ impl Owner {
         Ok(())
     }
 
-    /// Checks that the membership record allows the deletion (rule 22). A missing disk has no superblock to read.
+    /// Checks that the membership record allows the deletion (rule 22). If the disk is missing, the superblock cannot
+    /// be read, so only the replica record is compared.
     async fn check_permit(&self, permit: &Permit) -> Result<(), AgentError> {
         let Some(record) = &self.record else { return Ok(()) };
         let superblock = match self.disk_now() {
@@ -521,7 +543,7 @@ impl Owner {
         plane.check_can_enforce(&promotion.keys)?;
         self.settle().await;
         let record = self.check_promotion(&promotion)?;
-        let (_, instance) = self.power();
+        let (_, instance) = self.cache_and_boot_id();
         if promotion.expected.as_ref().is_some_and(|expected| *expected != instance) {
             let text = format!("replica '{}' has the boot ID '{instance}', not {:?}", self.name, promotion.expected);
             return Err(AgentError::Unavailable(text));
@@ -603,7 +625,7 @@ impl Owner {
                 format!("replica '{}' is of volume '{}', not of '{}'", self.name, record.volume, promotion.volume);
             return Err(AgentError::Forbidden(text));
         }
-        // A record that was derived from the lvols names no engine.
+        // A record that was derived from the lvols has no incarnation ID, so it accepts any engine of its epoch.
         let same = record.activated_epoch == promotion.epoch && !record.activated_incarnation.is_empty();
         let other = record.activated_incarnation != promotion.instance || record.lineage != promotion.lineage;
         if record.activated_epoch > promotion.epoch || (same && other) {
@@ -683,7 +705,8 @@ impl Owner {
         };
         match made {
             Ok(kept) => {
-                // A data plane that still allows the admitted engine has been running since that engine was admitted.
+                // If the admitted engine is still on the allow-list, the data plane has been running since that engine
+                // was admitted, so the recorded epoch cannot have rolled back.
                 self.fenced |= kept;
                 Export::Running { opening: disk.opening, instance: disk.plane.instance.clone() }
             }
@@ -811,7 +834,7 @@ impl Owner {
 
     /// Returns whether the disk has a volatile cache, and its boot ID. A disk that is no longer open counts as
     /// volatile, with an unknown ID.
-    fn power(&self) -> (bool, String) {
+    fn cache_and_boot_id(&self) -> (bool, String) {
         match (&self.export, &*self.disk_state.borrow()) {
             (Export::Running { opening, .. }, DiskState::Ready(disk)) if *opening == disk.opening => {
                 (disk.volatile, disk.instance(&self.context.machine))
@@ -821,7 +844,7 @@ impl Owner {
     }
 
     fn describe(&self) -> pb::Replica {
-        let (volatile, power) = self.power();
+        let (volatile, boot_id) = self.cache_and_boot_id();
         let (state, message, instance) = match &self.export {
             Export::Stopped => (pb::State::Stopped, String::new(), String::new()),
             Export::Waiting(reason) => (pb::State::Starting, reason.clone(), String::new()),
@@ -849,7 +872,7 @@ impl Owner {
             allocated_bytes: record.and_then(|record| usage.allocated.get(record.data_name())).copied().unwrap_or(0),
             lineage: record.map(|record| record.lineage.clone()).unwrap_or_default(),
             volatile,
-            boot_id: power,
+            boot_id,
             snapshots: self.listing.told.clone(),
             head: record.map(|record| record.head.clone()).unwrap_or_default(),
             head_parent: record.map(|record| record.head_parent.clone()).unwrap_or_default(),
@@ -861,5 +884,22 @@ impl Owner {
             description: record.map(|record| record.description.clone()),
             checked: self.checked.map(describe_rollback),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn frequent_events_do_not_starve_a_timer() {
+        let (mut timer, mut fired) = (Timer(None), 0);
+        for _ in 0..50 {
+            tokio::select! {
+                () = timer.fire(true, Duration::from_secs(1)) => fired += 1,
+                () = tokio::time::sleep(Duration::from_millis(70)) => {}
+            }
+        }
+        assert_eq!(fired, 3);
     }
 }

@@ -1,11 +1,13 @@
 //! Decides whether a membership record allows a replica's data to be deleted (deletion, rule 22).
 //!
 //! A caller that deletes a replica because the volume no longer uses it passes the record on which it based that
-//! decision. The replica's superblock and admitted epoch are compared with that record. A replica that is at least as
-//! recent is kept, because the record may be stale. [`mirror_core::recover::may_delete`] makes the decision.
+//! decision. The replica's superblock and admitted epoch are compared with that record. If the replica is at least as
+//! recent as the record, it is kept, because the record may be stale. [`mirror_core::opener::recover::may_delete`]
+//! makes the decision.
 //!
-//! *Failures.* If reading the superblock fails, the data is kept. If there is no superblock, because only upstream SPDK
-//! engines have used the replica or its data plane cannot read one, only the admitted epoch is compared.
+//! *Failures.* If reading the superblock fails, the data is kept. If no superblock is available, only the admitted
+//! epoch is compared. That is the case if only engines on upstream SPDK have used the replica, or if its data plane
+//! cannot read superblocks.
 
 use std::collections::BTreeSet;
 
@@ -63,19 +65,24 @@ impl Permit {
         let id = ReplicaId::new(name).map_err(|error| invalid("name", name, error))?;
         let report = match replica.is_fresh() {
             true => Report::Empty,
-            false => Report::Knows(Box::new(self.knows(replica, superblock)?)),
+            false => Report::Knows(Box::new(self.replica_view(replica, superblock)?)),
         };
         may_delete(Some(&self.record), &id, &report)
             .map_err(|reason| AgentError::Forbidden(format!("the data of replica '{name}' stays: {reason}")))
     }
 
-    fn knows(&self, replica: &ReplicaRecord, superblock: Option<&Superblock>) -> Result<ReplicaView, AgentError> {
+    fn replica_view(
+        &self,
+        replica: &ReplicaRecord,
+        superblock: Option<&Superblock>,
+    ) -> Result<ReplicaView, AgentError> {
         let promoted = Epoch(replica.activated_epoch);
         let damaged = |error: mirror_core::ConfigError| AgentError::Damaged(error.to_string());
-        let mut knows = match superblock {
+        let mut view = match superblock {
             Some(superblock) => ReplicaView::of(superblock, promoted),
             None => {
-                // A record that was derived from the lvols has no lineage.
+                // A replica record that was derived from the lvols has no lineage, so use that of the membership
+                // record.
                 let lineage = if replica.lineage.is_empty() { self.record.lineage.as_str() } else { &replica.lineage };
                 let record = Config {
                     lineage: Lineage::new(lineage).map_err(damaged)?,
@@ -89,11 +96,11 @@ impl Permit {
             }
         };
         // Anything from a superseded lineage is older than the record.
-        let known = &mut knows.record;
+        let known = &mut view.record;
         if self.over.contains(known.lineage.as_str()) {
             (known.lineage, known.config_number) = (self.record.lineage.clone(), ConfigNumber(0));
         }
-        Ok(knows)
+        Ok(view)
     }
 }
 

@@ -47,7 +47,8 @@ fn heads<'a>(replica: &str, lvols: &'a [Lvol]) -> BTreeMap<String, &'a Lvol> {
     lvols.iter().filter_map(head).collect()
 }
 
-/// Whether the lvols show that the replica has changed since the record was written, or that the disk does not hold it.
+/// Whether the lvols show that the replica has changed since the record was written, or that the replica is not on this
+/// disk.
 fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol], was_opened: bool) -> bool {
     let find = |name: &str| lvols.iter().find(|lvol| lvol.name == name);
     let is_written = |lvol: Option<&Lvol>| lvol.is_some_and(|lvol| lvol.num_allocated_clusters > 0);
@@ -82,17 +83,17 @@ pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, Ag
 
 /// Returns the cached record or the label, whichever describes the lvols. Returns `None` if neither does.
 ///
-/// The label takes precedence over a newer cached record that was also written as a label, because the disk has then
-/// been restored from an older image. A newer cached record that was never written to the disk takes precedence over
-/// the label.
+/// The cached record takes precedence only if it is newer than the label and was never written as the label. Otherwise,
+/// the label takes precedence even if it is older, because the disk has then been restored from an older image.
 pub(super) fn choose<'a>(
     cached: Option<&'a ReplicaRecord>,
     label: Option<&'a ReplicaRecord>,
     lvols: &[Lvol],
     was_opened: bool,
 ) -> Option<&'a ReplicaRecord> {
-    let age = |record: &ReplicaRecord| (record.activated_epoch, record.sequence);
-    let is_ahead = |cached: &&ReplicaRecord| !cached.labeled && label.is_none_or(|label| age(cached) > age(label));
+    let version = |record: &ReplicaRecord| (record.activated_epoch, record.sequence);
+    let is_ahead =
+        |cached: &&ReplicaRecord| !cached.labeled && label.is_none_or(|label| version(cached) > version(label));
     [cached.filter(is_ahead), label, cached]
         .into_iter()
         .flatten()
@@ -113,8 +114,8 @@ pub(super) fn merge(record: &mut ReplicaRecord, cached: Option<&ReplicaRecord>, 
     record.part.take_if(|part| lvols.iter().all(|lvol| lvol.uuid != part.lvol));
 }
 
-/// Derives a record from the lvols alone, keeping the identity of an `outdated` one. Returns `None` if they are not a
-/// replica.
+/// Derives a record from the lvols. The UUID, activated epoch, description and sequence number are taken from the
+/// `outdated` record, if there is one. Returns `None` if the lvols do not form a replica.
 pub(super) async fn derive(
     disk: &ReadyDisk,
     replica: &str,
@@ -215,16 +216,17 @@ pub(super) fn describe_tree(
     names.sort_by_cached_key(|name| std::iter::successors(Some(*name), |name| parent(name)).count());
     let mut tree_version = description.snapshots.values().map(|known| known.tree_version).max().unwrap_or(0);
     for name in names {
-        let (id, kin) = &tree[name];
-        // The description derives a snapshot's parent from its head. A snapshot on a side branch therefore gets its own
-        // head, whose parent is the snapshot's parent.
+        let (id, relatives) = &tree[name];
+        // These entries leave `parent` empty, because a snapshot's parent is derived from the head on which it was
+        // taken. A snapshot that is not an ancestor of the served head therefore gets a placeholder head, whose parent
+        // is the snapshot's parent.
         let (head, head_parent) = match under_head.contains(name) {
             true => (record.head.clone(), record.head_parent.clone()),
             false => (id.to_string(), parent(name).map(|parent| tree[parent].0.to_string()).unwrap_or_default()),
         };
         description.snapshots.entry(id.to_string()).or_insert_with(|| {
             tree_version += 1;
-            let size = i64::try_from(kin.size.next_multiple_of(CLUSTER_BYTES)).unwrap_or(i64::MAX);
+            let size = i64::try_from(relatives.size.next_multiple_of(CLUSTER_BYTES)).unwrap_or(i64::MAX);
             SnapshotDescription { tree_version, head, head_parent, size, ..SnapshotDescription::default() }
         });
     }

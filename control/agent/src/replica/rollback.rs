@@ -4,9 +4,9 @@
 //! An engine makes the same comparison. The comparison in this module also detects a rollback while the volume is
 //! detached.
 //!
-//! *Invariants.* The record is read before the superblock, and a checkpoint is recorded only after it is durable. A
-//! replica that was not rolled back therefore never appears older than the record, regardless of what an engine does in
-//! between.
+//! *Invariants.* The membership record is read before the superblock, and a checkpoint is added to the membership
+//! record only after it is durable on the replica. A replica that was not rolled back therefore never appears older
+//! than the record, regardless of what an engine does in between.
 //!
 //! *Failures.* The comparison is retried until it succeeds. It runs in the background, so no command waits for the API
 //! server. It is skipped on upstream SPDK, which cannot read a superblock.

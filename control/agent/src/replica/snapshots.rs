@@ -6,10 +6,10 @@
 //! *Invariants.*
 //! - Only the admitted engine can take a snapshot. Late requests of an older engine are rejected.
 //! - A snapshot that is being copied is reported as soon as its partial lvol exists, so that the lvol can be deleted.
-//! - A name is used only once. An existing lvol of that name is from an abandoned attempt and captures another point in
-//!   time. Deleting a missing snapshot has no effect.
-//! - The replica does not know whether a snapshot was committed, because an abandoned request may run late (snapshots,
-//!   rule 19).
+//! - A name is used only once. If an lvol with the requested name exists, the request fails, because that lvol is from
+//!   an abandoned attempt and captures another point in time. Deleting a missing snapshot has no effect.
+//! - The existence of a snapshot lvol does not prove that the snapshot was committed, because a request may still run
+//!   after the engine has abandoned it (snapshots, rule 19).
 //!
 //! *Failures.* [`AgentError`]. An lvol left by a failed call is found by name and can be deleted.
 
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::SnapshotRequest;
 use super::owner::Owner;
-use crate::disk::{CLUSTER_BYTES, Claim, ReadyDisk};
+use crate::disk::{Claim, ReadyDisk};
 use crate::error::AgentError;
 use crate::rpc::Lvol;
 use crate::state::{ReplicaRecord, part_of_lvol, snapshot_lvol_name, snapshot_of_lvol};
@@ -62,17 +62,18 @@ impl Owner {
         self.check_owner(record, request.epoch, &request.instance)?;
         let disk = self.require_disk()?;
         let lvol = self.data_lvol(record)?;
-        let there = || format!("replica '{}' has a snapshot {} of another attempt", self.name, request.snapshot);
-        // A snapshot that is copied from other replicas was taken long ago, so this request is stale.
-        let gets = record.part.as_ref().is_some_and(|part| part.snapshot == request.snapshot);
-        if gets || record.copied.contains(&request.snapshot) {
-            return Err(AgentError::Exists(there()));
+        let conflict = || format!("replica '{}' has a snapshot {} of another attempt", self.name, request.snapshot);
+        // If this replica is copying or has copied the snapshot, other replicas took it earlier, so this request is
+        // stale.
+        let is_being_copied = record.part.as_ref().is_some_and(|part| part.snapshot == request.snapshot);
+        if is_being_copied || record.copied.contains(&request.snapshot) {
+            return Err(AgentError::Exists(conflict()));
         }
         let name = snapshot_lvol_name(&self.name, &request.snapshot);
         let _grant = self.ledger().admit(&disk, Claim::Snapshot(&self.name)).await?;
         let taken = disk.plane.client.bdev_lvol_snapshot(&lvol.to_string(), &name).await;
         let uuid = taken
-            .map_err(|error| if error.is_already_exists() { AgentError::Exists(there()) } else { error.into() })?;
+            .map_err(|error| if error.is_already_exists() { AgentError::Exists(conflict()) } else { error.into() })?;
         tracing::info!(replica = %self.name, snapshot = %request.snapshot, %uuid, "taken");
         Ok(pb::ReplicaSnapshot { snapshot: request.snapshot.to_string(), allocated_bytes: 0, copied: false })
     }
@@ -96,18 +97,18 @@ impl Owner {
         let record = self.known_record()?;
         self.data_lvol(record)?;
         let found = self.find_snapshots(&disk).await?;
-        let told = |(snapshot, lvol): (Uuid, Lvol)| pb::ReplicaSnapshot {
+        let describe = |(snapshot, lvol): (Uuid, Lvol)| pb::ReplicaSnapshot {
             snapshot: snapshot.to_string(),
-            allocated_bytes: lvol.num_allocated_clusters.saturating_mul(CLUSTER_BYTES),
+            allocated_bytes: lvol.num_allocated_clusters.saturating_mul(disk.cluster_bytes),
             copied: record.copied.contains(&snapshot),
         };
-        let mut told: Vec<pb::ReplicaSnapshot> = found.into_iter().map(told).collect();
+        let mut snapshots: Vec<pb::ReplicaSnapshot> = found.into_iter().map(describe).collect();
         // Report a partial copy too, so that it can be deleted.
         let part = record.part.as_ref().map(|part| part.snapshot.to_string());
-        if let Some(snapshot) = part.filter(|part| told.iter().all(|one| one.snapshot != *part)) {
-            told.push(pb::ReplicaSnapshot { snapshot, ..pb::ReplicaSnapshot::default() });
+        if let Some(snapshot) = part.filter(|part| snapshots.iter().all(|one| one.snapshot != *part)) {
+            snapshots.push(pb::ReplicaSnapshot { snapshot, ..pb::ReplicaSnapshot::default() });
         }
-        Ok(told)
+        Ok(snapshots)
     }
 
     /// Deletes all snapshots, after the data lvol has been deleted. A snapshot can be deleted only when it has at most

@@ -91,15 +91,15 @@ impl Client {
         let method = "addax_mirror_read_metadata";
         let params = json!(request::ReadMetadata { bdev_name: bdev.to_owned(), block, blocks });
         let read: MetadataBlocks = self.call_as(method, params, CALL_DEADLINE).await?;
-        let unfit = |reason: String| RpcError::Answer { method: method.to_owned(), reason };
-        let data = BASE64.decode(&read.data).map_err(|error| unfit(error.to_string()))?;
+        let malformed = |reason: String| RpcError::Answer { method: method.to_owned(), reason };
+        let data = BASE64.decode(&read.data).map_err(|error| malformed(error.to_string()))?;
         match data.len() == blocks as usize * META_BLOCK_BYTES {
             true => Ok(data),
-            false => Err(unfit(format!("{} bytes instead of {blocks} blocks", data.len()))),
+            false => Err(malformed(format!("{} bytes instead of {blocks} blocks", data.len()))),
         }
     }
 
-    /// Sets the boot ID that the next session of a leg will see.
+    /// Tells the mirror which boot ID the replica has for the leg's next session.
     ///
     /// # Errors
     /// See [`RpcError`].
@@ -222,7 +222,8 @@ impl Client {
         self.call("addax_mirror_snapshot_abort", params, CALL_DEADLINE).await.map(drop)
     }
 
-    /// Blocks rebuild targets and hosts for at most `within`, and returns the replicas that must prepare the head.
+    /// Starts a revert. For at most `within`, the mirror lets no rebuild target join the in-sync set and serves no host
+    /// commands. Returns the replicas that must prepare the head.
     ///
     /// # Errors
     /// See [`RpcError`]. A method error other than "no such device" means that the volume is not reverted.

@@ -1,11 +1,11 @@
 //! Coalesces concurrent list requests.
 //!
-//! A data plane with a thousand volumes needs milliseconds to list its objects. If every volume requested the list
-//! separately, as when a node starts, it would do nothing else. One listing therefore serves every request that arrived
-//! before it started.
+//! A data plane with a thousand volumes needs milliseconds to list its objects. When a node starts, every volume needs
+//! the list, and separate requests would leave the data plane no time for other work. One listing therefore serves
+//! every request that arrived before it started.
 //!
-//! *Invariants.* A returned list was started after the request, so it reflects all earlier changes. At most one listing
-//! of each kind is in flight on a connection.
+//! *Invariants.* A caller gets the result of a listing that started after its request, so the result reflects all
+//! earlier changes. At most one listing of each kind is in flight on a connection.
 //!
 //! *Failures.* Only the caller that made the RPC gets its error, and the next caller retries. No caller queues for
 //! longer than [`QUEUE_DEADLINE`].
@@ -43,7 +43,7 @@ impl<T> Default for CoalescedList<T> {
 
 impl<T> CoalescedList<T> {
     /// Returns the list as of some time after this call started.
-    pub(super) async fn get(&self, look: impl AsyncFnOnce() -> Result<T, RpcError>) -> Result<Arc<T>, RpcError> {
+    pub(super) async fn get(&self, list_now: impl AsyncFnOnce() -> Result<T, RpcError>) -> Result<Arc<T>, RpcError> {
         let asked = self.begun.load(Ordering::Acquire);
         let turn = timeout(QUEUE_DEADLINE, self.latest.lock()).await;
         let mut latest = turn.map_err(|_| RpcError::Timeout { method: "a list".to_owned(), after: QUEUE_DEADLINE })?;
@@ -53,7 +53,7 @@ impl<T> CoalescedList<T> {
             return Ok(Arc::clone(list));
         }
         let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
-        let list = Arc::new(look().await?);
+        let list = Arc::new(list_now().await?);
         *latest = Some((number, Arc::clone(&list)));
         Ok(list)
     }
@@ -71,24 +71,24 @@ mod tests {
 
     #[tokio::test]
     async fn requests_during_a_listing_share_the_next_one() {
-        let (look, calls) = (CoalescedList::default(), Cell::new(0));
+        let (cache, calls) = (CoalescedList::default(), Cell::new(0));
         let list = async || {
             calls.set(calls.get() + 1);
             let now = calls.get();
             yield_now().await;
             Ok(now)
         };
-        let all = join_all((0..50).map(|_| look.get(list))).await;
+        let all = join_all((0..50).map(|_| cache.get(list))).await;
         let seen: Vec<i32> = all.into_iter().map(|one| *one.unwrap()).collect();
         assert_eq!((seen[0], &seen[1..]), (1, &[2; 49][..]));
-        assert_eq!(*look.get(list).await.unwrap(), 3, "an old list does not answer a new question");
+        assert_eq!(*cache.get(list).await.unwrap(), 3, "an old list does not answer a new question");
     }
 
     #[tokio::test]
     async fn an_error_is_not_kept() {
-        let look = CoalescedList::<()>::default();
+        let cache = CoalescedList::<()>::default();
         let gone = async || Err(RpcError::Disconnected { method: "m".to_owned() });
-        assert!(look.get(gone).await.is_err());
-        assert!(look.get(async || Ok(())).await.is_ok());
+        assert!(cache.get(gone).await.is_err());
+        assert!(cache.get(async || Ok(())).await.is_ok());
     }
 }

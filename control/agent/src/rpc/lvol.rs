@@ -72,7 +72,7 @@ pub struct NewLvstore<'a> {
     pub cluster_bytes: u64,
     /// Pages of metadata for every hundred clusters.
     pub md_pages_per_100_clusters: u32,
-    /// Bytes to which it must be able to grow. Only `addax-engine` accepts this.
+    /// Size in bytes to which the lvstore must be able to grow. Only `addax-engine` accepts this.
     pub max_bytes: Option<u64>,
 }
 

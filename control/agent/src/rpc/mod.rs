@@ -246,6 +246,8 @@ impl Client {
         let id = self.ids.fetch_add(1, Ordering::Relaxed);
         let (answer, wait) = oneshot::channel();
         let _forget = WaiterGuard { waiters: &self.waiters, id };
+        // Register the waiter before checking for a closed connection. The reader marks the connection as closed and
+        // then drops all waiters, so this call sees one or the other.
         lock(&self.waiters).insert(id, answer);
         if self.is_closed() {
             return Err(gone());
@@ -272,7 +274,7 @@ impl Drop for WaiterGuard<'_> {
 }
 
 fn lock(waiters: &Waiters) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<Answer>>> {
-    // A panic while the map was held cannot leave it half changed: single inserts and removes.
+    // Ignore poisoning. Every change to the map is a single operation, so a panic cannot leave the map inconsistent.
     waiters.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 

@@ -25,8 +25,8 @@ const SLACK: Duration = Duration::from_secs(2);
 /// Maximum number of subsystems on upstream SPDK. A node needs one per volume and one per replica.
 const SUBSYSTEMS: u32 = 1 << 14;
 
-/// DH groups for connections to replicas. A DH exchange protects guessable keys, and these keys are random. It would
-/// cost 0.1 s per queue while host I/O waits.
+/// DH groups for connections to replicas. Only the null group is allowed, because a DH exchange protects weak keys
+/// against guessing, and replica keys are random. An exchange would cost 0.1 s per queue while host I/O waits.
 const LEG_GROUPS: [&str; 1] = ["null"];
 
 /// Deadline of initializing a data plane's subsystems.
@@ -241,8 +241,8 @@ impl Client {
             result => result?,
         };
         // The default limit is 1024. It can be set only once, so an error means that it was already set.
-        let room = json!({"max_subsystems": SUBSYSTEMS});
-        match self.call("nvmf_set_max_subsystems", room, CALL_DEADLINE).await {
+        let limit = json!({"max_subsystems": SUBSYSTEMS});
+        match self.call("nvmf_set_max_subsystems", limit, CALL_DEADLINE).await {
             Ok(_) | Err(RpcError::Method { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -388,8 +388,8 @@ impl Client {
         ignore_not_found(self.call("nvmf_delete_subsystem", json!({"nqn": nqn}), CALL_DEADLINE).await)
     }
 
-    /// Adds a device as a namespace, under a UUID of its own: a namespace that carried its device's UUID could not be
-    /// attached by the same process.
+    /// Adds a bdev as a namespace. `uuid` must differ from the bdev's UUID; otherwise, the exporting process could not
+    /// attach the namespace itself.
     ///
     /// # Errors
     /// See [`RpcError`].

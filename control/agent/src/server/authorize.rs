@@ -1,7 +1,7 @@
 //! Authorization of gRPC calls by the identity in the caller's certificate.
 //!
-//! *Invariant.* Only the node's own manager can make the agent open a path or run a binary on the host. A compromised node therefore
-//! cannot become root on another one. Methods that are not listed here are denied to every other caller.
+//! *Invariant.* Only the node's own manager can make the agent open a path or run a binary on the node. A compromised
+//! node therefore cannot become root on another one. Methods that are not listed here are denied to every other caller.
 
 use addax_credentials::Identity;
 use axum::extract::{Request, State};

@@ -1,7 +1,7 @@
-//! Verification of host paths against the API.
+//! Checks requested disks and engine images against the Node and EngineImage objects in the API.
 //!
-//! *Invariant.* The agent formats a path or runs a binary only if the API declares it for this node. A stolen or forged certificate
-//! therefore does not give root on the host.
+//! *Invariant.* The agent formats a path or runs a binary only if the API declares it for this node. A stolen or forged
+//! certificate therefore does not give root on the node.
 
 use addax_api::{EngineImage, NAMESPACE, Node};
 use addax_proto::engine_v1 as pb;
@@ -40,7 +40,8 @@ impl Declarations {
         object.is_some_and(declares).then_some(()).ok_or_else(refusal)
     }
 
-    /// Fails unless the Node has the disk at that path, and allows whatever formatting is requested.
+    /// Fails unless the Node's spec lists the disk at the requested path and permits the requested `create` and `erase`
+    /// options.
     pub(super) async fn require_disk(&self, request: &pb::PutDiskRequest) -> Result<(), AgentError> {
         let pb::PutDiskRequest { name, path, create, erase, .. } = request;
         self.require(&self.node, &format!("disk {name:?} as requested"), |node: Node| {
@@ -50,7 +51,8 @@ impl Declarations {
         .await
     }
 
-    /// Fails unless the EngineImage has that digest, which alone determines what is run.
+    /// Fails unless the EngineImage has the requested digest. The path is not checked, because the digest identifies
+    /// the binary.
     pub(super) async fn require_image(&self, request: &pb::PutImageRequest) -> Result<(), AgentError> {
         self.require(&request.name, "that digest", |image: EngineImage| image.spec.sha256 == request.sha256).await
     }

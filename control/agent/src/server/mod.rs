@@ -60,7 +60,8 @@ pub struct Services {
     pub images: Images,
     /// Location of the data planes, for diagnostics.
     pub data_plane_location: DataPlaneLocation,
-    /// The API's view of this node. With `None`, which is for tests, requests are not verified against it.
+    /// The disks and engine images that the API declares for this node. With `None`, which is for tests, requests are
+    /// not verified against it.
     pub declarations: Option<Declarations>,
     /// Ends the watch streams.
     pub shutdown: CancellationToken,
@@ -320,8 +321,8 @@ impl pb::engines_server::Engines for Services {
             Ok(snapshot) => self.engines.delete_snapshot(&volume, snapshot).await,
             Err(error) => Err(error),
         };
-        let told = |(replica, error): (String, AgentError)| pb::SnapshotLeft { replica, reason: error.to_string() };
-        answer(left.map(|left| pb::DeleteSnapshotResponse { left: left.into_iter().map(told).collect() }))
+        let convert = |(replica, error): (String, AgentError)| pb::SnapshotLeft { replica, reason: error.to_string() };
+        answer(left.map(|left| pb::DeleteSnapshotResponse { left: left.into_iter().map(convert).collect() }))
     }
 
     async fn expand_volume(&self, request: Request<pb::ExpandVolumeRequest>) -> Answer<pb::ExpandedVolume> {

@@ -4,7 +4,7 @@ use tonic::{Code, Status};
 
 use crate::error::AgentError;
 
-/// The gRPC status of an error, as the proto file's header describes them.
+/// Converts an error to a gRPC status. The header of the proto file describes the status codes.
 pub(super) fn to_status(error: &AgentError) -> Status {
     let code = match error {
         AgentError::Invalid { .. } => Code::InvalidArgument,

@@ -3,8 +3,9 @@
 //! The `engines` file (two slots, see [`super::slots`]) in the runtime directory holds each engine's desired state as a
 //! manager sent it, and the engine instances that this agent last used for the volume.
 //!
-//! *Invariants.* An engine instance is in the file before it reaches the membership store. After a crash, the agent can
-//! therefore tell whether the membership record is its own, and only then reopens the volume without a request.
+//! *Invariants.* An engine's incarnation ID is written to this file before it is written to the membership record.
+//! After a crash, the agent can therefore tell whether that record names one of its own engines. Only in that case does
+//! it reopen the volume without a request from a manager.
 //!
 //! *Failures.* An unreadable file counts as empty, and managers request the engines that they still need again (rule
 //! 25).
@@ -77,7 +78,7 @@ pub struct DesiredEngine {
     /// The image of that process.
     #[serde(default)]
     pub image: String,
-    /// Engine instances that this agent used for it, newest last.
+    /// Incarnation IDs of the engines that this agent started for the volume, newest last.
     #[serde(default)]
     pub instances: Vec<String>,
     /// The last of these instances that served the volume.
@@ -104,8 +105,8 @@ pub struct Served {
 impl DesiredEngine {
     /// Returns the admitted hosts, each with the keys with which it must authenticate.
     pub fn admitted_hosts(&self) -> BTreeMap<&str, Keys> {
-        let welcome = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
-        welcome.filter_map(|host| Some((host.as_str(), self.access_policy.keys_of(host)?))).collect()
+        let admitted = self.allowed_hosts.iter().filter(|host| !self.must_detach.contains(*host));
+        admitted.filter_map(|host| Some((host.as_str(), self.access_policy.keys_of(host)?))).collect()
     }
 
     /// Treats hosts that are no longer on the allow-list as detached.
@@ -114,8 +115,9 @@ impl DesiredEngine {
         self.must_detach.retain(|host| allowed.contains(host));
     }
 
-    /// Remembers an instance.
+    /// Remembers an instance as the most recent one. Only the most recent ones are kept.
     pub fn remember(&mut self, instance: &str) {
+        self.instances.retain(|known| known != instance);
         self.instances.push(instance.to_owned());
         let surplus = self.instances.len().saturating_sub(INSTANCES_MAX);
         self.instances.drain(..surplus);
@@ -165,7 +167,11 @@ mod tests {
             allowed_hosts: vec!["h".to_owned()],
             ..DesiredEngine::default()
         };
-        (0..20).for_each(|n| desired.remember(&n.to_string()));
+        for attempt in 0..20 {
+            desired.remember("named by the record");
+            desired.remember(&attempt.to_string());
+        }
+        assert_eq!(desired.instances.iter().filter(|id| *id == "named by the record").count(), 1);
         assert_eq!(desired.instances.len(), INSTANCES_MAX);
         assert_eq!(desired.instances.last().unwrap(), "19");
         let mut store = EngineStore::open(dir.path());

@@ -1,13 +1,14 @@
 //! The agent's state directory: its disks, its engines, and a cache of its replicas' records.
 //!
-//! Each file is a record in two slots (see [`slots`]): `disks`, `engines`, and `replicas/<name>` with the [`ReplicaRecord`] of
-//! a replica. That record is stored on the replica's disk as its label. The cached copy lets the agent report and delete a replica
-//! while its disk is unavailable, and stands in for the label where the data plane cannot write one.
+//! The directory holds the records `disks`, `engines` and `replicas/<name>`, each stored in two files (see [`slots`]).
+//! `replicas/<name>` caches a replica's [`ReplicaRecord`], which is stored on the replica's disk as its label. The
+//! cached copy lets the agent report and delete a replica while its disk is unavailable, and stands in for the label
+//! where the data plane cannot write one.
 //!
-//! *Invariants.* Nothing here is needed to use intact data (rule 25). Managers declare disks and engines again, and replicas
-//! are found on their disks.
+//! *Invariants.* Data on intact disks remains usable if this directory is lost (rule 25). Managers declare disks and
+//! engines again, and replicas are found on their disks.
 //!
-//! *When things fail.* A file that cannot be read or parsed counts as absent.
+//! *Failures.* A file that cannot be read or parsed counts as absent.
 
 mod access_policy;
 mod disks;
@@ -30,7 +31,7 @@ use uuid::Uuid;
 
 use slots::{Slots, SlotsError, remove_file, sync_directory};
 
-/// Replica sizes are multiples of this.
+/// Block size of every volume and replica, in bytes.
 pub const BLOCK_SIZE: u32 = 4096;
 
 /// Name suffix of meta lvols. Replica names must not end with it.
@@ -183,7 +184,8 @@ pub struct Part {
     pub whole: bool,
 }
 
-/// A snapshot from which a replica is initialized. It is on the same disk, unless `replica` is empty.
+/// A snapshot from which a replica is initialized. If `replica` is set, the snapshot is cloned from that replica on the
+/// same disk. If `replica` is empty, the snapshot is copied from another disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplicaSource {
@@ -270,7 +272,7 @@ pub struct ReplicaRecord {
     /// The lvol that it was adopted from.
     #[serde(default)]
     pub foreign: Option<ForeignLvol>,
-    /// The record was derived from lvol names, and no engine has named the head since.
+    /// Whether the head ID was derived from lvol names and has not yet been confirmed by an engine.
     #[serde(default)]
     pub head_unconfirmed: bool,
     /// Rises with every change other than to `running` and `deleted`.

@@ -1,8 +1,9 @@
 //! Space that the agent sets aside so that it can write its own files on a full file system.
 //!
-//! The state directory often shares its file system with a disk file. When that file system is full, the operations that free
-//! space (attach for a trim, detach, delete) still have to write small records. The agent therefore keeps a preallocated file
-//! in its state directory, and [`with_space`] shortens that file when a write fails for lack of space.
+//! The state directory often shares its file system with a disk file. When that file system is full, the operations
+//! that free space (attach for a trim, detach, delete) still have to write small records. The agent therefore keeps a
+//! preallocated file in its state directory, and [`with_space`] shortens that file when a write fails for lack of
+//! space.
 //!
 //! *Invariants.* The file holds no data; losing it, or failing to allocate it, only loses the reserve.
 
@@ -24,8 +25,9 @@ pub(crate) fn create(directory: &Path) {
     }
 }
 
-/// Runs `write`, and repeats it with part of the reserve released while it fails for lack of space. The reserve is that of
-/// `directory` or of its nearest parent that has one. It is refilled after a write that needed none of it.
+/// Runs `write`. Each time it fails for lack of space, releases part of the reserve and retries. Uses the reserve file
+/// in `directory` or in its nearest ancestor that has one. The reserve is refilled whenever a write succeeds on the
+/// first attempt.
 ///
 /// # Errors
 /// The last error of `write`.

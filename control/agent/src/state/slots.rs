@@ -79,8 +79,8 @@ impl Slots {
     /// Makes `payload` the record. It is durable when this returns.
     ///
     /// # Errors
-    /// [`SlotsError::Io`]: readers find the previous record. After a power loss they may find this one instead, until the
-    /// next write has succeeded.
+    /// [`SlotsError::Io`]: readers find the previous record. If power is lost before the next successful write, they
+    /// may find the new record instead.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), SlotsError> {
         crate::steps::before("state");
         let sequence = self.sequence + 1;
@@ -96,7 +96,8 @@ impl Slots {
             File::open(&self.directory)?.sync_all()
         });
         if let Err(error) = written {
-            // After a failed sync the page cache holds a complete record that a reader would take for a durable one.
+            // Remove the file. After a failed sync, the page cache may hold a complete record that a reader would
+            // mistake for a durable one.
             let _ = (fs::remove_file(&staged), fs::remove_file(&path));
             return Err(io_error(&path)(error));
         }

@@ -1,7 +1,8 @@
 //! A map from names to records that is stored as one JSON document in two slots.
 //!
-//! *Invariants.* The map in memory changes only after the write has succeeded. A call that returns `Ok` has left exactly that
-//! map on the disk: after a failed write, the next call writes even if it changes nothing.
+//! *Invariants.* The map in memory changes only after the write has succeeded. When a call returns `Ok`, the map on
+//! disk equals the map in memory. To guarantee this, the first call after a failed write always writes, even if it
+//! changes nothing.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,7 +31,8 @@ pub struct Table<T> {
 }
 
 impl<T: Row> Table<T> {
-    /// Opens the table in the agent's state directory. A damaged table is empty, and the managers fill it again (rule 25).
+    /// Opens the table in the agent's state directory. A corrupted table is treated as empty, and the managers fill it
+    /// again (rule 25).
     pub fn open(directory: &Path) -> Self {
         let (slots, payload) = Slots::open(directory, T::FILE);
         let parse = |payload: Vec<u8>| {

@@ -1,8 +1,9 @@
 //! Dedicated data-plane processes that each serve one volume. They host a mirror and its frontend, but no disk.
 //!
-//! *Invariants.* A process is identified by its port, one of the [`PORTS`] ports after the node's. The port is reserved
-//! while the directory `isolated/<port>` exists, and that directory is removed only after the process has exited. Hosts
-//! therefore find the volume at the same address after the agent or the process restarts.
+//! *Invariants.* A process is identified by its port, one of the [`PORTS`] ports that follow the port of the node's
+//! main process. The port is reserved while the directory `isolated/<port>` exists, and that directory is removed only
+//! after the process has exited. Hosts therefore find the volume at the same address after the agent or the process
+//! restarts.
 
 use std::collections::BTreeSet;
 use std::fs;

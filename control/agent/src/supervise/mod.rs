@@ -17,8 +17,8 @@
 //! - `instance` changes exactly when the process does. It is the incarnation ID of `addax-engine`, or the PID and start
 //!   time of upstream `spdk_tgt`.
 //! - An externally managed data plane is never started or signaled. If it hangs, it only counts as down.
-//! - A data plane that waits for initialization (`--wait-for-rpc`, which the agent always passes) is initialized.
-//!   Upstream SPDK first gets the options of [`Client::set_upstream_options`].
+//! - The supervisor initializes a data plane that is still waiting because of `--wait-for-rpc`, which the agent always
+//!   passes. Upstream SPDK first gets the options of [`Client::set_upstream_options`].
 //!
 //! *Failures.* A process that misses [`Supervision::ping_misses`] pings, each with a timeout of
 //! [`Supervision::ping_deadline`], is killed with SIGKILL and restarted. A binary that cannot start is retried
@@ -96,7 +96,8 @@ impl Supervision {
             socket,
             runtime_dir,
             start_deadline: Duration::from_secs(30),
-            // Two wake-ups per second at both ends would show in idle CPU usage. One every two seconds does not.
+            // Each ping wakes both the agent and the data plane. Two pings per second would raise idle CPU usage
+            // measurably. One ping every two seconds does not.
             ping_interval: Duration::from_secs(2),
             ping_deadline: Duration::from_secs(5),
             ping_misses: 3,
@@ -141,7 +142,7 @@ impl Plane {
         self.has("addax_lvol_set_label")
     }
 
-    /// Whether engines can run here at all: by the mirror, or as best effort by a `raid1`.
+    /// Returns whether this data plane can run engines, either with the mirror or, as best effort, with `raid1`.
     pub fn can_serve(&self) -> bool {
         self.has_mirror() || self.has("bdev_raid_create")
     }
@@ -287,8 +288,8 @@ impl Supervisor {
         self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program });
     }
 
-    /// Returns whether no data-plane process is left. An externally managed one counts as exited only if it was seen
-    /// before.
+    /// Returns whether no data-plane process is left. An externally managed process counts as exited only if this
+    /// supervisor has connected to it before.
     fn has_ended(&self) -> bool {
         let last_ended = self.last.map(|process| !process.is_alive());
         match self.config.program {
@@ -304,7 +305,8 @@ impl Supervisor {
             Ok(plane) => Arc::new(plane),
             Err(error) => {
                 let reason = self.count_exit(error.to_string()).await;
-                // Kill a process of the wrong image, or one that responds with errors would be adopted forever.
+                // Kill the process if it runs the wrong image. Otherwise, a process that fails to initialize would be
+                // adopted again on every retry and never replaced.
                 if let Some(process) =
                     self.last.filter(|last| images::image_of(&self.config.images, last) != self.choice.next())
                 {
@@ -352,7 +354,7 @@ impl Supervisor {
             }
         };
         self.last = Some(process);
-        // Counts as the first start when the process was adopted, so that later ones are restarts.
+        // Count an adopted process as the first start, so that the next start is reported as a restart.
         self.starts = self.starts.max(1);
         self.initialize(client, process).await
     }
@@ -427,7 +429,7 @@ impl Supervisor {
 
     /// Initializes the data plane, queries its capabilities, and creates its transport.
     async fn initialize(&self, client: Client, process: ProcessId) -> Result<Plane, SuperviseError> {
-        let greeting = async {
+        let setup = async {
             let methods = client.rpc_get_methods().await?;
             let is_upstream = !methods.contains("addax_get_info");
             if client.rpc_get_current_methods().await?.contains("framework_start_init") {
@@ -466,7 +468,7 @@ impl Supervisor {
             plane.sweep_keys().await;
             Ok(plane)
         };
-        match timeout(self.config.start_deadline, greeting).await {
+        match timeout(self.config.start_deadline, setup).await {
             Ok(Ok(plane)) => Ok(plane),
             Ok(Err(RpcError::Disconnected { .. })) if process.wait_gone(Duration::from_secs(1)).await => {
                 let log = process::log_tail(&self.config.runtime_dir);

@@ -18,7 +18,7 @@ pub(crate) async fn initialize(socket: &Path) -> Plane {
 
 /// Guest data must never be mistaken for an lvstore, and no write may be sent twice.
 #[tokio::test]
-async fn a_upstream_data_plane_is_told_its_options_before_it_starts() {
+async fn an_upstream_data_plane_is_told_its_options_before_it_starts() {
     for upstream in [true, false] {
         let dir = tempfile::tempdir().unwrap();
         let plane = FakePlane::serve(dir.path(), upstream, Fabric::default());

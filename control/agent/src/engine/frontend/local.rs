@@ -45,8 +45,8 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<Stri
 /// Removes the volume's node-local frontend, if any. `plane` is `None` while the data plane is down.
 pub(in crate::engine) async fn withdraw(plane: Option<&Plane>, desired: &DesiredEngine) -> Result<(), AgentError> {
     match (desired.frontend, plane) {
-        // The kernel keeps the device and its cache. A later attachment would reuse the cache and miss writes made
-        // since.
+        // The kernel keeps the device and its cache. If the device were left behind, a later attachment would reuse
+        // that cache and miss the writes made elsewhere in the meantime.
         (Frontend::Ublk, None) => Err(AgentError::Unavailable(
             "the volume's ublk device cannot be removed until the data plane is back".to_owned(),
         )),

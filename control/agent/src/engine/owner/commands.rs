@@ -102,14 +102,15 @@ impl Owner {
             }
         }
         let hosts_changed = desired.allowed_hosts != self.desired.allowed_hosts;
-        let terms_changed = desired.access_policy != self.desired.access_policy;
+        let policy_changed = desired.access_policy != self.desired.access_policy;
         self.keep(desired).await?;
         self.settle_replica_count().await;
-        if terms_changed && !hosts_changed {
+        if policy_changed && !hosts_changed {
             self.allow_hosts().await?;
         }
         if self.image.send_replace(self.desired.image.clone()) != self.desired.image && !hosts_changed {
-            // An image change alone must not take the volume from an engine that has opened it since.
+            // A request that only changes the image is not a request to open the volume. Another engine may have taken
+            // over in the meantime, and an open would fence it.
             return Ok(());
         }
         match &mut self.phase {
@@ -145,12 +146,13 @@ impl Owner {
     }
 
     async fn allow_hosts(&mut self) -> Result<(), AgentError> {
-        // The allow-list is applied when the volume is exported.
+        // If the volume is not open, the allow-list is applied later, when the volume is exported.
         let Phase::Open(open) = &mut self.phase else { return Ok(()) };
         match frontend::admit(&open.plane, &self.desired).await {
             Ok(path) => open.path = path,
             Err(error) => {
-                // The status reports the desired hosts, so no manager would repeat the request. Retry here instead.
+                // The engine's status already shows the new allow-list, so no manager would repeat the request. Retry
+                // here instead.
                 open.unexported.get_or_insert_with(|| error.to_string());
                 self.schedule_repair();
                 return Err(error);
@@ -184,8 +186,8 @@ impl Owner {
         let (client, identity) = (open.plane.client.clone(), open.identity.clone());
         let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
         // A rebuild target can be removed without reconnecting it.
-        let rebuilt = open.plane.has_mirror() && open.config.rebuilding.iter().any(|name| name == replica);
-        if has_leg || rebuilt {
+        let is_rebuild_target = open.plane.has_mirror() && open.config.rebuilding.iter().any(|name| name == replica);
+        if has_leg || is_rebuild_target {
             open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
             self.wait_until_removed(replica).await?;
         } else if is_named(&open.config, replica) {
@@ -200,7 +202,7 @@ impl Owner {
         self.keep(desired).await
     }
 
-    /// Starts a scrub of all replicas. A scrub with the same ID continues.
+    /// Starts a scrub of all replicas. If the mirror already has a scrub with this ID, that scrub is not restarted.
     async fn verify(&mut self, request: &pb::VerifyVolumeRequest) -> Result<(), AgentError> {
         let Phase::Open(open) = &self.phase else {
             return Err(AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume)));

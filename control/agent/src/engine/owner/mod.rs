@@ -14,14 +14,14 @@
 //!                                  ▼ closed, removed
 //! ```
 //! *Invariants.*
-//! - An open that no manager requested first reads the membership record, and continues only if the record is this
-//!   agent's.
+//! - Before the owner opens a volume without a manager's request, it reads the membership record. It continues only if
+//!   the record names an engine that this agent started.
 //! - In `Open`, a separate task serves membership updates, so that no call to the owner delays an acknowledgement.
-//! - A closing mirror is not exported again, even if the close call has failed. A closed mirror is never reused: unless
-//!   the stop request is repeated, the volume is reopened.
-//! - If all replicas may have lost acknowledged writes, the hosts that may have seen those writes are denied. They stay
-//!   denied until a manager has removed them from the allow-list once, which shows that they have detached
-//!   (acknowledgement, rule 1).
+//! - A closing mirror is not exported again, even if the close call has failed. If the close completes after the stop
+//!   request has failed, the owner reopens the volume with a new mirror, unless a manager repeats the stop request.
+//! - If all replicas may have lost acknowledged writes, the hosts that may have seen those writes are denied. Each host
+//!   stays denied until a manager removes it from the allow-list, which shows that it has detached. It may then be
+//!   added again (acknowledgement, rule 1).
 //!
 //! *Failures.* A lost leg whose data plane has restarted is fenced again in the same epoch, so that it can return
 //! within the mirror's grace period. A rebuild target without a leg is reconnected. Both are retried with a backoff
@@ -133,8 +133,8 @@ struct Open {
 }
 
 impl Open {
-    /// Returns the head that a replica must serve, according to the mirror's record. A mirror stops when its head
-    /// changes.
+    /// Returns the head that a replica must serve, according to the mirror's record. That head is always current,
+    /// because a revert stops the mirror.
     fn head_desired(&self, replica: &str) -> DesiredHead {
         let (head, of) = (self.config.snapshots.head.clone(), self.config.snapshots.head_parent.clone());
         DesiredHead { head, of, member: self.config.in_sync.iter().any(|name| name == replica) }

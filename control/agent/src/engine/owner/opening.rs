@@ -5,9 +5,11 @@
 //! updates and exports the mirror.
 //!
 //! *Invariants.*
-//! - An open that no manager requested continues only if the record is this agent's.
+//! - Without a manager's request, the owner opens a volume only if the membership record names an engine that this
+//!   agent started.
 //! - An engine's incarnation ID is durable before the record can contain it, so that the agent recognizes it later.
-//! - The serving engine and the hosts that it denies are persisted before its membership updates are served.
+//! - The owner persists which engine is serving, and which hosts are denied, before it performs that engine's
+//!   membership updates.
 //!
 //! *Failures.* The open is retried with a backoff from [`PAUSE_MIN`] to [`PAUSE_MAX`], and immediately on a new data
 //! plane. If another engine has raised the epoch, retries stop until a manager requests the volume again.
@@ -38,7 +40,8 @@ impl Owner {
         let plane = self.context.plane.borrow().plane.clone();
         let lost = match &self.phase {
             Phase::Open(open) => {
-                // After a reconnect to the same process, adopt the mirror again over the new connection.
+                // A closed connection counts as a loss even if the process is unchanged. `begin` then adopts the mirror
+                // over the new connection.
                 plane.as_ref().is_none_or(|plane| plane.client.is_closed() || open.plane.client.is_closed())
             }
             // An open in progress detects the loss of its data plane itself.
@@ -53,7 +56,8 @@ impl Owner {
         }
     }
 
-    /// Drops the mirror or the open in progress without changing the data plane.
+    /// Stops the tasks of an open mirror, or aborts the open in progress. Objects in the data plane are left as they
+    /// are.
     pub(super) fn stop_tasks(&mut self) {
         match &self.phase {
             Phase::Open(open) => open.release(),
@@ -123,13 +127,14 @@ impl Owner {
             unserved: self.unserved.clone(),
             previous: self.previous.clone(),
         };
-        let (tell, progress) = watch::channel(Progress::default());
-        let task = tokio::spawn(async move { open(&attempt, &tell).await });
+        let (sender, progress) = watch::channel(Progress::default());
+        let task = tokio::spawn(async move { open(&attempt, &sender).await });
         self.phase = Phase::Opening(Opening { task, progress });
     }
 
-    /// Returns the engine that last served here if it can no longer respond: its machine has rebooted, its process has
-    /// exited, or it runs in the process of the next engine, which removes it first.
+    /// Returns the incarnation ID of the engine that last served here, if that engine cannot serve I/O after the next
+    /// open. This is so if the machine has rebooted, if the engine's process has exited, or if the engine runs in
+    /// `plane`, where the open removes it first.
     fn ended_engine(&self, plane: &Plane) -> Option<String> {
         let served = self.desired.served.as_ref()?;
         let process_ended = self.served_by.is_some_and(|by| by == plane.process || !by.is_alive());
@@ -145,8 +150,8 @@ impl Owner {
         let served = Served { instance, machine: machine.identity().to_owned(), boot: machine.boot().to_owned() };
         let mut desired = DesiredEngine { served: Some(served), ..self.desired.clone() };
         // An adopted mirror keeps its list of hosts that must detach.
-        let goes_on = self.desired.served == desired.served && !desired.must_detach.is_empty();
-        match (opened.hosts_must_detach, goes_on) {
+        let keeps_list = self.desired.served == desired.served && !desired.must_detach.is_empty();
+        match (opened.hosts_must_detach, keeps_list) {
             (true, true) => {}
             (true, false) => desired.must_detach = desired.allowed_hosts.iter().cloned().collect(),
             (false, _) => desired.must_detach.clear(),
@@ -179,9 +184,15 @@ impl Owner {
         }
     }
 
-    async fn is_record_ours(&self) -> Result<bool, RecordError> {
+    async fn is_record_ours(&mut self) -> Result<bool, RecordError> {
         let record = self.context.membership_store.read(&self.desired.volume).await?;
-        Ok(self.desired.instances.iter().any(|instance| instance == record.engine_incarnation.as_str()))
+        let named = record.engine_incarnation.as_str();
+        let is_ours = self.desired.instances.iter().any(|instance| instance == named);
+        if is_ours {
+            // Attempts that cannot write the record must not evict the instance that it still names.
+            self.desired.remember(named);
+        }
+        Ok(is_ours)
     }
 
     /// Adopts a running mirror that this agent created before it restarted.
@@ -200,7 +211,7 @@ impl Owner {
         self.asked = false;
         let (closing, hosts_must_detach) = (mirror.state == MirrorState::Closing, mirror.hosts_must_detach);
         let (plane, planes) = (plane.clone(), BTreeMap::new());
-        self.hold(Opened { plane, device, identity, config, planes, hosts_must_detach, closing }).await;
+        self.enter_open(Opened { plane, device, identity, config, planes, hosts_must_detach, closing }).await;
         Ok(true)
     }
 
@@ -213,7 +224,7 @@ impl Owner {
         }
         self.stale_record = matches!(&result, Err(OpenFailure::Rule(OpenError::StaleRecord { .. })));
         match result {
-            Ok(opened) => self.hold(opened).await,
+            Ok(opened) => self.enter_open(opened).await,
             Err(OpenFailure::Rule(OpenError::Superseded)) => {
                 // Engines raise the record's epoch before they fence. If the record still names an engine of this
                 // agent, a replica has a higher epoch than the record, so the record is stale.
@@ -239,7 +250,7 @@ impl Owner {
     }
 
     /// Starts serving an open mirror.
-    async fn hold(&mut self, opened: Opened) {
+    async fn enter_open(&mut self, opened: Opened) {
         self.note_served(&opened).await;
         let stop_swaps = self.context.shutdown.child_token();
         let server = MembershipUpdater {

@@ -1,8 +1,9 @@
 //! Reverts a volume to a snapshot (rules 9 and 19), and deletes snapshots.
 //!
-//! During a revert, the mirror blocks rebuild targets and hosts. Each in-sync replica that has the snapshot prepares
-//! the new head, and the mirror commits that head to the membership record. The mirror then stops, and the owner
-//! reopens the volume as after any stop. Replicas switch to the new head when they are fenced.
+//! During a revert, the mirror lets no rebuild target join the in-sync set and serves no host commands. Each in-sync
+//! replica that has the snapshot prepares the new head, and the mirror commits that head to the membership record. The
+//! mirror then stops, and the owner reopens the volume as after any stop. Replicas switch to the new head when they are
+//! fenced.
 //!
 //! *Invariants.*
 //! - No host is allowed during a revert, because its cache would be stale afterwards.
@@ -29,7 +30,7 @@ use crate::error::AgentError;
 use crate::replica::HeadRequest;
 use crate::state::DesiredMember;
 
-/// Maximum time until the membership update must start.
+/// Maximum time from the start of a revert to the start of its membership update.
 const WITHIN: Duration = Duration::from_secs(15);
 /// Deadline for replicas to prepare the head.
 const PREPARE_DEADLINE: Duration = Duration::from_secs(8);

@@ -4,8 +4,8 @@
 //! and rebuild targets without a leg, retries the export, and detects a takeover by another engine.
 //!
 //! *Invariants.*
-//! - Before the replica of a lost leg is fenced again, the mirror receives its boot ID, which shows whether unflushed
-//!   writes may have been lost (acknowledgement, rule 1).
+//! - Before the owner fences the replica of a lost leg again, it passes the replica's boot ID to the mirror. That ID
+//!   shows whether unflushed writes may have been lost (acknowledgement, rule 1).
 //! - A leg that the mirror has dropped is detached, so that it cannot reconnect.
 //! - A stopped mirror is deleted before the volume is reopened.
 //!
@@ -31,8 +31,8 @@ use crate::rpc::{LegParams, LegState, MirrorState, MirrorStatus};
 use crate::state::DesiredMember;
 
 impl Owner {
-    /// Applies pending events, and reads the mirror if anything other than progress changed or `anyway` is set.
-    pub(super) async fn refresh(&mut self, anyway: bool) {
+    /// Applies pending events, and reads the mirror if anything other than progress changed or `force` is set.
+    pub(super) async fn refresh(&mut self, force: bool) {
         let (stale, progress) = self.signals.take();
         let Phase::Open(open) = &mut self.phase else { return };
         for (replica, (copied, total)) in progress {
@@ -40,11 +40,11 @@ impl Owner {
                 (leg.copied_blocks, leg.total_blocks) = (copied, total);
             }
         }
-        if !stale && !anyway {
+        if !stale && !force {
             return;
         }
         match open.device.get().await {
-            Ok(Some(mirror)) => self.seen(mirror).await,
+            Ok(Some(mirror)) => self.apply_status(mirror).await,
             Ok(None) => self.end("the mirror no longer exists in the data plane").await,
             Err(error) => {
                 tracing::warn!(volume = %self.desired.volume, %error, "cannot read the mirror");
@@ -53,7 +53,7 @@ impl Owner {
         }
     }
 
-    async fn seen(&mut self, mirror: MirrorStatus) {
+    async fn apply_status(&mut self, mirror: MirrorStatus) {
         let Phase::Open(open) = &mut self.phase else { return };
         open.config = mirror.config;
         open.legs = mirror.legs;
@@ -117,7 +117,7 @@ impl Owner {
             || undetached
             || self.unsent_replica_count().is_some()
             || !self.lost_legs().is_empty()
-            || !self.orphans().is_empty()
+            || !self.unconnected_targets().is_empty()
     }
 
     fn unsent_replica_count(&self) -> Option<NonZeroU32> {
@@ -146,11 +146,11 @@ impl Owner {
     }
 
     /// Returns the rebuild targets that have no leg.
-    fn orphans(&self) -> Vec<DesiredMember> {
+    fn unconnected_targets(&self) -> Vec<DesiredMember> {
         let Phase::Open(open) = &self.phase else { return Vec::new() };
         let has_leg = |replica: &String| open.legs.iter().any(|leg| leg.replica == *replica);
-        let orphans = open.config.rebuilding.iter().filter(|replica| !has_leg(replica));
-        orphans.filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
+        let targets = open.config.rebuilding.iter().filter(|replica| !has_leg(replica));
+        targets.filter_map(|replica| self.desired.members.get(replica).cloned()).collect()
     }
 
     /// Deletes a mirror that is no longer usable. The volume is reopened if the record is still this agent's.
@@ -176,7 +176,7 @@ impl Owner {
         for member in self.lost_legs() {
             self.reconnect_leg(&member).await;
         }
-        for member in self.orphans() {
+        for member in self.unconnected_targets() {
             if let Err(error) = self.connect_leg(&member).await {
                 tracing::warn!(volume = %self.desired.volume, replica = %member.replica, %error, "cannot rebuild yet");
                 if matches!(error, AgentError::Superseded(_)) {
@@ -194,9 +194,9 @@ impl Owner {
     /// Reconnects a lost leg.
     ///
     /// A restarted data plane has an empty allow-list until the replica is fenced again. If the process is unchanged,
-    /// the controller reconnects automatically, and fencing would only disconnect it again. Upstream SPDK is always
-    /// fenced, which drains the lost session before a new one starts. The replica's machine may have lost power (rule
-    /// 1), so the mirror learns the boot ID before the leg can connect.
+    /// the controller reconnects automatically, and fencing would only disconnect it again. A replica on upstream SPDK
+    /// is fenced even if its process is unchanged, so that the lost session is drained before a new one starts. The
+    /// replica's machine may have lost power (rule 1), so the mirror learns the boot ID before the leg can connect.
     async fn reconnect_leg(&mut self, member: &DesiredMember) {
         let Phase::Open(open) = &mut self.phase else { return };
         let Ok(Some(found)) = self.context.peers.replica(member).await else { return };
@@ -234,7 +234,7 @@ impl Owner {
     }
 
     /// Checks the membership record after a replica reported a newer epoch. The mirror may never notice the takeover,
-    /// because it waits indefinitely when all legs are rejected (suspicion, rule 12).
+    /// because it waits indefinitely when all legs are rejected (failure detection, rule 12).
     async fn check_superseded(&mut self) {
         if self.is_superseded().await {
             self.end("a replica and the membership record have a newer epoch").await;
@@ -266,7 +266,7 @@ impl Owner {
             if error == PromoteError::Newer { AgentError::Superseded(text) } else { AgentError::Unavailable(text) }
         })?;
         let client = &open.plane.client;
-        let power = boot_id_of(&promoted);
+        let replica_boot_id = boot_id_of(&promoted);
         let instance = promoted.data_plane_incarnation;
         let has_meta = build::attach(&open.plane, &open.identity, member, &instance, &self.context.peers).await?;
         let leg = LegParams {
@@ -274,7 +274,7 @@ impl Owner {
             bdev_name: build::leg_bdev(&open.identity, &member.replica),
             meta_bdev_name: has_meta.then(|| build::meta_bdev(&open.identity, &member.replica)),
             local: self.context.peers.is_local(&member.replica),
-            boot_id: power,
+            boot_id: replica_boot_id,
             changed: false,
             rolled_back: false,
         };

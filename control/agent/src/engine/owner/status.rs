@@ -25,7 +25,7 @@ use crate::state::{BLOCK_SIZE, DesiredEngine};
 const PROBLEMS_MAX: usize = 3;
 const FROZEN: &str = "writes wait: the in-sync set may not shrink further";
 const LEASE_WAIT: &str = "a replica cannot be reached: waiting for the read lease of an older engine to expire";
-const EQUALISING: &str = "the in-sync replicas are being resynchronized; writes wait until that is complete";
+const RESYNCING: &str = "the in-sync replicas are being resynchronized; writes wait until that is complete";
 
 impl Owner {
     pub(super) fn epoch(&self) -> u64 {
@@ -51,7 +51,7 @@ impl Owner {
             Phase::Open(open) => match &open.unexported {
                 None if open.frozen => (pb::State::Running, FROZEN.to_owned()),
                 None if !self.desired.must_detach.is_empty() => (pb::State::Running, must_detach(&self.desired)),
-                None if open.resyncing => (pb::State::Running, EQUALISING.to_owned()),
+                None if open.resyncing => (pb::State::Running, RESYNCING.to_owned()),
                 None => (pb::State::Running, String::new()),
                 Some(reason) => (pb::State::Starting, reason.clone()),
             },
@@ -96,9 +96,9 @@ impl Owner {
                 .collect(),
             replica_count: Some(self.desired.replica_count),
             image_state: self.desired.own_port.map(|_| {
-                let told = self.context.plane.borrow().program.clone().unwrap_or_default();
-                let error = if told.desired == self.desired.image { told.error } else { String::new() };
-                pb::ImageState { desired: self.desired.image.clone(), error, ..told }
+                let reported = self.context.plane.borrow().program.clone().unwrap_or_default();
+                let error = if reported.desired == self.desired.image { reported.error } else { String::new() };
+                pb::ImageState { desired: self.desired.image.clone(), error, ..reported }
             }),
             trim: self.signals.lock().trim.clone(),
             integrity: open.and_then(|open| open.integrity.as_ref()).map(describe_integrity),

@@ -674,7 +674,7 @@ async fn rule_16_a_failed_attempt_after_a_dead_engine_needs_no_lease_wait() {
 
 /// On upstream SPDK, no new session starts before the old one is drained.
 #[tokio::test]
-async fn a_lost_leg_of_a_upstream_data_plane_gets_a_promote_and_then_a_session() {
+async fn a_lost_leg_of_an_upstream_data_plane_gets_a_promote_and_then_a_session() {
     let cluster = cluster_with(2, |number| number == 1).await;
     cluster.open(0).await;
     let attached = cluster.nodes[0].plane.state.lock().unwrap().controllers["m.v.v-r-1.1"].clone();

@@ -185,7 +185,7 @@ async fn a_record_that_is_gone_is_rebuilt_from_what_all_replicas_know() {
     assert_eq!(cluster.membership_store.get("v"), None);
     cluster.remember(&superblock("v-r-2", 2, &NAMES, ReplicaState::Member));
     let message = cluster.ask(0, cluster.recovery("r2", pb::RecoverAction::Recover)).await.unwrap();
-    assert!(message.contains("in sync v-r-0, v-r-1, configuration 5"), "{message}");
+    assert!(message.contains("in sync: v-r-0, v-r-1; configuration 5"), "{message}");
     let record = cluster.membership_store.get("v").unwrap();
     assert_eq!((record.in_sync.clone(), record.config_number.0, record.clean), (ids(&NAMES[..2]), 5, false));
     for node in 0..3 {
@@ -221,7 +221,7 @@ async fn an_old_record_is_replaced_and_a_right_one_stays() {
         cluster.remember(&superblock(name, 1, &NAMES, ReplicaState::ClosedClean));
     }
     let message = cluster.ask(0, cluster.recovery("r1", pb::RecoverAction::Recover)).await.unwrap();
-    assert!(message.contains("the record is right"), "{message}");
+    assert!(message.contains("the membership record is current"), "{message}");
     let kept = cluster.membership_store.get("v").unwrap();
     assert_eq!(
         (kept.lineage.clone(), kept.config_number, kept.in_sync.clone()),
