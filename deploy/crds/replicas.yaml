@@ -110,6 +110,13 @@ spec:
                   another node.
                 maxLength: 253
                 type: string
+              outOfSyncSince:
+                description: |-
+                  Time at which the replica was found to have left the in-sync set. A failed rebuild does not change it. Of several
+                  stale replicas, the one with the latest time has missed the fewest writes.
+                format: date-time
+                nullable: true
+                type: string
               rebuildRetryCount:
                 description: Number of failed rebuilds since the replica was last in sync.
                 format: int32

@@ -19,9 +19,29 @@ const PATTERN: &str = "^([0-9]{1,9}(Mi|Gi)|[0-9]{1,6}Ti)$";
 
 /// The bytes of a size field; `None` unless it is an integer or a whole number of `Mi`, `Gi` or `Ti`.
 pub fn bytes(size: &Value) -> Option<i64> {
-    let Some(text) = size.as_str() else { return size.as_i64() };
+    size.as_str().map_or_else(|| size.as_i64(), parse)
+}
+
+/// The bytes of a quantity; `None` unless it is a whole number of `Mi`, `Gi` or `Ti`.
+pub fn parse(text: &str) -> Option<i64> {
     let mut units = [("Mi", MIB), ("Gi", MIB << 10), ("Ti", MIB << 20)].into_iter();
     units.find_map(|(suffix, unit)| text.strip_suffix(suffix)?.parse::<i64>().ok()?.checked_mul(unit))
+}
+
+/// Formats a size in the largest binary unit that fits, rounded to at most one decimal, such as `1.5 GiB`.
+pub fn format_rounded(size: i64) -> String {
+    format_with(size, f64::round_ties_even)
+}
+
+/// Formats a size like [`format_rounded`], but never overstates it.
+pub fn format_truncated(size: i64) -> String {
+    format_with(size, f64::trunc)
+}
+
+fn format_with(size: i64, round: fn(f64) -> f64) -> String {
+    let power = (size.unsigned_abs().max(1).ilog2() / 10).min(4);
+    let tenths = round(size as f64 * 10.0 / 1024_u64.pow(power) as f64);
+    format!("{} {}", tenths / 10.0, ["B", "KiB", "MiB", "GiB", "TiB"][power as usize])
 }
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {

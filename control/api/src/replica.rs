@@ -96,6 +96,11 @@ pub struct ReplicaSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failed_at: Option<Time>,
 
+    /// Time at which the replica was found to have left the in-sync set. A failed rebuild does not change it. Of several
+    /// stale replicas, the one with the latest time has missed the fewest writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub out_of_sync_since: Option<Time>,
+
     /// Number of failed rebuilds since the replica was last in sync.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rebuild_retry_count: u32,

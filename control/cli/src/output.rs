@@ -1,5 +1,6 @@
 //! Command output: tables for people, JSON or YAML for scripts.
 
+pub use addax_api::quantity::format_rounded as bytes;
 use anyhow::Result;
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
@@ -25,7 +26,7 @@ pub fn print<T: Serialize>(
     match format {
         Format::Json => println!("{}", serde_json::to_string_pretty(objects)?),
         Format::Yaml => print!("{}", serde_saphyr::to_string(&objects)?),
-        Format::Table => println!("{}", table(header, objects.iter().map(row))),
+        Format::Table => println!("{}", table(header, objects.iter().map(row)).trim_fmt()),
     }
     Ok(())
 }
@@ -62,22 +63,6 @@ pub fn list(items: &[impl ToString]) -> String {
 /// The name of an enum variant without fields, spelled as in JSON output.
 pub fn word(variant: &impl Serialize) -> String {
     serde_json::to_value(variant).unwrap_or_default().as_str().unwrap_or_default().to_owned()
-}
-
-/// Formats a byte count in the largest binary unit that fits, with at most one decimal.
-pub fn bytes(count: i64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = count as f64;
-    let mut unit = 0;
-    while value.abs() >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if (value - value.round()).abs() < 0.05 {
-        format!("{value:.0} {}", UNITS[unit])
-    } else {
-        format!("{value:.1} {}", UNITS[unit])
-    }
 }
 
 /// Parses a size such as `10GiB`, `512Mi`, `1G` or a plain number of bytes. All units are powers of 1024.

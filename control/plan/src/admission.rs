@@ -4,9 +4,10 @@
 //! ([`Request::needs`]). The caller reads that object directly from the API server, so a stale cache never causes a
 //! rejection.
 //!
-//! *Invariants.* Neither data safety nor the controllers depend on admission. It only reports immediately what a status
-//! would report later. Creates and updates by managers, status writes, updates that leave an existing violation
-//! unchanged, and finalizer removals are always admitted, so admission never blocks a repair.
+//! *Invariants.* Neither data safety nor the controllers depend on admission. Admission only reports errors earlier:
+//! without it, the same errors would appear in the object's status. Creates and updates by managers, status writes,
+//! updates that leave an existing violation unchanged, and finalizer removals are always admitted, so admission never
+//! blocks a repair.
 
 use addax_api::engine_image::CONDITION_IN_USE;
 use addax_api::kubernetes::FIELD_MANAGER;

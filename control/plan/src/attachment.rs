@@ -34,7 +34,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         .spec
         .tickets
         .iter()
-        .map(|(id, ticket)| (id.clone(), judge(observed, volume, old, node, (id, ticket), now)))
+        .map(|(id, ticket)| (id.clone(), ticket_status(observed, volume, old, node, (id, ticket), now)))
         .collect();
     new.status.get_or_insert_default().tickets = tickets;
     let mut actions = patch::patches(volume, &attached);
@@ -89,7 +89,7 @@ pub fn release(volume: &str, id: &str, ticket: &Ticket) -> String {
     }
 }
 
-/// Why the tickets of a volume are not satisfied; `None` if one is, or there is none.
+/// Why the tickets of a volume are not satisfied; `None` if any ticket is satisfied or the volume has no tickets.
 pub(crate) fn obstacle(status: Option<&VolumeAttachmentStatus>) -> Option<&str> {
     let tickets = &status?.tickets;
     tickets
@@ -99,7 +99,7 @@ pub(crate) fn obstacle(status: Option<&VolumeAttachmentStatus>) -> Option<&str> 
         .map(|first| first.message.as_str())
 }
 
-fn judge(
+fn ticket_status(
     observed: &Observed,
     volume: &Volume,
     attachment: &VolumeAttachment,
@@ -125,13 +125,13 @@ fn judge(
         return refused(format!("the volume is on hold: {why}"));
     }
     let current = volume.status.as_ref().map_or("", |status| status.current_node_id.as_str());
-    let shuts_out = ticket.type_.is_for_hosts() && volume.status.as_ref().is_some_and(|status| status.maintenance);
+    let denies_hosts = ticket.type_.is_for_hosts() && volume.status.as_ref().is_some_and(|status| status.maintenance);
     let waiting = |what: &str| match attachment_obstacle(volume) {
         Some(why) => refused(format!("{what}: {why}")),
         None => refused(what.to_owned()),
     };
     match state(volume) {
-        VolumeState::Attached if node == wanted && current == wanted && !shuts_out => {
+        VolumeState::Attached if node == wanted && current == wanted && !denies_hosts => {
             TicketStatus { satisfied: true, message: String::new() }
         }
         VolumeState::Creating => waiting("the volume is still being created"),

@@ -1,8 +1,8 @@
 //! Keeping the volume description on each replica's disk current, and restoring Snapshot objects from it (rule 25).
 //!
-//! *Invariants.* Only a replica that the membership record names is described, so the description on a stale replica keeps the
-//! configuration number of the time when it left. A description never loses the entry of a snapshot that the replica still holds,
-//! even if the Snapshot object is missing.
+//! *Invariants.* A description is updated only on replicas that the membership record names, so a stale replica's
+//! description keeps the configuration number from when the replica left the record. A description never loses the
+//! entry of a snapshot that the replica still holds, even if the Snapshot object is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,8 @@ use crate::model::observed::{AgentView, Observed, Tabled};
 use crate::model::predicates::held;
 use crate::model::{hash, patch};
 
-/// The CSI driver deletes objects by labels with this prefix, which must not happen to adopted ones.
+/// Labels with this prefix are left out of descriptions. The CSI driver uses them to select objects for deletion, and
+/// it must not delete adopted objects.
 const CSI_LABEL_PREFIX: &str = "addax.io/csi-";
 
 /// The call that updates the description on a replica, if it is out of date.
@@ -33,13 +34,13 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     let config = status.config.as_ref().filter(|config| config.names(&name))?;
 
     let mut description = VolumeDescription::parse(stored);
-    let ended = status.recoveries.iter().filter_map(|account| account.from.as_ref()).chain(&description.record);
+    let ended = status.recoveries.iter().filter_map(|entry| entry.from.as_ref()).chain(&description.record);
     description.former_lineages.extend(ended.map(|record| record.lineage.clone()));
     description.former_lineages.remove(&config.lineage);
     description.uuid = volume.uuid().to_owned();
-    description.spec = Some(lasting(&volume.spec, config.size));
+    description.spec = Some(portable_spec(&volume.spec, config.size));
     description.labels = labels(volume);
-    // Without the epoch, an attachment does not change the description.
+    // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
     description.sources.clone_from(&replica.spec.sources);
     let held_here = |snapshot| describe(snapshot, &name);
@@ -58,8 +59,9 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     Some(agent.ask(&replica.spec.node_id, call, now))
 }
 
-/// Recreates the objects of the snapshots that an in-sync replica describes and holds, as after the API server was restored from
-/// a backup. Without its object a snapshot is invisible, and nothing protects its last copy (rule 26).
+/// Recreates missing Snapshot objects from the description of an in-sync replica that holds the snapshots. Objects can
+/// be missing after the API server was restored from a backup, for example. Without its object a snapshot is invisible,
+/// and nothing protects its last copy (rule 26).
 pub(crate) fn restore_snapshots(
     observed: &Observed,
     replica: &Replica,
@@ -75,7 +77,8 @@ pub(crate) fn restore_snapshots(
         return Vec::new();
     };
     let (description, mut names) = (VolumeDescription::parse(&label.description), BTreeSet::new());
-    // An entry without a time was derived from an lvol, which may stem from an attempt that failed.
+    // Skip entries without a creation time. They were derived from lvols, which may be left over from failed snapshot
+    // attempts.
     let entries =
         description.snapshots.iter().filter(|(uuid, entry)| entry.created_at.is_some() && lvols.contains_key(*uuid));
     let restore = |(uuid, entry): (&String, &SnapshotDescription)| match find_snapshot(observed, volume, uuid) {
@@ -99,7 +102,8 @@ pub(crate) fn find_snapshot<'a>(observed: &'a Observed, volume: &str, uuid: &str
     })
 }
 
-/// Creates the object of a described snapshot. It gets a generated name if its own is taken, or is among `names`.
+/// Creates a Snapshot object from an entry of a description. The object gets a generated name if the entry's name is
+/// invalid, belongs to another Snapshot, or is in `names`, the names that this reconcile has already used.
 pub(crate) fn create_snapshot(
     observed: &Observed,
     volume: &str,
@@ -123,7 +127,7 @@ pub(crate) fn create_snapshot(
     Action::Create(Box::new(Object::Snapshot(snapshot)))
 }
 
-/// Fills in the status of a restored snapshot, unless it has one.
+/// Fills in the status of a restored snapshot, unless the status already marks the snapshot as taken.
 pub(crate) fn restore_status(status: &mut SnapshotStatus, (uuid, entry): (&str, &SnapshotDescription), now: Timestamp) {
     if !status.is_taken() {
         status.uuid = uuid.to_owned();
@@ -135,7 +139,7 @@ pub(crate) fn restore_status(status: &mut SnapshotStatus, (uuid, entry): (&str, 
 }
 
 /// The part of a spec that still applies in another cluster. Hosts must be allowed again, because their Secrets are not stored.
-fn lasting(spec: &VolumeSpec, size: i64) -> VolumeSpec {
+fn portable_spec(spec: &VolumeSpec, size: i64) -> VolumeSpec {
     VolumeSpec {
         size,
         adoption: None,

@@ -9,10 +9,11 @@
 //! when the agent no longer has the engine.
 //!
 //! *Invariants.* On a live node the Engine object outlives the engine. On a dead node the object is deleted
-//! immediately: the next engine's epoch fences the old engine, which can no longer acknowledge writes. A replica that
-//! the membership record may name is removed only if its Replica object has failed, is being deleted, or no longer
-//! exists. A replica that is being deleted is never added, even if a spec derived from an older record lists it,
-//! because its data is deleted once it has left the record (deletion, rule 22).
+//! immediately: the next engine's epoch fences the old engine, which can no longer acknowledge writes. Unless the
+//! engine reports a replica as neither in sync nor rebuilding, the membership record may still name it. Such a replica
+//! is removed from the engine only if its Replica object has failed, is being deleted, or no longer exists. A replica
+//! that is being deleted is never added, even if a spec derived from an older record lists it, because its data is
+//! deleted once it has left the record (deletion, rule 22).
 //!
 //! *Failures.* A failed call is retried after its backoff, and the agent's error is shown in the status.
 
@@ -172,8 +173,9 @@ impl<'a> Pass<'a> {
         modes
     }
 
-    /// Returns the deadline for a newly added replica to appear in the membership record. Until it appears, the engine
-    /// reports it as out. `None` if the replica is in the record, or the engine had it and lost it.
+    /// Returns the deadline for a newly added replica to appear in the membership record. Until then, the engine
+    /// reports the replica as `MemberMode::Out` although it has not failed. Returns `None` if the replica is in the
+    /// record, if it failed after it was added, or if the deadline has passed.
     fn joins_until(&self, name: &str, member: &AgentMember) -> Option<Timestamp> {
         let before = self.engine.status.as_ref().and_then(|status| status.replica_modes.get(name));
         let is_new = before.is_none_or(|before| before.mode == Mode::WO && before.progress_percent.is_none());
@@ -246,8 +248,9 @@ impl<'a> Pass<'a> {
         self.observed.volumes.get(self.volume).map_or(0, |volume| volume.spec.number_of_replicas)
     }
 
-    /// The image for a dedicated process: the volume's own image or else, once known, the last image that ran stably as
-    /// the node's process.
+    /// Returns the engine image for a volume that runs in a dedicated process. This is the volume's own image if it has
+    /// one, and otherwise the last image that ran stably in the node's shared process. Returns `None` if the volume has
+    /// no dedicated process, or the image is not known yet.
     fn image(&self) -> Option<&str> {
         match Some(&self.engine.spec).filter(|spec| spec.isolated)?.image.as_str() {
             "" => Some(&self.agent()?.software.program.as_ref()?.proven),

@@ -20,13 +20,13 @@ fn version<'a>(agent: &'a AgentView, name: &str, image: &EngineImage) -> Option<
 
 /// The status of each image on an agent.
 pub(crate) fn on_node(observed: &Observed, agent: &AgentView) -> BTreeMap<String, ImageStatus> {
-    let told = |(name, image): (&str, &EngineImage)| {
+    let status_of = |(name, image): (&str, &EngineImage)| {
         let failure = agent.failures.get(&CallTarget::Image(name.to_owned()));
         let version = version(agent, name, image).cloned().unwrap_or_default();
         let message = failure.filter(|_| version.is_empty()).map(|failure| failure.message.clone()).unwrap_or_default();
         (name.to_owned(), ImageStatus { version, message })
     };
-    observed.engine_images.entries().map(told).collect()
+    observed.engine_images.entries().map(status_of).collect()
 }
 
 /// Returns the calls that deploy missing images to an agent and remove deleted ones.

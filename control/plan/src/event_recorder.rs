@@ -92,9 +92,9 @@ struct Budget {
 
 impl EventRecorder {
     /// Decides how to record an event that occurs now. `name` is the name that a new Event would get.
-    pub fn record(&mut self, words: &EventKey, name: &str, now: Timestamp) -> EventDecision {
+    pub fn record(&mut self, event: &EventKey, name: &str, now: Timestamp) -> EventDecision {
         self.forget(now);
-        if let Some(series) = self.series.get_mut(words) {
+        if let Some(series) = self.series.get_mut(event) {
             series.count = series.count.saturating_add(1);
             series.last = now;
             if seconds(series.written, now) < COUNT_SECONDS {
@@ -103,7 +103,7 @@ impl EventRecorder {
             series.written = now;
             return EventDecision::Again { name: series.name.clone(), count: series.count };
         }
-        let budget = self.budgets.entry(words.uid.clone()).or_insert(Budget { left: BURST, since: now, dropped: 0 });
+        let budget = self.budgets.entry(event.uid.clone()).or_insert(Budget { left: BURST, since: now, dropped: 0 });
         budget.refill(now);
         if budget.left == 0 {
             budget.dropped = budget.dropped.saturating_add(1);
@@ -111,20 +111,20 @@ impl EventRecorder {
         }
         budget.left -= 1;
         let dropped = std::mem::take(&mut budget.dropped);
-        self.series.insert(words.clone(), Series { name: name.to_owned(), count: 1, last: now, written: now });
+        self.series.insert(event.clone(), Series { name: name.to_owned(), count: 1, last: now, written: now });
         EventDecision::New { dropped }
     }
 
     /// Forgets a series whose Event was deleted or could not be written, so the next occurrence creates a new Event.
-    pub fn lost(&mut self, words: &EventKey) {
-        self.series.remove(words);
+    pub fn lost(&mut self, event: &EventKey) {
+        self.series.remove(event);
     }
 
     fn forget(&mut self, now: Timestamp) {
         self.series.retain(|_, series| seconds(series.last, now) <= SERIES_SECONDS);
         if self.series.len() >= SERIES_MAX
             && let Some(oldest) =
-                self.series.iter().min_by_key(|(_, series)| series.last).map(|(words, _)| words.clone())
+                self.series.iter().min_by_key(|(_, series)| series.last).map(|(event, _)| event.clone())
         {
             self.series.remove(&oldest);
         }

@@ -58,8 +58,10 @@ pub fn fault<'a>(observed: &'a Observed, replica: &'a Replica, now: Timestamp) -
     Some(Fault { replica, cause })
 }
 
-/// Whether the record still lists the checkpoint that the replica was found behind. A rebuild or a forced open replaces that
-/// checkpoint with a later one.
+/// Whether a rollback of the replica is still unresolved. This is the case while `found < recorded <= confirmed`. Here
+/// `found` is the checkpoint that was found on the replica's disk, `recorded` is the replica's checkpoint in the
+/// membership record, and `confirmed` is the checkpoint that was confirmed before the rollback. A rebuild or a forced
+/// open replaces the recorded checkpoint with a later one.
 pub(crate) fn is_rolled_back(observed: &Observed, replica: &Replica) -> bool {
     let Some(rollback) = replica.status.as_ref().and_then(|status| status.rollback) else { return false };
     let config = observed.config_of(&replica.spec.volume_name);

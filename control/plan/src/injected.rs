@@ -7,7 +7,7 @@ pub(crate) enum Bug {
     IgnoreFailedDisks,
     /// A replica is deleted although it holds the last copy of a snapshot (rule 26).
     IgnoreLastSnapshotCopy,
-    /// Agents are not given the limit by which they admit replicas and snapshots (rule 27).
+    /// Agents are not given the over-provisioning limit that they enforce for new replicas and snapshots (rule 27).
     NoReservationLimit,
     /// A replica that ran out of space is deleted like a partial rebuild (rule 27).
     DeleteFullReplica,

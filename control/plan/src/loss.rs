@@ -1,12 +1,12 @@
 //! What removing a replica would lose. Snapshots count as data (rule 26).
 //!
 //! Every path that removes a replica ends in the deletion of its Replica object or of an orphan, and both consult
-//! [`snapshot_copies`] before they delete data. The volume's plan consults it too, so that it does not begin a deletion that would
-//! only wait.
+//! [`snapshot_copies`] before they delete data. The volume's plan also calls that function, to avoid starting a
+//! deletion that would be blocked.
 //!
-//! *Invariant.* A replica that holds a snapshot is removed only while another replica holds it that is in sync, healthy and not
-//! being deleted. The deletion reads that other replica again from the API server, so of two replicas that are deleted
-//! concurrently at most one relies on the other.
+//! *Invariant.* A replica that holds a snapshot is removed only if another replica also holds the snapshot, and that
+//! replica is in sync, healthy and not being deleted. The deletion reads that other replica again from the API server,
+//! so of two replicas that are deleted concurrently at most one relies on the other.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 use crate::{chain, health};
 
-/// The snapshots that a replica holds, by whether another replica holds them too.
+/// The snapshots that only one replica holds, and the other replicas that hold the rest of its snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct Copies<'a> {
     /// Snapshots that would be lost with the replica.
@@ -28,8 +28,8 @@ pub(crate) struct Copies<'a> {
     witnesses: Vec<&'a Replica>,
 }
 
-/// Finds out which snapshots of `volume` depend on `replica`, which is a Replica object or an orphan. `has` reports whether it
-/// has data under a snapshot's UUID.
+/// Finds out which snapshots of `volume` depend on `replica`, which is a Replica object or an orphan. `has` takes a
+/// snapshot's UUID and returns whether the replica stores data for that snapshot.
 pub(crate) fn snapshot_copies<'a>(
     observed: &'a Observed,
     (volume, replica): (&str, &str),
@@ -45,7 +45,7 @@ pub(crate) fn snapshot_copies<'a>(
         others.filter(|other| !other.is_deleting() && health::fault(observed, other, now).is_none()).collect();
     for (snapshot, status) in wanted(observed, volume) {
         if let Some(attempt) = &status.attempt {
-            // The record names the holders of a new snapshot before its object does.
+            // The membership record lists the holders of a new snapshot before the Snapshot's status does.
             if attempt.uuid == config.snapshots.last && config.snapshots.replicas.iter().any(|name| name == replica) {
                 copies.last.push(snapshot);
             }
@@ -118,6 +118,8 @@ pub struct Loss {
     pub healthy: usize,
     /// The snapshots that no remaining healthy replica holds.
     pub snapshots: Vec<String>,
+    /// The removed replicas that are quarantined. They may hold writes that no other replica has.
+    pub quarantined: Vec<String>,
 }
 
 /// Lists, for each volume, the effect of removing all replicas of a node, or of one of its disks.
@@ -139,8 +141,11 @@ pub fn of_removal(observed: &Observed, node: &str, disk: Option<&str>, now: Time
         let is_in_sync =
             |other: &&&Replica| observed.config_of(volume).is_some_and(|config| config.is_in_sync(&other.name_any()));
         let remaining = others.iter().filter(is_in_sync).filter(|other| !other.spec.confirm_loss);
+        let status = observed.volumes.get(volume).and_then(|found| found.status.as_ref());
+        let is_quarantined = |name: &&String| status.is_some_and(|status| status.is_discarded(name));
         Loss {
             volume: volume.to_owned(),
+            quarantined: replicas.iter().filter(is_quarantined).cloned().collect(),
             healthy: remaining.clone().filter(is_healthy).count(),
             remaining: remaining.map(|other| other.name_any()).collect(),
             replicas,

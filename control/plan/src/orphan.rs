@@ -1,10 +1,10 @@
 //! Orphan: reports replica data that has no Replica object, and adopts or deletes it on request.
 //!
 //! *Invariants* (deletion, rule 22). Data is never deleted while a membership record names it, it is quarantined, it
-//! backs a clone, or it holds the last copy of a snapshot (rule 26). Without an operator's request, data is deleted
-//! only on the basis of the record of a fully replicated volume. That record is read again just before the deletion,
-//! and the agent compares it with the replica's superblock. An earlier volume of the same name never counts as that
-//! volume.
+//! backs a clone, or it holds the last copy of a snapshot (rule 26). Data is deleted automatically only if its volume
+//! has all its replicas and the volume's membership record authorizes the deletion. That record is read again just
+//! before the deletion, and the agent compares it with the replica's superblock. The record of a volume never
+//! authorizes deleting the data of an earlier volume with the same name.
 
 use addax_api::description::VolumeDescription;
 use addax_api::orphan::{CONDITION_RETAINED, ReplicaLabel};
@@ -19,7 +19,8 @@ use crate::model::predicates::record_names;
 use crate::replica::{authorizing_record, is_discarded};
 use crate::{health, loss, source};
 
-/// Whether a Replica object accounts for the data. During an adoption the orphan stays, because it carries the replica's label.
+/// Whether a Replica object accounts for the data. Returns false while the volume is being adopted, so that the Orphan
+/// object is kept: the adoption reads the replica's label from that object.
 fn is_claimed(observed: &Observed, name: &str) -> bool {
     let volume = |replica: &Replica| observed.volumes.get(&replica.spec.volume_name);
     observed.replicas.get(name).is_some_and(|replica| !volume(replica).is_some_and(addax_api::Volume::is_adopting))
@@ -70,12 +71,13 @@ pub(crate) fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Actio
         let found = uuid.map(|uuid| {
             FoundVolume::of(observed.orphans.of_volume(&old.spec.volume_name), &old.spec.volume_name, uuid)
         });
-        // The request is reset by the next reconcile, which finds the volume.
+        // Return without clearing `spec.adopt`. The next reconcile sees the new Volume and clears the field.
         if let Some(found) = found {
             return vec![Action::Create(Box::new(Object::Volume(Box::new(found.volume()))))];
         }
     }
-    let (reason, message) = match agent.zip(seen).map(|(agent, seen)| (agent, seen, judge(observed, &new, seen, now))) {
+    let decision = agent.zip(seen).map(|(agent, seen)| (agent, seen, decide(observed, &new, seen, now)));
+    let (reason, message) = match decision {
         None => ("NodeDown", format!("node {node} does not respond; {}", health::revive_node(node))),
         Some((_, _, Retention::Keep(reason, message))) => (reason, message),
         Some((_, _, Retention::DeleteAt(due))) => {
@@ -124,7 +126,7 @@ fn snapshot_copies<'a>(observed: &'a Observed, name: &str, seen: &AgentReplica, 
     loss::snapshot_copies(observed, (&seen.volume, name), has, now)
 }
 
-fn judge(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timestamp) -> Retention {
+fn decide(observed: &Observed, orphan: &Orphan, seen: &AgentReplica, now: Timestamp) -> Retention {
     let of = seen.volume.as_str();
     let (name, volume) = (orphan.name_any(), observed.volumes.get(of));
     if volume.is_some_and(|volume| record_names(volume, &name) || is_discarded(volume, &name)) {

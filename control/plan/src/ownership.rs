@@ -8,8 +8,9 @@
 //!
 //! *Invariant.* A claim writes the owner with the object's resourceVersion as a precondition, so if two managers
 //! disagree about which nodes are alive, one of them fails. In-flight writes of the previous owner fail on the same
-//! precondition. The caches of different kinds lag independently, so another object's version implies nothing about the
-//! owner of this one: see `fenced`.
+//! precondition. A plan may also write objects other than the one being reconciled. The success of such a write does
+//! not prove that the manager still owns the reconciled object, because the caches of different kinds lag
+//! independently. `fenced` covers that case.
 //!
 //! *Failures.* A manager that could not renew its own lease in time must stop acting. Its successor needs only the
 //! objects to continue.
@@ -59,8 +60,9 @@ fn verdict_missing(observed: &Observed, key: &Key, now: Timestamp) -> Verdict {
     if mine { Verdict::Mine } else { Verdict::NotMine }
 }
 
-/// The node that adopts a volume. Upstream SPDK cannot read superblocks, so it is a node whose disks show that it runs another
-/// data plane.
+/// Returns the node that should own a volume while the volume is being adopted. Adoption reads superblocks, which
+/// upstream SPDK cannot do. The node is therefore chosen among those that have a disk without `no_overcommit`, a flag
+/// that marks the disks of upstream SPDK.
 fn adopter<'a>(observed: &'a Observed, key: &Key, now: Timestamp) -> Option<&'a str> {
     observed.volumes.get(&key.name).filter(|volume| key.kind == Kind::Volume && volume.is_adopting())?;
     let reads_superblocks = |node: &&str| {

@@ -109,7 +109,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
             let leaving = observed.replicas.on_node(name).filter(|replica| replica.is_deleting());
             keys.extend(leaving.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
             keys.extend(waiting_for_disks(observed));
-            // Whether another replica holds a snapshot safely depends on that replica's disk.
+            // The deletion of a local replica may be waiting for a healthy copy of its snapshots on another replica,
+            // whose health depends on the changed node's disks.
             let blocked = observed.replicas.on_node(&observed.this_node.name).filter(|replica| replica.is_deleting());
             keys.extend(blocked.map(|replica| Key::new(Kind::Replica, &replica.reference().name)));
         }
@@ -123,8 +124,8 @@ pub fn of_object(observed: &Observed, key: &Key) -> BTreeSet<Key> {
         }
         Kind::SupportBundle => keys.extend([own_agent()]),
         Kind::Setting => keys.extend(everything(observed)),
-        // Affects the next pending snapshot, its children, replicas that must delete it, and a volume that waits for
-        // its deletion.
+        // A change to a snapshot affects its children, the next pending snapshot, the replicas that must delete it, and
+        // a volume that waits for its deletion.
         Kind::Snapshot => {
             if let Some(snapshot) = observed.snapshots.get(name) {
                 let volume = snapshot.spec.volume.as_str();
@@ -177,7 +178,7 @@ fn waiting_for_snapshot<'a>(observed: &'a Observed, snapshot: &str) -> impl Iter
     observed.volumes.iter().filter(waits).map(|volume| Key::new(Kind::Volume, &volume.reference().name))
 }
 
-/// The nodes that may not use a disk because another node has it.
+/// The nodes that have a disk which is blocked as a duplicate of another disk.
 fn waiting_for_disks(observed: &Observed) -> impl Iterator<Item = Key> {
     let waits = |node: &&Node| {
         let mut disks = node.status.iter().flat_map(|status| status.disk_status.values());

@@ -4,14 +4,15 @@
 //! or stopped if the agent has no such replica.
 //!
 //! *Invariants.*
-//! - Data is created only for a replica that has never reported any and that no membership record names. Missing data
-//!   is an error, never an empty replica.
+//! - An lvol is created only for a replica that has never been reported as running and that no membership record names.
+//!   Missing data is an error, never an empty replica.
 //! - A quarantined replica is kept until it is purged.
 //! - Data is deleted only after the membership record no longer names the replica, or when the volume is permanently
 //!   deleted (deletion, rule 22). Without the Volume object, or after a deletion with `--cascade=orphan`, the data
-//!   remains as an orphan. It is also kept while it backs clones into which it cannot be merged ([`source::keeps`]).
-//! - Snapshots that can no longer be needed ([`snapshot::unwanted`]) are deleted as long as the agent lists them.
-//!   Missed snapshots are copied from other replicas ([`chain`]).
+//!   remains as an orphan. The data is also kept while clones depend on it and it cannot be merged into them
+//!   ([`source::keeps`]).
+//! - The plan requests the deletion of each obsolete snapshot ([`snapshot::unwanted`]) until the agent stops listing
+//!   it. Missed snapshots are copied from other replicas ([`chain`]).
 //! - A replica that holds the last copy of a snapshot keeps running until another replica has copied it, unless the
 //!   loss is confirmed ([`loss`]).
 //!
@@ -37,7 +38,7 @@ use crate::{chain, description, health, loss, snapshot, source};
 
 /// Delay in seconds before a failed replica is restarted.
 const RESTART_AFTER_SECONDS: i64 = 5;
-/// How long a deletion waits for the objects of snapshots that the replica has and that are not in the cache, in seconds.
+/// Maximum time in seconds that a replica's deletion waits for the objects of its snapshots to appear in the cache.
 const CACHE_DELAY_SECONDS: i64 = 60;
 
 /// Plans the actions for a Replica.
@@ -51,8 +52,8 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     if old.is_deleting() {
         match pass.delete(&mut new) {
             Some(last) => actions = last,
-            // A replica that the membership record names keeps running, because it may hold data that no other replica
-            // has.
+            // The deletion is blocked, for example because the membership record names the replica. Keep the replica
+            // running, because it may hold data that no other replica has.
             None if patch::is_held(&old.metadata) => {}
             None => actions.clear(),
         }
@@ -96,7 +97,7 @@ impl Pass<'_> {
         };
         status.instance_manager_name = self.replica.spec.node_id.clone();
         let lvstore = |seen: &AgentReplica| agent.disks.get(&seen.disk).map_or("", |disk| disk.uuid.as_str());
-        // Data of this name in another lvstore is a duplicate that was made by other means.
+        // Ignore a replica of the same name in another lvstore. It is a duplicate that was created outside of Addax.
         let is_own =
             |seen: &&AgentReplica| status.disk_uuid.is_empty() || ["", &status.disk_uuid].contains(&lvstore(seen));
         let seen = agent.replicas.get(self.name).filter(is_own);
@@ -106,14 +107,14 @@ impl Pass<'_> {
             (None, Some(_)) => InstanceState::Error,
             (None, None) => InstanceState::Stopped,
         };
-        if let Some(told) = seen.and_then(|seen| seen.snapshots.as_ref()) {
+        if let Some(lvols) = seen.and_then(|seen| seen.snapshots.as_ref()) {
             let copied = |uuid: &String| seen.is_some_and(|seen| seen.copied.contains(uuid));
             let copy = |(uuid, bytes): (&String, &i64)| {
                 let failure = agent.failures.get(&CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone()));
                 let deletion_error = failure.map(|failure| failure.message.clone()).unwrap_or_default();
                 (uuid.clone(), SnapshotCopy { allocated_bytes: *bytes, copied: copied(uuid), deletion_error })
             };
-            status.snapshots = Some(told.iter().map(copy).collect());
+            status.snapshots = Some(lvols.iter().map(copy).collect());
         }
         status.rollback = self.latest_rollback(seen.and_then(|seen| seen.checked));
         status.copying = seen.and_then(|seen| seen.copying.clone()).or_else(|| self.failed_copy(agent));
@@ -123,14 +124,16 @@ impl Pass<'_> {
             status.size = seen.size_bytes;
             status.allocated_bytes = seen.allocated_bytes;
             status.disk_uuid = lvstore(seen).to_owned();
-            // An agent that has derived the replica from its lvols may not know the source.
+            // For an adopted volume, take the source snapshot from the spec. The agent may not know it if it has
+            // reconstructed the replica's state from the lvols on the disk.
             if status.source.is_empty() {
                 let is_adopted = self.volume().is_some_and(|volume| volume.spec.adoption.is_some());
                 status.source = source::first(self.replica).filter(|_| is_adopted).unwrap_or(&seen.source).to_owned();
             }
         }
         let message = match (seen, failure) {
-            // The start was not needed: the agent has found the replica on its disk since.
+            // Hide the error of an earlier failed start: the agent has since found the replica on its disk, and no call
+            // is pending.
             (Some(seen), _) if seen.state == InstanceState::Running && self.ask(Some(seen)).is_empty() => "",
             (_, Some(failure)) => failure.message.as_str(),
             (Some(seen), None) => seen.message.as_str(),
@@ -157,7 +160,8 @@ impl Pass<'_> {
         actions
     }
 
-    /// The latest rollback that the agent or an engine has found, unless the agent's comparison shows that it was undone.
+    /// Returns the latest rollback that the agent or an engine has detected. Returns `None` if `checked`, the agent's
+    /// latest check of the replica's checkpoint, shows that the rollback was undone.
     fn latest_rollback(&self, checked: Option<Rollback>) -> Option<Rollback> {
         let engine = self.observed.engine_of(&self.replica.spec.volume_name).and_then(|engine| engine.status.as_ref());
         let by_engine = engine.and_then(|status| status.rollbacks.get(self.name)).copied();
@@ -200,13 +204,13 @@ impl Pass<'_> {
 
     /// Deletes unwanted snapshots. A snapshot whose deletion is in backoff does not block the others.
     fn delete_snapshots(&self, agent: &AgentView) -> Vec<Action> {
-        let told = agent.replicas.get(self.name).and_then(|seen| seen.snapshots.as_ref());
-        let Some(told) = told.filter(|told| !told.is_empty() && !self.is_spared()) else {
+        let lvols = agent.replicas.get(self.name).and_then(|seen| seen.snapshots.as_ref());
+        let Some(lvols) = lvols.filter(|lvols| !lvols.is_empty() && !self.is_spared()) else {
             return Vec::new();
         };
         let unwanted = snapshot::unwanted(self.observed, &self.replica.spec.volume_name);
         let (mut asked, mut later) = (Vec::new(), Vec::new());
-        for uuid in told.keys().filter(|uuid| unwanted.contains(*uuid)) {
+        for uuid in lvols.keys().filter(|uuid| unwanted.contains(*uuid)) {
             let target = CallTarget::ReplicaSnapshot(self.name.to_owned(), uuid.clone());
             match agent.failures.get(&target).filter(|failure| self.now < failure.retry_at) {
                 Some(failure) => later.push(Action::RequeueAt(failure.retry_at)),
@@ -369,8 +373,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Until when to wait for the cache, if the replica has a snapshot that no cached object accounts for: it may be the last copy
-    /// of a snapshot that was just taken.
+    /// Returns the time until which the deletion must wait if the replica has a snapshot whose object is not in the
+    /// cache. That snapshot may have just been taken, and the replica may hold its last copy.
     fn unknown_snapshots_until(&self, seen: &AgentReplica) -> Option<Timestamp> {
         let objects = self.observed.snapshots.of_volume(&self.replica.spec.volume_name);
         let known: BTreeSet<String> =
@@ -399,7 +403,7 @@ pub(crate) fn authorizing_record(volume: &Volume, replica: &str) -> Option<Delet
     }
     let status = volume.status.as_ref()?;
     let record = status.config.clone()?;
-    let before = status.recoveries.iter().filter_map(|account| account.from.as_ref());
+    let before = status.recoveries.iter().filter_map(|entry| entry.from.as_ref());
     let over: BTreeSet<String> =
         before.map(|from| from.lineage.clone()).filter(|lineage| *lineage != record.lineage).collect();
     Some(DeleteBy { record, over: over.into_iter().collect() })

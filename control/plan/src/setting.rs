@@ -22,13 +22,13 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
         return create(name);
     };
     let mut new = old.clone();
-    if let Some(told) = observed.kubernetes.settings.as_ref().map(|all| all.get(name).map_or("", String::as_str)) {
-        let before = std::mem::replace(&mut new.status.get_or_insert_default().from_config_map, told.to_owned());
-        if before != told {
-            let refused = setting::validate(name, told).err();
+    if let Some(entry) = observed.kubernetes.settings.as_ref().map(|all| all.get(name).map_or("", String::as_str)) {
+        let before = std::mem::replace(&mut new.status.get_or_insert_default().from_config_map, entry.to_owned());
+        if before != entry {
+            let refused = setting::validate(name, entry).err();
             // Removing a ConfigMap entry clears the value only if that entry had set it.
-            if refused.is_none() && (!told.is_empty() || before == old.spec.value) {
-                told.clone_into(&mut new.spec.value);
+            if refused.is_none() && (!entry.is_empty() || before == old.spec.value) {
+                entry.clone_into(&mut new.spec.value);
             }
             let event =
                 refused.map(|error| patch::event(old, Severity::Warning, "InvalidConfigMap", error.to_string()));

@@ -1,9 +1,10 @@
 //! Upgrades: rolls out engine images to nodes, and checks whether a cluster is ready for another release.
 //!
-//! *Rules.* Nodes switch to the image in the setting one at a time, in name order, each driven by its own manager. A
-//! node starts when the image has run stably on all earlier nodes and none of its volumes is being opened or rebuilt.
-//! The wait for volumes ends after the configured timeout, because the running image may be why they never finish. A
-//! node on which the image does not start rolls back and blocks the nodes after it.
+//! *Rules.* Nodes switch to the image that the `default-engine-image` setting names. They switch one at a time, in name
+//! order, each driven by its own manager. A node starts when the image has run stably on all earlier nodes and none of
+//! its volumes is being opened or rebuilt. The node stops waiting for its volumes after the configured timeout, because
+//! a defect in the running image may prevent them from ever finishing. A node on which the image does not start rolls
+//! back and blocks the nodes after it.
 //!
 //! *Invariant.* Data safety does not depend on this module, because a volume treats the switch as a process crash. The
 //! ordering only keeps I/O pauses short.
@@ -100,21 +101,22 @@ fn obstacle(observed: &Observed, node: &str, image: &str, now: Timestamp) -> Opt
     Some(format!("volume {} is being opened or rebuilt", busy.spec.volume_name))
 }
 
-/// Whether the engine is about to gain in-sync replicas. Replicas that cannot join are not awaited.
+/// Whether the engine is being opened or is rebuilding: it has too few in-sync replicas, and another replica can still
+/// become in sync.
 fn is_busy(observed: &Observed, engine: &Engine, now: Timestamp) -> bool {
     let (volume, status) = (observed.volumes.get(&engine.spec.volume_name), engine.status.clone().unwrap_or_default());
     let is_used = |copy: &Replica| status.replica_modes.get(&copy.name_any()).is_some_and(|mode| mode.mode == Mode::RW);
-    let may_come = |copy: &Replica| {
-        let is_aside = volume.is_some_and(|volume| crate::replica::is_discarded(volume, &copy.name_any()));
+    let may_catch_up = |copy: &Replica| {
+        let is_quarantined = volume.is_some_and(|volume| crate::replica::is_discarded(volume, &copy.name_any()));
         let is_broken =
             replenish::is_exhausted(copy) || matches!(state_of(copy), InstanceState::Error | InstanceState::Unknown);
-        observed.is_alive(&copy.spec.node_id, now) && !copy.is_deleting() && !is_aside && !is_broken
+        observed.is_alive(&copy.spec.node_id, now) && !copy.is_deleting() && !is_quarantined && !is_broken
     };
     let copies = || observed.replicas.of_volume(&engine.spec.volume_name);
     let lacks = volume
         .is_some_and(|volume| copies().filter(|copy| is_used(copy)).count() < volume.spec.number_of_replicas as usize);
-    let goes_on = matches!(status.current_state, InstanceState::Starting | InstanceState::Running);
-    goes_on && lacks && copies().any(|copy| !is_used(copy) && may_come(copy))
+    let is_active = matches!(status.current_state, InstanceState::Starting | InstanceState::Running);
+    is_active && lacks && copies().any(|copy| !is_used(copy) && may_catch_up(copy))
 }
 
 /// A check that runs before or after a release is installed.

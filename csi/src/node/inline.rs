@@ -5,8 +5,8 @@
 //! limits the size. An inline volume is recognized only by its ID, which the kubelet generates and which is longer than
 //! any volume name.
 
-use addax_api::MIB;
 use addax_api::name::MAX_VOLUME_NAME;
+use addax_api::{MIB, quantity};
 use tonic::Status;
 
 use super::Plugin;
@@ -25,11 +25,6 @@ pub fn is_requested(context: &Map) -> bool {
     context.get(&format!("{KUBERNETES}ephemeral")).is_some_and(|text| text == "true")
 }
 
-fn bytes(text: &str) -> Option<i64> {
-    let mut units = [("Mi", MIB), ("Gi", MIB << 10), ("Ti", MIB << 20)].into_iter();
-    units.find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<i64>().ok()?.checked_mul(bytes))
-}
-
 impl Plugin {
     pub(super) async fn publish_inline(&self, request: pb::NodePublishVolumeRequest, how: VolumeAccess) -> Result<()> {
         let off = || {
@@ -44,7 +39,7 @@ impl Plugin {
         let name = name(&request.volume_id).ok_or_else(short)?;
         let mut parameters = parameters::own(&request.volume_context);
         let size = parameters.remove("size").unwrap_or_default();
-        let required_bytes = bytes(&size).filter(|size| (1..=most).contains(size)).ok_or_else(|| {
+        let required_bytes = quantity::parse(&size).filter(|size| (1..=most).contains(size)).ok_or_else(|| {
             Status::invalid_argument(format!(
                 "attribute size is {size:?}: must be an integer followed by Mi, Gi or Ti, and at most {}Mi",
                 most / MIB

@@ -54,13 +54,13 @@ pub async fn run(
     if let Some(warning) = warning(&ask, &found) {
         confirm(&ask.volume, &warning, given)?;
     }
-    let bar = progress(quiet, format!("{}: running {}", ask.volume, ask.action.as_str()));
+    let bar = progress(quiet, format!("{}: running {}", ask.volume, subcommand(ask.action)));
     let request = request(&ask);
     put(&volumes, &ask.volume, &json!(request)).await?;
     let account = outcome(&volumes, &ask, &request.id).await?;
     bar.finish_and_clear();
     if account.outcome == RecoveryOutcome::Rejected {
-        bail!("{}: request rejected: {}", ask.volume, account.message);
+        bail!("{} of volume {} was rejected: {}", subcommand(ask.action), ask.volume, account.message);
     }
     match format {
         Format::Table => {
@@ -68,6 +68,15 @@ pub async fn run(
             Ok(())
         }
         _ => output::print(format, &[], &[account], |_| Vec::new()),
+    }
+}
+
+/// Returns the name of the `addax volume` subcommand that requests the action.
+pub(super) fn subcommand(action: RecoveryAction) -> &'static str {
+    match action {
+        RecoveryAction::ForceOpen => "force-open",
+        RecoveryAction::Recover => "recover",
+        RecoveryAction::Purge => "purge-quarantined",
     }
 }
 
@@ -80,20 +89,18 @@ fn warning(ask: &RecoveryParams, volume: &Volume) -> Option<String> {
             let in_sync = config.map(|config| config.in_sync.join(", ")).unwrap_or_default();
             let kind = match config.is_some_and(|config| config.is_in_sync(&ask.replica)) {
                 true => "It has every acknowledged write".to_owned(),
-                false => {
-                    format!("Every acknowledged write that it missed is lost; those writes are on {in_sync}")
-                }
+                false => format!("Acknowledged writes that it missed will be lost; they exist only on {in_sync}"),
             };
             Some(format!(
-                "Replica {} will become the only replica of volume {}. {kind}. The other replicas are \
-                 quarantined and kept.",
+                "Replica {} will become the only in-sync replica of volume {}. {kind}. The other replicas will be \
+                 quarantined, not deleted.",
                 ask.replica, ask.volume
             ))
         }
         RecoveryAction::Recover if ask.lost.is_empty() => None,
         RecoveryAction::Recover => Some(format!(
-            "The membership record of volume {} is rebuilt without {}. Acknowledged writes that only they \
-             have are lost.",
+            "The membership record of volume {} will be rebuilt without {}. Acknowledged writes that no other \
+             replica has will be lost.",
             ask.volume,
             ask.lost.join(", ")
         )),
@@ -195,7 +202,7 @@ mod tests {
         let config = VolumeConfig { in_sync: vec!["a".to_owned(), "b".to_owned()], ..VolumeConfig::default() };
         volume.status.get_or_insert_default().config = Some(config);
         let forced = warning(&ask(RecoveryAction::ForceOpen, &[]), &volume).unwrap();
-        assert!(forced.contains("Replica c") && forced.contains("writes are on a, b"), "{forced}");
+        assert!(forced.contains("Replica c") && forced.contains("exist only on a, b"), "{forced}");
         let member = RecoveryParams { replica: "a".to_owned(), ..ask(RecoveryAction::ForceOpen, &[]) };
         assert!(warning(&member, &volume).unwrap().contains("every acknowledged write"));
         assert_eq!(warning(&ask(RecoveryAction::Recover, &[]), &volume), None);

@@ -59,6 +59,9 @@ impl Removal {
                 _ if self.observed.config_of(&loss.volume).is_none() => "not created yet".to_owned(),
                 (0, _) => "LOST: no other replica is in sync".to_owned(),
                 (_, 0) => format!("AT RISK: only on {}, which is not healthy", loss.remaining.join(", ")),
+                _ if !loss.quarantined.is_empty() => {
+                    format!("LOST: writes that only quarantined replica {} has", loss.quarantined.join(", "))
+                }
                 (_, healthy) => format!("kept; healthy replicas left: {healthy}"),
             };
             vec![loss.volume.clone(), loss.replicas.join(","), data, loss.snapshots.join(",")]
@@ -87,8 +90,9 @@ impl Removal {
     /// Asks the user to confirm the removal of the `kind` (node or disk) called `name`.
     pub(super) fn confirm(&self, kind: &str, name: &str, given: Confirmation) -> Result<()> {
         let is_created = |loss: &Loss| self.observed.config_of(&loss.volume).is_some();
-        let loses_data =
-            self.losses.iter().any(|loss| !loss.snapshots.is_empty() || (loss.healthy == 0 && is_created(loss)));
+        let loses_data = self.losses.iter().any(|loss| {
+            !loss.snapshots.is_empty() || !loss.quarantined.is_empty() || (loss.healthy == 0 && is_created(loss))
+        });
         let typed = match given.yes_i_lose_data {
             Some(typed) => typed,
             None if given.yes && loses_data => {

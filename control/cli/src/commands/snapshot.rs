@@ -192,7 +192,8 @@ pub(super) async fn wait_taken(client: &Client, snapshot: &str, limit: Duration)
         delete(client, snapshot, None).await?;
         bail!("snapshot {snapshot} was not taken: {message}");
     }
-    let why = format!("{reason}: {message}; the request stays until `addax snapshot delete {snapshot}` withdraws it");
+    let cancel = format!("to cancel the pending snapshot, run `addax snapshot delete {snapshot}`");
+    let why = format!("{reason}: {message}; {cancel}");
     waited.map_err(|error| with_reason(error, Some(&why).filter(|_| !reason.is_empty()).map(String::as_str)))
 }
 
@@ -233,10 +234,10 @@ async fn revert(client: &Client, volume: &str, snapshot: &str, limit: Duration) 
         (!revert.is_under_way()).then_some(revert)
     });
     let waited = waited.await;
-    let revert = waited.map_err(|error| error.context(format!("{volume}: {last}; it may still succeed")))?;
+    let revert = waited.map_err(|error| error.context(format!("the revert may still succeed ({last})")))?;
     match revert.phase {
         RevertPhase::Rejected | RevertPhase::Failed => {
-            bail!("{volume}: {}: {}; the volume is unchanged", revert.phase.as_str(), revert.message)
+            bail!("cannot revert volume {volume} to snapshot {snapshot}: {}. The volume is unchanged", revert.message)
         }
         RevertPhase::Reverting | RevertPhase::Reverted => Ok(revert),
     }
@@ -266,7 +267,7 @@ async fn of(client: &Client, volume: Option<&str>) -> Result<Vec<Snapshot>> {
     Ok(all)
 }
 
-const HEADER: [&str; 8] = ["name", "volume", "state", "taken", "parent", "allocated", "copies", "description"];
+const HEADER: [&str; 8] = ["name", "volume", "state", "taken", "parent", "allocated", "replicas", "description"];
 
 fn row(snapshot: &Snapshot) -> Vec<String> {
     let status = snapshot.status.clone().unwrap_or_default();

@@ -94,8 +94,8 @@ pub enum VolumeCommand {
         #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
         timeout: u64,
     },
-    /// Change the spec of a volume. Replicas are added, moved or removed afterwards; adding one needs an attached volume or offline
-    /// rebuilding.
+    /// Change the spec of a volume. Addax then adds, moves or removes replicas as needed. It adds a replica only if the
+    /// volume is attached or offline rebuilding is enabled.
     #[command(after_help = "Example: addax volume set data --replicas 2 --data-locality best-effort")]
     Set {
         /// Name of the volume.
@@ -347,6 +347,7 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: creating {replicas} replicas"));
                 wait_created(client, &name, Duration::from_secs(timeout)).await?;
+                wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
             }
             print_one(client, &name, format).await
@@ -386,6 +387,9 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             let bar = progress(quiet, format!("{name}: detaching"));
             detach(client, &name, Duration::from_secs(timeout)).await?;
             bar.finish_and_clear();
+            if format == Format::Table && !quiet {
+                println!("detached volume {name}");
+            }
             Ok(())
         }
         VolumeCommand::Expand { name, size, timeout } => {
@@ -463,6 +467,16 @@ pub async fn wait_created(client: &Client, volume: &str, limit: Duration) -> Res
     });
     let waited = waited.await;
     waited.map_err(|e| if reason.is_empty() { e } else { e.context(reason) })
+}
+
+/// Waits briefly for the robustness of a new volume, which is reported slightly later than its state.
+async fn wait_robustness_known(client: &Client, volume: &str) {
+    let volumes = api::<Volume>(client);
+    let waited = wait_until(&volumes, volume, Duration::from_secs(1), "healthy", |found| {
+        (found?.status.as_ref()?.robustness != Robustness::Unknown).then_some(())
+    });
+    // The volume has been created in any case, so a timeout is not an error.
+    waited.await.unwrap_or_default();
 }
 
 /// Requests that the volume be attached to the node for these hosts.
@@ -651,10 +665,14 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     let status = found.status.clone().unwrap_or_default();
     if let Some(config) = &status.config {
         println!(
-            "\nrecord: epoch {}, configuration {}, {}\n  in sync:    {}\n  rebuilding: {}",
+            "\nmembership record: epoch {}, configuration {}, {}\n  in sync:    {}\n  rebuilding: {}",
             config.epoch,
             config.config_number,
-            if config.clean { "closed cleanly" } else { "open" },
+            match (config.clean, status.state) {
+                (true, _) => "closed cleanly",
+                (false, VolumeState::Detached) => "not closed cleanly",
+                (false, _) => "open",
+            },
             output::list(&config.in_sync),
             output::list(&config.rebuilding),
         );
@@ -679,16 +697,15 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         }
     }
     for account in &status.recoveries {
-        let outcome = if account.outcome == RecoveryOutcome::Done { "done" } else { "rejected" };
-        let (action, by, at) = (account.action.as_str(), &account.requested_by, account.at.0);
-        println!("{}", output::printable(&format!("{action} {outcome} at {at} for {by}: {}", account.message)));
+        let outcome = if account.outcome == RecoveryOutcome::Done { "completed" } else { "was rejected" };
+        let (action, by, at) = (recovery::subcommand(account.action), &account.requested_by, account.at.0);
+        let line = format!("{action} requested by {by} {outcome} at {at:.0}: {}", account.message);
+        println!("{}", output::printable(&line));
     }
     for aside in &status.quarantined {
-        let going = if aside.purging { ", being purged" } else { "" };
-        println!(
-            "{}",
-            output::printable(&format!("quarantined at {} by {}: {}{going}", aside.at.0, aside.by, aside.replica))
-        );
+        let going = if aside.purging { " and is being deleted" } else { "" };
+        let line = format!("replica {} was quarantined at {:.0}{going}", aside.replica, aside.at.0);
+        println!("{}", output::printable(&line));
     }
     let engine = api::<Engine>(client).get_opt(&name::engine_name(volume)).await.map_err(api_error)?;
     let modes = engine.and_then(|e| e.status).map(|s| s.replica_modes).unwrap_or_default();
@@ -701,12 +718,14 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
         &replicas.items,
         |replica| {
             let mode = modes.get(&replica.name_any());
+            let is_quarantined = status.quarantined.iter().any(|entry| entry.replica == replica.name_any());
+            let unused = if is_quarantined { "quarantined" } else { "" };
             vec![
                 replica.name_any(),
                 replica.spec.node_id.clone(),
                 replica.spec.disk_id.clone(),
                 replica.status.as_ref().map(|s| s.current_state.as_str()).unwrap_or_default().to_owned(),
-                mode.map(|m| output::word(&m.mode)).unwrap_or_default(),
+                mode.map_or_else(|| unused.to_owned(), |m| output::word(&m.mode)),
                 mode.and_then(|m| m.progress_percent).map(|p| format!("{p} %")).unwrap_or_default(),
                 output::bytes(replica.status.as_ref().map_or(0, |status| status.used_bytes())),
                 nqn::replica_nqn(&replica.name_any()),

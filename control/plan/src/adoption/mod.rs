@@ -2,8 +2,8 @@
 //!
 //! `addax volume adopt` lists these, and the volume's plan recreates the objects from them (see `volume::adopt`).
 //!
-//! *Invariants.* Volumes that had the same name at different times are kept apart by their UUIDs. The roles given here are a
-//! forecast: the recovery that completes an adoption decides by the superblocks.
+//! *Invariants.* Volumes that had the same name at different times are kept apart by their UUIDs. Each [`Role`] is only
+//! a prediction: the recovery that completes an adoption determines the actual roles from the replicas' superblocks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,8 +102,8 @@ impl<'a> FoundVolume<'a> {
         self.replicas.first()?.description.record.as_ref()
     }
 
-    /// The replicas of that record that were not found. They may hold writes that no other replica has: a rebuild target may have
-    /// become the only in-sync replica since.
+    /// The replicas that the newest membership record names but that were not found. They may hold writes that no other
+    /// replica has: a rebuild target may have become the only in-sync replica since.
     pub fn missing(&self) -> Vec<&str> {
         let named = self
             .record()
@@ -134,8 +134,10 @@ impl<'a> FoundVolume<'a> {
     /// The snapshots by UUID, each with the replicas that hold it.
     pub fn snapshots(&self) -> BTreeMap<&str, (&SnapshotDescription, Vec<&'a str>)> {
         let mut all: BTreeMap<&str, (&SnapshotDescription, Vec<&str>)> = BTreeMap::new();
-        // An entry without a time was derived from an lvol, which may stem from an attempt that this replica completed too late.
-        // It counts only if no manager has described the snapshot, or none could describe that replica.
+        // An entry without a creation time was derived from an lvol, not written by a manager. That lvol may be left
+        // over from a snapshot attempt that this replica completed too late. Such an entry therefore counts as holding
+        // the snapshot in only two cases: all entries for the snapshot are derived, or this replica's whole description
+        // is derived.
         for derived in [false, true] {
             for replica in &self.replicas {
                 let entries = replica.description.snapshots.iter();

@@ -1,9 +1,9 @@
 //! Copies snapshots between replicas: snapshots that a replica missed, and the source snapshot of a full clone.
 //!
 //! *Rules.* A replica that was unavailable, or was created later, lacks some of its volume's snapshots. Once it is in
-//! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first. Redundancy takes
-//! priority. A missed snapshot is never created from the replica's head, so it cannot contain later writes (snapshots,
-//! rule 19).
+//! sync and no rebuild is running, it copies them from other replicas, one at a time and oldest first. Rebuilds go
+//! first because restoring the volume's redundancy is more urgent than copying snapshots. A missed snapshot is never
+//! created from the replica's head, so it cannot contain later writes (snapshots, rule 19).
 //!
 //! *Invariants.* Only a replica that is confirmed to hold a snapshot is used as a source. A snapshot that is being
 //! deleted is never copied: the object is read again before the agent is called.

@@ -285,10 +285,10 @@ pub enum AgentCall {
         /// Whether to create the data if it does not exist. False once the replica may hold data, so that a lost
         /// replica is not recreated empty.
         create: bool,
-        /// Initial contents: a clone of a snapshot on the same disk or, if no replica is named, a full copy of a
-        /// snapshot. `None` creates an empty replica.
+        /// Initial contents. If the source names a replica, the new replica is a clone of that replica's snapshot on
+        /// the same disk. Otherwise, it is a full copy of the snapshot. `None` creates an empty replica.
         source: Option<ReplicaSource>,
-        /// The unmanaged lvol that becomes the data; empty for none.
+        /// Name of an unmanaged lvol that the replica takes over as its data; empty for none.
         adopt_lvol: String,
     },
     /// Store the description of a replica's volume on the replica's disk.
@@ -309,8 +309,9 @@ pub enum AgentCall {
         name: String,
         /// The disk's name on the node.
         disk: String,
-        /// The membership record that authorizes the deletion. The agent keeps the replica if its superblock is at
-        /// least as recent. `None` if the volume is being deleted or an operator requested the deletion.
+        /// The membership record that authorizes the deletion. The agent keeps the replica if the replica's superblock
+        /// is at least as recent as this record. `None` if the volume is being deleted or an operator requested the
+        /// deletion.
         record: Option<Box<DeleteBy>>,
     },
     /// Open a volume: increment the epoch, fence the replicas, then start the mirror and the frontend.
@@ -443,7 +444,7 @@ pub enum AgentCall {
     DeleteReplicaSnapshot {
         /// The replica.
         replica: String,
-        /// UUID of the attempt.
+        /// UUID of the snapshot, which is that of the attempt that created it.
         uuid: String,
     },
 }

@@ -23,15 +23,15 @@ pub struct Kubernetes {
     pub volumes: Option<BTreeMap<String, PersistentVolume>>,
     /// The entries of the settings' ConfigMap.
     pub settings: Option<BTreeMap<String, String>>,
-    /// Versions of the listed Secrets that the hosts of this node's engines need; empty for a missing Secret. Plans
-    /// never see key material.
+    /// The version of each Secret that a host of this node's engines needs. A Secret has an entry once it has been
+    /// listed, and its version is empty if the Secret does not exist. Plans never see key material.
     pub secrets: BTreeMap<String, String>,
 }
 
 /// The observed Kubernetes state of one node.
 #[derive(Clone, Debug, Default)]
 pub struct NodeView {
-    /// The Kubernetes Node of that name, if it exists.
+    /// The node's Kubernetes Node object: `None` if it has not been listed yet, and `Some(None)` if it does not exist.
     pub node: Option<Option<KubeNode>>,
     /// Whether the PodDisruptionBudget of its agent exists.
     pub has_budget: Option<bool>,

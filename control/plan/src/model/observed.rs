@@ -209,7 +209,7 @@ pub struct DesiredDisk {
     pub device: String,
     /// Bytes reserved for other uses.
     pub reserved: i64,
-    /// Over-provisioning percentage by which the agent admits replicas and snapshots.
+    /// Over-provisioning limit, in percent, that the agent enforces for new replicas and snapshots.
     pub over_provisioning: Option<u32>,
 }
 
@@ -285,10 +285,11 @@ pub struct AgentReplica {
     pub copied: BTreeSet<String>,
     /// The snapshot copy in progress.
     pub copying: Option<SnapshotProgress>,
-    /// The state that it stores on its disk, without `volume_uuid`; `None` if its agent is too old to report it.
+    /// The label that the replica stores on its disk, with `volume_uuid` left empty; `None` if the agent is too old to
+    /// report labels.
     pub label: Option<ReplicaLabel>,
-    /// The comparison of the replica's checkpoint with the one in the membership record, made when its disk was last
-    /// opened.
+    /// The result of the rollback check that ran when the replica's disk was last opened. The check compares the
+    /// replica's checkpoint with the one in the membership record.
     pub checked: Option<addax_api::volume::Rollback>,
     /// The data-plane process that exports it.
     pub data_plane_incarnation: String,
@@ -492,8 +493,9 @@ pub trait Tabled: ResourceExt + Sized {
         None
     }
 
-    /// Whether the object is indexed because plans of other volumes search for it: an engine with a replica that is not
-    /// in sync, or a replica that is cloned from a snapshot.
+    /// Whether [`Table::notable`] lists the object. Plans use that index to find relevant objects of other volumes
+    /// without scanning the whole table. That index holds the engines that have a replica which is not in sync, and the
+    /// replicas that are cloned from a snapshot.
     fn is_notable(&self) -> bool {
         false
     }

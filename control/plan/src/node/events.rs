@@ -14,7 +14,7 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
     let (Some(before), Some(after)) = (&old.status, &new.status) else { return Vec::new() };
     let ready = |conditions: &[Condition]| condition::get(conditions, CONDITION_READY).cloned();
     let mut events = Vec::new();
-    let mut tell = |before: Option<Condition>, after: Option<Condition>, what: &str, reasons: (&str, &str)| {
+    let mut emit = |before: Option<Condition>, after: Option<Condition>, what: &str, reasons: (&str, &str)| {
         let (Some(before), Some(after)) = (before, after) else { return };
         if before.status == after.status
             || [&before, &after].iter().any(|condition| condition.reason == DiskReason::NoDiskInfo)
@@ -23,14 +23,14 @@ pub(super) fn of(old: &Node, new: &Node) -> Vec<Action> {
         }
         let (severity, reason, message) = match after.status {
             ConditionStatus::True => (Severity::Normal, reasons.0, format!("{what} is ready")),
-            _ => (Severity::Warning, reasons.1, format!("{what}: {} ({})", after.message, after.reason)),
+            _ => (Severity::Warning, reasons.1, format!("{what} is not ready: {} ({})", after.message, after.reason)),
         };
         events.push(patch::event(old, severity, reason, message));
     };
-    tell(ready(&before.conditions), ready(&after.conditions), "the node", ("NodeReady", "NodeNotReady"));
+    emit(ready(&before.conditions), ready(&after.conditions), "the node", ("NodeReady", "NodeNotReady"));
     for (disk, status) in &after.disk_status {
         let before = before.disk_status.get(disk).and_then(|status| ready(&status.conditions));
-        tell(before, ready(&status.conditions), &format!("disk {disk}"), ("DiskReady", "DiskNotReady"));
+        emit(before, ready(&status.conditions), &format!("disk {disk}"), ("DiskReady", "DiskNotReady"));
     }
     let low = |disk: Option<&DiskStatus>| {
         let found = condition::get(&disk?.conditions, CONDITION_LOW_SPACE)?;

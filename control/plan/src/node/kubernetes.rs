@@ -13,19 +13,21 @@ pub(super) fn mirror(observed: &Observed, node: &mut Node) {
     let Some(seen) = observed.kubernetes.nodes.get(&node.name_any()).and_then(|view| view.node.as_ref()) else {
         return;
     };
-    let told = &mut node.status.get_or_insert_default().kubernetes;
+    let stored = &mut node.status.get_or_insert_default().kubernetes;
     match seen {
-        Some(seen) => *told = Some(KubernetesNode { cordoned: seen.cordoned, zone: seen.zone.clone(), deleted: false }),
-        None => told.iter_mut().for_each(|told| told.deleted = true),
+        Some(seen) => {
+            *stored = Some(KubernetesNode { cordoned: seen.cordoned, zone: seen.zone.clone(), deleted: false });
+        }
+        None => stored.iter_mut().for_each(|stored| stored.deleted = true),
     }
 }
 
 /// Plans the Kubernetes actions for a node whose updated status has been computed.
 pub(super) fn step(observed: &Observed, node: &mut Node, now: Timestamp) -> Vec<Action> {
     let name = node.name_any();
-    let Some((view, told)) = observed.kubernetes.nodes.get(&name).zip(node.kubernetes()) else { return Vec::new() };
+    let Some((view, stored)) = observed.kubernetes.nodes.get(&name).zip(node.kubernetes()) else { return Vec::new() };
     let is_needed = observed.replicas.on_node(&name).any(|replica| !replica.is_deleting());
-    if told.deleted && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
+    if stored.deleted && !observed.is_alive(&name, now) && !is_needed && !node.is_deleting() {
         return vec![Action::Delete { object: node.reference() }];
     }
     [drain::step(observed, view, node, now), loss::step(observed, view, node, now)].concat()

@@ -5,16 +5,16 @@
 //! has expired (the manager that takes over the Node writes this reason), and AgentDown when only the agent does not
 //! respond.
 //!
-//! *Flow.* The plan registers every disk of the spec with the agent, together with the lvstore first seen under that
-//! name, and unregisters disks that left the spec. The agent's findings are written to the status. If a name was
-//! removed and declared again with another device, the old device is unregistered first. Disks that move are handled in
-//! [`moves`].
+//! *Flow.* The plan registers every disk in the spec with the agent, passing the UUID of the lvstore that was first
+//! found on that disk. It unregisters disks that were removed from the spec. The agent's findings are written to the
+//! status. If a disk was removed from the spec and its name was reused for another device, the old device is
+//! unregistered first. Disks that move are handled in [`moves`].
 //!
 //! *Invariants.* An idle node causes no writes. Free space is exact; the agent limits how often it reports a change. An
-//! lvstore recorded in the status is never replaced while the disk is in the spec. An lvstore recorded in another
-//! node's status is not used: an lvstore that the agent has found is opened only after it is recorded in this node's
-//! status. A remote namespace that another node declares is not even examined, unless this node's claim takes
-//! precedence (see [`twin`]).
+//! lvstore recorded in the status is never replaced while the disk is in the spec. An lvstore that is recorded in
+//! another node's status is not used. To ensure this, the agent opens an lvstore that it has found only after the
+//! lvstore is recorded in this node's status. A remote namespace that another node declares is not even examined,
+//! unless this node's claim takes precedence (see [`twin`]).
 
 mod drain;
 mod events;
@@ -122,8 +122,8 @@ fn ask(observed: &Observed, agent: &AgentView, (old, new): (&Node, &Node), ready
         if status.is_some_and(|status| is_replaced(spec, status, seen)) {
             return forget();
         }
-        // Pass only a UUID that is already stored in the status. Another node may still claim one that is about to be
-        // written.
+        // Pass the UUID only after it has been stored in the status. Until then, another node may still claim the
+        // lvstore.
         let uuid = if known(old, disk) == uuid { uuid } else { String::new() };
         let desired = DesiredDisk { over_provisioning, ..desired(spec, uuid) };
         seen.is_none_or(|seen| seen.desired != desired).then(|| AgentCall::PutDisk { disk: disk.clone(), desired })
@@ -149,12 +149,12 @@ fn twin<'a>(
         let status = observed.nodes.get(node).and_then(|node| node.status.as_ref()?.disk_status.get(disk));
         status.is_some_and(|status| !status.disk_uuid.is_empty())
     };
-    let is_far = move |theirs: &DiskSpec| match (&theirs.nvme, &spec.nvme) {
+    let is_remote = move |theirs: &DiskSpec| match (&theirs.nvme, &spec.nvme) {
         (Some(far), Some(ours)) => (&far.nqn, far.nsid) == (&ours.nqn, ours.nsid) && !theirs.released,
         _ => false,
     };
     let far = observed.nodes.entries().filter(|(other, _)| *other != node).flat_map(|(name, other)| {
-        other.spec.disks.iter().filter(move |(_, theirs)| is_far(theirs)).map(move |(disk, _)| (name, disk.as_str()))
+        other.spec.disks.iter().filter(move |(_, theirs)| is_remote(theirs)).map(move |(disk, _)| (name, disk.as_str()))
     });
     let own = (!is_known((node, disk)), (node, disk));
     moves::claims(observed, uuid).chain(far).find(|other| (!is_known(*other), *other) < own)
@@ -170,12 +170,12 @@ fn was_leaving(status: &DiskStatus) -> bool {
 }
 
 fn desired(spec: &DiskSpec, uuid: String) -> DesiredDisk {
-    let is_far = spec.type_ == DiskType::Nvme;
+    let is_remote = spec.type_ == DiskType::Nvme;
     DesiredDisk {
         type_: spec.type_,
         // Set only the fields that apply to the type, because the agent does not store the others.
-        path: if is_far { String::new() } else { spec.path.clone() },
-        nvme: spec.nvme.clone().filter(|_| is_far),
+        path: if is_remote { String::new() } else { spec.path.clone() },
+        nvme: spec.nvme.clone().filter(|_| is_remote),
         size: if spec.type_ == DiskType::File { spec.size } else { 0 },
         create: spec.create,
         erase: spec.erase.clone(),

@@ -22,8 +22,9 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     pass.follow(status);
     let mut actions = Vec::new();
     if status.run != old.status.as_ref().map_or(0, |status| status.run) {
-        // A volume that appears to have missed the last run may have started it just before the deadline. If any did,
-        // one of the first did, so confirm those.
+        // The cache may be stale: a volume that appears to have missed the previous run may have started that run just
+        // before the deadline. Volumes start in name order, so only the first `concurrency` volumes that appear
+        // unfinished can have started. Confirm that those volumes are unchanged.
         let left_out =
             observed.volumes.iter().filter(|volume| is_open(old, volume)).take(old.spec.concurrency as usize);
         actions.extend(left_out.map(|volume| Action::Confirm { object: volume.reference() }));

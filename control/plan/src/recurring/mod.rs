@@ -6,13 +6,13 @@
 //! ```
 //!
 //! *Exactly once.* Both steps are conditional writes: one manager numbers a run, and one records its start in the
-//! Volume's status before any work is done. The name of the work derives from the run number, so a manager that takes
-//! over repeats the same operation instead of starting another. Only the clock of the job's owner determines when a run
-//! is due.
+//! Volume's status before any work is done. Names, such as that of the run's snapshot, are derived from the run number,
+//! so a manager that takes over repeats the same operation instead of starting another. Only the clock of the job's
+//! owner determines when a run is due.
 //!
 //! *Concurrency.* The volumes of a run are ordered by name. A volume starts when fewer than `concurrency` earlier
-//! volumes are unfinished. A finished volume stays finished within a run, so a stale cache can delay a volume but never
-//! exceeds the limit. The next run starts when all volumes have finished.
+//! volumes are unfinished. A finished volume stays finished within a run, so a stale cache can delay a volume but
+//! cannot cause the limit to be exceeded. The next run starts when all volumes have finished.
 //!
 //! *Failures.* A run fails on a volume if it does not start within the job's deadline or does not finish within
 //! [`RUN_SECONDS`]. The next volume then proceeds.
@@ -98,7 +98,8 @@ pub(crate) fn waiting_for(observed: &Observed, volume: &str) -> Vec<Key> {
     for job in observed.recurring_jobs.iter().filter(|job| is_open(job, volume)) {
         keys.push(Key::new(Kind::RecurringJob, &job.name_any()));
         let open = observed.volumes.iter().filter(|other| is_open(job, other));
-        // Take one more than may run, because the volume itself is among them before its change.
+        // Take `concurrency + 1` volumes, because in the state before the change, the changed volume still occupies one
+        // of the slots.
         let first = open.take(job.spec.concurrency as usize + 1);
         keys.extend(first.map(|other| Key::new(Kind::Volume, &other.name_any())));
     }

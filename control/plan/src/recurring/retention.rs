@@ -1,8 +1,9 @@
 //! Selects the snapshots of a volume that a recurring job deletes.
 //!
-//! *Invariants.* The newest usable snapshot is always kept regardless of its age, so a job that has been failing for a
-//! long time does not delete it. A snapshot that backs other volumes, or that is the target of a revert, is neither
-//! deleted nor counted.
+//! *Invariants.* A job's retention policy always keeps the newest usable snapshot regardless of its age, so a job that
+//! has been failing for a long time does not delete it. The cleanup task makes no such exception for the snapshots of
+//! deleted jobs. A snapshot that backs other volumes, or that is the target of a revert, is neither deleted nor
+//! counted.
 
 use addax_api::recurring_job::{LABEL_TAKEN_BY, RecurringJob, Task};
 use addax_api::{ResourceExt, Snapshot, SnapshotStatus};
@@ -30,7 +31,7 @@ pub(crate) fn expired<'a>(
             let of_job = there.filter(|snapshot| taken_by(snapshot) == Some(name.as_str()));
             beyond(observed, volume, job, of_job.collect(), room_for, now)
         }
-        // Users' pending snapshot requests are not snapshots yet.
+        // Skip Snapshot objects that have not been taken yet, so that a user's pending request is not deleted.
         Task::SnapshotDelete => {
             beyond(observed, volume, job, there.filter(|snapshot| is_taken(snapshot)).collect(), room_for, now)
         }

@@ -30,7 +30,8 @@ impl Violations {
         ExistingReplicas::new(observed, request).flaws
     }
 
-    /// The violations with an additional replica, whose disk has yet to receive the volume and its snapshots.
+    /// The violations after adding a replica at `new`. The size of the volume and its snapshots is added to the usage
+    /// of that disk.
     pub fn with(observed: &Observed, request: &Request<'_>, new: &Place) -> Self {
         ExistingReplicas::new(observed, request).with(observed.nodes.get(&new.node), &new.node, &new.disk)
     }

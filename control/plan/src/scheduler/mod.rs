@@ -32,7 +32,8 @@ pub(crate) use refusal::bytes;
 pub use refusal::{InsufficientSpace, Refusal, Refused, Unschedulable};
 
 /// The advice that a message gives to the operator when no disk is eligible.
-pub(crate) const MAKE_SPACE: &str = "free space, enable scheduling or add a disk (`addax disk ls` lists the disks)";
+pub(crate) const MAKE_SPACE: &str =
+    "to fix this, free up space, enable scheduling, or add a disk (`addax disk ls` lists the disks)";
 
 /// The scheduling requirements of a replica.
 #[derive(Clone, Debug)]
@@ -213,7 +214,8 @@ impl<'a> Scheduler<'a> {
         }
     }
 
-    /// Checks that every healthy replica of the volume that is in use can be expanded to `size` bytes.
+    /// Checks that the volume's healthy replicas can be expanded to `size` bytes. Replicas that have failed or are
+    /// being deleted are skipped.
     ///
     /// # Errors
     /// The first replica whose disk is too small.
@@ -230,10 +232,10 @@ impl<'a> Scheduler<'a> {
         })
     }
 
-    /// Checks that the replica's disk can keep the data of the replica's head for a snapshot.
+    /// Checks that the replica's disk has capacity for a snapshot of the replica's head.
     ///
     /// # Errors
-    /// Why the disk cannot.
+    /// Why the disk was rejected.
     pub(crate) fn snapshot(&self, replica: &Replica) -> Result<(), Refusal> {
         filter::snapshot(self, replica)
     }

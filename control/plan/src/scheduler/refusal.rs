@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+pub(crate) use addax_api::quantity::format_truncated as bytes;
 use jiff::Timestamp;
 
 /// Why a node or a disk is ineligible for a replica. Sizes are in bytes.
@@ -173,22 +174,5 @@ impl fmt::Display for Unschedulable {
             write!(f, ": {reason}")?;
         }
         Ok(())
-    }
-}
-
-/// Formats a size in the largest binary unit, with one decimal place unless it is whole.
-pub(crate) fn bytes(size: i64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut unit = 0;
-    let mut divisor = 1_i64;
-    while unit + 1 < UNITS.len() && size.unsigned_abs() / 1024 >= divisor.unsigned_abs() {
-        divisor *= 1024;
-        unit += 1;
-    }
-    let tenths = i128::from(size) * 10 / i128::from(divisor);
-    if tenths % 10 == 0 {
-        format!("{} {}", tenths / 10, UNITS[unit])
-    } else {
-        format!("{}.{} {}", tenths / 10, (tenths % 10).abs(), UNITS[unit])
     }
 }

@@ -14,12 +14,14 @@
 //!   determines whether it succeeded. The record names only the latest snapshot, so a volume's snapshots are attempted
 //!   one at a time, oldest first.
 //! - Only abandoned attempts and snapshots whose objects are being deleted are deleted from replicas. Both states are
-//!   final, so a stale cache cannot cause too much to be deleted. Data that a snapshot's children or the volume need is
-//!   merged into them, so a replica's data is never removed (deletion, rule 22).
+//!   final, so a stale cache cannot cause too much to be deleted. When a snapshot is deleted, the data that its child
+//!   snapshot or the volume head still needs is merged into that child or head, so the replica loses no data that is in
+//!   use (deletion, rule 22).
 //! - A snapshot that backs replicas of other volumes is kept until they are deleted ([`source::clones`]).
-//! - Only the replicas that the record listed, and those that copied the snapshot completely from them ([`chain`]),
-//!   count as holders, whatever other replicas store under its UUID (ADR 14).
-//! - The object outlives the snapshot's data on replicas, as far as their agents have reported it.
+//! - A replica counts as a holder only if the membership record listed it for the snapshot, or if it has copied the
+//!   whole snapshot from a holder ([`chain`]). Data that other replicas store under the snapshot's UUID does not count
+//!   (ADR 14).
+//! - The Snapshot object is removed only after all data that the agents have reported for it has been deleted.
 //!
 //! *Failures.* Failed attempts are retried indefinitely with a growing backoff. The `Ready` condition reports why the
 //! snapshot has not been taken yet.
@@ -58,7 +60,7 @@ pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
     } else if status(old).is_some_and(SnapshotStatus::is_taken) {
         pass.follow(&mut new)
     } else if !old.spec.adopted_uuid.is_empty() {
-        // The plan that has restored the object fills in its status.
+        // The object was restored from a description, and the plan that created it also fills in its status.
         Vec::new()
     } else {
         pass.take(&mut new)
@@ -136,7 +138,8 @@ impl<'a> Pass<'a> {
         let (uuid, now) = (status.uuid.clone(), self.now);
         status.replicas.retain(|name, holder| match self.observed.replicas.get(name) {
             Some(replica) => !is_missing(replica, &uuid, holder.reported, due <= now),
-            // The object of a replica that the record names is recreated from its disk.
+            // Keep a holder whose Replica object is missing if the membership record names it, because the object will
+            // be recreated from the replica's disk.
             None => self.volume().is_some_and(|volume| crate::model::predicates::record_names(volume, name)),
         });
         // A replica that missed the snapshot becomes a holder once it has copied all of it.
@@ -200,7 +203,8 @@ impl<'a> Pass<'a> {
         String::new()
     }
 
-    /// The children of the snapshot on each replica. It can be deleted only while it has at most one.
+    /// Returns the snapshot's children, which are other snapshots and possibly the volume head. A replica can delete a
+    /// snapshot only if the snapshot has at most one child.
     fn children(&self, volume: &Volume) -> Vec<String> {
         let own = self.snapshot.reference().name;
         let grown = self.siblings().filter(|(_, status)| status.is_taken() && status.parent == own);
@@ -288,7 +292,7 @@ impl<'a> Pass<'a> {
     }
 
     /// The replicas that have, or may have, data of the snapshot.
-    fn left(&self, told: bool) -> Vec<&'a Replica> {
+    fn left(&self, overdue: bool) -> Vec<&'a Replica> {
         let status = self.snapshot.status.clone().unwrap_or_default();
         let names = all_names(&status);
         let mut left = Vec::new();
@@ -296,7 +300,7 @@ impl<'a> Pass<'a> {
             let name = replica.reference().name;
             let has = names.iter().any(|uuid| allocated(replica, uuid).is_some());
             let holder = status.replicas.get(&name);
-            let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.reported, told));
+            let may_have = holder.is_some_and(|holder| !is_missing(replica, &status.uuid, holder.reported, overdue));
             let down = state_of(replica) != InstanceState::Running;
             if has || may_have || (down && self.may_have_attempts(replica, &status)) {
                 left.push(replica);
@@ -325,12 +329,12 @@ fn allocated(replica: &Replica, uuid: &str) -> Option<i64> {
     replica.status.as_ref()?.snapshots.as_ref()?.get(uuid).map(|copy| copy.allocated_bytes)
 }
 
-/// Whether the replica is known not to have this UUID: it was reported earlier and no longer is, or it would have been
-/// reported by now.
-fn is_missing(replica: &Replica, uuid: &str, seen: bool, told: bool) -> bool {
+/// Whether the replica is known not to have this UUID: its agent reported the snapshot earlier (`seen`) and no longer
+/// does, or the replica is running and the report timeout has expired (`overdue`).
+fn is_missing(replica: &Replica, uuid: &str, seen: bool, overdue: bool) -> bool {
     let known = replica.status.as_ref().is_some_and(|status| status.snapshots.is_some());
-    let would_be_told = told && state_of(replica) == InstanceState::Running;
-    known && allocated(replica, uuid).is_none() && (seen || would_be_told)
+    let should_be_listed = overdue && state_of(replica) == InstanceState::Running;
+    known && allocated(replica, uuid).is_none() && (seen || should_be_listed)
 }
 
 /// The events for a status transition.

@@ -19,7 +19,7 @@ use crate::{attachment, health};
 const ABANDONED_MAX: usize = 16;
 /// Maximum backoff between attempts, in seconds.
 const BACKOFF_MAX_SECONDS: i64 = 60;
-/// How often a snapshot that a disk rejected checks whether there is space now, in seconds.
+/// Interval in seconds at which capacity is checked again after a disk has rejected a snapshot.
 const SPACE_CHECK_SECONDS: i64 = 10;
 
 /// Whether the snapshot would be taken if the volume's engine were running.
@@ -96,9 +96,9 @@ impl<'a> Pass<'a> {
         vec![self.ask(node, uuid)]
     }
 
-    /// When to check again whether a snapshot fits that a disk rejected; `None` if it may be attempted. An attempt pauses the
-    /// hosts, so none is made while the disks' statuses show that it would fail. Only the agents decide about the first attempt,
-    /// because these statuses lag behind.
+    /// Returns when to check capacity again after a disk has rejected the snapshot, or `None` if an attempt may start.
+    /// An attempt pauses the hosts, so none is made while the disks' statuses show that it would fail. The first
+    /// attempt skips this check and relies on the agents, because the disk statuses may be out of date.
     fn next_space_check(&self) -> Option<jiff::Timestamp> {
         let status = self.snapshot.status.as_ref().filter(|_| has_no_space(self.snapshot))?;
         let settings = self.observed.settings_in_force();
@@ -275,7 +275,8 @@ impl<'a> Pass<'a> {
     }
 
     /// Returns the snapshot directly ahead of this one in the queue. Attempts in progress come first, then older
-    /// requests. Naming the head of the queue instead would rewrite every waiting Snapshot each time one is taken.
+    /// requests. The result appears in a condition message. If the message named the first snapshot in the queue
+    /// instead, every waiting Snapshot would need a status write each time a snapshot is taken.
     fn before_in_line(&self) -> Option<String> {
         let place = |snapshot: &Snapshot, attempting: bool| {
             (!attempting, snapshot.creation_timestamp().map(|time| time.0), snapshot.name_any())

@@ -2,9 +2,9 @@
 //! backed by which snapshots.
 //!
 //! *Rules.* Each initial replica is a linked clone on the disk of a replica that holds the snapshot, so no data is
-//! copied. A replica that is created elsewhere is filled by an ordinary rebuild. A replica is backed by the nearest of
-//! its `spec.sources` whose replica still exists: when a replica is deleted, the snapshot data that its clone needs is
-//! merged into the clone on the disk.
+//! copied. A replica that is created elsewhere is filled by an ordinary rebuild. A clone is backed by the first entry
+//! in its `spec.sources` whose source replica still exists. When a source replica is deleted, the snapshot data that
+//! the clone needs is merged into the clone on the disk.
 //!
 //! *Invariants.*
 //! - All initial replicas of a volume are cloned from the same snapshot, each on the disk of a different holder.
@@ -96,7 +96,7 @@ fn snapshot<'a>(observed: &'a Observed, spec: &VolumeSpec) -> Result<&'a Snapsho
     Ok(status)
 }
 
-/// Schedules additional replicas of a clone, as many of the missing ones as possible.
+/// Schedules the missing replicas of a clone: as many as possible for a linked clone, and all or none for a full clone.
 ///
 /// # Errors
 /// Why the volume would have fewer replicas than it needs to be initialized.
@@ -175,8 +175,8 @@ pub(crate) fn first(copy: &Replica) -> Option<&str> {
 
 /// Whether the agent has reported that the replica was initialized from the expected snapshot.
 pub(crate) fn is_initialized(copy: &Replica) -> bool {
-    let told = copy.status.as_ref().map(|status| status.source.as_str());
-    told.is_some_and(|told| !told.is_empty()) && told == first(copy)
+    let reported = copy.status.as_ref().map(|status| status.source.as_str());
+    reported.is_some_and(|reported| !reported.is_empty()) && reported == first(copy)
 }
 
 /// Returns the chain of snapshots that back a clone of the holder's snapshot.
@@ -193,25 +193,26 @@ fn base<'a>(observed: &Observed, replica: &'a Replica) -> Option<&'a ReplicaSour
 
 /// The volumes with a replica that is backed by the snapshot, or is still copying it.
 pub(crate) fn clones(observed: &Observed, snapshot: &str) -> BTreeSet<String> {
-    // A snapshot that was never taken has an empty UUID, which must not match the empty `copy_of` of an ordinary
+    // A snapshot that was never taken has an empty UUID, which must not match the empty `full_clone_of` of an ordinary
     // replica.
     let is_of = |copy: &Replica| !snapshot.is_empty() && copy.spec.full_clone_of == snapshot;
-    let gets = |copy: &Replica| is_of(copy) && !is_initialized(copy) && !copy.is_deleting();
-    let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || gets(copy);
-    observed.replicas.notable().filter(rests).map(|copy| copy.spec.volume_name.clone()).collect()
+    let is_copying = |copy: &Replica| is_of(copy) && !is_initialized(copy) && !copy.is_deleting();
+    let is_backed =
+        |copy: &&Replica| base(observed, copy).is_some_and(|base| base.snapshot == snapshot) || is_copying(copy);
+    observed.replicas.notable().filter(is_backed).map(|copy| copy.spec.volume_name.clone()).collect()
 }
 
 /// Whether the replica shares data on its disk with a replica of another volume. Moving it would duplicate that data.
 pub(crate) fn is_linked(observed: &Observed, copy: &Replica) -> bool {
     let name = copy.name_any();
-    let rests = |other| base(observed, other).is_some_and(|base| base.replica == name);
-    base(observed, copy).is_some() || observed.replicas.notable().any(rests)
+    let is_backed = |other| base(observed, other).is_some_and(|base| base.replica == name);
+    base(observed, copy).is_some() || observed.replicas.notable().any(is_backed)
 }
 
 /// Returns why a replica cannot be deleted yet because its snapshots back other replicas.
 pub(crate) fn keeps(observed: &Observed, replica: &str) -> Option<String> {
-    let rests = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.replica == replica);
-    let copies: Vec<&Replica> = observed.replicas.notable().filter(rests).collect();
+    let is_backed = |copy: &&Replica| base(observed, copy).is_some_and(|base| base.replica == replica);
+    let copies: Vec<&Replica> = observed.replicas.notable().filter(is_backed).collect();
     let names: Vec<String> =
         copies.iter().map(|copy| format!("{} of volume {}", copy.name_any(), copy.spec.volume_name)).collect();
     match &copies[..] {

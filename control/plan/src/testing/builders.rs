@@ -516,6 +516,11 @@ impl ReplicaBuilder {
         self
     }
 
+    pub(crate) fn out_of_sync_since(mut self, second: i64) -> Self {
+        self.0.spec.out_of_sync_since = Some(Time(at(second)));
+        self
+    }
+
     /// Marks a previously failed replica as reused.
     pub(crate) fn in_use(&mut self) {
         self.0.spec.failed_at = None;

@@ -2,7 +2,7 @@
 //! 25).
 //!
 //! *Flow.* While a volume with `spec.adoption` has no membership record, it is on recovery hold, and each reconcile
-//! 1. creates a Replica for each of its orphans, or the one that takes over a foreign lvol;
+//! 1. creates a Replica for each of the volume's orphans, or a single Replica that takes over an unmanaged lvol;
 //! 2. creates a Snapshot for each snapshot that they hold, and fills in its status;
 //! 3. has the agent recover the record from the superblocks. If no engine has ever used the replicas, or an operator
 //!    forces one of them open, the record is written here.
@@ -50,7 +50,8 @@ pub(super) fn reclaim(pass: &mut Pass<'_>) {
         (record_names(volume, &name) || is_kept(&name)) && observed.nodes.get(&orphan.spec.node_id).is_some()
     });
     FoundVolume::of(named, pass.name, "").replicas.iter().for_each(|replica| create_replica(pass, replica));
-    // A record from a backup does not name the replicas that were created since, and its recovery has to read them.
+    // A record that was restored from a backup does not name the replicas that were created after the backup. Recreate
+    // their objects too, because the recovery has to read those replicas.
     if let Some(config) = pass.config().cloned().filter(|_| crate::model::predicates::held(volume).is_some()) {
         let is_newer = |replica: &&FoundReplica<'_>| {
             let described = &replica.description;
@@ -128,7 +129,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     }
     for replica in &needed {
         require_running(pass, replica.name).map_err(|stop| match stop {
-            Stop::Rejected(why) => Stop::Rejected(format!("{why}; {}", without(pass, replica.name))),
+            Stop::Rejected(why) => Stop::Rejected(format!("{why}; {}", lost_hint(pass, replica.name))),
             waiting => waiting,
         })?;
     }
@@ -141,7 +142,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
         return Err(Stop::Rejected(format!(
             "replica {} was not found and may hold newer writes; import its disk, or, {}",
             missing.join(", "),
-            without(pass, &missing.join(" --lost "))
+            lost_hint(pass, &missing.join(" --lost "))
         )));
     }
     let superseded = found.replicas.iter().filter(|replica| found.role(replica) == Role::Superseded);
@@ -150,7 +151,8 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     if needed.iter().any(|replica| replica.label.epoch > 0) {
         return Err(recover(pass, request, &excluded));
     }
-    // No engine has used the replicas, so there are no superblocks, and the first record still applies.
+    // No engine has used the replicas, so they have no superblocks, and the in-sync set has not changed since the
+    // volume was created.
     let in_sync = needed.iter().copied().filter(|replica| found.role(replica) == Role::InSync);
     let mut members: Vec<&FoundReplica<'_>> = in_sync.collect();
     if found.record().is_none() {
@@ -163,7 +165,7 @@ fn advance(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>) -> Result<(),
     Ok(())
 }
 
-fn without(pass: &Pass<'_>, replica: &str) -> String {
+fn lost_hint(pass: &Pass<'_>, replica: &str) -> String {
     format!("if a replica is lost, run `addax volume recover {} --lost {replica}`", pass.name)
 }
 
@@ -238,7 +240,8 @@ fn require_running(pass: &Pass<'_>, name: &str) -> Result<(), Stop> {
     }
 }
 
-/// Creates the Snapshot objects, fills in their status, and waits until their owners have confirmed the holders.
+/// Creates the Snapshot objects and fills in their status. Then waits until the manager that owns each Snapshot has
+/// marked the replicas that hold it as `reported`.
 fn restore_snapshots(pass: &mut Pass<'_>, found: &FoundVolume<'_>) -> Result<(), Stop> {
     let mut snapshots: Vec<_> = found.snapshots().into_iter().collect();
     // Of two snapshots that had the same name at different times, the newer one keeps it.
@@ -280,14 +283,15 @@ fn restore_status(
 
 /// Asks the agent to recover the record from the superblocks, without the `excluded` replicas.
 fn recover(pass: &mut Pass<'_>, request: Option<&RecoveryRequest>, excluded: &BTreeSet<&str>) -> Stop {
-    // Each attempt fences the replicas, so a rejected attempt is repeated only when the replicas have changed.
+    // Each attempt fences the replicas, so a rejected attempt must not be repeated needlessly. The request ID is
+    // therefore derived from the replicas' names, and changes only when the set of replicas does.
     let names: Vec<&str> = pass.replicas.keys().map(String::as_str).chain([pass.old.uuid()]).collect();
     let mut call = recovery::unrequested(pass, format!("adopt-{}", hash::suffix(&names, 10)), "the adoption");
     match (request, recovery::failure(pass, &call.id)) {
         (Some(request), _) => call = recovery::recovery(pass, request),
         (None, Some(failure)) if failure.over => {
             let force = format!("to choose one, run `addax volume force-open {} --replica REPLICA`", pass.name);
-            return Stop::Rejected(format!("{}; {}; {force}", failure.message, without(pass, "REPLICA")));
+            return Stop::Rejected(format!("{}; {}; {force}", failure.message, lost_hint(pass, "REPLICA")));
         }
         (None, Some(failure)) if pass.now < failure.retry_at => {
             pass.actions.push(Action::RequeueAt(failure.retry_at));
@@ -349,7 +353,8 @@ fn write_record(
         config_number: found.record().map_or(0, |record| record.config_number) + 1,
         in_sync: members.iter().map(|member| member.name.to_owned()).collect(),
         min_in_sync: pass.old.spec.min_in_sync,
-        // A used replica may have been expanded after it was last described.
+        // Use the size in the volume description only if no engine has used the replica. Otherwise, the volume may have
+        // been expanded since the description was written.
         size: described_size.filter(|_| first.label.epoch == 0).unwrap_or(first.size),
         clean: last_epoch.is_none(),
         snapshots: SnapshotTree {

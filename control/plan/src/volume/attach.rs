@@ -1,10 +1,11 @@
 //! Manages a volume's Engine: creates it to attach the volume, keeps its replicas and hosts up to date, and stops and
 //! deletes it to detach the volume.
 //!
-//! *Rules.* An engine is started when the in-sync replicas are running. Replicas on dead nodes are not awaited, and
-//! after a grace period one replica is enough, so a node that is slow to return costs a short delay instead of a
-//! rebuild. An engine never moves: it is stopped, deleted and recreated on the other node. An engine on a dead node is
-//! deleted only when its volume is to be detached or attached elsewhere.
+//! *Rules.* An engine is started when the in-sync replicas are running. The start does not wait for replicas on dead
+//! nodes. It waits a grace period for replicas that are still starting, because a short delay is cheaper than a
+//! rebuild. After that period, one running replica is enough. An engine never moves: it is stopped, deleted and
+//! recreated on the other node. An engine on a dead node is deleted only when its volume is to be detached or attached
+//! elsewhere.
 //!
 //! *Invariants.* A replica that the membership record names stays in the engine's list unless its object is being
 //! deleted and healthy in-sync replicas remain. An engine that was started for maintenance never admits hosts: it is
@@ -117,7 +118,8 @@ fn detached(pass: &mut Pass<'_>) {
     condition::remove(&mut status.conditions, CONDITION_REPLICAS_READY);
 }
 
-/// Removes the condition of an engine that is gone, unless it reports a failure of the volume itself.
+/// Removes the `EngineReady` condition after the engine is gone, unless the condition reports that the engine failed to
+/// open the volume.
 fn forget_engine(pass: &mut Pass<'_>) {
     if !has_failed_to_open(pass) {
         condition::remove(&mut pass.status().conditions, CONDITION_ENGINE_READY);
@@ -130,7 +132,7 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
     status.state = VolumeState::Detaching;
     status.current_node_id = engine.spec.node_id.clone();
     status.endpoint = None;
-    let told = engine.spec.desire_state == DesiredState::Stopped;
+    let stop_requested = engine.spec.desire_state == DesiredState::Stopped;
     if engine.status.as_ref().is_some_and(|status| !status.message.is_empty()) && !has_failed_to_open(pass) {
         pass.set_condition(CONDITION_ENGINE_READY, false, "Stopping", &engine_error(engine));
     }
@@ -141,9 +143,10 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
         draft.spec.desire_state = DesiredState::Stopped;
     }
     let state = engine.status.as_ref().map_or(InstanceState::Stopped, |status| status.current_state);
-    // The status `stopped` counts only after the stop was persisted in the spec, because a new engine reports it too.
-    let over = told && state == InstanceState::Stopped;
-    if over || !pass.is_node_up(&engine.spec.node_id) {
+    // An engine that has not started yet also reports `stopped`, so trust that state only if the stored spec already
+    // requests the stop.
+    let has_stopped = stop_requested && state == InstanceState::Stopped;
+    if has_stopped || !pass.is_node_up(&engine.spec.node_id) {
         pass.engine_new = None;
         pass.actions.push(Action::Delete { object: engine.reference() });
     }
@@ -171,7 +174,7 @@ fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     if !replicas_ready(pass, config) || process::lacks_image(pass).is_some() {
         return;
     }
-    // Not every node supports the volume's frontend.
+    // A maintenance engine gets no frontend, because it may run on a node that does not support the volume's frontend.
     let frontend = if maintenance { Frontend::None } else { pass.new.spec.frontend };
     let (allowed_hosts, access_policy) = hosts::wanted(pass, node, frontend);
     let spec = EngineSpec {
@@ -265,12 +268,16 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
             status.endpoint = None;
         }
     }
-    if !ready && state == InstanceState::Running {
+    if !pass.in_sync(config).any(|replica| pass.is_readable(replica)) {
+        // The conditions `EngineReady` and `Rebuilding` give the reason.
+        condition::remove(&mut pass.status().conditions, CONDITION_REPLICAS_READY);
+    } else if !ready && state == InstanceState::Running {
         pass.set_condition(CONDITION_REPLICAS_READY, true, "Ready", "");
     }
 }
 
-/// The replicas that the engine keeps: all that the membership record names, and its rebuild targets.
+/// The replicas that the engine keeps: those that the membership record names, and those that the engine was given to
+/// rebuild and that have not failed. A replica that is being deleted is dropped as soon as it may leave.
 fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BTreeMap<String, ReplicaAddress> {
     let mut addresses = recorded_addresses(pass, config);
     for (name, known) in &engine.spec.replica_addresses {
@@ -282,7 +289,8 @@ fn kept_addresses(pass: &Pass<'_>, config: &VolumeConfig, engine: &Engine) -> BT
     }
     addresses.retain(|name, _| match pass.replicas.get(name) {
         Some(replica) if !replica.is_deleting() => true,
-        // Only a running engine knows which replicas it can reach.
+        // Drop an in-sync replica that is being deleted only while the engine runs, because only a running engine knows
+        // whether it can reach the other replicas.
         Some(replica) => config.is_in_sync(name) && !(members::serving(pass) && can_leave(pass, config, replica)),
         None => config.names(name),
     });
@@ -304,9 +312,9 @@ pub(crate) fn can_leave(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replic
     remaining >= config.min_in_sync.max(1) as usize && !is_too_early
 }
 
-/// Returns the time by which every disk will have had a health check since the deletion of this healthy replica was
-/// requested. Until then, the replica is not removed if only one other replica would remain, because that replica's
-/// disk may have an undetected failure.
+/// For a healthy replica that is being deleted but not evicted, returns the time by which the agents will have checked
+/// every disk at least once since the deletion request. Until then, the replica is not removed if only one other
+/// replica would remain, because that replica's disk may have an undetected failure.
 pub(super) fn last_disk_checked_at(pass: &Pass<'_>, replica: &Replica) -> Option<Timestamp> {
     let is_sound = pass.is_healthy(replica) && !crate::volume::evict::is_evicting(pass.observed, replica);
     let requested = replica.metadata.deletion_timestamp.as_ref().filter(|_| is_sound)?;

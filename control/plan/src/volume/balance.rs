@@ -2,9 +2,9 @@
 //! locality), apart from each other, and off nearly full disks (auto-balance).
 //!
 //! *Flow.* A move adds one replica and then removes one. [`step`] creates a replica whose placement is better than that
-//! of an existing one. While that remains true the new replica is [`incoming`], and `replenish` rebuilds it.
-//! `replenish` then removes the surplus replica whose removal leaves the best placement. A move has no stored state: it
-//! is derived from the objects.
+//! of an existing one. As long as the new replica's placement is better, [`incoming`] returns that replica and
+//! `replenish` rebuilds it. `replenish` then removes the surplus replica whose removal leaves the best placement. A
+//! move has no stored state: it is derived from the objects.
 //!
 //! *Invariants.* A move never reduces redundancy. A volume has one move at a time, and each move lowers its
 //! [`Violations`], so replicas do not oscillate. Replicas that share data with clones are not moved, unless hosts are
@@ -55,7 +55,8 @@ pub(crate) fn hosts_wait(pass: &Pass<'_>) -> bool {
     is_strict && pass.state() != VolumeState::Attached && pass.config().is_some_and(is_remote)
 }
 
-/// The replicas of a volume that has exactly the requested count but whose placement could be improved.
+/// The in-sync replicas of a volume that has exactly the requested number of them, but in a placement that could be
+/// improved.
 struct Misplaced<'p> {
     copies: Vec<&'p Replica>,
     flaws: Violations,
@@ -112,8 +113,8 @@ pub(crate) fn incoming(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String>
         })
     };
     let mut outside = pass.replicas.iter().filter(|(name, _)| !config.is_in_sync(name));
-    let goes_on = |new| replenish::is_available(pass, new) && abandoned_at(new).is_none_or(|due| due > pass.now);
-    outside.find(|(_, new)| goes_on(new) && is_better(new)).map(|(name, _)| name.clone())
+    let is_viable = |new| replenish::is_available(pass, new) && abandoned_at(new).is_none_or(|due| due > pass.now);
+    outside.find(|(_, new)| is_viable(new) && is_better(new)).map(|(name, _)| name.clone())
 }
 
 /// Returns the time at which a move to a failed or unrebuildable replica is abandoned.

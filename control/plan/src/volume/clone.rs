@@ -19,14 +19,14 @@ use crate::source;
 pub(super) fn step(pass: &mut Pass<'_>, doomed: &[String], mut good: Vec<String>) {
     doomed.iter().for_each(|name| pass.delete_replica(name));
     // All replicas must be cloned from the same snapshot, or their data would differ.
-    let begun = good.iter().find_map(|name| source::first(pass.replicas.get(name)?)).map(str::to_owned);
-    let is_one = |name: &String| {
+    let snapshot = good.iter().find_map(|name| source::first(pass.replicas.get(name)?)).map(str::to_owned);
+    let has_same_source = |name: &String| {
         let copy = pass.replicas.get(name);
-        copy.is_some_and(|copy| begun.is_some() && source::first(copy) == begun.as_deref())
+        copy.is_some_and(|copy| snapshot.is_some() && source::first(copy) == snapshot.as_deref())
     };
-    let others: Vec<String> = good.extract_if(.., |name| !is_one(name)).collect();
-    // A replica that this volume did not create may hold data, which is unknown until its agent has reported (missing
-    // record, rule 21).
+    let others: Vec<String> = good.extract_if(.., |name| !has_same_source(name)).collect();
+    // A replica that this volume did not create may hold data, so delete it only after its agent has reported that it
+    // was never used (missing record, rule 21).
     let (known, unknown): (Vec<&String>, Vec<&String>) =
         others.iter().partition(|name| pass.replicas.get(*name).and_then(is_fresh) == Some(true));
     known.into_iter().for_each(|name| pass.delete_replica(name));

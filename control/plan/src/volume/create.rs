@@ -58,8 +58,8 @@ pub(super) fn step(pass: &mut Pass<'_>) {
     initialise(pass, &good[..wanted]);
 }
 
-/// Orders the replicas so that one per node comes first. Two managers may have created duplicates, and the first
-/// replicas are kept.
+/// Orders the replicas so that the list begins with one replica from each node. The caller deletes surplus replicas
+/// from the end of the list, which removes the duplicates that two managers may have created on one node.
 fn one_of_each_node_first(copies: Vec<&Replica>) -> Vec<String> {
     let mut nodes = BTreeSet::new();
     let (first, more): (Vec<&Replica>, Vec<&Replica>) =
@@ -79,7 +79,7 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
         .map(String::as_str)
         .collect();
     if !waiting.is_empty() {
-        let told = |name: &&str| match pass.replicas[*name].status.as_ref().and_then(|status| status.copying.as_ref()) {
+        let show = |name: &&str| match pass.replicas[*name].status.as_ref().and_then(|status| status.copying.as_ref()) {
             Some(copying) if !copying.message.is_empty() => format!("{name} ({})", copying.message),
             Some(copying) => format!("{name} ({} % copied)", copying.percent),
             None => match health::agent_message(&pass.replicas[*name]) {
@@ -87,7 +87,7 @@ pub(super) fn initialise(pass: &mut Pass<'_>, replicas: &[String]) {
                 error => format!("{name} ({error}; {})", health::fix_on_node(&pass.replicas[*name].spec.node_id)),
             },
         };
-        let message = format!("waiting for the replicas {}", waiting.iter().map(told).collect::<Vec<_>>().join(", "));
+        let message = format!("waiting for the replicas {}", waiting.iter().map(show).collect::<Vec<_>>().join(", "));
         pass.set_condition(CONDITION_INITIALIZED, false, "Waiting", &message);
         return;
     }

@@ -1,8 +1,8 @@
 //! Volume deletion. It is blocked while the volume is attached. The volume then enters the final state `deleting`, its
 //! replicas, their data and its snapshots are deleted, and finally the finalizer is removed.
 //!
-//! *Invariant.* Data is deleted only after `deleting` has been written against the version that showed the volume
-//! detached. A concurrent attachment makes that write fail.
+//! *Invariant.* Data is deleted only after the state `deleting` has been persisted. That write is conditional on the
+//! resourceVersion at which the Volume was observed to be detached. A concurrent attachment makes that write fail.
 
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, VolumeState};
 use addax_api::{ResourceExt, condition, replica};

@@ -15,7 +15,7 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
     let (Some(before), Some(after)) = (&pass.old.status, &pass.new.status) else {
         return events;
     };
-    let mut tell = |severity, reason: &str, message: String| {
+    let mut emit = |severity, reason: &str, message: String| {
         events.push(patch::event(pass.old, severity, reason, message));
     };
     if before.state != after.state {
@@ -25,10 +25,10 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
             node => format!(" (node {node})"),
         };
         let message = format!("{} → {}{place}", before.state.as_str(), after.state.as_str());
-        tell(Severity::Normal, "StateChanged", message);
+        emit(Severity::Normal, "StateChanged", message);
     }
     if let (None, Some(why)) = (unscheduled(before), unscheduled(after)) {
-        tell(Severity::Warning, "Unschedulable", why.message.clone());
+        emit(Severity::Warning, "Unschedulable", why.message.clone());
     }
     // Robustness is not meaningful before the first membership record exists.
     if before.robustness != after.robustness && before.config.is_some() {
@@ -40,13 +40,14 @@ pub(super) fn of(pass: &Pass<'_>) -> Vec<Action> {
         };
         let why = [CONDITION_REDUNDANT, CONDITION_ENGINE_READY].map(|type_| condition::get(&after.conditions, type_));
         let why = why.into_iter().flatten().map(|found| format!("; {}", found.message));
-        let message = format!("{} before{}", before.robustness.as_str(), why.collect::<String>());
-        tell(severity, reason, message);
+        let (from, to) = (before.robustness.as_str(), after.robustness.as_str());
+        let message = format!("changed from {from} to {to}{}", why.collect::<String>());
+        emit(severity, reason, message);
     }
     match (hold(before), hold(after)) {
-        (None, Some(hold)) => tell(Severity::Warning, "RecoveryHold", hold.message.clone()),
+        (None, Some(hold)) => emit(Severity::Warning, "RecoveryHold", hold.message.clone()),
         (Some(_), None) => {
-            tell(
+            emit(
                 Severity::Normal,
                 "RecoveryHoldEnded",
                 "the membership record has been verified, and the volume can be attached".to_owned(),
@@ -70,16 +71,18 @@ fn hold(status: &VolumeStatus) -> Option<&Condition> {
 /// The event for a replica that has failed or is back in sync. It must directly follow the replica's patch: if a later
 /// patch caused a conflict, the next reconcile would no longer see the transition.
 pub(super) fn of_replica(pass: &Pass<'_>, name: &str, old: &Replica, draft: &Replica) -> Option<Action> {
-    let tell = |severity, reason, what: &str| {
+    let emit = |severity, reason, what: &str| {
         patch::event(pass.old, severity, reason, format!("replica {name} on node {} {what}", draft.spec.node_id))
     };
     if old.spec.failed_at.is_none() && draft.spec.failed_at.is_some() {
         let why = draft.spec.last_failure.as_ref().map_or("", |cause| &cause.message);
         let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-        return Some(tell(Severity::Warning, "ReplicaLost", &format!("has failed{why}")));
+        return Some(emit(Severity::Warning, "ReplicaLost", &format!("has failed{why}")));
     }
     // The initial replicas of a volume cause no event.
     let began = pass.observed.replicas.of_volume(pass.name).any(|replica| replica.spec.last_healthy_at.is_some());
-    (began && old.spec.last_healthy_at != draft.spec.last_healthy_at)
-        .then(|| tell(Severity::Normal, "ReplicaRebuilt", "is in sync"))
+    // A rebuild needs a source, so a sole in-sync replica was forced open instead.
+    let has_source = pass.config().is_some_and(|config| config.in_sync.len() > 1);
+    (began && has_source && old.spec.last_healthy_at != draft.spec.last_healthy_at)
+        .then(|| emit(Severity::Normal, "ReplicaRebuilt", "is in sync"))
 }

@@ -1,7 +1,8 @@
 //! Determines which hosts may access a volume's engine, their access policy, and when the endpoint is published.
 //!
-//! *Rules.* The hosts are the volume's own plus those of the tickets for the engine's node. With a node-local frontend,
-//! only that node is allowed. A Secret that the volume names for a host takes precedence over one that a ticket names.
+//! *Rules.* The allowed hosts are those in the volume's spec and those in the tickets for the engine's node. With a
+//! node-local frontend, only that node is allowed. A Secret that the volume names for a host takes precedence over one
+//! that a ticket names.
 //!
 //! *Invariant.* A host and its Secret reach the engine in the same update, so the host is never admitted without
 //! authentication.
@@ -54,8 +55,8 @@ pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<St
 pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, AccessPolicy) {
     let node = engine.spec.node_id.as_str();
     let attachment = pass.observed.attachments.get(pass.name);
-    let is_held = attachment.is_none_or(|found| found.spec.tickets.values().any(|ticket| ticket.node_id == node));
-    if is_held || revert::is_under_way(pass) {
+    let has_ticket = attachment.is_none_or(|found| found.spec.tickets.values().any(|ticket| ticket.node_id == node));
+    if has_ticket || revert::is_under_way(pass) {
         wanted(pass, node, engine.spec.frontend)
     } else {
         (engine.spec.allowed_hosts.clone(), engine.spec.access_policy.clone())
@@ -66,10 +67,10 @@ pub(super) fn kept(pass: &Pass<'_>, engine: &Engine) -> (Vec<String>, AccessPoli
 /// engine admits them.
 pub(super) fn wait(pass: &Pass<'_>, engine: &Engine) -> bool {
     let Some(status) = &engine.status else { return true };
-    let is_shut =
+    let denies_hosts =
         || balance::hosts_wait(pass) || kept(pass, engine).0.iter().any(|host| !status.allowed_hosts.contains(host));
     let lacks_keys = !status.access_error.is_empty() && !engine.spec.access_policy.host_secrets.is_empty();
-    lacks_keys || (pass.old.spec.data_locality == DataLocality::StrictLocal && is_shut())
+    lacks_keys || (pass.old.spec.data_locality == DataLocality::StrictLocal && denies_hosts())
 }
 
 /// The endpoint at which hosts access the engine.

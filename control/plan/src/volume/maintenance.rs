@@ -37,7 +37,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let others = || old.spec.tickets.values().filter(|ticket| !is_own(ticket)).filter(is_viable);
     let is_idle = others().next().is_none() && !pass.old.is_deleting();
     let has_hosts = others().any(|ticket| ticket.type_.is_for_hosts());
-    // An engine that served hosts is closed first.
+    // Maintenance begins only on a detached volume, so an engine that served hosts must close first.
     let may_begin = present.is_some() || pass.state() == VolumeState::Detached;
     let node = if is_idle && may_begin && has_work(pass, config) {
         let current = present.map(|ticket| ticket.node_id.clone());
@@ -47,7 +47,8 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     };
     let is_complete = config.in_sync.len() >= pass.old.spec.number_of_replicas as usize;
     if is_complete || has_hosts {
-        // An engine can still remove a replica while it closes.
+        // Keep `restore_redundancy` set until the maintenance engine has closed, because a closing engine can still
+        // remove a replica from the in-sync set.
         let is_closing = pass.status().maintenance && !has_hosts;
         pass.status().restore_redundancy = node.is_some() || is_closing;
     }
@@ -95,8 +96,8 @@ fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     if !rebuilds_offline(pass, config) {
         return false;
     }
-    // The record of a detached volume names unavailable replicas too. These replicas count as present until the
-    // replenishment interval has elapsed.
+    // A detached volume has no engine that would remove unavailable replicas from the in-sync set. These replicas count
+    // as present until the replenishment interval has elapsed.
     let counts = |replica: &&Replica| match pass.is_readable(replica) {
         true => !evict::is_leaving(pass.observed, replica),
         false => replenish::awaited_until(pass, config, replica).is_some(),
@@ -113,8 +114,8 @@ fn can_rebuild(pass: &mut Pass<'_>, config: &VolumeConfig) -> bool {
     can_join || (awaited.is_none() && replenish::find_place(pass, config, places).is_some())
 }
 
-/// Chooses the node for the engine. It prefers, in this order, a node that runs `addax-engine`, that is not cordoned,
-/// and that has an in-sync replica which is not leaving.
+/// Chooses the node for the engine. The criteria, in order of priority, are that the node runs `addax-engine`, is not
+/// cordoned, and has an in-sync replica that is not leaving.
 fn place(pass: &Pass<'_>, config: &VolumeConfig) -> Option<String> {
     let rank = |(name, node): &(&str, &Node)| {
         let manager = pass.observed.instance_managers.get(name).and_then(|manager| manager.status.as_ref());

@@ -2,11 +2,12 @@
 //!
 //! *Rules.* A replica that the record lists as in sync is healthy. A replica that the engine has ejected, and that the
 //! record no longer names, has failed. A replica has also failed if it stopped before the engine added it, or if its
-//! rebuild was aborted. These two cases count against its rebuild retries. A new replica that cannot be started has
-//! used up all its retries.
+//! rebuild was aborted. These two cases count against its rebuild retries. A new replica that cannot be started is
+//! marked failed with no retries left.
 //!
-//! *Invariant.* A replica is marked failed only while it is in the engine's list. It is then removed from the list, and
-//! can be reused only after the engine has released it, so a failure is never counted twice.
+//! *Invariant.* Except for a new replica that cannot be started, a replica is marked failed only while it is in the
+//! engine's list. It is then removed from the list, and can be reused only after the engine has released it, so a
+//! failure is never counted twice.
 
 use addax_api::engine::{FailureCause, Mode};
 use addax_api::replica::ReplicaFailure;
@@ -71,11 +72,13 @@ fn has_failed(pass: &Pass<'_>, name: &str) -> bool {
 
 fn mark_healthy(replica: &mut Replica, now: Time) {
     let spec = &mut replica.spec;
-    let news = spec.failed_at.is_some() || spec.last_healthy_at.is_none() || spec.last_healthy_at < spec.last_failed_at;
-    if news {
+    let became_healthy =
+        spec.failed_at.is_some() || spec.last_healthy_at.is_none() || spec.last_healthy_at < spec.last_failed_at;
+    if became_healthy {
         spec.last_healthy_at = Some(now);
     }
     spec.failed_at = None;
+    spec.out_of_sync_since = None;
     spec.last_failure = None;
     spec.rebuild_retry_count = 0;
 }
@@ -83,9 +86,11 @@ fn mark_healthy(replica: &mut Replica, now: Time) {
 fn mark_failed(replica: &mut Replica, cause: ReplicaFailure, now: Time) {
     let spec = &mut replica.spec;
     // If the replica has not been in sync since its last failure, or ever, this was a failed rebuild.
-    let was_rebuilt = spec.last_healthy_at.is_none() || spec.last_failed_at >= spec.last_healthy_at;
-    if was_rebuilt {
+    let was_rebuilding = spec.last_healthy_at.is_none() || spec.last_failed_at >= spec.last_healthy_at;
+    if was_rebuilding {
         spec.rebuild_retry_count = spec.rebuild_retry_count.saturating_add(1);
+    } else {
+        spec.out_of_sync_since = Some(now.clone());
     }
     spec.last_failure = Some(cause);
     spec.failed_at = Some(now.clone());

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! *Flow of one reconcile.* The steps below edit drafts of the volume, its replicas and its engine. The differences are
-//! then written in this order: replicas, engine, volume, events.
+//! then written in this order: replicas, engine, volume. Other actions and the volume's events follow.
 //! 1. `delete` runs if the object is being deleted, and `revert` accepts or rejects a new request.
 //! 2. `adopt` recovers the membership record of a volume that is created from existing data.
 //! 3. `recovery` ends the reconcile if the record is stale, missing or being replaced.
@@ -21,8 +21,8 @@
 //!    progress.
 //! 6. `expand` expands the replicas and then the volume, and `integrity` verifies the replicas.
 //! 7. `replenish` creates missing replicas and removes surplus ones.
-//! 8. `maintenance` attaches a detached volume that has such work pending, and `report` writes its health and what it
-//!    is waiting for.
+//! 8. `maintenance` attaches a detached volume that has pending work which needs an engine, and `report` writes the
+//!    volume's health and what it is waiting for.
 //! 9. Recurring jobs run last, regardless of the outcome.
 //!
 //! *Invariants.* The record is initialized here once, when all requested replicas are running and fresh. Adoption can

@@ -5,7 +5,7 @@
 //! Each consecutive failure on a disk doubles the time before the volume uses that disk again.
 //!
 //! *Failures.* Entries are derived from the Replica objects in every reconcile, and are written before the replica is
-//! deleted, so a conflict neither loses nor repeats one.
+//! deleted. A write conflict therefore neither loses a failure nor counts it twice.
 
 use addax_api::volume::{REBUILD_FAILURES_MAX, RebuildFailure, VolumeConfig};
 use addax_api::{Replica, Time};

@@ -49,7 +49,7 @@ pub(super) enum Flow {
 enum Hold {
     Missing(Vec<String>),
     Restored,
-    Old,
+    Stale,
 }
 
 /// The decision about a pending request.
@@ -65,28 +65,28 @@ pub(super) fn step(pass: &mut Pass<'_>) -> Flow {
     emit_events(pass);
     purge(pass);
     let hold = hold(pass);
-    show(pass, hold.as_ref());
-    let mut course = if hold.is_some() { Flow::Held } else { Flow::Go };
+    report_hold(pass, hold.as_ref());
+    let mut flow = if hold.is_some() { Flow::Held } else { Flow::Go };
     match unanswered(pass) {
         Some(request) if request.action == RecoveryAction::Purge => begin_purge(pass, &request),
-        Some(request) => match judge(pass, &request) {
+        Some(request) => match decide(pass, &request) {
             Verdict::Refuse(why) => refuse(pass, &request, why),
             Verdict::Wait => {
                 poll_agent_later(pass);
-                course = Flow::Held;
+                flow = Flow::Held;
             }
             Verdict::Ask(recovery) => {
                 ask(pass, recovery);
-                course = Flow::Held;
+                flow = Flow::Held;
             }
         },
-        None if matches!(hold, Some(Hold::Restored | Hold::Old)) => compare(pass),
+        None if matches!(hold, Some(Hold::Restored | Hold::Stale)) => check_record(pass),
         None => {}
     }
-    if course == Flow::Held {
+    if flow == Flow::Held {
         keep_closed(pass);
     }
-    course
+    flow
 }
 
 // --- requests ---
@@ -102,7 +102,7 @@ fn is_answered(pass: &Pass<'_>, id: &str) -> bool {
     status.is_some_and(|status| api::find(&status.recoveries, id).is_some())
 }
 
-fn judge(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
+fn decide(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
     if let Err(why) = check_confirmed(pass, request).and_then(|()| check(pass, request)) {
         return Verdict::Refuse(why);
     }
@@ -122,10 +122,10 @@ fn judge(pass: &Pass<'_>, request: &RecoveryRequest) -> Verdict {
 /// Checks that the request is confirmed and has not expired.
 pub(super) fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     if request.not_after.0 < pass.now {
-        return Err(format!("notAfter is {}: the request has expired; submit it again", request.not_after.0));
+        return Err(format!("the request expired at {} (notAfter); submit it again", request.not_after.0));
     }
     if request.confirm != pass.name {
-        return Err(format!("confirm is {:?}: the volume's name, {:?}, is required", request.confirm, pass.name));
+        return Err(format!("confirm must be the volume name {:?}, but is {:?}", pass.name, request.confirm));
     }
     if pass.old.is_deleting() {
         return Err("the volume is being removed".to_owned());
@@ -137,22 +137,21 @@ pub(super) fn check_confirmed(pass: &Pass<'_>, request: &RecoveryRequest) -> Res
 fn check(pass: &Pass<'_>, request: &RecoveryRequest) -> Result<(), String> {
     let known: Vec<&str> = pass.replicas.keys().map(String::as_str).collect();
     let is_known = |name: &str| known.contains(&name);
-    let allowed = if known.is_empty() { "none is known".to_owned() } else { format!("one of {}", known.join(", ")) };
+    let allowed = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
     if request.action == RecoveryAction::ForceOpen {
         if !is_known(&request.replica) {
-            return Err(format!("replica is {:?}: a replica of the volume is required, {allowed}", request.replica));
+            return Err(format!("the volume has no replica {:?} (its replicas: {allowed})", request.replica));
         }
         if pass.config().is_none() {
-            let why = "status.config is absent: only a volume with a membership record can be forced open; recover it \
-             first";
+            let why = "the volume has no membership record to force open; run `addax volume recover` first";
             return Err(why.to_owned());
         }
     }
     if let Some(name) = request.lost.iter().find(|name| !is_known(name)) {
-        return Err(format!("lost names {name:?}: a replica of the volume is required, {allowed}"));
+        return Err(format!("the volume has no replica {name:?} to declare lost (its replicas: {allowed})"));
     }
     if known.is_empty() {
-        return Err("no replica of the volume is known: there is nothing to recover from".to_owned());
+        return Err("the volume has no known replica to recover from".to_owned());
     }
     match pass.engine.filter(|engine| !engine.spec.maintenance) {
         Some(engine) => {
@@ -170,7 +169,7 @@ pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
         id: request.id.clone(),
         action: request.action,
         replica: request.replica.clone(),
-        replicas: places(pass),
+        replicas: replica_addresses(pass),
         lost: request.lost.clone(),
         rolled_back: rolled_back.map(|(name, _)| name.clone()).collect(),
         requested_by: request.requested_by.clone(),
@@ -179,9 +178,9 @@ pub(super) fn recovery(pass: &Pass<'_>, request: &RecoveryRequest) -> Recovery {
     }
 }
 
-/// All replicas with their last known addresses. Replicas on nodes with an expired lease are included, because only
-/// their managers are known to be down.
-fn places(pass: &Pass<'_>) -> Vec<(String, Option<ReplicaAddress>)> {
+/// All replicas with their last known addresses. Replicas on nodes with an expired lease are included, because an
+/// expired lease shows only that the node's manager is down. Its agent may still respond.
+fn replica_addresses(pass: &Pass<'_>) -> Vec<(String, Option<ReplicaAddress>)> {
     pass.replicas.keys().map(|name| (name.clone(), attach::address_of(pass, name))).collect()
 }
 
@@ -212,7 +211,7 @@ pub(super) fn answer(
     quarantined: Vec<String>,
 ) {
     message.truncate(message.floor_char_boundary(2048));
-    let account = RecoveryHistoryEntry {
+    let entry = RecoveryHistoryEntry {
         id: request.id.clone(),
         action: request.action,
         outcome,
@@ -224,23 +223,22 @@ pub(super) fn answer(
         quarantined,
         event_emitted: false,
     };
-    api::append(&mut pass.status().recoveries, account);
+    api::append(&mut pass.status().recoveries, entry);
     emit_events(pass);
 }
 
 /// Emits events for the history entries that have not been reported yet.
 pub(super) fn emit_events(pass: &mut Pass<'_>) {
     let (volume, mut events) = (pass.old, Vec::new());
-    for account in pass.status().recoveries.iter_mut().filter(|account| !account.event_emitted) {
-        account.event_emitted = true;
-        let (severity, reason) = match (account.outcome, account.action) {
+    for entry in pass.status().recoveries.iter_mut().filter(|entry| !entry.event_emitted) {
+        entry.event_emitted = true;
+        let (severity, reason) = match (entry.outcome, entry.action) {
             (RecoveryOutcome::Rejected, _) => (Severity::Warning, "RecoveryRejected"),
             (_, RecoveryAction::ForceOpen) => (Severity::Warning, "ForcedOpen"),
             (_, RecoveryAction::Recover) => (Severity::Normal, "RecordRecovered"),
             (_, RecoveryAction::Purge) => (Severity::Normal, "ReplicaPurged"),
         };
-        let message =
-            format!("{} ({}, requested by {})", account.message, account.action.as_str(), account.requested_by);
+        let message = format!("{} ({}, requested by {})", entry.message, entry.action.as_str(), entry.requested_by);
         events.push(patch::event(volume, severity, reason, message));
     }
     pass.actions.append(&mut events);
@@ -254,16 +252,14 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
         return refuse(pass, request, why);
     }
     let name = request.replica.clone();
-    let aside: Vec<String> = pass.status().quarantined.iter().map(|quarantined| quarantined.replica.clone()).collect();
+    let names: Vec<String> = pass.status().quarantined.iter().map(|quarantined| quarantined.replica.clone()).collect();
     let Some(quarantined) = pass.status().quarantined.iter_mut().find(|quarantined| quarantined.replica == name) else {
-        let allowed =
-            if aside.is_empty() { "there is none".to_owned() } else { format!("one of {}", aside.join(", ")) };
-        let why = format!("replica is {name:?}: a quarantined replica is required, {allowed}");
+        let allowed = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        let why = format!("cannot purge replica {name:?} because it is not quarantined (quarantined: {allowed})");
         return refuse(pass, request, why);
     };
     quarantined.purging = true;
-    let message =
-        format!("replica {name}, which request {} quarantined, is being deleted with its data", quarantined.by);
+    let message = format!("deleting quarantined replica {name} and its data");
     answer(pass, request, RecoveryOutcome::Done, message, vec![name]);
 }
 
@@ -271,12 +267,12 @@ fn begin_purge(pass: &mut Pass<'_>, request: &RecoveryRequest) {
 fn purge(pass: &mut Pass<'_>) {
     let lost: Vec<String> =
         pass.replicas.iter().filter(|(_, replica)| replica.spec.confirm_loss).map(|(name, _)| name.clone()).collect();
-    pass.status().quarantined.iter_mut().for_each(|aside| aside.purging |= lost.contains(&aside.replica));
+    pass.status().quarantined.iter_mut().for_each(|entry| entry.purging |= lost.contains(&entry.replica));
     let going: Vec<String> =
-        pass.status().quarantined.iter().filter(|aside| aside.purging).map(|aside| aside.replica.clone()).collect();
+        pass.status().quarantined.iter().filter(|entry| entry.purging).map(|entry| entry.replica.clone()).collect();
     for name in going {
         match pass.replicas.get(&name).map(Tabled::is_deleting) {
-            None => pass.status().quarantined.retain(|aside| aside.replica != name),
+            None => pass.status().quarantined.retain(|entry| entry.replica != name),
             Some(false) => pass.delete_replica(&name),
             Some(true) => {}
         }
@@ -292,13 +288,13 @@ fn hold(pass: &mut Pass<'_>) -> Option<Hold> {
         let used: Vec<String> = used.map(|(name, _)| name.clone()).collect();
         return (!used.is_empty()).then_some(Hold::Missing(used));
     }
-    let found_old = pass.engine.and_then(|engine| engine.status.as_ref()).is_some_and(|status| status.stale_record);
+    let found_stale = pass.engine.and_then(|engine| engine.status.as_ref()).is_some_and(|status| status.stale_record);
     let generation = pass.settings.recovery_generation;
     let status = pass.status();
-    status.stale_record |= found_old;
+    status.stale_record |= found_stale;
     match status.recovery_generation < generation {
         true => Some(Hold::Restored),
-        false => status.stale_record.then_some(Hold::Old),
+        false => status.stale_record.then_some(Hold::Stale),
     }
 }
 
@@ -309,7 +305,7 @@ fn id_of_hold(pass: &Pass<'_>) -> String {
 }
 
 /// Automatically checks the membership record against all replicas, which ends the hold.
-fn compare(pass: &mut Pass<'_>) {
+fn check_record(pass: &mut Pass<'_>) {
     if pass.engine.is_some() {
         return;
     }
@@ -331,7 +327,7 @@ pub(super) fn unrequested(pass: &Pass<'_>, id: String, requested_by: &str) -> Re
         id,
         action: RecoveryAction::Recover,
         replica: String::new(),
-        replicas: places(pass),
+        replicas: replica_addresses(pass),
         lost: Vec::new(),
         rolled_back: Vec::new(),
         requested_by: requested_by.to_owned(),
@@ -340,29 +336,29 @@ pub(super) fn unrequested(pass: &Pass<'_>, id: String, requested_by: &str) -> Re
     }
 }
 
-fn show(pass: &mut Pass<'_>, hold: Option<&Hold>) {
+fn report_hold(pass: &mut Pass<'_>, hold: Option<&Hold>) {
     let Some(hold) = hold else {
         condition::remove(&mut pass.status().conditions, CONDITION_RECOVERY_HOLD);
         return;
     };
-    let verb = format!("addax volume recover {}", pass.name);
+    let command = format!("addax volume recover {}", pass.name);
     let id = id_of_hold(pass);
     let tried = failure(pass, &id).map(|failure| format!(" ({})", failure.message)).unwrap_or_default();
     let compared = format!(
         "the volume is on hold until its membership record has been checked against all replicas, which is \
-         retried{tried}; to exclude a permanently lost replica, run `{verb} --lost REPLICA`"
+         retried{tried}; to exclude a permanently lost replica, run `{command} --lost REPLICA`"
     );
     let (reason, message) = match hold {
         Hold::Missing(used) => (
             "RecordMissing",
             format!(
                 "the volume has no membership record, but {} in use before, so it is not reinitialized; run \
-                 `{verb}` to rebuild the record from the replicas",
+                 `{command}` to rebuild the record from the replicas",
                 were(used)
             ),
         ),
         Hold::Restored => ("ClusterRestored", format!("the cluster was restored from a backup: {compared}")),
-        Hold::Old => ("StaleRecord", format!("a replica has newer metadata than the membership record: {compared}")),
+        Hold::Stale => ("StaleRecord", format!("a replica has newer metadata than the membership record: {compared}")),
     };
     pass.set_condition(CONDITION_RECOVERY_HOLD, true, reason, &message);
     pass.status().robustness = Robustness::Unknown;

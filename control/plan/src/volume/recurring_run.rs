@@ -30,6 +30,11 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
     }
     for job in jobs.iter() {
         let name = job.name_any();
+        let runs = pass.new.status.as_ref().map(|status| &status.recurring_jobs);
+        // A run that cannot be recorded would start again in every reconcile.
+        if runs.is_some_and(|runs| runs.len() >= JOBS_MAX && !runs.contains_key(&name)) {
+            continue;
+        }
         let mut run = match run_of(job, pass.old) {
             Some(run) if run.phase == JobPhase::Running => run.clone(),
             before if is_open(job, pass.old) => match begin(pass, job, before) {
@@ -41,10 +46,7 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
         if run.phase == JobPhase::Running {
             resume(pass, job, &mut run);
         }
-        let runs = &mut pass.status().recurring_jobs;
-        if runs.contains_key(&name) || runs.len() < JOBS_MAX {
-            runs.insert(name, run);
-        }
+        pass.status().recurring_jobs.insert(name, run);
     }
 }
 
@@ -60,7 +62,8 @@ fn begin(pass: &mut Pass<'_>, job: &RecurringJob, before: Option<&JobRun>) -> Op
         ..JobRun::default()
     };
     if pass.now > until {
-        // A volume that has never taken part in the job may not have been selected when the run started.
+        // Report the missed run only if the volume has taken part in the job before. Otherwise, the job may not have
+        // selected this volume when the run started.
         before?;
         let message = format!("the run could not start within {} s", job.spec.starting_deadline_seconds);
         end(pass, job, &mut run, JobPhase::Failed, message);
@@ -127,7 +130,8 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
                 let message = if message.is_empty() { too_late("") } else { message };
                 return end(pass, job, run, JobPhase::Failed, message);
             };
-            // The run continues until the Snapshot object is deleted, because nothing else would clean it up.
+            // Keep the run in progress until its Snapshot object is gone, because nothing else would delete that
+            // object.
             run.message = too_late(why.map_or("", |ready| ready.message.as_str()));
             return pass.actions.push(Action::Delete { object: desired.reference() });
         }
@@ -143,7 +147,8 @@ fn resume(pass: &mut Pass<'_>, job: &RecurringJob, run: &mut JobRun) {
         {
             return;
         }
-        // The volume is at its limit, so delete the oldest snapshot first, unless it is the only one.
+        // The volume has reached its snapshot limit or is out of space, so delete the job's oldest snapshot first,
+        // unless it is the only one.
         room_for = 1;
     }
     let expired = retention::expired(observed, pass.name, job, &run.snapshot, room_for, pass.now);

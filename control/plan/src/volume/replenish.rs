@@ -75,7 +75,7 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
 /// Whether the replica is in sync, or is becoming in sync, and is not leaving.
 pub(crate) fn is_in_use(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> bool {
     let name = replica.name_any();
-    // A new replica that fails to start counts until `members` abandons it.
+    // A new replica that fails to start counts as in use until `members` marks it failed.
     let can_join = pass.fault(replica).is_none_or(|fault| match fault.cause {
         Cause::NodeDown => is_new(replica) && pass.is_node_up(&replica.spec.node_id),
         Cause::Failed => is_new(replica),
@@ -102,7 +102,7 @@ pub(crate) fn missing_space(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
     let own = replica.status.clone().unwrap_or_default();
     let peers = pass.in_sync(config).filter_map(|peer| peer.status.as_ref()).map(|peer| peer.used_bytes()).max();
     let behind = (peers.unwrap_or(0) - own.used_bytes()).min(config.size - own.allocated_bytes).max(0);
-    // Without a margin the next write would remove the replica again.
+    // Require a margin of 1% of the disk. Without it, the replica would run out of space again at the next write.
     (behind + disk.storage_maximum / 100 - disk.storage_available).max(0)
 }
 
@@ -128,8 +128,8 @@ pub(crate) fn awaited_until(pass: &Pass<'_>, config: &VolumeConfig, replica: &Re
 }
 
 /// Returns the missing replica that the volume waits for longest before creating a replacement, and the end of that
-/// wait. The volume does not wait while an in-sync replica is on a failed disk that is still readable, or while it only
-/// has to move a replica.
+/// wait. The volume does not wait if an in-sync replica is on a failed disk that is still readable. It also does not
+/// wait if it has enough readable in-sync replicas and only needs to move one.
 pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(&'p Replica, Timestamp)> {
     let readable = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).count();
     if readable >= pass.new.spec.number_of_replicas as usize
@@ -141,8 +141,9 @@ pub(crate) fn awaited<'p>(pass: &'p Pass<'_>, config: &VolumeConfig) -> Option<(
     all.max_by_key(|(_, due)| *due)
 }
 
-/// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must have space for the volume's
-/// snapshots too, unless there is no such disk and the volume lacks a healthy replica.
+/// Finds a disk for one more replica, and sets the condition `Scheduled`. The disk must also have space for the
+/// volume's snapshots. This requirement is dropped if no disk meets it and the volume has fewer healthy replicas than
+/// requested.
 pub(crate) fn find_place(pass: &mut Pass<'_>, config: &VolumeConfig, beside: Vec<Place>) -> Option<Place> {
     let request = request(pass, beside);
     let place = |request: &Request<'_>| Scheduler::new(pass.observed, &pass.settings, pass.now).place(request);
@@ -317,7 +318,7 @@ fn readiness(
     name: &str,
     replica: &Replica,
 ) -> Readiness {
-    let held = pass.engine.and_then(|engine| {
+    let in_engine = pass.engine.and_then(|engine| {
         let listed = engine.spec.replica_addresses.contains_key(name);
         let known = engine.status.as_ref().is_some_and(|status| status.replica_modes.contains_key(name));
         (listed || known).then_some(())
@@ -325,7 +326,7 @@ fn readiness(
     let usable = may_join(pass, config, replica)
         && !config.names(name)
         && !addresses.contains_key(name)
-        && held.is_none()
+        && in_engine.is_none()
         && state_of(replica) == InstanceState::Running
         // A replica that is smaller than the recorded size must be expanded before it is rebuilt (join, rule 10).
         && replica.status.as_ref().is_some_and(|status| status.size >= config.size)

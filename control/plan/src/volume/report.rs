@@ -56,12 +56,14 @@ fn quantity(size: i64) -> String {
     bytes(size).replace([' ', 'B'], "")
 }
 
-/// Why the replica is not a healthy in-sync replica; `None` if it is one, or is new.
+/// Why the replica is not a healthy in-sync replica. Returns `None` for a healthy in-sync replica, and for a replica
+/// outside the in-sync set that is new or is being deleted.
 fn problem(pass: &Pass<'_>, config: &VolumeConfig, replica: &Replica) -> Option<String> {
     let is_in_sync = config.is_in_sync(&replica.name_any());
     match (pass.fault(replica), replica.spec.last_failure.as_ref()) {
         _ if is_in_sync && pass.is_healthy(replica) => None,
         _ if !is_in_sync && (replica.is_deleting() || replenish::is_new(replica)) => None,
+        _ if pass.is_discarded(&replica.name_any()) => Some(format!("{} is quarantined", named(replica))),
         (Some(fault), _) => Some(fault.to_string()),
         _ if is_in_sync => Some(format!("{} is disconnected from the engine", named(replica))),
         (None, Some(cause)) if !cause.message.is_empty() => {
@@ -161,24 +163,48 @@ fn next_rebuild(pass: &Pass<'_>, config: &VolumeConfig) -> (&'static str, String
 /// Why no in-sync replica can be read, and what to do.
 pub(super) fn no_source(pass: &Pass<'_>, config: &VolumeConfig) -> String {
     let fault = pass.in_sync(config).find_map(|replica| pass.fault(replica));
-    let why =
-        fault.map_or_else(|| format!("replica {} was removed", config.in_sync.join(", ")), |fault| fault.with_remedy());
+    let why = match fault {
+        None => format!("replica {} was removed", config.in_sync.join(", ")),
+        // The usual remedy does not apply, because `addax disk remove` never deletes the last in-sync replica.
+        Some(fault) if matches!(fault.cause, Cause::Disk(_)) => format!("{fault}; restore the disk"),
+        Some(fault) => fault.with_remedy(),
+    };
     let volume = pass.name;
     let is_older = |(name, replica): &(&String, &Replica)| {
         !config.is_in_sync(name) || health::is_rolled_back(pass.observed, replica)
     };
-    let older: Vec<&str> = pass.replicas.iter().filter(is_older).map(|(name, _)| name.as_str()).collect();
-    let way_out = match older[..] {
-        [] => format!("`addax volume rm {volume}` deletes the volume"),
-        [only] => format!("`addax volume force-open {volume} --replica {only}` continues from an older state"),
-        // The API does not record which one is the most recent, and naming another one would lose more writes.
-        _ => format!(
-            "`addax volume force-open {volume} --replica REPLICA` continues from an older state; of {}, choose the one \
-             that left the in-sync set last",
-            older.join(", ")
-        ),
+    let older: Vec<&Replica> = pass.replicas.iter().filter(is_older).map(|(_, replica)| replica).collect();
+    let force_open = |replica: &str| {
+        format!(
+            "run `addax volume force-open {volume} --replica {replica}`, which loses the writes that this replica missed"
+        )
     };
-    format!("no in-sync replica can be reached: {why}; if none will return, {way_out}")
+    let way_out = match most_recent(&older) {
+        Some(replica) => force_open(&replica.name_any()),
+        None if older.is_empty() => format!("delete the volume with `addax volume rm {volume}`"),
+        None => {
+            let names: Vec<_> = older.iter().map(|replica| replica.name_any()).collect();
+            format!("{}; of {}, choose the one that left the in-sync set last", force_open("REPLICA"), names.join(", "))
+        }
+    };
+    format!("no in-sync replica can be reached: {why}; if no in-sync replica will return, {way_out}")
+}
+
+/// The stale replica that has missed the fewest writes. Returns `None` unless that is known, because a wrong suggestion
+/// would lose more writes than necessary.
+fn most_recent<'a>(stale: &[&'a Replica]) -> Option<&'a Replica> {
+    if let [only] = stale {
+        return Some(only);
+    }
+    // A replica that was never in sync cannot be forced open.
+    let used = stale.iter().filter(|replica| !replenish::is_new(replica));
+    let left = used.map(|replica| Some((replica.spec.out_of_sync_since.as_ref()?.0.as_second(), *replica)));
+    let mut left: Vec<_> = left.collect::<Option<_>>()?;
+    left.sort_by_key(|(second, _)| *second);
+    match left[..] {
+        [.., (before, _), (last, _)] if before == last => None,
+        _ => left.last().map(|(_, replica)| *replica),
+    }
 }
 
 /// Why a replica that is evicted, deleted, surplus or on a failed disk is still there: a reason and a message.
@@ -190,7 +216,8 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
     if let Some(why) = unneeded.iter().find_map(last_copy) {
         return Some(("LastSnapshotReplica", why));
     }
-    // A deleted replica that has left the record reports its own obstacles.
+    // Skip a replica that is being deleted and has left the membership record, because its own conditions report what
+    // blocks the deletion.
     let is_pending = |(name, replica): &(&String, &Replica)| {
         evict::is_leaving(pass.observed, replica) && (config.names(name) || !replica.is_deleting())
     };
@@ -214,9 +241,10 @@ fn removal(pass: &Pass<'_>, config: &VolumeConfig) -> Option<(&'static str, Stri
         return Some(("EngineFailed", message));
     }
     Some(match rebuild.or_else(fault) {
-        Some(why) => {
-            ("NotRedundant", format!("replica {names} stays until enough other healthy replicas are in sync: {why}"))
-        }
+        Some(why) => (
+            "NotRedundant",
+            format!("replica {names} will be removed when enough other healthy replicas are in sync: {why}"),
+        ),
         None => ("Removing", format!("replica {names} is being removed")),
     })
 }

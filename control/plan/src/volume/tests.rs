@@ -288,6 +288,22 @@ fn a_faulted_volume_suggests_a_replica_for_force_open_only_if_there_is_no_choice
 }
 
 #[test]
+fn a_faulted_volume_suggests_the_replica_that_left_the_in_sync_set_last() {
+    for (a_left, b_left, suggestion) in [(1, 2, "--replica b`"), (2, 1, "--replica a`"), (2, 2, "--replica REPLICA`")] {
+        let seen = ["n2", "n3"]
+            .iter()
+            .fold(detached(), |seen, name| seen.with(node(name).disk("d", GIB).dead()))
+            .with(volume("v").in_sync(&["c"]).wanted_on("n1"))
+            // The later failure of `a` was a failed rebuild, which must not count.
+            .with(replica("a", "v").on("n1", "d").was_healthy(0).out_of_sync_since(a_left).failed(9))
+            .with(replica("b", "v").on("n2", "d").was_healthy(0).out_of_sync_since(b_left).failed(b_left))
+            .with(replica("c", "v").on("n3", "d").state(InstanceState::Unknown));
+        let conditions = status(&step(step(seen, 10).1, 30).1).conditions;
+        assert!(conditions.iter().any(|found| found.message.contains(suggestion)), "{conditions:?}");
+    }
+}
+
+#[test]
 fn a_running_engine_makes_the_volume_attached_and_then_nothing_is_asked() {
     let (_, after) = step(attached(), 0);
     let now = status(&after);

@@ -279,7 +279,11 @@ pub async fn run(client: &Client, command: DiskCommand, format: Format, quiet: b
             if force {
                 delete_replicas(client, &disk, confirmation, limit, format).await?;
             }
-            remove(client, &disk, limit).await
+            remove(client, &disk, limit).await?;
+            if format == Format::Table && !quiet {
+                println!("removed disk {}/{}", disk.node, disk.name);
+            }
+            Ok(())
         }
     }
 }
@@ -328,7 +332,7 @@ async fn list(client: &Client, node: Option<String>, format: Format) -> Result<(
 }
 
 const HEADER: [&str; 11] =
-    ["node", "disk", "type", "location", "ready", "schedulable", "size", "free", "scheduled", "others", "replicas"];
+    ["node", "disk", "type", "location", "ready", "schedulable", "size", "free", "scheduled", "unmanaged", "replicas"];
 
 fn row(disk: &Disk) -> Vec<String> {
     let status = &disk.status;
@@ -629,8 +633,10 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
     if !found.status.scheduled_replicas.is_empty() {
         let count = found.status.scheduled_replicas.len();
         let (node, name) = (&disk.node, &disk.name);
+        let (noun, pronoun) = if count == 1 { ("replica", "it") } else { ("replicas", "them") };
         bail!(
-            "{count} replicas are on {node}/{name}: `addax disk evict {node} {name}` moves them elsewhere; if the disk is lost, add --force"
+            "disk {node}/{name} still has {count} {noun}; run `addax disk evict {node} {name}` to move {pronoun}, or \
+             add --force if the disk is lost"
         );
     }
     // If the removal has already started, only wait for it.
@@ -640,7 +646,7 @@ async fn remove(client: &Client, disk: &DiskName, limit: Duration) -> Result<()>
         patch(client, disk, Value::Null).await?;
     }
     let mut why = String::new();
-    let waited = wait_until(&api::<Node>(client), &disk.node, limit, "forgotten", |node| {
+    let waited = wait_until(&api::<Node>(client), &disk.node, limit, "removed", |node| {
         let Some(left) = node?.status.as_ref()?.disk_status.get(&disk.name) else { return Some(()) };
         why = reason_and_message(&left.conditions, CONDITION_READY).1;
         None

@@ -9,7 +9,7 @@
 //! object moves only to the entry that holds the claim to its lvstore, so a copy of a disk never counts alongside the
 //! original. If another entry claims an lvstore that an agent still has open, the agent must release the lvstore.
 
-use addax_api::node::{DiskSpec, DiskStatus};
+use addax_api::node::{DiskSpec, DiskStatus, DiskType};
 use addax_api::reason::DiskReason;
 use addax_api::{InstanceState, LABEL_NODE, Node, ResourceExt};
 use serde_json::json;
@@ -27,7 +27,7 @@ pub(super) fn claims<'a>(observed: &'a Observed, uuid: &'a str) -> impl Iterator
     })
 }
 
-/// The changes to a node's spec that keep existing data usable and safe from formatting.
+/// Adjusts a node's spec so that disks with existing data are imported and never formatted.
 pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     let name = node.name_any();
     for disk in node.spec.disks.values_mut().filter(|disk| disk.released) {
@@ -55,7 +55,7 @@ pub(super) fn correct_spec(observed: &Observed, node: &mut Node) {
     }
 }
 
-/// The spec that imports a disk from the location where its agent has it.
+/// Returns a spec that imports the disk from the path or NVMe address at which it is registered with the agent.
 pub(super) fn spec_of(seen: &AgentDisk) -> DiskSpec {
     DiskSpec { path: seen.desired.path.clone(), nvme: seen.desired.nvme.clone(), ..DiskSpec::of(seen.desired.type_) }
 }
@@ -132,7 +132,11 @@ pub(super) fn with_remedy(
     seen: &AgentDisk,
 ) -> String {
     let (place, found) = (spec.place_option(), seen.found_uuid.as_str());
+    let is_new_file = spec.create && spec.type_ == DiskType::File && seen.uuid.is_empty();
     let remedy = match (DiskReason::parse(&seen.reason), claims(observed, found).next()) {
+        (Some(DiskReason::DeviceMissing), _) if is_new_file && spec.size == 0 => {
+            "to create the file, run `addax disk create` again with --size".to_owned()
+        }
         (Some(DiskReason::DeviceMissing), _) => {
             format!("if its path has changed, run `addax disk set-path {node} {disk} --{} PATH`", spec.type_.as_str())
         }
@@ -153,7 +157,8 @@ pub(super) fn with_remedy(
     format!("{}; {remedy}", seen.message)
 }
 
-/// Moves the Replica objects whose data the agent has found on a disk that now holds the claim to their lvstore.
+/// Updates the node and disk of Replica objects whose disk has moved. A Replica is updated when the agent has found its
+/// data on a disk, and that disk's entry now holds the claim to the replica's lvstore.
 pub(crate) fn follow(observed: &Observed, node: &str, agent: &AgentView) -> Vec<Action> {
     let claimed = |node: &str, disk: &str| {
         let status = observed.nodes.get(node)?.status.as_ref()?.disk_status.get(disk)?;

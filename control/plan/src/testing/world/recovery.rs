@@ -238,7 +238,7 @@ fn force_is_refused_while_it_is_not_needed_or_the_volume_is_attached_and_stays_r
     let any = world.names()[0].clone();
     let unauthenticated = world.ask(RecoveryAction::ForceOpen, "x", &[]);
     world.settle();
-    assert!(world.account(&unauthenticated).message.contains("replica is \"x\""));
+    assert!(world.account(&unauthenticated).message.contains("has no replica \"x\""));
     world.want("v", Some("n1"));
     world.settle();
     let attached = world.ask(RecoveryAction::ForceOpen, &any, &[]);

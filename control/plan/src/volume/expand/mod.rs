@@ -51,7 +51,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     }
     let is_kept = |replica: &&Replica| !replica.is_deleting() && !pass.is_discarded(&replica.name_any());
     let kept: Vec<String> = pass.replicas.values().filter(is_kept).map(ResourceExt::name_any).collect();
-    want(pass, config.size, &kept);
+    request_size(pass, config.size, &kept);
     let wanted = pass.new.spec.size;
     if wanted == config.size {
         condition::remove(&mut pass.status().conditions, CONDITION_EXPANDED);
@@ -70,7 +70,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
 }
 
 /// Requests that these replicas have at least `size` bytes.
-fn want(pass: &mut Pass<'_>, size: i64, names: &[String]) {
+fn request_size(pass: &mut Pass<'_>, size: i64, names: &[String]) {
     for (_, replica) in pass.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
         replica.spec.size = replica.spec.size.max(size);
     }
@@ -81,9 +81,9 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     let volume = pass.name;
     let readable: Vec<&Replica> = pass.in_sync(config).filter(|replica| pass.is_readable(replica)).collect();
     let mut scheduler = Scheduler::new(pass.observed, &pass.settings, pass.now);
-    let refused: Result<(), InsufficientSpace> =
+    let space_check: Result<(), InsufficientSpace> =
         readable.iter().try_for_each(|replica| scheduler.grow(replica, wanted));
-    if let Err(why) = refused {
+    if let Err(why) = space_check {
         let cancel = format!("addax volume expand {volume} {}", config.size);
         let message = format!("{why}; free space on that disk, or cancel the expansion with `{cancel}`");
         return Pending(if why.is_lasting() { INSUFFICIENT_SPACE } else { "Waiting" }, message);
@@ -92,7 +92,7 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
         return Pending("Waiting", super::report::no_source(pass, config));
     }
     let readable: Vec<String> = readable.into_iter().map(ResourceExt::name_any).collect();
-    want(pass, wanted, &readable);
+    request_size(pass, wanted, &readable);
     if !members::serving(pass) {
         let tickets = pass.observed.attachments.get(volume).and_then(|found| found.status.as_ref());
         let why = crate::attachment::obstacle(tickets).or(attachment_obstacle(&pass.new));
@@ -110,7 +110,7 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
     }
     let is_small = |replica: &&Replica| replica.status.as_ref().is_none_or(|status| status.size < wanted);
     let blocking = |replica: &&Replica| is_small(replica) || !pass.is_readable(replica);
-    let held = pass.in_sync(config).filter(blocking).map(|replica| {
+    let waits = pass.in_sync(config).filter(blocking).map(|replica| {
         match (pass.fault(replica), health::agent_message(replica)) {
             (Some(fault), _) if !fault.is_readable() => Pending("Waiting", fault.with_remedy()),
             (_, "") => Pending("Expanding", format!("{} is being expanded", named(replica))),
@@ -120,8 +120,8 @@ fn grow(pass: &mut Pass<'_>, config: &VolumeConfig, wanted: i64) -> Pending {
             }
         }
     });
-    let held = held.min_by_key(|Pending(reason, _)| *reason == "Expanding");
-    held.unwrap_or_else(|| ask(pass, config, wanted))
+    let waits = waits.min_by_key(|Pending(reason, _)| *reason == "Expanding");
+    waits.unwrap_or_else(|| ask(pass, config, wanted))
 }
 
 /// Requests the expansion from the engine.

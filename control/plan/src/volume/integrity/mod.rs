@@ -3,7 +3,7 @@
 //! *States.*
 //! ```text
 //! request, or the interval elapsed ──▶ verifying: the engine checks all replicas ──▶ verified, with the findings
-//!          └─▶ rejected: upstream SPDK         └─ detached, or another engine: resumes at `position`
+//!          └─▶ rejected: upstream SPDK         └─ interrupted: the next engine resumes at `position`
 //! ```
 //! *Invariants.* One verification runs at a time, and a request waits for the one in progress. Progress is written to
 //! the status in coarse steps. Findings outlive the engine that found them.
@@ -40,7 +40,7 @@ pub(super) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     if let Some(verify) = status.verify.as_mut().filter(|verify| verify.is_under_way()) {
         resume(pass, config, verify, seen.as_ref());
     }
-    judge(pass, &status, seen.as_ref());
+    set_intact_condition(pass, &status, seen.as_ref());
     if before.is_some() || status != IntegrityStatus::default() {
         pass.status().integrity = Some(status);
     }
@@ -68,7 +68,8 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
     }
     let asked = pass.old.spec.verify.as_ref().filter(|request| latest.is_none_or(|latest| latest.id != request.id));
     let (id, bytes_per_second) = match asked {
-        // A request that was completed before a scheduled run is not repeated.
+        // The latest run may be a scheduled one that started after this request was completed. Do not repeat the
+        // request in that case.
         Some(request) if !is_answered(pass.old, &request.id) => (request.id.clone(), request.bytes_per_second),
         _ => match scheduled(pass, latest) {
             Some(id) => (id, 0),
@@ -79,7 +80,8 @@ fn begin(pass: &mut Pass<'_>, status: &mut IntegrityStatus) {
     status.verify = Some(VerifyStatus { id, bytes_per_second, started_at, ..VerifyStatus::default() });
 }
 
-/// Whether the request was already handled. The ID of a scheduled run includes that of the last handled request.
+/// Whether the request was already handled. A scheduled run overwrites the request's result in the status. To keep a
+/// record that the request was handled, the request's ID is appended to the ID of the scheduled run.
 fn is_answered(volume: &Volume, id: &str) -> bool {
     let verify = volume.status.as_ref().and_then(|status| status.integrity.as_ref()?.verify.as_ref());
     verify.is_some_and(|latest| latest.id.split_once('/').is_some_and(|(_, request)| request == short_id(id)))
@@ -95,8 +97,8 @@ fn short_id(id: &str) -> String {
 /// Returns the ID of a scheduled run, if one is due.
 fn scheduled(pass: &mut Pass<'_>, latest: Option<&VerifyStatus>) -> Option<String> {
     let days = pass.settings.verify_interval_days;
-    let made = pass.old.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let since = latest.and_then(|latest| latest.ended_at.as_ref()).map(|time| time.0).or(made)?;
+    let created_at = pass.old.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    let since = latest.and_then(|latest| latest.ended_at.as_ref()).map(|time| time.0).or(created_at)?;
     if days == 0 || !members::serving(pass) {
         return None;
     }
@@ -126,8 +128,8 @@ fn resume(pass: &mut Pass<'_>, config: &VolumeConfig, verify: &mut VerifyStatus,
     }
     verify.message = String::new();
     let found = (seen.repaired, seen.lost, seen.undecided);
-    let steps = verify.position.saturating_add(config.size / STEPS) <= seen.position;
-    if seen.finished || steps || found != (verify.repaired, verify.lost, verify.undecided) {
+    let has_advanced = verify.position.saturating_add(config.size / STEPS) <= seen.position;
+    if seen.finished || has_advanced || found != (verify.repaired, verify.lost, verify.undecided) {
         verify.position = seen.position;
         (verify.repaired, verify.lost, verify.undecided) = found;
     }
@@ -156,7 +158,7 @@ fn ask(pass: &mut Pass<'_>, verify: &mut VerifyStatus) {
 }
 
 /// Sets the `Intact` condition from the known findings.
-fn judge(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentIntegrity>) {
+fn set_intact_condition(pass: &mut Pass<'_>, status: &IntegrityStatus, seen: Option<&AgentIntegrity>) {
     let damaged = seen.is_some_and(|seen| seen.damaged);
     match &status.verify {
         Some(verify) if verify.lost + verify.undecided > 0 => {

@@ -3,7 +3,7 @@
 //!
 //! *States.*
 //! ```text
-//!             all checks pass                             the record names the head, and the volume is reopened
+//!             all checks pass                             the record shows the new head, and the volume reopens
 //! request ─┬─▶ reverting: attempt, pause, attempt … ─┬──▶ reverted ◀─┐ the record shows a late success
 //!          └─▶ rejected                              └──▶ failed ────┘ no success within [`WITHIN_SECONDS`]
 //! ```
@@ -18,9 +18,9 @@
 //! - An attempt is persisted before the agent is called, and its UUID is never reused.
 //! - The snapshot is not deleted while a revert to it is in progress ([`crate::model::predicates::is_reverting_to`]).
 //!
-//! *Failures.* An attempt that fails permanently is followed by another until the timeout. Hosts are then allowed again
-//! regardless of the last attempt's outcome. This is safe because an agent never reverts while hosts are allowed, and
-//! an engine completes no command until its pending membership update is resolved.
+//! *Failures.* If an attempt fails permanently, a new attempt starts, until the revert times out. After the timeout,
+//! hosts are allowed again regardless of the last attempt's outcome. This is safe because an agent never reverts while
+//! hosts are allowed, and an engine completes no command until its pending membership update is resolved.
 
 use addax_api::access::Frontend;
 use addax_api::nqn::LOCAL_HOST;
@@ -83,7 +83,7 @@ pub(super) fn answer(pass: &mut Pass<'_>) {
 /// Returns the UUID of the snapshot, or why the request is rejected.
 fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
     if let Some(until) = request.not_after.as_ref().filter(|until| until.0 < pass.now) {
-        return Err(format!("notAfter is {}: the request has expired; submit it again", until.0));
+        return Err(format!("the request expired at {} (notAfter); submit it again", until.0));
     }
     if pass.old.status.as_ref().is_some_and(|status| status.previous_reverts.contains(&request.id)) {
         return Err(format!("id {:?} was used by an earlier request; choose a new id to revert again", request.id));
@@ -99,12 +99,12 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
     }
     let (name, volume) = (&request.snapshot, pass.name);
     let Some(snapshot) = pass.observed.snapshots.get(name).filter(|found| found.spec.volume == volume) else {
-        return Err(format!("snapshot is {name:?}: a snapshot of volume {volume} is required"));
+        return Err(format!("volume {volume} has no snapshot {name:?}; see `addax snapshot list {volume}`"));
     };
     let status = usable(snapshot)?;
     if status.size > config.size {
         let (has, size) = (status.size, config.size);
-        return Err(format!("snapshot {name} has {has} bytes; at most the volume's {size} are allowed"));
+        return Err(format!("snapshot {name} ({has} bytes) is larger than the volume ({size} bytes)"));
     }
     let holders = config.in_sync.iter().filter(|replica| status.replicas.contains_key(*replica)).count();
     let least = config.min_in_sync.max(1) as usize;
@@ -112,12 +112,12 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
         let has: Vec<&str> = status.replicas.keys().map(String::as_str).collect();
         let (has, in_sync) = (has.join(", "), config.in_sync.join(", "));
         return Err(format!(
-            "snapshot {name} is on the replicas {has}, of which {holders} are in sync (in-sync replicas: \
-             {in_sync}); at least {least} are required (spec.minInSync)"
+            "too few in-sync replicas have snapshot {name}: found {holders}, but spec.minInSync requires {least} \
+             (replicas with the snapshot: {has}; in-sync replicas: {in_sync})"
         ));
     }
     if pass.old.status.as_ref().is_some_and(VolumeStatus::is_served_by_raid1) {
-        return Err("upstream SPDK serves the volume as best effort, and does not support snapshots".to_owned());
+        return Err("the volume is served by upstream SPDK, which does not support snapshots".to_owned());
     }
     no_host(pass)?;
     Ok(status.uuid.clone())
@@ -129,10 +129,10 @@ fn usable(snapshot: &Snapshot) -> Result<&SnapshotStatus, String> {
         return Err(format!("snapshot {name} is being deleted"));
     }
     let status = snapshot.status.as_ref().filter(|status| status.is_taken() && status.ready);
-    status.ok_or_else(|| format!("snapshot {name} is not ready: it must have been taken, and a replica must hold it"))
+    status.ok_or_else(|| format!("snapshot {name} is not ready: it has not been taken yet, or no replica has it"))
 }
 
-/// Checks that no host is allowed, either now or once the volume is attached for its tickets.
+/// Checks that the engine allows no host now, and that no existing ticket would give a host access later.
 fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     let attachment = pass.observed.attachments.get(pass.name);
     let tickets = attachment.map(|attachment| attachment.spec.tickets.clone()).unwrap_or_default();
@@ -149,11 +149,14 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
         hosts.dedup();
         let (names, hosts) = (names.join(", "), hosts.join(", "));
         return Err(format!(
-            "ticket {names} allows the hosts {hosts}; none is allowed while a volume is reverted: detach it first"
+            "the volume is attached for host {hosts} (ticket {names}); first run `addax volume detach {}`, or stop \
+             the pods that use it",
+            pass.name
         ));
     }
-    let told = pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.allowed_hosts.join(", "));
-    match told.filter(|hosts| !hosts.is_empty()) {
+    let engine_hosts =
+        pass.engine.and_then(|engine| engine.status.as_ref()).map(|status| status.allowed_hosts.join(", "));
+    match engine_hosts.filter(|hosts| !hosts.is_empty()) {
         Some(hosts) => {
             Err(format!("the volume is still being detached from the hosts {hosts}; retry when it is detached"))
         }
@@ -168,7 +171,7 @@ pub(super) fn resume(pass: &mut Pass<'_>, config: &VolumeConfig) {
         let mut revert = old.clone();
         let ask = match revert.phase {
             RevertPhase::Reverting => advance(pass, config, &mut revert),
-            RevertPhase::Failed if names(config, &revert) => {
+            RevertPhase::Failed if is_recorded(config, &revert) => {
                 end(
                     pass,
                     &mut revert,
@@ -186,7 +189,7 @@ pub(super) fn resume(pass: &mut Pass<'_>, config: &VolumeConfig) {
 }
 
 /// Whether the membership record shows that the revert succeeded.
-fn names(config: &VolumeConfig, revert: &RevertStatus) -> bool {
+fn is_recorded(config: &VolumeConfig, revert: &RevertStatus) -> bool {
     !revert.head.is_empty() && config.snapshots.head == revert.head
 }
 
@@ -201,7 +204,7 @@ fn advance(pass: &mut Pass<'_>, config: &VolumeConfig, revert: &mut RevertStatus
     let status = pass.engine.and_then(|engine| engine.status.as_ref());
     let open =
         status.is_some_and(|status| status.current_state == InstanceState::Running && status.epoch == config.epoch);
-    if names(config, revert) {
+    if is_recorded(config, revert) {
         match open && config.epoch > revert.epoch {
             true => end(pass, revert, RevertPhase::Reverted, ""),
             false => "the revert is recorded; the volume is being opened".clone_into(&mut revert.message),
@@ -308,7 +311,7 @@ pub(super) fn event(old: &Volume, new: &Volume) -> Option<Action> {
         RevertPhase::Failed => (Severity::Warning, "RevertFailed"),
     };
     let why = if revert.message.is_empty() { String::new() } else { format!(": {}", revert.message) };
-    let message = format!("to snapshot {}{why}", revert.snapshot);
+    let message = format!("revert to snapshot {}{why}", revert.snapshot);
     Some(patch::event(old, severity, reason, message))
 }
 

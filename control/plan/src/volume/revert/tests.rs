@@ -135,14 +135,14 @@ fn rule_19_no_host_is_allowed_meanwhile_and_those_of_tickets_that_come_are_after
 fn an_invalid_request_is_rejected_permanently_with_the_reason() {
     let cli = || attachment("v").ticket_for("cli", TicketType::Api, "n1", &["nqn.h"]);
     let cases = [
-        (asked().with(cli()), "ticket cli allows the hosts nqn.h"),
+        (asked().with(cli()), "attached for host nqn.h (ticket cli)"),
         (open(asked(), 4, &["nqn.h"]), "still being detached from the hosts nqn.h"),
-        (request(asked(), "r1", "x"), "snapshot is \"x\""),
-        (asked().with(snapshot("s", "w").taken(1, &["a"])), "a snapshot of volume v is required"),
+        (request(asked(), "r1", "x"), "has no snapshot \"x\""),
+        (asked().with(snapshot("s", "w").taken(1, &["a"])), "volume v has no snapshot \"s\""),
         (asked().with(snapshot("s", "v")), "is not ready"),
         (asked().with(snapshot("s", "v").taken(1, &["a", "b"]).deleting()), "is being deleted"),
-        (asked().with(snapshot("s", "v").taken(1, &["c"])), "at least 1 are required"),
-        (asked().with(snapshot("s", "v").taken(1, &["a"]).status(|s| s.size = 1 << 30)), "1048576 are allowed"),
+        (asked().with(snapshot("s", "v").taken(1, &["c"])), "spec.minInSync requires 1"),
+        (asked().with(snapshot("s", "v").taken(1, &["a"]).status(|s| s.size = 1 << 30)), "volume (1048576 bytes)"),
     ];
     for (seen, why) in cases {
         let (seen, none) = step(&seen, 0);
