@@ -158,6 +158,8 @@ fn replicas_let_nobody_in_by_a_name_alone_and_their_traffic_can_be_encrypted() {
     load.end().unwrap();
     // Snapshots are copied over the same transport.
     cluster.cli(&["volume", "clone", "v", "w", "--full", "--timeout", "180"]).unwrap();
+    // The earlier wait may have seen the status from before the killed replica was ejected.
+    cluster.wait_healthy("v", 3).unwrap();
     cluster.cli(&["volume", "detach", "v"]).unwrap();
     let copies = cluster.images("v", &[]).unwrap();
     assert!(copies.len() == 3 && copies.iter().all(|copy| copy.1 == copies[0].1));

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use e2e::cluster::{LocalCluster, Target};
 use e2e::disks::show;
 use e2e::engine::Engine;
+use e2e::objects::wait;
 use serde_json::{Value, json};
 
 use crate::disks::{golden, refused};
@@ -73,6 +74,15 @@ fn identity(cluster: &LocalCluster, volume: &str, target: &Target) -> Value {
     })
 }
 
+/// The label of the volume's replica on a node, without the escapes of its nested JSON.
+fn label(cluster: &LocalCluster, node: &str, volume: &str) -> String {
+    let lvols = cluster.rpc(node, "bdev_lvol_get_lvols", Value::Null).unwrap();
+    let is_meta = |name: &str| name.starts_with(volume) && name.ends_with("-meta");
+    let meta = lvols.as_array().unwrap().iter().find(|lvol| is_meta(lvol["name"].as_str().unwrap())).unwrap();
+    let label = cluster.rpc(node, "addax_lvol_get_label", json!({"lvol_name": meta["uuid"]})).unwrap();
+    label.as_str().unwrap().replace('\\', "")
+}
+
 /// Deletes the cluster's directory except for the disk files, which get new nodes and names.
 fn keep_only_disks(cluster: &LocalCluster, moves: &[(&str, PathBuf)]) {
     let aside = |node: &str| cluster.dir().with_file_name(node);
@@ -125,6 +135,10 @@ fn rule_25_volumes_and_snapshots_are_adopted_from_shuffled_disks_alone() {
     cluster.kill_node("node-3").unwrap();
     logs.snapshot(&cluster, &target, "behind", "late");
     before.insert("behind", identity(&cluster, "behind", &target));
+    // The name of a snapshot reaches the disks only after the snapshot has been taken.
+    for node in ["node-1", "node-2"] {
+        wait(|| label(&cluster, node, "behind"), |text| text.contains("\"late\""));
+    }
     cluster.kill_all(|_| {}).unwrap();
 
     let renamed = cluster.disk_file("node-3").with_file_name("renamed");

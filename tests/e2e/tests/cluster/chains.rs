@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use addax_api::{NAMESPACE, Replica};
 use e2e::cluster::{LocalCluster, Random, Target};
 use e2e::disk_image;
+use e2e::objects::wait;
 use kube::api::DeleteParams;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
@@ -120,6 +121,8 @@ fn rule_19_a_copy_gets_the_snapshots_that_it_missed_whoever_dies_meanwhile() {
             _ => cluster.processes_of_role(node, "agent"),
         };
         LocalCluster::signal(&victims, Signal::SIGKILL).unwrap();
+        // `up` does not replace an agent that is still running.
+        wait(|| cluster.processes(), |all| victims.iter().all(|pid| !all.contains(pid)));
         cluster.up_again().unwrap();
     }
     cluster.wait_healthy(VOLUME, 3).unwrap();

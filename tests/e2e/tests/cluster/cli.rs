@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use e2e::cluster::LocalCluster;
+use e2e::objects::wait;
 use e2e::programs::program;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -34,7 +35,8 @@ fn verbs_print_tables_json_and_yaml() {
         assert_eq!(cell(&nodes, node, "READY"), "True");
         assert_eq!(cell(&nodes, node, "SCHEDULABLE"), "True");
     }
-    let node = cluster.cli(&["node", "show", "node-2"]).unwrap();
+    // The node's controller lists a replica after the volume's controller has placed it.
+    let node = wait(|| cluster.cli(&["node", "show", "node-2"]).unwrap(), |node| node.contains("one-r-"));
     assert_eq!(cell(&node, "node-2", "AGENT").split(':').next(), Some("127.0.0.2"));
     let disks = node.split_once("\n\n").unwrap().1;
     assert_eq!(cell(disks, "disk-1", "SCHEDULABLE"), "true");
@@ -88,6 +90,7 @@ fn a_cluster_comes_again_as_it_was() {
     let is_manager = |pid: &nix::unistd::Pid| e2e::cluster::program_name(*pid).contains(" manager ");
     let manager = before.iter().copied().find(is_manager).unwrap();
     LocalCluster::signal(&[manager], Signal::SIGKILL).unwrap();
+    wait(|| running(&cluster), |all| !all.contains(&manager));
     cluster.cli(&["-q", "up"]).unwrap();
     let after = running(&cluster);
     assert_eq!((after.len(), after.difference(&before).count()), (4, 1), "{before:?} {after:?}");

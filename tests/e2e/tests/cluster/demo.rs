@@ -32,7 +32,7 @@ fn the_demo_passes_and_says_so() {
 /// The same volume lifecycle with upstream SPDK under one replica, whose disk file gets no flushes (rule 28).
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn the_demo_passes_with_a_upstream_node_for_a_replica() {
+fn the_demo_passes_with_an_upstream_node_for_a_replica() {
     let tree = spdk::tree();
     let choice = format!("node-3={}", tree.join("build/bin/spdk_tgt").display());
     let text = demo(&["--size", "256MiB", "--write", "256MiB", "--data-plane", &choice]);

@@ -15,6 +15,7 @@ use e2e::disk_image;
 use e2e::disks::{MIB, connect, fill, mebibyte, show, until, until_status};
 use e2e::engine::Engine;
 use e2e::kubectl::Kubectl;
+use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -40,6 +41,11 @@ fn file(path: &Path, mib: u64, writes: &[(u64, &[u8])]) -> String {
 
 fn replicas(disk: &Value) -> usize {
     disk["status"]["scheduledReplicas"].as_object().map_or(0, serde_json::Map::len)
+}
+
+/// Waits until a ready disk of `node-1` lists `count` replicas. The Node's status follows the Replica objects.
+fn wait_replicas(cluster: &LocalCluster, disk: &str, count: usize) {
+    wait(|| until(cluster, "node-1", disk, "Ready"), |found| replicas(found) == count);
 }
 
 #[test]
@@ -69,16 +75,16 @@ fn a_disk_from_its_creation_to_its_removal() {
     };
     assert_eq!(says("disable"), "Disabled");
     cluster.cli(&["volume", "create", "moved", "--size", "64MiB", "--replicas", "2"]).unwrap();
-    assert_eq!(replicas(&until(&cluster, "node-1", "spare", "Ready")), 1);
+    wait_replicas(&cluster, "spare", 1);
     let target = cluster.attach("moved", "node-2", 60).unwrap();
     let logs = tempfile::tempdir().unwrap();
     let log = logs.path().join("writes.wlog");
     let mut load =
         target.verify(&log, &["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--time", "10m"]).unwrap();
     let held = refused(&cluster, &["disk", "remove", "node-1", "spare"]);
-    assert!(held.contains("1 replicas are on node-1/spare"), "{held}");
-    let stuck = refused(&cluster, &["disk", "evict", "node-1", "spare", "--timeout", "3"]);
-    assert!(stuck.contains("no eligible disk for a replica"), "{stuck}");
+    assert!(held.contains("disk node-1/spare still has 1 replica;"), "{held}");
+    let evict = ["disk", "evict", "node-1", "spare", "--timeout", "3"];
+    wait(|| refused(&cluster, &evict), |why| why.contains("no eligible disk for a replica"));
     assert_eq!(says("enable"), "Schedulable");
     cluster.cli(&["disk", "evict", "node-1", "spare"]).unwrap();
     assert_eq!(replicas(&show(&cluster, "node-1", "disk-1")), 1);
@@ -97,6 +103,7 @@ fn a_disk_from_its_creation_to_its_removal() {
     assert_eq!(replicas(&show(&cluster, "node-1", "spare")), 1);
     cluster.wait("moved", "detached again", |found| found["status"]["state"] == "detached").unwrap();
     cluster.cli(&["volume", "rm", "moved", "--yes"]).unwrap();
+    wait_replicas(&cluster, "spare", 0);
 
     // Removing the disk leaves its content intact.
     cluster.cli(&["disk", "remove", "node-1", "spare"]).unwrap();
@@ -266,7 +273,7 @@ fn a_remote_namespace_is_a_disk() {
     assert!(made["status"]["device"].as_str().unwrap().len() == 36, "{made:#}");
     cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
     cluster.cli(&["volume", "create", "there", "--size", "64MiB", "--replicas", "1"]).unwrap();
-    assert_eq!(replicas(&until(&cluster, "node-1", "far", "Ready")), 1);
+    wait_replicas(&cluster, "far", 1);
     let target = cluster.attach("there", "node-1", 60).unwrap();
     let logs = tempfile::tempdir().unwrap();
     let log = logs.path().join("writes.wlog");
@@ -311,7 +318,7 @@ fn the_node_object_does_what_the_verbs_do() {
     until(&cluster, "node-1", "more", "Ready");
     cluster.cli(&["disk", "disable", "node-1", "disk-1"]).unwrap();
     cluster.cli(&["volume", "create", "here", "--size", "64MiB", "--replicas", "1"]).unwrap();
-    assert_eq!(replicas(&until(&cluster, "node-1", "more", "Ready")), 1);
+    wait_replicas(&cluster, "more", 1);
     for (spec, said) in [
         ("null", "evict it first"),
         (r#"{"evictionRequested":true}"#, "evictionRequested needs allowScheduling: false"),

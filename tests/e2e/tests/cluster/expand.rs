@@ -5,7 +5,8 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use addax_api::{NAMESPACE, Volume};
-use e2e::cluster::{LocalCluster, Random, Target};
+use e2e::cluster::{LocalCluster, Random, Target, arguments};
+use e2e::objects::wait;
 use kube::api::{Patch, PatchParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
@@ -108,6 +109,8 @@ fn rule_20_a_volume_grows_under_load_all_or_nothing_whoever_dies_meanwhile() {
             _ => cluster.processes_of_role(node, role),
         };
         LocalCluster::signal(&victims, Signal::SIGKILL).unwrap();
+        // `addax up` does not replace a process that has not begun to exit.
+        wait(|| victims.iter().all(|pid| arguments(*pid).is_empty()), |is_gone| *is_gone);
         cluster.up_again().unwrap();
         let done = child.wait_with_output().unwrap();
         assert!(done.status.success(), "{role} of {node}: {done:?}");

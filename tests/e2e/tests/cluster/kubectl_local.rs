@@ -27,6 +27,7 @@ fn kubectl_declares_waits_looks_and_removes() {
     let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     cluster.create("served", 64).unwrap();
     cluster.attach("served", "node-2", 60).unwrap();
+    cluster.wait_healthy("served", 3).unwrap();
 
     let all = kubectl.run(&["get", "volumes,engines,replicas,nodes.addax.io"], "").unwrap();
     assert_eq!(line(&all, "volume.addax.io/served")[1..7], ["attached", "healthy", "64Mi", "0", "3", "node-2"]);

@@ -59,9 +59,10 @@ fn settings_hold_events_tell_and_metrics_count() {
     cluster.attach("data", "node-1", 60).unwrap();
     cluster.wait_healthy("data", 3).unwrap();
     let healthy = "addax_volume_robustness{volume=\"data\",robustness=\"healthy\"} 1.0";
-    let told = metrics(&cluster, 1);
-    assert!(told.contains(healthy) && told.contains("addax_disk_capacity_bytes{node=\"node-1\""), "{told}");
-    assert!(!metrics(&cluster, 2).contains(healthy), "one manager tells of a volume");
+    // Only the volume's owner reports it. Each manager reads its own cache, which lags behind the API server.
+    let told = wait(|| metrics(&cluster, 1), |told| told.contains(healthy));
+    assert!(told.contains("addax_disk_capacity_bytes{node=\"node-1\""), "{told}");
+    wait(|| metrics(&cluster, 2), |told| !told.contains(healthy));
 
     cluster.kill_node("node-3").unwrap();
     let lost = wait_event(&cluster, "ReplicaLost");

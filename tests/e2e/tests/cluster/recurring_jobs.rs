@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use e2e::cluster::LocalCluster;
+use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -89,7 +90,8 @@ fn jobs_go_on_by_their_schedule_whoever_dies() {
     assert_eq!((phase(&cluster, "often", "idle"), runs_of(&cluster, "idle").len()), ("skipped".into(), 1));
     let stopped = run(&cluster, "often");
     for volume in ["one", "two"] {
-        let runs = runs_of(&cluster, volume);
+        // A run is done as soon as it has requested the deletion of the expired snapshots.
+        let runs = wait(|| runs_of(&cluster, volume), |runs| runs.len() == 3);
         assert_eq!((runs.len(), runs.iter().collect::<BTreeSet<_>>().len()), (3, 3), "{runs:?}");
         assert_eq!(runs.last(), Some(&format!("run {stopped}")));
     }

@@ -1,6 +1,7 @@
 //! Forced removal of a node and of a disk: both list what would be lost, and ask (rule 26).
 
 use e2e::cluster::LocalCluster;
+use e2e::objects::wait;
 
 #[test]
 fn rule_26_a_lost_node_and_a_disk_are_removed_only_after_the_loss_was_confirmed() {
@@ -17,8 +18,8 @@ fn rule_26_a_lost_node_and_a_disk_are_removed_only_after_the_loss_was_confirmed(
 
     cluster.kill_node("node-2").unwrap();
     cluster.wait("only", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
-    let why = run("volume attach only --node node-1 --timeout 5").unwrap_err();
-    assert!(why.contains("does not respond") && why.contains("`addax node rm node-2`"), "{why}");
+    let attach = || run("volume attach only --node node-1 --timeout 5").unwrap_err();
+    wait(attach, |why| why.contains("does not respond") && why.contains("`addax node rm node-2`"));
     run("volume detach only").unwrap();
     assert!(run("node rm node-2 --yes").unwrap_err().contains("--yes-i-lose-data node-2"));
     let listed = run("node rm node-2 --yes-i-lose-data node-2").unwrap();
@@ -34,5 +35,5 @@ fn rule_26_a_lost_node_and_a_disk_are_removed_only_after_the_loss_was_confirmed(
     run("disk remove node-1 disk-1 --force --yes").unwrap();
     let why = run("disk remove node-3 disk-1 --force --yes-i-lose-data disk-1").unwrap_err();
     assert!(why.contains("volume data has no other in-sync replica"), "{why}");
-    assert_eq!(copies(), 1);
+    wait(copies, |count| *count == 1);
 }

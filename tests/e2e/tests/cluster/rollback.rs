@@ -4,6 +4,7 @@ use std::fs;
 
 use e2e::cluster::LocalCluster;
 use e2e::disks::run;
+use e2e::objects::wait;
 use serde_json::Value;
 
 use crate::adoption::Logs;
@@ -45,8 +46,9 @@ fn rule_24_a_restored_disk_is_reported_and_rebuilt_or_faults_its_volume() {
     cluster.attach("mirrored", "node-1", 60).unwrap().check(&logs.of("mirrored"), &[]).unwrap();
 
     let single = cluster.wait("single", "faulted", |found| is(found, "faulted") && is_reported("single")).unwrap();
-    let why = refused(&cluster, &["volume", "attach", "single", "--node", "node-1", "--timeout", "5"]);
-    assert!(why.contains("rolled back") && is(&cluster.volume("single").unwrap(), "faulted"), "{why}");
+    let attach = ["volume", "attach", "single", "--node", "node-1", "--timeout", "5"];
+    let why = wait(|| refused(&cluster, &attach), |why| why.contains("rolled back"));
+    assert!(is(&cluster.volume("single").unwrap(), "faulted"), "{why}");
     cli("volume detach single");
     let replica = single["status"]["config"]["inSync"][0].as_str().unwrap();
     cli(&format!("volume force-open single --replica {replica} --yes-i-lose-writes single"));

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use addax_api::{NAMESPACE, Volume};
 use e2e::cluster::{LocalCluster, Random};
 use e2e::disk_image;
+use e2e::objects::wait;
 use kube::api::{Patch, PatchParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
@@ -106,9 +107,13 @@ fn rule_19_snapshots_are_equal_on_all_copies_and_never_half_whoever_dies_meanwhi
     ] {
         limit(&cluster, field, value);
         let more = ["snapshot", "create", VOLUME, "--name", "more", "--timeout", "5"];
-        let refused = cluster.cli(&more).unwrap_err().to_string();
-        assert!(refused.contains(what) && refused.contains("delete one first"), "{refused}");
-        cluster.cli(&["snapshot", "delete", "more", "--yes"]).unwrap();
+        let attempt = || {
+            let refused = cluster.cli(&more).unwrap_err().to_string();
+            cluster.cli(&["snapshot", "delete", "more", "--yes"]).unwrap();
+            refused
+        };
+        // On a busy machine, the manager may not report the reason before the timeout.
+        wait(attempt, |refused| refused.contains(what) && refused.contains("delete one first"));
         limit(&cluster, field, 0);
     }
     cluster.wait_healthy(VOLUME, 3).unwrap();

@@ -73,7 +73,8 @@ fn all_nodes_change_their_engine_under_load_and_go_back_from_one_that_does_not_s
             .contains("node-1 rolled back to its previous image")
     );
     cli(&cluster, "engine-image use new --timeout 120").unwrap();
-    cli(&cluster, "engine-image remove broken").unwrap();
+    // The removal is rejected until the image's controller has cleared the condition `InUse`.
+    wait(|| cli(&cluster, "engine-image remove broken"), Result::is_ok).unwrap();
     wait(|| running(&cluster, "images/new/"), |all| all.len() == 4 && all.contains(&untouched));
 
     for ((target, log), load) in volumes.iter().zip(loads) {

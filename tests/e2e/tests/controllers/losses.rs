@@ -363,7 +363,7 @@ fn a_forced_opening_that_the_agent_refuses_is_not_asked_for_again(c: &mut Cluste
     assert_eq!(c.calls("recover_volume"), 1);
 }
 
-fn a_unauthenticated_cannot_be_forced_open(c: &mut Cluster) {
+fn an_unknown_replica_cannot_be_forced_open(c: &mut Cluster) {
     c.make("v", "12", json!({}));
     force_open(c, "x");
     c.told(V, "RecoveryRejected");
@@ -421,6 +421,6 @@ scenarios![
     a_rebuild_while_detached_makes_way_for_a_workload,
     a_forced_opening_sets_the_other_copies_aside,
     a_forced_opening_that_the_agent_refuses_is_not_asked_for_again,
-    a_unauthenticated_cannot_be_forced_open,
+    an_unknown_replica_cannot_be_forced_open,
     a_restored_cluster_holds_its_volumes,
 ];

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use addax_perf::verify::record::RECORD_BYTES;
 use e2e::cluster::{Load, LocalCluster, Target};
+use e2e::objects::wait;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -61,6 +62,8 @@ fn a_copy_that_missed_acknowledged_writes_serves_nobody_even_when_it_is_alone() 
     cluster.wait_api().unwrap();
     cluster.cli(&["volume", "detach", "away", "--timeout", "60"]).unwrap();
     timeline.log_step("node-2 is alone; detached from the dead node");
+    // The two leases expire at different times, and an attachment in between would create an engine.
+    cluster.wait("away", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
     let refused = cluster.attach("away", "node-2", 15).unwrap_err().to_string();
     assert!(refused.contains("not attached within"), "{refused}");
     let alone = cluster.volume("away").unwrap();
@@ -116,6 +119,7 @@ fn an_engine_that_slept_through_its_replacement_acknowledges_nothing() {
 
     let mut a = write_on(&old, &log_a, ["0", "32M"]);
     std::thread::sleep(Duration::from_secs(1));
+    wait(|| std::fs::metadata(&log_a).map_or(0, |data| data.len()), |bytes| *bytes > 4096);
     let engine = cluster.engine("node-1").unwrap();
     let others: Vec<_> = cluster.node_processes("node-1").into_iter().filter(|pid| *pid != engine).collect();
     LocalCluster::signal(&[engine], Signal::SIGSTOP).unwrap();

@@ -76,7 +76,7 @@ fn wait(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 #[test]
-fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
+fn force_open_serves_a_stale_replica_and_quarantines_the_others() {
     let cluster = LocalCluster::up(3).unwrap();
     let timeline = Timeline(Instant::now());
     cluster.create("forced", 64).unwrap();
@@ -95,7 +95,10 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     cluster.start("agent", Some("node-3")).unwrap();
     cluster.start("manager", Some("node-3")).unwrap();
     cluster.cli(&["volume", "detach", "forced", "--timeout", "60"]).unwrap();
-    let why = cluster.attach("forced", "node-3", 15).unwrap_err().to_string();
+    // The two leases expire at different times. An attachment in between would create an engine, and a volume with an
+    // engine must be detached before it can be forced open.
+    cluster.wait("forced", "faulted", |found| found["status"]["robustness"] == "faulted").unwrap();
+    let why = cluster.attach("forced", "node-3", 8).unwrap_err().to_string();
     assert!(why.contains("not attached within"), "{why}");
     assert_eq!(cluster.volume("forced").unwrap()["status"]["robustness"], "faulted");
     timeline.log_step("node-3 is alone, and refused");
@@ -107,8 +110,8 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     assert!(unconfirmed.contains(&first) && unconfirmed.contains(&second), "{unconfirmed}");
     let wrong = refused(&cluster, &[&force[..], &[&stale, "--yes-i-lose-writes", "yes"]].concat());
     assert!(wrong.contains("nothing was done"), "{wrong}");
-    let unauthenticated = refused(&cluster, &[&force[..], &["forced-r-x", "--yes-i-lose-writes", "forced"]].concat());
-    assert!(unauthenticated.contains("forced-r-x") && unauthenticated.contains(&stale), "{unauthenticated}");
+    let unknown = refused(&cluster, &[&force[..], &["forced-r-x", "--yes-i-lose-writes", "forced"]].concat());
+    assert!(unknown.contains("forced-r-x") && unknown.contains(&stale), "{unknown}");
     let gone = refused(&cluster, &[&force[..], &[&first, "--yes-i-lose-writes", "forced"]].concat());
     assert!(gone.contains("cannot be reached"), "{gone}");
     assert_eq!(in_sync(&cluster.volume("forced").unwrap()), in_sync(&before));
@@ -148,6 +151,8 @@ fn a_stale_copy_serves_by_force_and_what_comes_back_is_kept_and_not_used() {
     let kubectl = Kubectl::new(&cluster.dir().join("kubeconfig")).unwrap();
     let events = kubectl.run(&["get", "events", "-n", "addax-system", "-o", "json"], "").unwrap();
     assert!(events.contains("ForcedOpen") && events.contains("RecoveryRejected"), "{events}");
+    let removal = refused(&cluster, &["disk", "remove", "node-2", "disk-1", "--force", "--yes"]);
+    assert!(removal.contains("data would be lost"), "the disk has a quarantined replica: {removal}");
     // Deleting the object purges nothing.
     kubectl.run(&["delete", "replicas.addax.io", &second, "-n", "addax-system", "--wait=false"], "").unwrap();
     let purge = ["volume", "purge-quarantined", "forced", "--replica"];

@@ -13,7 +13,7 @@ const OUTAGE: Duration = Duration::from_secs(3);
 
 #[test]
 #[ignore = "needs SPDK_DIR"]
-fn linux_uses_a_upstream_target_and_outlives_its_crash() {
+fn linux_uses_an_upstream_target_and_outlives_its_crash() {
     let tree = spdk::tree();
     let mut target = SpdkTarget::start(&tree, NQN, scenario::VOLUME_MIB_MIN).unwrap();
     let port = target.port();

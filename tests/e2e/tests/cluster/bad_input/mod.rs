@@ -167,6 +167,9 @@ fn bad_input_is_refused_with_a_reason_and_changes_nothing() {
     let api = Api::new(&cluster.dir().join("kubeconfig")).unwrap();
     let log = cluster.dir().join("writes.log");
     let mut load = target.verify(&log, &LOAD).unwrap();
+    // The attachment's controller updates the ticket after the volume has become attached.
+    let attachment = format!("{}/volumeattachments/{VOLUME}", manifests::ROOT);
+    wait_for(|| (api.get(&attachment)["status"]["tickets"]["cli"]["satisfied"] == true).then_some(()));
     let before = state(&cluster, &api);
 
     for (args, words) in COMMANDS {

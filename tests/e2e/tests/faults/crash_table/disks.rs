@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use e2e::cluster::LocalCluster;
+use e2e::disks::until_status;
 use e2e::engine::Engine;
 use e2e::netns::{SHELF, address};
 use nix::sys::signal::Signal;
@@ -88,6 +89,10 @@ impl RemoteDisk {
     /// Removes the disk after its volume is deleted. This must precede the next test, whose disk may use the same
     /// address.
     fn take_away(self, cluster: &ClusterGuard) {
+        // The node's status may still list the deleted replica.
+        until_status(cluster, self.node, &self.disk, |status| {
+            status["scheduledReplicas"].as_object().is_none_or(serde_json::Map::is_empty)
+        });
         cluster.cli(&["disk", "remove", self.node, &self.disk]).unwrap();
     }
 }

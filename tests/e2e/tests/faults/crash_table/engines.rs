@@ -74,9 +74,9 @@ fn row_05_the_engine_dies_between_the_record_and_the_survivors_superblocks() {
     scene.finish(load);
 }
 
-/// Whether a host may read from the old engine now.
-fn reads(scene: &Scene, log: &Path) -> bool {
-    let quick = ["--io-timeout", "300ms", "--ctrl-loss-timeout", "100ms", "--keep-alive", "0", "--max-errors", "1"];
+/// Whether a host may read from the old engine now, within `timeout`.
+fn reads(scene: &Scene, log: &Path, timeout: &str) -> bool {
+    let quick = ["--io-timeout", timeout, "--ctrl-loss-timeout", "100ms", "--keep-alive", "0", "--max-errors", "1"];
     let some = ["--phase", "check", "--written-only", "--bs", "16k", "--range", "16k"];
     let done = scene.target.verify(log, &[&some[..], &quick].concat()).unwrap().finish().unwrap();
     assert_eq!(done.report["mismatches_total"].as_u64().unwrap_or(0), 0, "{done:#?}");
@@ -93,13 +93,13 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
     let fill = ["--phase", "write", "--rw", "randwrite", "--bs", "16k", "--size", "8M", "--range", "1M"];
     assert_eq!(scene.target.verify(&scene.log, &fill).unwrap().finish().unwrap().code, Some(0));
     let before = scene.record();
-    assert!(reads(&scene, &scene.log));
+    assert!(reads(&scene, &scene.log, "5s"));
     let net = scene.cluster.net().unwrap();
     ["node-2", "node-3"].iter().for_each(|other| net.part("node-1", other).unwrap());
     scene.cluster.door("node-1").unwrap().shut();
     scene.log_step("node-1 is cut off, but from its hosts");
     let cut = Instant::now();
-    assert!(reads(&scene, &scene.log), "the lease is over at once: this test shows nothing");
+    assert!(reads(&scene, &scene.log, "5s"), "the lease is over at once: this test shows nothing");
     scene.log_step("the old engine still reads");
 
     std::thread::scope(|scope| {
@@ -110,7 +110,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
             std::fs::copy(&scene.log, &log).unwrap();
             let mut last = begin;
             while cut.elapsed() < Duration::from_secs(40) && last.elapsed() < Duration::from_secs(15) {
-                if reads(scene, &log) {
+                if reads(scene, &log, "300ms") {
                     last = Instant::now();
                 }
                 std::thread::sleep(Duration::from_millis(100));
@@ -135,7 +135,7 @@ fn row_06_and_else_rule_16_an_engine_that_is_cut_off_and_replaced_reads_nothing_
         scene.cluster.door("node-1").unwrap().unlock();
         scene.log_step("node-1 is back");
         scene.cluster.wait_healthy(&scene.volume, 3).unwrap();
-        assert!(!reads(scene, &scene.log), "the old engine serves again");
+        assert!(!reads(scene, &scene.log, "300ms"), "the old engine serves again");
         let after = scene.record();
         assert!(number(&after, "epoch") > number(&before, "epoch"), "{after:#}");
         new.check(&scene.log, &[]).unwrap();

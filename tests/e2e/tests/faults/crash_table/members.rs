@@ -36,7 +36,11 @@ fn row_09_a_rebuild_target_dies_in_the_middle() {
     scene.cluster.start_node("node-2").unwrap();
     scene.wait_mirror("rebuilding", |mirror| mirror["config"]["rebuilding"][0].is_string());
     scene.kill_node("node-2");
+    // The engine soon removes the dead target from the record. Delay that update until the record has been read.
+    let door = scene.cluster.door("node-1").unwrap();
+    door.shut();
     let dead = scene.record();
+    door.unlock();
     assert_eq!((in_sync(&dead), rebuilding(&dead)), (2, 1), "{dead:#}");
     scene.wait_writes(500);
     let out = scene.record();
