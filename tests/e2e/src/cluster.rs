@@ -552,20 +552,29 @@ pub fn program_name(pid: Pid) -> String {
     args.first().into_iter().chain(paths).map(short).collect::<Vec<_>>().join(" ")
 }
 
-/// Kills the processes that `find` returns, until it returns none.
+/// Kills the processes that `find` returns, until it returns none and all of them have exited.
 fn kill_until_gone(mut find: impl FnMut() -> Vec<Pid>) -> Result<()> {
     let until = Instant::now() + WAIT_TIMEOUT;
+    let mut exiting = std::collections::BTreeSet::new();
     loop {
-        let found = find();
-        if found.is_empty() {
+        // A process loses its command line, by which it is found, before it closes its sockets.
+        exiting.retain(|pid| !has_exited(*pid));
+        for pid in find() {
+            let _ = kill(pid, Signal::SIGKILL);
+            exiting.insert(pid);
+        }
+        if exiting.is_empty() {
             return Ok(());
         }
-        for pid in &found {
-            let _ = kill(*pid, Signal::SIGKILL);
-        }
-        ensure!(Instant::now() < until, "processes do not end: {found:?}");
+        ensure!(Instant::now() < until, "processes do not exit: {exiting:?}");
         std::thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Whether all threads of a process have exited.
+fn has_exited(pid: Pid) -> bool {
+    let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
+    status.contains("State:\tZ") && status.contains("Threads:\t1\n")
 }
 
 fn processes_of(dir: &Path) -> Vec<Pid> {

@@ -42,16 +42,21 @@ pub struct ProcessId {
 }
 
 impl ProcessId {
-    /// Returns the process that currently has this PID, or `None` if there is none or it is a zombie.
+    /// Returns the process that currently has this PID, or `None` if there is none or it has exited.
     pub fn of(pid: i32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        Self::parse(pid, &fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    }
+
+    fn parse(pid: i32, stat: &str) -> Option<Self> {
         // The command name may contain parentheses and spaces, so parse the fields after the last ')'.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
-        if matches!(state, "Z" | "X") {
+        let threads: u32 = fields.nth(16)?.parse().ok()?;
+        // The main thread can be a zombie while other threads still hold the process's files and ports.
+        if matches!(state, "Z" | "X") && threads <= 1 {
             return None;
         }
-        let start_time = fields.nth(18)?.parse().ok()?;
+        let start_time = fields.nth(1)?.parse().ok()?;
         Some(Self { pid, start_time })
     }
 
@@ -175,6 +180,15 @@ mod tests {
         assert!(end(&process, Duration::from_secs(10)).await);
         assert_eq!(read_pid_file(dir.path()), None);
         child.wait().await.unwrap();
+    }
+
+    #[test]
+    fn a_process_has_exited_only_when_all_its_threads_have() {
+        let parse = |state: &str, threads: u32| {
+            ProcessId::parse(7, &format!("7 (a) b) {state} 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 4711 0 5 0\n"))
+        };
+        let alive = Some(ProcessId { pid: 7, start_time: 4711 });
+        assert_eq!([parse("S", 1), parse("Z", 3), parse("Z", 1)], [alive, alive, None]);
     }
 
     #[test]
