@@ -152,6 +152,8 @@ fn a_deleted_copy_is_replaced(c: &mut Cluster) {
 
 fn the_last_copy_outlives_its_deletion(c: &mut Cluster) {
     c.make("v", "2", json!({}));
+    // No node has this tag. Otherwise a replacement would be rebuilt, and the replica would no longer be the last one.
+    c.edit(V, json!({"nodeSelector": ["none"]}));
     let copy = format!("replicas/{}", c.copy("n2"));
     c.delete(&copy);
     c.says(&copy, "DeletionBlocked", "InUse", "");

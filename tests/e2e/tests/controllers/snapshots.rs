@@ -201,6 +201,8 @@ fn a_job_skips_a_detached_volume_only_while_it_is_unchanged(c: &mut Cluster) {
     job(c, "snapshot", 1);
     run(c, 1, "done");
     run(c, 2, "skipped");
+    // The maintenance engine of the first run is also on n1, and `attach` must not mistake it for its own.
+    c.status(V, json!({"state": "detached"}));
     c.attach("v", "n1");
     c.detach();
     run(c, 3, "done");

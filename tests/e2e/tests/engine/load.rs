@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use addax_perf::plane::procfs;
 use e2e::engine::Engine;
 use e2e::load::Load;
+use e2e::objects::wait;
 use e2e::spdk::free_port;
 use nvme_test_host::{Host, Names, Queue};
 use serde_json::json;
@@ -277,6 +278,8 @@ fn a_thousand_connects_and_disconnects_leave_nothing() {
     let target = null_volume(&engine, "busy", free_port().unwrap());
     let args = ["--rw", "randrw", "--bs", "16k", "--qd", "16", "--time", "1h"];
     let mut load = Load::start(target, &nqn("busy"), &args).unwrap();
+    // The load must be connected before memory is measured and before it is signalled.
+    wait(|| completed(&engine, "busy"), |ios| *ios > 0);
     (0..WARM).for_each(|turn| connect_and_disconnect(target, turn));
     let before = rss(&engine);
     let full = std::env::var("LOAD_TESTS").is_ok_and(|value| value == "full");

@@ -1,6 +1,9 @@
 //! SPDK's own Python client, unmodified, drives the engine: devices, subsystems, errors, saved configuration.
 
+use std::net::TcpListener;
+
 use e2e::engine::Engine;
+use e2e::objects::wait;
 use e2e::python;
 
 const SCRIPT: &str = r#"
@@ -74,6 +77,8 @@ fn the_unmodified_client_drives_the_engine_and_its_saved_configuration_comes_bac
 
     let file = engine.directory().join("config.json");
     std::fs::write(&file, &saved).unwrap();
+    // The kernel tears down the first engine's io_uring, which can hold the listener, after the process exits.
+    wait(|| TcpListener::bind(format!("127.0.0.1:{port}")).map(drop), Result::is_ok).unwrap();
     let again = Engine::start(&["-m", "0x1", "-c", file.to_str().unwrap()]).unwrap();
     let names = |engine: &Engine| -> Vec<String> {
         let list = engine.rpc("bdev_get_bdevs", serde_json::Value::Null).unwrap();

@@ -1,10 +1,12 @@
 //! Linux and nvme-cli exercise all the features that they can use on the engine's target.
 
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use e2e::engine::Engine;
 use e2e::guest::{Guest, GuestConfig, HOST_ADDRESS};
+use e2e::objects::wait;
 use e2e::spdk::free_port;
 use serde_json::{Value, json};
 
@@ -92,6 +94,8 @@ fn dhchap_with_right_wrong_and_rotated_keys_in_every_group() {
             json!({"method": "nvmf_set_config", "params": {"dhchap_digests": [hash], "dhchap_dhgroups": [group]}});
         let config = tempfile::NamedTempFile::new().unwrap();
         serde_json::to_writer(&config, &json!({"subsystems": [{"subsystem": "nvmf", "config": [only]}]})).unwrap();
+        // The kernel tears down the previous engine's io_uring, which holds the listener, after the process exits.
+        wait(|| TcpListener::bind(("127.0.0.1", host.port)).map(drop), Result::is_ok).unwrap();
         let engine = Engine::start(&["-m", "0x1", "-c", config.path().to_str().unwrap()]).unwrap();
         engine.rpc("bdev_malloc_create", json!({"name": "M", "num_blocks": 256, "block_size": 4096})).unwrap();
         engine.export("M", NQN, host.port).unwrap();

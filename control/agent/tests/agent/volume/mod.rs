@@ -581,7 +581,15 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
     cluster.run_load(&load, "cold", &write(COLD, ["--size", "16M"])).await;
     cluster.nodes[0].wait_mirror("clean", |mirror| mirror["live_regions"] == 0).await;
     for number in 0..NODES {
-        let (superblock, bits) = cluster.nodes[number].meta(number);
+        // The mirror clears the bits in memory before it writes them to the replicas.
+        let end = tokio::time::Instant::now() + Duration::from_secs(60);
+        let (superblock, bits) = loop {
+            let (superblock, bits) = cluster.nodes[number].meta(number);
+            if bits.is_empty() || tokio::time::Instant::now() >= end {
+                break (superblock, bits);
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        };
         assert_eq!((superblock.volume.as_str(), superblock.replica.as_str()), ("v", replica(number).as_str()));
         assert!(superblock.record.epoch.0 == 1 && superblock.record.in_sync.len() == NODES, "{superblock:?}");
         assert!(bits.is_empty(), "replica {number}: {} regions are set", bits.count());
@@ -618,9 +626,18 @@ async fn cost_the_dirty_regions(cluster: Cluster, load: PathBuf) {
 
 /// Checks that writes to regions that are already active cause no bitmap writes.
 async fn cost_no_meta_writes_while_hot(cluster: &Cluster) {
-    let before = meta_writes(cluster).await;
-    wait_for_writes(cluster, 500).await;
-    assert_eq!(meta_writes(cluster).await, before);
+    // A measurement is repeated because it can overlap a periodic checkpoint, which writes superblocks, or the bitmap
+    // write that activates the last region.
+    let end = tokio::time::Instant::now() + Duration::from_secs(60);
+    let (before, after) = loop {
+        let before = meta_writes(cluster).await;
+        wait_for_writes(cluster, 500).await;
+        let after = meta_writes(cluster).await;
+        if after == before || tokio::time::Instant::now() >= end {
+            break (before, after);
+        }
+    };
+    assert_eq!(after, before);
     assert!(before.iter().all(|count| *count > 0), "{before:?}");
 }
 
