@@ -219,6 +219,8 @@ fn configuration(nqn: &str, disk: &Path, port: u16) -> Value {
         small_iscsi(),
         {"subsystem": "bdev", "config": [call("bdev_aio_create", json!({
             "name": "disk", "filename": disk, "block_size": 4096,
+            // Without this, SPDK advertises deallocation but fails it.
+            "fallocate": true,
             // The namespace's NGUID and UUID come from here. By default they are random at each start, and a
             // reconnecting host drops a namespace whose identity has changed.
             "uuid": DISK_UUID,
