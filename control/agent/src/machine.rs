@@ -5,7 +5,7 @@
 //! same machine knows that all earlier processes have ended.
 //!
 //! *Invariants.* Two machines are never mistaken for one: an unknown machine ID matches no ID, not even itself. If the
-//! agent's state is moved to another machine, the new boot ID is therefore not taken as proof that the processes on the
+//! agent's state is moved to another machine, the new boot ID is therefore not taken to mean that the processes on the
 //! original machine have ended.
 //!
 //! *Failures.* An ID that cannot be read is unknown. With an unknown boot ID, disks with a volatile cache are assumed

@@ -39,7 +39,7 @@ const SAVE_PROGRESS_BYTES: u64 = 256 << 20;
 const REBASE_CLUSTERS: u64 = 16;
 /// Pause between rebase steps.
 pub(super) const REBASE_PAUSE: Duration = Duration::from_millis(50);
-/// A copy's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
+/// A transfer's reported progress is rounded down to a multiple of `1 / STEPS` of its total size.
 const STEPS: u64 = 20;
 
 /// A pending rebase of an lvol onto a snapshot, both given by name.

@@ -474,7 +474,7 @@ impl Mirror {
             Stage::Read | Stage::Writing if window.need.is_empty() => self.next_part(slot, out),
             Stage::Hashing => self.step_hashes(slot, window, out),
             Stage::Read => {
-                // A copy does not wait for the range lock of a settled write (see `io::range_lock`), so it must avoid
+                // Copying does not wait for the range lock of a settled write (see `io::range_lock`), so it must avoid
                 // sources that do not have that write yet.
                 let behind = self.behind_settled(window.lba, window.blocks);
                 // Rotate among all sources. A local replica alone would limit the rebuild to its own speed.
