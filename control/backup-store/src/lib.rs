@@ -1,0 +1,3 @@
+//! A backup store in Longhorn's format.
+
+pub mod target;
