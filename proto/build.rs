@@ -1,7 +1,10 @@
 //! Compiles the `.proto` files with protox (no protoc needed).
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=addax");
-    let files = protox::compile(["addax/engine/v1/engine.proto", "addax/credentials/v1/credentials.proto"], ["."])?;
+    let files = protox::compile(
+        ["addax/engine/v1/engine.proto", "addax/credentials/v1/credentials.proto", "addax/backup/v1/backup.proto"],
+        ["."],
+    )?;
     // Counters are passed as JSON from the data plane to `addax top`, and the agent stores limits as JSON.
     let with_serde = |builder: tonic_prost_build::Builder, message| {
         builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)]")
@@ -9,7 +12,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ["GetIoStatsResponse", "IoStats", "OpStats", "Limits"]
         .into_iter()
         .fold(tonic_prost_build::configure(), with_serde)
-        .skip_debug([".addax.engine.v1.Keys"])
+        .skip_debug([".addax.engine.v1.Keys", ".addax.backup.v1.Target"])
+        .btree_map(".addax.backup.v1")
         .compile_fds(files)?;
 
     println!("cargo:rerun-if-changed=csi");

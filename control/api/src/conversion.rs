@@ -90,10 +90,10 @@ fn group_fields(spec: &mut JSONSchemaProps) {
         fields.insert(group.to_owned(), schema);
     }
     spec.required = Some(vec!["task".to_owned(), "when".to_owned()]);
-    let rule = "(self.task in ['snapshot', 'snapshot-delete']) == (has(self.retention) && \
+    let rule = "(self.task in ['snapshot', 'snapshot-delete', 'backup', 'system-backup']) == (has(self.retention) && \
         ((has(self.retention.count) && self.retention.count > 0) || (has(self.retention.seconds) && self.retention.seconds > 0)))";
     let message = Some(
-        "retention is required for the tasks snapshot and snapshot-delete, and not allowed for other tasks".to_owned(),
+        "retention is required for the tasks snapshot, snapshot-delete, backup and system-backup, and not allowed for other tasks".to_owned(),
     );
     spec.x_kubernetes_validations =
         Some(vec![ValidationRule { rule: rule.to_owned(), message, ..ValidationRule::default() }]);

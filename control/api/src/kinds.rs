@@ -6,8 +6,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use kube::CustomResourceExt;
 
 use crate::{
-    Engine, EngineImage, InstanceManager, Node, Orphan, RecurringJob, Replica, Setting, Snapshot, SupportBundle,
-    Volume, VolumeAttachment, conversion,
+    Backup, BackupTarget, BackupVolume, Engine, EngineImage, InstanceManager, Node, Orphan, RecurringJob, Replica,
+    Setting, Snapshot, SupportBundle, SystemBackup, SystemRestore, Volume, VolumeAttachment, conversion,
 };
 
 /// The names of a kind.
@@ -23,6 +23,9 @@ pub struct KindInfo {
 
 /// Every kind of the API.
 pub const KINDS: &[KindInfo] = &[
+    KindInfo { kind: "Backup", plural: "backups", short_name: "axb" },
+    KindInfo { kind: "BackupTarget", plural: "backuptargets", short_name: "axbt" },
+    KindInfo { kind: "BackupVolume", plural: "backupvolumes", short_name: "axbv" },
     KindInfo { kind: "Engine", plural: "engines", short_name: "axe" },
     KindInfo { kind: "EngineImage", plural: "engineimages", short_name: "axei" },
     KindInfo { kind: "InstanceManager", plural: "instancemanagers", short_name: "axim" },
@@ -33,6 +36,8 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo { kind: "Setting", plural: "settings", short_name: "axset" },
     KindInfo { kind: "Snapshot", plural: "snapshots", short_name: "axsnap" },
     KindInfo { kind: "SupportBundle", plural: "supportbundles", short_name: "axsb" },
+    KindInfo { kind: "SystemBackup", plural: "systembackups", short_name: "axsysb" },
+    KindInfo { kind: "SystemRestore", plural: "systemrestores", short_name: "axsysr" },
     KindInfo { kind: "Volume", plural: "volumes", short_name: "axv" },
     KindInfo { kind: "VolumeAttachment", plural: "volumeattachments", short_name: "axva" },
 ];
@@ -41,6 +46,9 @@ pub const KINDS: &[KindInfo] = &[
 /// formats cause API server warnings.
 pub fn crds() -> Vec<CustomResourceDefinition> {
     let mut crds = vec![
+        Backup::crd(),
+        BackupTarget::crd(),
+        BackupVolume::crd(),
         Engine::crd(),
         EngineImage::crd(),
         InstanceManager::crd(),
@@ -51,6 +59,8 @@ pub fn crds() -> Vec<CustomResourceDefinition> {
         Setting::crd(),
         Snapshot::crd(),
         SupportBundle::crd(),
+        SystemBackup::crd(),
+        SystemRestore::crd(),
         Volume::crd(),
         VolumeAttachment::crd(),
     ];

@@ -16,7 +16,30 @@
 #![allow(clippy::duplicated_attributes)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+/// Declares an enum of the API together with the spelling of each value.
+macro_rules! spelled {
+    ($(#[$meta:meta])* enum $name:ident { $($(#[$doc:meta])* $variant:ident = $text:literal,)* }) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+        pub enum $name {
+            $($(#[$doc])* #[serde(rename = $text)] $variant,)*
+        }
+
+        impl $name {
+            /// Returns the value as spelled in the API.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)*
+                }
+            }
+        }
+    };
+}
+
 pub mod access;
+pub mod backup;
+pub mod backup_target;
+pub mod backup_volume;
 pub mod condition;
 pub mod conversion;
 pub mod description;
@@ -36,14 +59,20 @@ pub mod reason;
 pub mod recovery;
 pub mod recurring_job;
 pub mod replica;
+pub mod restore;
 pub mod revert;
 pub mod setting;
 pub mod snapshot;
 pub mod support_bundle;
+pub mod system_backup;
+pub mod system_restore;
 pub mod types;
 pub mod volume;
 pub mod volume_attachment;
 
+pub use backup::{Backup, BackupSpec, BackupStatus};
+pub use backup_target::{BackupTarget, BackupTargetSpec};
+pub use backup_volume::{BackupVolume, BackupVolumeSpec};
 pub use condition::{Condition, ConditionStatus};
 pub use engine::{Engine, EngineSpec, EngineStatus};
 pub use engine_image::{EngineImage, EngineImageSpec};
@@ -58,6 +87,8 @@ pub use replica::{Replica, ReplicaSpec, ReplicaStatus};
 pub use setting::{Setting, SettingSpec, SettingStatus};
 pub use snapshot::{Snapshot, SnapshotSpec, SnapshotStatus};
 pub use support_bundle::{SupportBundle, SupportBundleSpec};
+pub use system_backup::{SystemBackup, SystemBackupSpec};
+pub use system_restore::{SystemRestore, SystemRestoreSpec};
 pub use types::{Address, DesiredState, InstanceState, ReplicaAddress};
 pub use volume::{Volume, VolumeConfig, VolumeSpec, VolumeStatus};
 pub use volume_attachment::{VolumeAttachment, VolumeAttachmentSpec, VolumeAttachmentStatus};

@@ -56,7 +56,9 @@ pub const CONDITION_SCHEDULED: &str = "Scheduled";
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
 )]
 #[x_kube(
-    validation = Rule::new("self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task, to specify which snapshots are kept"),
+    validation = Rule::new("self.task in ['snapshot-cleanup', 'filesystem-trim'] || (has(self.retain) && self.retain > 0) || (has(self.retainSeconds) && self.retainSeconds > 0)").message("retain or retainSeconds must be given with this task, to specify which snapshots or backups are kept"),
+    validation = Rule::new("self.task in ['backup', 'system-backup'] || !has(self.backupTarget)").message("backupTarget applies only to the tasks backup and system-backup"),
+    validation = Rule::new("self.task == 'backup' || !has(self.fullBackupInterval)").message("fullBackupInterval applies only to the task backup"),
     validation = Rule::new("self.task != 'snapshot-cleanup' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to snapshot-cleanup, which deletes only lost snapshots and those \
      of deleted jobs"),
     validation = Rule::new("self.task != 'filesystem-trim' || ((!has(self.retain) || self.retain == 0) && (!has(self.retainSeconds) || self.retainSeconds == 0))").message("retain and retainSeconds do not apply to filesystem-trim, which deletes no snapshots")
@@ -104,16 +106,26 @@ pub struct RecurringJobSpec {
     #[schemars(range(min = 1, max = 1000))]
     pub concurrency: u32,
 
-    /// Number of most recent snapshots to keep per volume. 0 means no limit by count. The newest snapshot is always
+    /// Number of most recent snapshots or backups to keep per volume. 0 means no limit by count. The newest is always
     /// kept.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 500))]
     pub retain: u32,
 
-    /// Maximum age of a snapshot, in seconds. 0 means no limit by age. The newest snapshot is always kept.
+    /// Maximum age of a snapshot or backup, in seconds. 0 means no limit by age. The newest is always kept.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 3155760000_i64))]
     pub retain_seconds: i64,
+
+    /// BackupTarget of the tasks `backup` and `system-backup`. If empty, the target `default` is used.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub backup_target: String,
+
+    /// For the task `backup`, makes every Nth run a full backup. With 0, backups are incremental whenever possible.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0, max = 1000000))]
+    pub full_backup_interval: u32,
 
     /// Set this to a new value to trigger a run outside the schedule. The value is copied to `status.lastRunNow` when the
     /// run starts.
@@ -161,6 +173,10 @@ pub enum Task {
     SnapshotDelete,
     /// Trim the volume's file systems to release unused space, if they are mounted on the attached node.
     FilesystemTrim,
+    /// Back up the volume, then apply the job's retention to its backups.
+    Backup,
+    /// Make one system backup, then apply the job's retention to its system backups. The job selects no volumes.
+    SystemBackup,
 }
 
 impl Task {
@@ -171,7 +187,14 @@ impl Task {
             Self::SnapshotCleanup => "snapshot-cleanup",
             Self::SnapshotDelete => "snapshot-delete",
             Self::FilesystemTrim => "filesystem-trim",
+            Self::Backup => "backup",
+            Self::SystemBackup => "system-backup",
         }
+    }
+
+    /// Whether the backup controller executes the task, instead of the owner of each volume.
+    pub fn is_backup(self) -> bool {
+        matches!(self, Self::Backup | Self::SystemBackup)
     }
 }
 
@@ -242,6 +265,10 @@ pub struct JobRun {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schemars(length(max = 63))]
     pub snapshot: String,
+    /// Name of the backup that the run creates.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub backup: String,
     /// Reason why the run was skipped or failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Time;
 use crate::access::{Frontend, Qos, Reservations, SECRET_NAME};
+use crate::backup::LastBackup;
 use crate::condition::Condition;
 use crate::integrity::{IntegrityStatus, VerifyRequest};
 use crate::kubernetes::Workload;
@@ -26,6 +27,7 @@ use crate::quantity;
 use crate::recovery::{QuarantinedReplica, RecoveryHistoryEntry, RecoveryRequest};
 use crate::recurring_job::JobRuns;
 use crate::replica::ReplicaFailure;
+use crate::restore::{BackupReference, RestoreRequest, RestoreStatus, Standby};
 use crate::revert::{RevertRequest, RevertStatus};
 use crate::types::{Address, is_default};
 
@@ -99,6 +101,10 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("self.frontend in ['nvmf', 'none'] || !has(self.hostSecrets)").message("hostSecrets needs frontend: nvmf; access to a node-local frontend is controlled by file permissions"),
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change after the volume is created"),
+    validation = Rule::new("has(self.fromBackup) == has(oldSelf.fromBackup) && (!has(self.fromBackup) || self.fromBackup == oldSelf.fromBackup)").message("fromBackup cannot be added, changed or removed; use restore to restore an existing volume"),
+    validation = Rule::new("!has(self.fromBackup) || !has(self.source)").message("fromBackup and source cannot both be set"),
+    validation = Rule::new("!has(self.standby) || has(self.fromBackup)").message("standby requires fromBackup"),
+    validation = Rule::new("has(self.standby) == has(oldSelf.standby)").message("standby cannot be added or removed; set it to activate to use the volume"),
     validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")
 )]
 #[serde(rename_all = "camelCase")]
@@ -117,6 +123,15 @@ pub struct VolumeSpec {
     /// If set, the volume is created from data that already exists on disks, and never starts empty. Immutable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Adoption>,
+
+    /// Backup from which the volume is restored. Hosts cannot connect until the restore is complete. Immutable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from_backup: Option<BackupReference>,
+
+    /// If set, the volume is a standby volume, which applies each new backup of `fromBackup.volume` until it is
+    /// activated. Changes have no effect after the activation has completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<Standby>,
 
     /// Number of replicas, 1 to 20. Defaults to 3.
     #[serde(default = "default_number_of_replicas")]
@@ -242,6 +257,11 @@ pub struct VolumeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revert: Option<RevertRequest>,
 
+    /// One-time request to replace the contents of the detached volume with a backup. The result appears in
+    /// `status.restore` with the same ID. Removing the request cancels the restore and brings back the earlier contents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreRequest>,
+
     /// One-time request to verify all replicas against their checksums. The result appears in `status.integrity.verify`
     /// with the same ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -260,6 +280,9 @@ impl VolumeSpec {
             size,
             source: None,
             adoption: None,
+            from_backup: None,
+            standby: None,
+            restore: None,
             number_of_replicas: default_number_of_replicas(),
             frontend: Frontend::default(),
             node_id: String::new(),
@@ -450,6 +473,14 @@ pub struct VolumeStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 100))]
     pub previous_reverts: Vec<String>,
+
+    /// Status of the current or most recent restore from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Box<RestoreStatus>>,
+
+    /// Results of the most recent backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<Box<LastBackup>>,
 
     /// Data integrity status of the replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]

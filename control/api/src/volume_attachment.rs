@@ -98,6 +98,8 @@ pub enum TicketType {
     Maintenance,
     /// A revert of a detached volume to a snapshot. Hosts cannot connect.
     SnapshotRevert,
+    /// A restore from a backup. Hosts cannot connect.
+    Restore,
 }
 
 impl TicketType {
@@ -113,6 +115,7 @@ impl TicketType {
             Self::CsiAttacher => 900,
             Self::Maintenance => 800,
             Self::SnapshotRevert => 1100,
+            Self::Restore => 1050,
         }
     }
 }

@@ -85,6 +85,7 @@ pub fn release(volume: &str, id: &str, ticket: &Ticket) -> String {
         TicketType::CsiAttacher => {
             format!("stop the pods that use the volume (`kubectl -n {NAMESPACE} describe axv {volume}` lists them)")
         }
+        TicketType::Restore => "wait for the restore to end".to_owned(),
         TicketType::Maintenance | TicketType::SnapshotRevert => "wait for the maintenance to end".to_owned(),
     }
 }

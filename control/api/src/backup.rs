@@ -1,0 +1,218 @@
+//! Backup: the contents of a snapshot, stored in a backup target.
+//!
+//! An object either requests a new backup, or describes one that the backup controller found in the store
+//! (`spec.storedName`). Deleting the object deletes the stored data only if `spec.deletionPolicy` is `Delete`, so that
+//! deleting the namespace or uninstalling Addax never deletes backups.
+
+use std::collections::BTreeMap;
+
+use kube::{CustomResource, KubeSchema, ResourceExt};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::Time;
+use crate::backup_target::default_name;
+use crate::condition::Condition;
+use crate::restore::BackupReference;
+use crate::types::is_default;
+
+/// Finalizer of the backup controller. On a Snapshot, it delays the deletion while a backup reads the snapshot.
+pub const FINALIZER: &str = "addax.io/backup";
+/// Label of a snapshot that the backup controller took for a backup. The value is the name of the target.
+pub const LABEL_SNAPSHOT_FOR: &str = "addax.io/snapshot-for-backup";
+/// Condition: whether the backup can be restored. If it cannot, the message explains why.
+pub const CONDITION_READY: &str = "Ready";
+
+/// Source and destination of the backup.
+#[derive(CustomResource, Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
+#[kube(
+    group = "addax.io",
+    version = "v1alpha1",
+    kind = "Backup",
+    plural = "backups",
+    shortname = "axb",
+    category = "addax",
+    namespaced,
+    status = "BackupStatus",
+    derive = "PartialEq",
+    doc = "The contents of a volume at one point in time, stored in a backup target.",
+    validation = Rule::new("self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z0-9][-a-z0-9]*[a-z0-9]$')").message("metadata.name must be 2 to 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
+    printcolumn(name = "Volume", type_ = "string", json_path = ".spec.volume"),
+    printcolumn(name = "Target", type_ = "string", json_path = ".spec.backupTarget"),
+    printcolumn(name = "State", type_ = "string", json_path = ".status.state"),
+    printcolumn(name = "Progress", type_ = "integer", json_path = ".status.progress"),
+    printcolumn(name = "Taken", type_ = "date", json_path = ".status.snapshotCreatedAt"),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+)]
+#[x_kube(
+    validation = Rule::new("has(self.snapshot) == has(oldSelf.snapshot) && (!has(self.snapshot) || self.snapshot == oldSelf.snapshot)").message("snapshot cannot change"),
+    validation = Rule::new("has(self.storedName) == has(oldSelf.storedName) && (!has(self.storedName) || self.storedName == oldSelf.storedName)").message("storedName cannot change")
+)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupSpec {
+    /// Name of the volume. Immutable.
+    #[schemars(length(min = 1, max = 253))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("volume cannot change"))]
+    pub volume: String,
+
+    /// Name of the BackupTarget. Defaults to `default`. Immutable.
+    #[serde(default = "default_name")]
+    #[schemars(length(min = 1, max = 63))]
+    #[x_kube(validation = Rule::new("self == oldSelf").message("backupTarget cannot change"))]
+    pub backup_target: String,
+
+    /// Name of the snapshot to back up. If empty, a new snapshot is taken. Immutable.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 63))]
+    pub snapshot: String,
+
+    /// Whether to read and upload every block again, instead of only the blocks that changed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub full: bool,
+
+    /// Labels to store with the backup.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(extend("maxProperties" = 32))]
+    pub labels: BTreeMap<String, String>,
+
+    /// What happens to the stored data when this object is deleted. Defaults to `Retain`.
+    #[serde(default)]
+    pub deletion_policy: DeletionPolicy,
+
+    /// Set by the backup controller: the name of a backup that it found in the store. No new backup is made for this
+    /// object. Immutable.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253))]
+    pub stored_name: String,
+}
+
+impl BackupSpec {
+    /// Returns a request for an incremental backup of a new snapshot.
+    pub fn new(volume: &str, backup_target: &str) -> Self {
+        Self { volume: volume.to_owned(), backup_target: backup_target.to_owned(), ..Self::default() }
+    }
+}
+
+impl Backup {
+    /// Returns the location of the backup in its store.
+    pub fn location(&self) -> BackupReference {
+        let backup = if self.spec.stored_name.is_empty() { self.name_any() } else { self.spec.stored_name.clone() };
+        BackupReference { backup_target: self.spec.backup_target.clone(), volume: self.spec.volume.clone(), backup }
+    }
+
+    /// Returns the state, which is `Pending` until the backup controller has written a status.
+    pub fn state(&self) -> BackupState {
+        self.status.as_ref().map_or(BackupState::Pending, |status| status.state)
+    }
+}
+
+spelled! {
+    /// What happens to stored data when its object is deleted.
+    enum DeletionPolicy {
+        /// The data stays in the store, and the next listing of the target creates an object for it again.
+        #[default]
+        Retain = "Retain",
+        /// The data is deleted from the store.
+        Delete = "Delete",
+    }
+}
+
+spelled! {
+    /// Lifecycle state of a backup or system backup.
+    enum BackupState {
+        /// The backup waits for its snapshot, its target or its turn.
+        #[default]
+        Pending = "pending",
+        /// Data is being uploaded. Failures are retried.
+        InProgress = "inProgress",
+        /// The backup is complete.
+        Completed = "completed",
+        /// The backup failed and is not retried.
+        Failed = "failed",
+        /// The backup was found in the store unfinished or unreadable, or is no longer in the store.
+        Unavailable = "unavailable",
+    }
+}
+
+/// Observed state of the backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupStatus {
+    /// Node whose agent uploads or uploaded the backup.
+    #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
+    pub owner_id: String,
+
+    /// Lifecycle state of the backup.
+    #[serde(default)]
+    pub state: BackupState,
+
+    /// Progress in percent.
+    #[serde(default)]
+    #[schemars(range(min = 0, max = 100))]
+    pub progress: u32,
+
+    /// URL of the backup, in the form that Longhorn uses.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub url: String,
+
+    /// Name of the Snapshot that is backed up.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub snapshot: String,
+
+    /// UUID of that snapshot.
+    #[serde(default, rename = "snapshotUUID", skip_serializing_if = "String::is_empty")]
+    pub snapshot_uuid: String,
+
+    /// Time of the data in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_created_at: Option<Time>,
+
+    /// Time at which the backup was completed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub completed_at: Option<Time>,
+
+    /// Size of the volume that the backup restores, in bytes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub volume_size: i64,
+
+    /// Uncompressed size of the blocks that the backup refers to, in bytes. Other backups may share these blocks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub size: i64,
+
+    /// Compressed bytes that this backup uploaded.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uploaded_bytes: i64,
+
+    /// Whether only the changes since an earlier backup were read.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub incremental: bool,
+
+    /// Name of the backing image that the backup depends on. Such a backup cannot be restored to a volume.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub backing_image: String,
+
+    /// Labels that are stored with the backup.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+
+    /// Conditions of the backup.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
+    pub conditions: Vec<Condition>,
+}
+
+/// The results of a volume's most recent backups, in any target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct LastBackup {
+    /// Name of the newest completed Backup.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// Time of the data in that backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Time>,
+    /// Error of a later backup that failed or is being retried. The next completed backup clears it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub error: String,
+}

@@ -1,0 +1,142 @@
+//! BackupTarget: a server or directory that holds a backup store in Longhorn's format.
+//!
+//! The backup controller lists the store periodically, and creates a BackupVolume, Backup or SystemBackup for
+//! everything that it finds. A listing never causes stored data to be deleted, and neither does deleting the target.
+
+use kube::{CustomResource, KubeSchema};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::Time;
+use crate::access::SECRET_NAME;
+use crate::condition::Condition;
+use crate::types::is_default;
+
+/// Name of the target that is used if no other is named.
+pub const DEFAULT: &str = "default";
+/// Label that names the target of a BackupVolume, Backup or SystemBackup.
+pub const LABEL_TARGET: &str = "addax.io/backup-target";
+/// Condition: whether the latest listing of the store succeeded.
+pub const CONDITION_AVAILABLE: &str = "Available";
+
+/// Location of the backup store, and settings for new backups.
+#[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
+#[kube(
+    group = "addax.io",
+    version = "v1alpha1",
+    kind = "BackupTarget",
+    plural = "backuptargets",
+    shortname = "axbt",
+    category = "addax",
+    namespaced,
+    status = "BackupTargetStatus",
+    derive = "PartialEq",
+    doc = "A server or directory that holds backups.",
+    validation = Rule::new("self.metadata.name.size() <= 63 && self.metadata.name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')").message("metadata.name must be at most 63 lower-case letters, digits and '-', beginning and ending with a letter or digit"),
+    printcolumn(name = "URL", type_ = "string", json_path = ".spec.url"),
+    printcolumn(name = "Available", type_ = "string", json_path = ".status.conditions[?(@.type=='Available')].status"),
+    printcolumn(name = "Last Sync", type_ = "date", json_path = ".status.lastSyncedAt"),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupTargetSpec {
+    /// URL of the store: `s3://bucket@region/path`, `azblob://container@core.windows.net/path`, `nfs://host:/export`, or
+    /// `vfs:///directory` for a directory that every agent shares.
+    #[schemars(length(min = 1, max = 1024))]
+    #[x_kube(validation = Rule::new("self.matches('^(s3|azblob|nfs|vfs)://')").message("url must begin with s3://, azblob://, nfs:// or vfs://"))]
+    pub url: String,
+
+    /// Name of the Secret with the credentials. The Secret has the same keys as in Longhorn, such as
+    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_ENDPOINTS`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253), extend("pattern" = SECRET_NAME))]
+    pub credential_secret: String,
+
+    /// Interval between listings of the store, in seconds. With 0, the store is listed only on request. Defaults to 300.
+    #[serde(default = "default_poll_interval")]
+    #[schemars(range(min = 0, max = 604800))]
+    pub poll_interval_seconds: u32,
+
+    /// Whether this cluster only lists and restores backups, and never creates, repairs or deletes them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub read_only: bool,
+
+    /// Compression of blocks. The first backup of a volume determines the method for all later ones. Defaults to `lz4`.
+    #[serde(default)]
+    pub compression: Compression,
+
+    /// Bandwidth limit of each backup, restore and verification, in MiB per second. 0 means no limit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(range(min = 0, max = 1000000))]
+    pub mib_per_second: u32,
+
+    /// Set this to a new value to list the store now. The value is copied to `status.lastSync` when the listing has
+    /// ended.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 64))]
+    pub sync: String,
+}
+
+fn default_poll_interval() -> u32 {
+    300
+}
+
+/// Returns the name of the default target.
+pub(crate) fn default_name() -> String {
+    DEFAULT.to_owned()
+}
+
+impl BackupTargetSpec {
+    /// Returns a spec with default values for all other fields.
+    pub fn new(url: &str) -> Self {
+        Self {
+            url: url.to_owned(),
+            credential_secret: String::new(),
+            poll_interval_seconds: default_poll_interval(),
+            read_only: false,
+            compression: Compression::default(),
+            mib_per_second: 0,
+            sync: String::new(),
+        }
+    }
+}
+
+spelled! {
+    /// Compression method of a volume's blocks.
+    enum Compression {
+        /// LZ4, which is fast.
+        #[default]
+        Lz4 = "lz4",
+        /// Gzip, which is smaller and much slower.
+        Gzip = "gzip",
+        /// No compression.
+        None = "none",
+    }
+}
+
+/// Observed state of the target.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, KubeSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupTargetStatus {
+    /// Node whose agent last listed the store.
+    #[serde(default, rename = "ownerID", skip_serializing_if = "String::is_empty")]
+    pub owner_id: String,
+
+    /// Value of `metadata.generation` at the start of the latest listing that has ended.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub observed_generation: i64,
+
+    /// Time at which the latest successful listing began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_synced_at: Option<Time>,
+
+    /// Latest value of `spec.sync` for which a listing has ended.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub last_sync: String,
+
+    /// Conditions of the target.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["type".to_string()]))]
+    pub conditions: Vec<Condition>,
+}

@@ -1,0 +1,139 @@
+//! Restoring a backup to a volume: `spec.fromBackup`, `spec.restore` and `status.restore` of a Volume.
+//!
+//! *Invariant.* No host is admitted while [`Volume::is_restoring`] is true, so a partly restored volume is never served.
+//! The backup controller sets `status.restore.incomplete` before it writes, and clears it only after the data is durable
+//! or the volume has been reverted to `status.restore.snapshot`.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::backup_target::default_name;
+use crate::types::is_default;
+use crate::{Time, Volume};
+
+/// Name of the attachment ticket of a restore.
+pub const TICKET: &str = "restore";
+/// Label of a snapshot to which an unfinished restore can be rolled back.
+pub const LABEL_RESTORE_POINT: &str = "addax.io/restore-point";
+
+/// The location of a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct BackupReference {
+    /// Name of the BackupTarget. Defaults to `default`.
+    #[serde(default = "default_name")]
+    #[schemars(length(min = 1, max = 63))]
+    pub backup_target: String,
+
+    /// Name of the volume in the store.
+    #[schemars(length(min = 1, max = 253))]
+    pub volume: String,
+
+    /// Name of the backup in the store. If empty, the newest backup is used.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schemars(length(max = 253))]
+    pub backup: String,
+}
+
+spelled! {
+    /// Mode of a standby volume.
+    enum Standby {
+        /// Apply each new backup. Hosts cannot connect.
+        #[default]
+        Follow = "follow",
+        /// Read the store, apply the newest backup, and then admit hosts.
+        Activate = "activate",
+        /// Admit hosts at the last backup that was applied completely, without reading the store.
+        ForceActivate = "forceActivate",
+    }
+}
+
+/// A one-time request to replace the contents of a detached volume with a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreRequest {
+    /// Unique ID of the request. Use a new ID for each request.
+    #[schemars(length(min = 1, max = 64))]
+    pub id: String,
+
+    /// Backup to restore.
+    pub from: BackupReference,
+
+    /// Time after which the restore is no longer started. It is required, so that applying an old manifest cannot
+    /// overwrite the volume.
+    pub not_after: Time,
+}
+
+spelled! {
+    /// Phase of a restore.
+    enum RestorePhase {
+        /// The restore is waiting or in progress. Failures are retried. Hosts cannot connect.
+        #[default]
+        Restoring = "restoring",
+        /// The standby volume waits for the next backup. Hosts cannot connect.
+        Standby = "standby",
+        /// The volume has the contents of `restoredBackup`, and hosts can connect.
+        Restored = "restored",
+        /// The restore failed, was rejected or was cancelled. A volume that was to be restored in place has its
+        /// earlier contents. A new volume stays unusable.
+        Failed = "failed",
+    }
+}
+
+/// Status of the current or most recent restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RestoreStatus {
+    /// ID of the request in `spec.restore`. Empty for the restore that `spec.fromBackup` requests.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub id: String,
+
+    /// Phase of the restore.
+    #[serde(default)]
+    pub phase: RestorePhase,
+
+    /// Whether the restore that `spec.fromBackup` requests has ended successfully. This never becomes false again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub initialized: bool,
+
+    /// Whether the volume may hold a mixture of old and new data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub incomplete: bool,
+
+    /// Name in the store of the backup that is being applied.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub backup: String,
+
+    /// Progress of that backup in percent.
+    #[serde(default)]
+    pub progress: u32,
+
+    /// Compressed bytes that were downloaded for that backup.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub downloaded_bytes: i64,
+
+    /// Name in the store of the last backup that was applied completely.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub restored_backup: String,
+
+    /// Time of the data in that backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at: Option<Time>,
+
+    /// Name of the snapshot that holds the volume's last complete contents.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub snapshot: String,
+
+    /// Reason why the restore is delayed or failed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub error: String,
+}
+
+impl Volume {
+    /// Whether hosts must be denied, because the volume is a standby volume or a restore has not completed.
+    pub fn is_restoring(&self) -> bool {
+        let status = self.status.as_ref().and_then(|status| status.restore.as_ref());
+        let awaits_data = self.spec.from_backup.is_some() && !status.is_some_and(|status| status.initialized);
+        awaits_data || status.is_some_and(|status| status.incomplete || status.phase == RestorePhase::Restoring)
+    }
+}
