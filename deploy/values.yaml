@@ -12,6 +12,7 @@ settings: {}
 log: { filter: info, format: text, otlpEndpoint: "" }
 ports: { agent: 7450, data: 4420, nodeHealth: 7451 }
 hosts: []
+backupTarget: { url: "", credentialSecret: "" }
 
 nodes:
   selector: { kubernetes.io/os: linux }
@@ -39,6 +40,9 @@ agent:
 
 manager:
   resources: { requests: { cpu: 50m, memory: 128Mi } }
+
+clusterController:
+  resources: { requests: { cpu: 20m, memory: 128Mi } }
 
 csi:
   controllerReplicas: 2

@@ -88,6 +88,25 @@ securityContext:
   expression: "['labels', 'ownerReferences'].all(field, object.metadata[?field] == oldObject.metadata[?field])"
 {{- end }}
 
+{{/* Admission rules for the accounts that create PersistentVolumes. */}}
+{{- define "addax.persistentVolumeRules" -}}
+# A hostPath volume would give a pod the file system of its node.
+- message: this account may write only the PersistentVolumes of csi.addax.io
+  expression: >-
+    variables.resource != '/persistentvolumes' ||
+    [object, oldObject].all(version, version == null || version.spec.?csi.?driver.orValue('') == 'csi.addax.io')
+# A kubelet may read every Secret that a PersistentVolume of one of its pods refers to.
+- message: >-
+    a PersistentVolume may refer only to Secrets in the namespace of its claim; add other namespaces to the chart's
+    csi.secretNamespaces
+  expression: >-
+    variables.resource != '/persistentvolumes' || object == null || !has(object.spec.csi) ||
+    object.spec.csi.all(field, !field.endsWith('SecretRef') ||
+      object.spec.csi[field]['namespace'] in {{ toJson .Values.csi.secretNamespaces }} ||
+      object.spec.csi[field]['namespace'] == object.spec.?claimRef[?'namespace'].orValue('') ||
+      oldObject != null && object.spec.csi[?field] == oldObject.spec.csi[?field] && object.spec.?claimRef == oldObject.spec.?claimRef)
+{{- end }}
+
 {{/* Returns "true" or an empty string. Takes the root context, a true/false/auto value, and the API that `auto` checks for. */}}
 {{- define "addax.chosen" -}}
 {{- $choice := toString (index . 1) -}}

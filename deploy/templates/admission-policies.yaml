@@ -9,7 +9,7 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes, recurringjobs] }
       - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
       - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
@@ -42,6 +42,9 @@ spec:
     # Every agent would run the binary as root.
     - message: a node may not change the spec of an EngineImage
       expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
+    # A shorter retention would make the backup controller delete backups.
+    - message: a node may not change the spec of a RecurringJob
+      expression: variables.resource != 'addax.io/recurringjobs' || oldObject != null && object.spec == oldObject.spec
     # RBAC allows the remaining three only if the node-down settings are enabled.
     - message: a node may delete only pods that have a persistent volume and that a StatefulSet or ReplicaSet recreates
       expression: >-
@@ -66,6 +69,8 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
+      - { apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [namespaces, persistentvolumeclaims, persistentvolumes] }
+      - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: [CREATE], resources: [storageclasses] }
       - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -87,6 +92,21 @@ spec:
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
           ['command', 'args', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
             !(field in container))))
+    {{- include "addax.persistentVolumeRules" . | nindent 4 }}
+    # Otherwise, the claim could be provisioned from the data of another claim.
+    - message: the cluster controller may create only claims that name their PersistentVolume and have no data source
+      expression: >-
+        variables.resource != '/persistentvolumeclaims' ||
+        object.spec.?volumeName.orValue('') != '' && !has(object.spec.dataSource) && !has(object.spec.dataSourceRef)
+    # Labels select the Pod Security level and the network policies of a namespace.
+    - message: the cluster controller may create only namespaces without labels and annotations
+      expression: >-
+        variables.resource != '/namespaces' || !has(object.metadata.annotations) &&
+        object.metadata.?labels.orValue({}).all(label, label == 'kubernetes.io/metadata.name')
+    - message: the cluster controller may create only StorageClasses of csi.addax.io that are not the default
+      expression: >-
+        variables.resource != 'storage.k8s.io/storageclasses' || object.provisioner == 'csi.addax.io' &&
+        object.metadata.?annotations.orValue({}).all(name, !name.endsWith('/is-default-class'))
     # A redirected webhook would see and change objects of the whole cluster.
     - message: the cluster controller may change only the caBundle of a webhook configuration
       expression: >-
@@ -126,19 +146,7 @@ spec:
     {{- include "addax.policyVariables" . | nindent 4 }}
     - { name: specs, expression: "[object, oldObject].filter(version, version != null).map(version, version.spec)" }
   validations:
-    # A hostPath volume would give a pod the file system of its node.
-    - message: the CSI controller may write only the PersistentVolumes of csi.addax.io
-      expression: variables.resource != '/persistentvolumes' || variables.specs.all(spec, spec.?csi.?driver.orValue('') == 'csi.addax.io')
-    # A kubelet may read every Secret that a PersistentVolume of one of its pods refers to.
-    - message: >-
-        a PersistentVolume may refer only to Secrets in the namespace of its claim; add other namespaces to the chart's
-        csi.secretNamespaces
-      expression: >-
-        variables.resource != '/persistentvolumes' || object == null || !has(object.spec.csi) ||
-        object.spec.csi.all(field, !field.endsWith('SecretRef') ||
-          object.spec.csi[field]['namespace'] in {{ toJson .Values.csi.secretNamespaces }} ||
-          object.spec.csi[field]['namespace'] == object.spec.?claimRef[?'namespace'].orValue('') ||
-          oldObject != null && object.spec.csi[?field] == oldObject.spec.csi[?field] && object.spec.?claimRef == oldObject.spec.?claimRef)
+    {{- include "addax.persistentVolumeRules" . | nindent 4 }}
     - message: the CSI controller may change only the annotations and finalizers of a claim or a VolumeSnapshot
       expression: >-
         !(variables.resource in ['/persistentvolumeclaims', 'snapshot.storage.k8s.io/volumesnapshots']) ||

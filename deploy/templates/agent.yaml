@@ -10,8 +10,8 @@ rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
-  # It formats a path or runs a binary only if the API declares it.
-  - { apiGroups: [addax.io], resources: [engineimages, nodes], verbs: [get] }
+  # It formats a path, runs a binary or opens a backup store only if the API declares it.
+  - { apiGroups: [addax.io], resources: [backuptargets, engineimages, nodes], verbs: [get] }
   {{- include "addax.readCA" . | nindent 2 }}
 ---
 apiVersion: apps/v1

@@ -14,6 +14,13 @@ rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
+  # The backup controller.
+  {{- $backups := list "backups" "backuptargets" "backupvolumes" "systembackups" "systemrestores" }}
+  - { apiGroups: [addax.io], resources: {{ append $backups "snapshots" | toJson }}, verbs: [list, watch, create, patch, delete] }
+  - { apiGroups: [addax.io], resources: [{{ append $backups "volumes" | join "/status, " }}/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [recurringjobs, settings, volumeattachments, volumes], verbs: [list, watch, create, patch] }
+  - { apiGroups: [addax.io], resources: [engines, instancemanagers, nodes, replicas], verbs: [list, watch] }
+  - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 ---
 {{ include "addax.clusterBinding" "addax-cluster-controller" }}
 ---
@@ -23,6 +30,10 @@ metadata: { name: addax-cluster-controller }
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  # A system backup reads these kinds, and a system restore creates them. Neither can change an existing object.
+  - { apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, create] }
+  - { apiGroups: [""], resources: [namespaces, persistentvolumeclaims], verbs: [get, create] }
+  - { apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get, list, create] }
   # It sets the caBundle of these three objects.
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
@@ -59,7 +70,7 @@ spec:
           env: {{- include "addax.env" . | nindent 12 }}
           ports: [{ name: credentials, containerPort: 7452 }, { name: webhook, containerPort: 9443 }]
           {{- include "addax.restricted" . | nindent 10 }}
-          resources: {{ toJson .Values.csi.resources }}
+          resources: {{ toJson .Values.clusterController.resources }}
           readinessProbe: { tcpSocket: { port: webhook } }
 ---
 {{ .Files.Get "webhooks.yaml" }}

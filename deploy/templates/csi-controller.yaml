@@ -20,7 +20,8 @@ rules:
   - { apiGroups: [addax.io], resources: [snapshots, volumes], verbs: [get, list, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [get, list, patch] }
   - { apiGroups: [addax.io], resources: [nodes], verbs: [get, list] }
-  - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
+  - { apiGroups: [addax.io], resources: [backups], verbs: [get, list, watch, create, patch, delete] }
+  - { apiGroups: [addax.io], resources: [backuptargets, engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
   {{- if $metadata }}
   - { apiGroups: [addax.io], resources: [instancemanagers, replicas], verbs: [get] }

@@ -32,6 +32,9 @@ kind: NetworkPolicy
 metadata: {{- include "addax.metadata" "addax-cluster-controller" | nindent 2 }}
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
+  policyTypes: [Ingress, Egress]
+  # The backup controller runs its jobs on the agents.
+  egress: [{ ports: [{ port: {{ $.Values.ports.agent }} }] }]
   # No selector can match the API server or the pods on the host network.
   ingress: [{ ports: [{ port: credentials }, { port: webhook }] }]
 {{- end }}

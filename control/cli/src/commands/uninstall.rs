@@ -4,11 +4,14 @@
 //! delete; the CRDs, so that no object is recreated; objects that still have the Addax finalizer; and
 //! PodDisruptionBudgets. The managers, the agents and the namespace are left to the installer.
 //!
+//! *Backups.* Nothing in a backup target is deleted: every backup gets the deletion policy `Retain` first.
+//!
 //! *Failures.* The command needs no running manager and can be repeated after an interruption. Data that is not deleted
 //! in time stays on its disk and is listed in the output.
 
 use std::time::Duration;
 
+use addax_api::backup::{self, DeletionPolicy};
 use addax_api::kubernetes::WEBHOOK;
 use addax_api::{FINALIZER, GROUP, LABEL_NODE, NAMESPACE};
 use anyhow::{Result, ensure};
@@ -26,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, clap::Args)]
 pub struct UninstallArgs {
-    /// Confirm that all volumes and snapshots will be lost. Without this flag, nothing is deleted.
+    /// Confirm that all volumes and snapshots will be lost. Backups are kept. Without this flag, nothing is deleted.
     #[arg(long)]
     delete_all_data: bool,
     /// Uninstall even if volumes are attached. Their hosts lose access.
@@ -81,7 +84,17 @@ pub async fn run(client: &Client, args: &UninstallArgs, format: Format, quiet: b
         delete(client, format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations/{WEBHOOK}")).await?;
     }
     let bar = progress(quiet, "deleting volumes".to_owned());
-    for (api, object) in objects(client, &["recurringjobs", "supportbundles", "volumes"]).await? {
+    for (api, object) in objects(client, &["recurringjobs", "supportbundles", "systemrestores", "volumes"]).await? {
+        ignore_not_found(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
+    }
+    for (api, object) in objects(client, &["backups", "systembackups"]).await? {
+        if object.data["spec"]["deletionPolicy"] == DeletionPolicy::Delete.as_str() {
+            let retain = Patch::Merge(json!({"spec": {"deletionPolicy": DeletionPolicy::Retain}}));
+            ignore_not_found(api.patch(&object.name_any(), &PatchParams::default(), &retain).await)?;
+        }
+    }
+    // Without a target, no listing creates the objects of the backups again.
+    for (api, object) in objects(client, &["backuptargets"]).await? {
         ignore_not_found(api.delete(&object.name_any(), &DeleteParams::default()).await)?;
     }
     for (api, object) in objects(client, &["volumeattachments"]).await? {
@@ -134,8 +147,11 @@ async fn sweep(client: &Client) -> Result<Option<String>> {
         }
         for (api, mut object) in objects(client, &[plural]).await? {
             let name = object.name_any();
-            let Some(place) = object.finalizers().iter().position(|finalizer| finalizer == FINALIZER) else { continue };
-            object.finalizers_mut().remove(place);
+            let count = object.finalizers().len();
+            object.finalizers_mut().retain(|finalizer| finalizer != FINALIZER && finalizer != backup::FINALIZER);
+            if object.finalizers().len() == count {
+                continue;
+            }
             let patch = Patch::Merge(json!({"metadata": {"finalizers": object.finalizers()}}));
             match api.delete(&name, &DeleteParams::default()).await {
                 // The embedded API server's admission checks cannot be removed, and they protect an image in use. An

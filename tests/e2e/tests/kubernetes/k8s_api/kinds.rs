@@ -110,6 +110,28 @@ pub fn ours() -> Vec<Step> {
     ]
 }
 
+/// The kinds that describe backups.
+pub fn backups() -> Vec<Step> {
+    let target = |name: &str, url: &str| create("BackupTarget", "backuptargets", name, json!({"url": url}));
+    let backup = |name: &str| create("Backup", "backups", name, json!({"volume": "v1"}));
+    let stored = json!({"backupTarget": "default", "volume": "v1"});
+    let restore = |spec: Value| create("SystemRestore", "systemrestores", "r1", spec);
+    vec![
+        Step::good("backup target", target("default", "s3://bucket@region/")),
+        Step::bad("backup target with an unknown scheme", target("other", "ftp://host/")),
+        Step::good("backup", backup("b1")),
+        Step::bad("backup with a dot in its name", backup("b.2")),
+        Step::bad("backup moved to another volume", change("backups", "b1", json!({"volume": "v2"}))),
+        Step::bad("backup given a stored name", change("backups", "b1", json!({"storedName": "other"}))),
+        Step::good("backup with a new policy", change("backups", "b1", json!({"deletionPolicy": "Delete"}))),
+        Step::good("backup volume", create("BackupVolume", "backupvolumes", "v1", stored)),
+        Step::good("system backup", create("SystemBackup", "systembackups", "s1", json!({}))),
+        Step::bad("system backup moved", change("systembackups", "s1", json!({"backupTarget": "other"}))),
+        Step::bad("system restore without a source", restore(json!({}))),
+        Step::good("system restore", restore(json!({"systemBackup": "s1"}))),
+    ]
+}
+
 /// Built-in kinds.
 pub fn built_in() -> Vec<Step> {
     let named = |name: &str, rest: Value| {

@@ -31,6 +31,7 @@ async fn the_embedded_api_server_answers_as_the_real_one_does() {
         volumes::changes(),
         volumes::records(),
         kinds::ours(),
+        kinds::backups(),
         kinds::built_in(),
         kinds::reads(),
         apply::steps(),

@@ -11,3 +11,4 @@ csi: { snapshotMetadata: { tlsSecret: metadata, caCert: pem }, snapshots: true, 
 storageClass: { isDefault: true, reclaimPolicy: Retain, parameters: { numberOfReplicas: 2, checksums: true } }
 networkPolicy: { metricsFrom: [], extraEgress: [{ ports: [{ port: 4317 }] }] }
 monitoring: { serviceMonitor: true, alerts: true, dashboard: true, tlsSecret: metrics, labels: { release: prometheus } }
+backupTarget: { url: "s3://backups@us-east-1/", credentialSecret: s3 }

@@ -1,0 +1,8 @@
+{{- with .Values.backupTarget }}
+{{- if .url -}}
+apiVersion: addax.io/v1alpha1
+kind: BackupTarget
+metadata: {{- include "addax.metadata" "default" | nindent 2 }}
+spec: {{ toJson . }}
+{{- end }}
+{{- end }}
