@@ -16,13 +16,16 @@
 //!
 //! *Failures.* A run fails on a volume if it does not start within the job's deadline or does not finish within
 //! [`RUN_SECONDS`]. The next volume then proceeds.
+//!
+//! *Backups.* The backup controller executes the tasks `backup` and `system-backup` with the same selection and
+//! concurrency rules. A backup can take hours, so a volume waits for its turn without a deadline.
 
 mod job;
 pub(crate) mod retention;
 pub mod schedule;
 
 use addax_api::recurring_job::{
-    DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob,
+    DEFAULT_GROUP, JobPhase, JobRun, LABEL_ENABLED, LABEL_GROUP_PREFIX, LABEL_JOB_PREFIX, RecurringJob, Task,
 };
 use addax_api::volume::VolumeState;
 use addax_api::{ResourceExt, Volume};
@@ -33,12 +36,18 @@ use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
 
 pub use job::plan;
+pub use retention::exceeds;
 
+/// Maximum number of jobs tracked in a volume's status.
+const JOBS_MAX: usize = 64;
 /// How long a run may take on one volume, in seconds.
 pub(crate) const RUN_SECONDS: i64 = 300;
 
 /// Whether the job selects the volume.
 pub fn is_for(job: &RecurringJob, volume: &Volume) -> bool {
+    if job.spec.task == Task::SystemBackup {
+        return false;
+    }
     let named = |label: &str| label.starts_with(LABEL_JOB_PREFIX) || label.starts_with(LABEL_GROUP_PREFIX);
     let enabled = |prefix: &str, name: &str| {
         volume.labels().get(&format!("{prefix}{name}")).is_some_and(|value| value == LABEL_ENABLED)
@@ -56,7 +65,7 @@ pub fn run_of<'a>(job: &RecurringJob, volume: &'a Volume) -> Option<&'a JobRun> 
 }
 
 /// Whether the job's latest run is pending or running on the volume, ignoring the deadline.
-pub(crate) fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
+pub fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
     let Some(status) = job.status.as_ref().filter(|status| status.run > 0) else { return false };
     match run_of(job, volume) {
         Some(run) if run.phase == JobPhase::Running => true,
@@ -67,13 +76,22 @@ pub(crate) fn is_open(job: &RecurringJob, volume: &Volume) -> bool {
             // A volume that was created after the run started does not take part.
             let there = begun.is_some_and(|begun| made.is_none_or(|made| made <= begun));
             let deleting = volume.status.as_ref().is_some_and(|status| status.state == VolumeState::Deleting);
-            there && !deleting && !volume.is_deleting() && is_for(job, volume)
+            there
+                && !deleting
+                && !volume.is_deleting()
+                && !volume.is_restoring()
+                && is_for(job, volume)
+                && can_record(job, volume)
         }
     }
 }
 
-/// The deadline for starting the latest run on a volume.
-pub(crate) fn start_deadline(job: &RecurringJob) -> Option<Timestamp> {
+/// The deadline for starting the latest run on a volume. The task `backup` has none, because otherwise slow backups
+/// would starve the same volumes in every run.
+pub fn start_deadline(job: &RecurringJob) -> Option<Timestamp> {
+    if job.spec.task == Task::Backup {
+        return None;
+    }
     let begun = job.status.as_ref()?.last_start_time.as_ref()?.0;
     Some(patch::after(begun, job.spec.starting_deadline_seconds))
 }
@@ -81,14 +99,29 @@ pub(crate) fn start_deadline(job: &RecurringJob) -> Option<Timestamp> {
 /// Whether the volume has not finished the latest run.
 pub fn is_busy(job: &RecurringJob, volume: &Volume, now: Timestamp) -> bool {
     let running = run_of(job, volume).is_some_and(|run| run.phase == JobPhase::Running);
-    running || (is_open(job, volume) && start_deadline(job).is_some_and(|until| now <= until))
+    running || (is_open(job, volume) && start_deadline(job).is_none_or(|until| now <= until))
+}
+
+/// The unfinished volumes whose turn it is. `volumes` must be ordered by name.
+pub fn in_turn<'a>(
+    volumes: impl Iterator<Item = &'a Volume>,
+    job: &RecurringJob,
+    now: Timestamp,
+) -> impl Iterator<Item = &'a Volume> {
+    volumes.filter(move |volume| is_busy(job, volume, now)).take(job.spec.concurrency as usize)
 }
 
 /// Whether it is the volume's turn.
 pub(crate) fn may_begin(observed: &Observed, job: &RecurringJob, volume: &str, now: Timestamp) -> bool {
     let before = observed.volumes.iter().take_while(|other| other.name_any() != volume);
-    let busy = before.filter(|other| is_busy(job, other, now));
-    busy.take(job.spec.concurrency as usize).count() < job.spec.concurrency as usize
+    in_turn(before, job, now).count() < job.spec.concurrency as usize
+}
+
+/// Whether the volume's status has room for a run of the job. A run that cannot be recorded would start again in every
+/// reconcile.
+pub(crate) fn can_record(job: &RecurringJob, volume: &Volume) -> bool {
+    let runs = volume.status.as_ref().map(|status| &status.recurring_jobs);
+    runs.is_none_or(|runs| runs.len() < JOBS_MAX || runs.contains_key(&job.name_any()))
 }
 
 /// The objects affected by a change to a volume: jobs that wait for it to finish, and the volumes that may start next.

@@ -2,11 +2,13 @@
 //!
 //! *Invariants.* A job's retention policy always keeps the newest usable snapshot regardless of its age, so a job that
 //! has been failing for a long time does not delete it. The cleanup task makes no such exception for the snapshots of
-//! deleted jobs. A snapshot that backs other volumes, or that is the target of a revert, is neither deleted nor
-//! counted.
+//! deleted jobs. A snapshot is neither deleted nor counted if it backs other volumes, is the target of a revert or the
+//! restore point of an unfinished restore, or is the base of the next incremental backup.
 
+use addax_api::backup::LABEL_SNAPSHOT_FOR;
 use addax_api::recurring_job::{LABEL_TAKEN_BY, RecurringJob, Task};
-use addax_api::{ResourceExt, Snapshot, SnapshotStatus};
+use addax_api::restore::LABEL_RESTORE_POINT;
+use addax_api::{ResourceExt, Snapshot, SnapshotStatus, Volume};
 use jiff::{SignedDuration, Timestamp};
 
 use crate::model::observed::{Observed, Tabled};
@@ -35,7 +37,7 @@ pub(crate) fn expired<'a>(
         Task::SnapshotDelete => {
             beyond(observed, volume, job, there.filter(|snapshot| is_taken(snapshot)).collect(), room_for, now)
         }
-        Task::FilesystemTrim => Vec::new(),
+        Task::FilesystemTrim | Task::Backup | Task::SystemBackup => Vec::new(),
         Task::SnapshotCleanup => {
             let orphaned =
                 |snapshot: &Snapshot| taken_by(snapshot).is_some_and(|job| observed.recurring_jobs.get(job).is_none());
@@ -58,17 +60,20 @@ fn beyond<'a>(
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(version(snapshot)));
     let (usable, mut gone): (Vec<&Snapshot>, Vec<&Snapshot>) =
         snapshots.into_iter().partition(|snapshot| is_usable(snapshot));
-    let spec = &job.spec;
-    let most = if spec.retain == 0 { usize::MAX } else { (spec.retain as usize).saturating_sub(room_for).max(1) };
-    let oldest = (spec.retain_seconds > 0).then(|| SignedDuration::from_secs(spec.retain_seconds));
-    let too_old = |snapshot: &Snapshot| {
+    let is_surplus = |(place, snapshot): &(usize, &Snapshot)| {
         let taken = snapshot.status.as_ref().and_then(|status| status.created_at.as_ref());
-        oldest.is_some_and(|oldest| taken.is_some_and(|taken| now.duration_since(taken.0) > oldest))
+        *place > 0 && exceeds(job, place + room_for, taken.map(|taken| taken.0), now)
     };
-    let surplus = usable.into_iter().enumerate().skip(1);
-    gone.extend(surplus.filter(|(place, snapshot)| *place >= most || too_old(snapshot)).map(|(_, snapshot)| snapshot));
+    gone.extend(usable.into_iter().enumerate().filter(is_surplus).map(|(_, snapshot)| snapshot));
     gone.sort_by_key(|snapshot| version(snapshot));
     gone
+}
+
+/// Whether the job's retention policy deletes a snapshot or backup that has `newer` usable successors.
+pub fn exceeds(job: &RecurringJob, newer: usize, taken: Option<Timestamp>, now: Timestamp) -> bool {
+    let (count, age) = (job.spec.retain as usize, SignedDuration::from_secs(job.spec.retain_seconds));
+    let is_too_old = age.is_positive() && taken.is_some_and(|taken| now.duration_since(taken) > age);
+    newer > 0 && ((count > 0 && newer >= count) || is_too_old)
 }
 
 pub(crate) fn taken_by(snapshot: &Snapshot) -> Option<&str> {
@@ -88,10 +93,12 @@ fn version(snapshot: &Snapshot) -> u64 {
     snapshot.status.as_ref().map_or(0, |status| status.tree_version)
 }
 
-/// Whether a clone or a revert depends on the snapshot.
+/// Whether a clone, a revert, a restore or the next incremental backup depends on the snapshot.
 fn is_needed(observed: &Observed, volume: &str, snapshot: &Snapshot) -> bool {
     let uuid = snapshot.status.as_ref().map(|status| status.uuid.as_str()).filter(|uuid| !uuid.is_empty());
     let Some(uuid) = uuid else { return false };
-    let reverting = observed.volumes.get(volume).is_some_and(|volume| is_reverting_to(volume, uuid));
-    reverting || !source::clones(observed, uuid).is_empty()
+    let is_restore_point = snapshot.labels().contains_key(LABEL_RESTORE_POINT);
+    let is_target = |volume: &Volume| is_reverting_to(volume, uuid) || (is_restore_point && volume.is_restoring());
+    let is_base = snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR) && is_usable(snapshot);
+    is_base || observed.volumes.get(volume).is_some_and(is_target) || !source::clones(observed, uuid).is_empty()
 }

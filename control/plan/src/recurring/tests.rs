@@ -362,3 +362,19 @@ fn a_volume_that_is_being_created_is_skipped_and_one_at_its_limit_gives_up_its_o
     assert!(status.recurring_jobs["job"].message.contains("2 are allowed"), "{:?}", status.recurring_jobs);
     assert!(managers.truth.snapshots.get(&desired.name_any()).is_none(), "the wish is taken back");
 }
+
+#[test]
+fn retention_keeps_backup_bases_and_the_restore_point_of_a_restoring_volume() {
+    let with_label = |name: &str, version, label: &str| {
+        snapshot(name, "v").labels([(label.to_owned(), "x".to_owned())].into()).taken(version, &["r"])
+    };
+    let seen = observed()
+        .with(volume("v"))
+        .with(recurring_job("all", Task::SnapshotDelete, "@daily").change(|spec| spec.retain = 1))
+        .with(with_label("base", 1, addax_api::backup::LABEL_SNAPSHOT_FOR))
+        .with(with_label("point", 2, addax_api::restore::LABEL_RESTORE_POINT))
+        .with(by("newest", 3, None));
+    assert_eq!(expired(&seen, "all", 0, 9), ["point"]);
+    let restoring = seen.with(volume("v").change(|spec| spec.from_backup = Some(Default::default())));
+    assert_eq!(expired(&restoring, "all", 0, 9), [""; 0]);
+}

@@ -11,11 +11,9 @@ use crate::model::action::{Action, Object, Severity};
 use crate::model::hash::suffix;
 use crate::model::observed::Tabled;
 use crate::model::patch;
-use crate::recurring::{RUN_SECONDS, is_open, may_begin, retention, run_of, start_deadline};
+use crate::recurring::{RUN_SECONDS, can_record, is_open, may_begin, retention, run_of, start_deadline};
 use crate::volume::Pass;
 
-/// Maximum number of jobs tracked in a volume's status.
-const JOBS_MAX: usize = 64;
 /// Maximum number of snapshots deleted in one reconcile.
 const DELETIONS_PER_RECONCILE: usize = 16;
 
@@ -28,11 +26,9 @@ pub(crate) fn step(pass: &mut Pass<'_>) {
     if pass.old.status.as_ref().is_some_and(|status| !status.recurring_jobs.is_empty()) {
         pass.status().recurring_jobs.retain(|name, _| jobs.get(name).is_some());
     }
-    for job in jobs.iter() {
+    for job in jobs.iter().filter(|job| !job.spec.task.is_backup()) {
         let name = job.name_any();
-        let runs = pass.new.status.as_ref().map(|status| &status.recurring_jobs);
-        // A run that cannot be recorded would start again in every reconcile.
-        if runs.is_some_and(|runs| runs.len() >= JOBS_MAX && !runs.contains_key(&name)) {
+        if !can_record(job, &pass.new) {
             continue;
         }
         let mut run = match run_of(job, pass.old) {
