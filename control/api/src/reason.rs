@@ -146,6 +146,8 @@ reasons! {
         LimitReached,
         /// A disk has too little unreserved space for the snapshot.
         NoSpace,
+        /// The volume is a standby volume, or is being restored from a backup.
+        Restoring,
         /// The volume's data plane cannot create snapshots.
         NotSupported,
         /// The last attempt failed and will be retried.

@@ -102,7 +102,7 @@ pub const CONDITION_RECOVERY_HOLD: &str = "RecoveryHold";
     validation = Rule::new("self.dataLocality != 'strict-local' || self.numberOfReplicas == 1").message("dataLocality strict-local needs numberOfReplicas: 1"),
     validation = Rule::new("has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source.snapshot == oldSelf.source.snapshot && has(self.source.full) == has(oldSelf.source.full))").message("source cannot change after the volume is created"),
     validation = Rule::new("has(self.fromBackup) == has(oldSelf.fromBackup) && (!has(self.fromBackup) || self.fromBackup == oldSelf.fromBackup)").message("fromBackup cannot be added, changed or removed; use restore to restore an existing volume"),
-    validation = Rule::new("!has(self.fromBackup) || !has(self.source)").message("fromBackup and source cannot both be set"),
+    validation = Rule::new("!has(self.fromBackup) || !has(self.source) || has(self.adoption)").message("fromBackup and source cannot both be set"),
     validation = Rule::new("!has(self.standby) || has(self.fromBackup)").message("standby requires fromBackup"),
     validation = Rule::new("has(self.standby) == has(oldSelf.standby)").message("standby cannot be added or removed; set it to activate to use the volume"),
     validation = Rule::new("has(self.adoption) == has(oldSelf.adoption) && (!has(self.adoption) || self.adoption == oldSelf.adoption)").message("adoption cannot be added, changed or removed")

@@ -3,7 +3,7 @@
 //! *Rules.* A volume stays on its node as long as any ticket requests that node. A new node is chosen only when the
 //! volume is detached: the ticket with the highest priority wins, and the smallest name breaks ties. A volume therefore
 //! never moves under a workload: the old ticket is removed, the volume is fully detached, and then the next ticket
-//! wins.
+//! wins. The tickets of hosts are ignored until a restore from a backup is complete.
 //!
 //! *Invariant.* The choice is written to `Volume.spec.nodeID` with the volume's resourceVersion as a precondition.
 //!
@@ -19,7 +19,7 @@ use jiff::Timestamp;
 use crate::model::action::Action;
 use crate::model::observed::{Observed, Tabled};
 use crate::model::patch;
-use crate::model::predicates::{attachment_obstacle, held};
+use crate::model::predicates::{attachment_obstacle, held, is_eligible, restore_obstacle};
 
 /// Plans the actions for a VolumeAttachment.
 pub fn plan(observed: &Observed, name: &str, now: Timestamp) -> Vec<Action> {
@@ -50,15 +50,16 @@ fn desired_node<'a>(
     now: Timestamp,
 ) -> &'a str {
     let current = volume.spec.node_id.as_str();
+    let tickets = || attachment.spec.tickets.iter().filter(|(_, ticket)| is_eligible(volume, ticket));
     if !current.is_empty() {
-        let wanted = attachment.spec.tickets.values().any(|ticket| ticket.node_id == current);
+        let wanted = tickets().any(|(_, ticket)| ticket.node_id == current);
         return if wanted { current } else { "" };
     }
     if !can_attach(observed, volume) {
         return "";
     }
     let able = |node: &str| observed.nodes.get(node).is_some() && observed.is_alive(node, now);
-    let known = attachment.spec.tickets.iter().filter(|(_, ticket)| able(&ticket.node_id));
+    let known = tickets().filter(|(_, ticket)| able(&ticket.node_id));
     // The smallest name wins among equal priorities. Because this takes the maximum, names are compared in reverse.
     let winner = known.max_by(|(a_id, a), (b_id, b)| {
         let by_priority = a.type_.priority().cmp(&b.type_.priority());
@@ -111,6 +112,9 @@ fn ticket_status(
     let refused = |message: String| TicketStatus { satisfied: false, message };
     let wanted = ticket.node_id.as_str();
     let name = volume.name_any();
+    if let Some(why) = restore_obstacle(volume).filter(|_| ticket.type_.is_for_hosts()) {
+        return refused(why);
+    }
     if observed.nodes.get(wanted).is_none() {
         return refused(format!("there is no node {wanted}; to withdraw the request, {}", release(&name, id, ticket)));
     }
@@ -147,6 +151,7 @@ fn ticket_status(
 mod tests {
     use super::*;
     use crate::testing::builders::{at, attachment, engine, node, observed, volume};
+    use addax_api::restore::{RestorePhase, RestoreStatus};
     use addax_api::volume_attachment::TicketType;
     use proptest::prelude::*;
 
@@ -184,6 +189,29 @@ mod tests {
             ))),
             ""
         );
+    }
+
+    #[test]
+    fn hosts_wait_until_a_restore_is_complete() {
+        let restored = || detached().change(|spec| spec.from_backup = Some(Default::default()));
+        let host = || attachment("v").ticket("a", TicketType::Api, "n1");
+        let mut seen = seen().with(restored()).with(host());
+        assert_eq!(chosen(&seen), "");
+        assert!(message(&seen, "a").starts_with("the volume is being restored from a backup"));
+        assert_eq!(chosen(&seen.clone().with(restored().attached_to("n1"))), "");
+        assert_eq!(chosen(&seen.clone().with(host().ticket("restore", TicketType::Restore, "n2"))), "n2");
+        for (incomplete, node) in [(true, ""), (false, "n1")] {
+            let phase = RestorePhase::Restored;
+            let status = RestoreStatus { phase, initialized: true, incomplete, ..RestoreStatus::default() };
+            seen.edit::<Volume>("v", |volume| volume.status.get_or_insert_default().restore = Some(status.into()));
+            assert_eq!(chosen(&seen), node);
+        }
+    }
+
+    #[test]
+    fn a_restore_does_not_delay_the_deletion_of_its_volume() {
+        let seen = seen().with(attachment("v").ticket("restore", TicketType::Restore, "n1"));
+        assert_eq!(chosen(&seen.with(detached().attached_to("n1").deleting())), "");
     }
 
     #[test]

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{DESCRIPTION_BYTES_MAX, SnapshotDescription, VolumeDescription};
 use addax_api::recovery::RecordSummary;
+use addax_api::restore::BackupReference;
 use addax_api::{
-    InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time,
+    InstanceState, LABEL_VOLUME, NAMESPACE, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus, Time, Volume,
     VolumeSpec, name,
 };
 use jiff::Timestamp;
@@ -38,7 +39,8 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     description.former_lineages.extend(ended.map(|record| record.lineage.clone()));
     description.former_lineages.remove(&config.lineage);
     description.uuid = volume.uuid().to_owned();
-    description.spec = Some(portable_spec(&volume.spec, config.size));
+    description.spec =
+        Some(VolumeSpec { from_backup: unfinished_restore(volume), ..portable_spec(&volume.spec, config.size) });
     description.labels = labels(volume);
     // Omit the epoch, so that attaching the volume does not change the description.
     description.record = Some(RecordSummary { epoch: 0, ..config.into() });
@@ -57,6 +59,18 @@ pub(crate) fn update(observed: &Observed, replica: &Replica, agent: &AgentView, 
     }
     let call = (text != *stored).then_some(AgentCall::SetReplicaDescription { name, description: text })?;
     Some(agent.ask(&replica.spec.node_id, call, now))
+}
+
+/// The backup that the volume is being restored from. A volume that is adopted with this backup in its description
+/// completes the restore before it admits hosts.
+fn unfinished_restore(volume: &Volume) -> Option<BackupReference> {
+    let status = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+    let in_place = volume.spec.restore.as_ref().filter(|request| status.is_some_and(|status| status.id == request.id));
+    let mut from = in_place.map(|request| &request.from).or(volume.spec.from_backup.as_ref())?.clone();
+    if let Some(status) = status.filter(|status| !status.backup.is_empty()) {
+        from.backup.clone_from(&status.backup);
+    }
+    volume.is_restoring().then_some(from)
 }
 
 /// Recreates missing Snapshot objects from the description of an in-sync replica that holds the snapshots. Objects can
@@ -143,6 +157,9 @@ fn portable_spec(spec: &VolumeSpec, size: i64) -> VolumeSpec {
     VolumeSpec {
         size,
         adoption: None,
+        from_backup: None,
+        standby: None,
+        restore: None,
         node_id: String::new(),
         allowed_hosts: Vec::new(),
         host_secrets: BTreeMap::new(),

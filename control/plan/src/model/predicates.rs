@@ -1,12 +1,14 @@
 //! Read-only predicates on volumes and replicas, shared by the plans of several kinds.
 
 use addax_api::placement::Isolation;
+use addax_api::restore::{RestorePhase, Standby};
 use addax_api::setting::Settings;
 use addax_api::volume::{
     CONDITION_ACCESSIBLE, CONDITION_ENGINE_CURRENT, CONDITION_ENGINE_READY, CONDITION_INITIALIZED, CONDITION_LOCAL,
     CONDITION_RECOVERY_HOLD, CONDITION_REMOVAL_PENDING, CONDITION_REPLICAS_READY, CONDITION_SCHEDULED, VolumeState,
 };
-use addax_api::{ConditionStatus, InstanceState, Replica, Volume, VolumeStatus, condition};
+use addax_api::volume_attachment::{Ticket, TicketType};
+use addax_api::{ConditionStatus, InstanceState, Replica, ResourceExt, Volume, VolumeStatus, condition};
 
 /// The current state of a replica.
 pub(crate) fn state_of(replica: &Replica) -> InstanceState {
@@ -18,6 +20,34 @@ pub(crate) fn held(volume: &Volume) -> Option<&str> {
     let conditions = volume.status.as_ref().map_or(&[][..], |status| &status.conditions);
     let hold = condition::get(conditions, CONDITION_RECOVERY_HOLD)?;
     condition::is_true(conditions, CONDITION_RECOVERY_HOLD).then_some(hold.message.as_str())
+}
+
+/// Whether the ticket may attach the volume. Hosts wait for a restore, and a restore does not delay a deletion.
+pub(crate) fn is_eligible(volume: &Volume, ticket: &Ticket) -> bool {
+    match ticket.type_ {
+        TicketType::Restore => volume.metadata.deletion_timestamp.is_none(),
+        type_ => !(type_.is_for_hosts() && volume.is_restoring()),
+    }
+}
+
+/// Why a restore prevents the use of the volume, and what to do; `None` if it does not.
+pub fn restore_obstacle(volume: &Volume) -> Option<String> {
+    if !volume.is_restoring() {
+        return None;
+    }
+    let (name, status) = (volume.name_any(), volume.status.as_ref().and_then(|status| status.restore.as_ref()));
+    let error = status.filter(|status| !status.error.is_empty()).map(|status| format!(" ({})", status.error));
+    let error = error.unwrap_or_default();
+    let is_standby = volume.spec.standby == Some(Standby::Follow) && !status.is_some_and(|status| status.initialized);
+    Some(match status.map(|status| status.phase) {
+        Some(RestorePhase::Failed) => {
+            format!("the restore of the volume failed{error}; delete the volume, and restore another backup")
+        }
+        _ if is_standby => format!("the volume is a standby volume; to use it, run `addax volume activate {name}`"),
+        _ => {
+            format!("the volume is being restored from a backup{error}; `addax volume show {name}` shows the progress")
+        }
+    })
 }
 
 /// Whether an operator has requested the deletion of the quarantined replica.

@@ -81,11 +81,20 @@ pub(crate) fn unwanted(observed: &Observed, volume: &str) -> BTreeSet<String> {
         let Some(status) = status(snapshot) else { continue };
         names.extend(status.abandoned.iter().cloned());
         let needed = observed.volumes.get(volume).is_some_and(|volume| is_reverting_to(volume, &status.uuid));
-        if snapshot.is_deleting() && !needed && source::clones(observed, &status.uuid).is_empty() {
+        if snapshot.is_deleting()
+            && !needed
+            && !is_being_backed_up(snapshot)
+            && source::clones(observed, &status.uuid).is_empty()
+        {
             names.extend(all_names(status));
         }
     }
     names
+}
+
+/// Whether a backup is reading the snapshot.
+fn is_being_backed_up(snapshot: &Snapshot) -> bool {
+    snapshot.finalizers().iter().any(|finalizer| finalizer == addax_api::backup::FINALIZER)
 }
 
 /// Every UUID that was used for the snapshot.
@@ -256,6 +265,8 @@ impl<'a> Pass<'a> {
         let clones: Vec<String> = source::clones(self.observed, &status.uuid).into_iter().collect();
         let message = if is_reverting_to(volume, &status.uuid) {
             "the volume is being reverted to this snapshot".to_owned()
+        } else if is_being_backed_up(self.snapshot) {
+            "the snapshot is being backed up, and is deleted afterwards; `addax backup rm` cancels a backup".to_owned()
         } else if let Some(first) = clones.first() {
             let clones = clones.join(", ");
             format!(

@@ -1,6 +1,7 @@
 //! Takes a snapshot by making attempts until one succeeds.
 
 use addax_api::reason::SnapshotReason;
+use addax_api::restore::LABEL_RESTORE_POINT;
 use addax_api::setting::STORAGE_OVER_PROVISIONING_PERCENTAGE;
 use addax_api::snapshot::{Attempt, CONDITION_READY, Holder};
 use addax_api::volume::{CONDITION_REBUILDING, Robustness, SnapshotTree, VolumeState};
@@ -11,7 +12,7 @@ use crate::model::action::{Action, AgentCall, CallTarget};
 use crate::model::hash::uuid;
 use crate::model::observed::{AgentView, Tabled};
 use crate::model::patch;
-use crate::model::predicates::attachment_obstacle;
+use crate::model::predicates::{attachment_obstacle, restore_obstacle};
 use crate::scheduler::Scheduler;
 use crate::{attachment, health};
 
@@ -25,8 +26,8 @@ const SPACE_CHECK_SECONDS: i64 = 10;
 /// Whether the snapshot would be taken if the volume's engine were running.
 pub(crate) fn needs_engine(snapshot: &Snapshot) -> bool {
     let is_taken = snapshot.status.as_ref().is_some_and(SnapshotStatus::is_taken);
-    let is_possible =
-        |ready: &Condition| ready.reason != SnapshotReason::LimitReached && ready.reason != SnapshotReason::NoSpace;
+    let obstacles = [SnapshotReason::LimitReached, SnapshotReason::NoSpace, SnapshotReason::Restoring];
+    let is_possible = |ready: &Condition| obstacles.iter().all(|obstacle| ready.reason != *obstacle);
     !is_taken && !snapshot.is_deleting() && ready(snapshot).is_some_and(is_possible)
 }
 
@@ -37,6 +38,11 @@ fn ready(snapshot: &Snapshot) -> Option<&Condition> {
 /// Whether a disk rejected the last attempt.
 fn has_no_space(snapshot: &Snapshot) -> bool {
     ready(snapshot).is_some_and(|ready| ready.reason == SnapshotReason::NoSpace)
+}
+
+/// Why the snapshot must wait for a restore. It would otherwise capture a mixture of old and new data.
+fn awaited_restore(snapshot: &Snapshot, volume: &Volume) -> Option<String> {
+    restore_obstacle(volume).filter(|_| !snapshot.labels().contains_key(LABEL_RESTORE_POINT))
 }
 
 /// Why a snapshot is not taken now.
@@ -245,6 +251,9 @@ impl<'a> Pass<'a> {
 
     /// Checks that it is this snapshot's turn and that the volume's limits allow another snapshot.
     fn permitted(&self, volume: &Volume) -> Result<(), Wait> {
+        if let Some(why) = awaited_restore(self.snapshot, volume) {
+            return Err(wait(SnapshotReason::Restoring, why));
+        }
         let taken: Vec<&SnapshotStatus> =
             self.siblings().map(|(_, status)| status).filter(|status| status.is_taken()).collect();
         let count_max = match volume.spec.snapshot_max_count {
@@ -268,7 +277,7 @@ impl<'a> Pass<'a> {
             );
             return Err(wait(SnapshotReason::LimitReached, message));
         }
-        match self.before_in_line() {
+        match self.before_in_line(volume) {
             Some(other) => Err(wait(SnapshotReason::Waiting, format!("snapshot {other} of the volume comes first"))),
             None => Ok(()),
         }
@@ -277,14 +286,15 @@ impl<'a> Pass<'a> {
     /// Returns the snapshot directly ahead of this one in the queue. Attempts in progress come first, then older
     /// requests. The result appears in a condition message. If the message named the first snapshot in the queue
     /// instead, every waiting Snapshot would need a status write each time a snapshot is taken.
-    fn before_in_line(&self) -> Option<String> {
+    fn before_in_line(&self, volume: &Volume) -> Option<String> {
         let place = |snapshot: &Snapshot, attempting: bool| {
             (!attempting, snapshot.creation_timestamp().map(|time| time.0), snapshot.name_any())
         };
         let own = place(self.snapshot, false);
         let waiting = self.siblings().filter(|(other, status)| {
             // A snapshot that is being deleted makes no new attempts, but its last call may still be in flight.
-            !status.is_taken() && (!(other.is_deleting() || has_no_space(other)) || status.attempt.is_some())
+            let stands_aside = other.is_deleting() || has_no_space(other) || awaited_restore(other, volume).is_some();
+            !status.is_taken() && (!stands_aside || status.attempt.is_some())
         });
         let places = waiting.map(|(other, status)| place(other, status.attempt.is_some()));
         places.filter(|place| *place < own).max().map(|(_, _, name)| name)

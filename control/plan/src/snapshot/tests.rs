@@ -263,3 +263,22 @@ proptest! {
         prop_assert_eq!(asking.len(), waiting.min(1), "{:?}", asking);
     }
 }
+
+#[test]
+fn only_a_restore_point_is_taken_while_the_volume_is_being_restored() {
+    let point = [(addax_api::restore::LABEL_RESTORE_POINT.to_owned(), "true".to_owned())].into();
+    let mut seen = seen().with(snapshot("earlier", "v").made(0)).with(snapshot("s", "v").made(1).labels(point));
+    seen.edit::<Volume>("v", |volume| volume.spec.from_backup = Some(Default::default()));
+    let (seen, calls) = step(&seen, "earlier", 2);
+    assert_eq!((calls, ready_reason(&seen, "earlier").0.as_str()), (Vec::new(), "Restoring"));
+    assert!(!needs_engine(seen.snapshots.get("earlier").unwrap()));
+    asked(&step(&seen, "s", 2).1);
+}
+
+#[test]
+fn the_data_of_a_deleted_snapshot_is_kept_while_a_backup_reads_it() {
+    let mut seen = seen().with(snapshot("s", "v").taken(1, &["a", "b"]).deleting());
+    assert_eq!(unwanted(&seen, "v").len(), 1);
+    seen.edit::<Snapshot>("s", |snapshot| snapshot.finalizers_mut().push(addax_api::backup::FINALIZER.to_owned()));
+    assert!(unwanted(&seen, "v").is_empty());
+}

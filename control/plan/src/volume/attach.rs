@@ -156,10 +156,13 @@ pub(super) fn detach(pass: &mut Pass<'_>, engine: &Engine) {
 fn start(pass: &mut Pass<'_>, config: &VolumeConfig, node: &str) {
     forget_engine(pass);
     let types: Vec<_> = hosts::tickets(pass, node).map(|ticket| ticket.type_).collect();
-    let maintenance = !types.is_empty() && !types.iter().any(|type_| type_.is_for_hosts());
+    let is_for_hosts = types.is_empty() || types.iter().any(|type_| type_.is_for_hosts());
+    let is_restoring = pass.old.is_restoring();
+    let maintenance = !is_for_hosts || is_restoring;
     let status = pass.status();
     status.maintenance = maintenance;
-    status.idle_after_epoch = maintenance.then(|| status.idle_after_epoch.unwrap_or(config.epoch));
+    // A restore changes the data, as hosts do.
+    status.idle_after_epoch = (maintenance && !is_restoring).then(|| status.idle_after_epoch.unwrap_or(config.epoch));
     status.state = VolumeState::Attaching;
     status.current_node_id = String::new();
     status.endpoint = None;
@@ -248,11 +251,12 @@ fn keep(pass: &mut Pass<'_>, config: &VolumeConfig, engine: &Engine) {
     let consistency = engine.status.as_ref().and_then(|status| Some((status.consistency?, status.consistency_reason)));
     let was_attached = pass.state() == VolumeState::Attached;
     let hosts_wait = !was_attached && !engine.spec.maintenance && hosts::wait(pass, engine);
+    let is_idle = engine.spec.maintenance && !pass.old.is_restoring();
     let ready = condition::is_true(&pass.status().conditions, CONDITION_REPLICAS_READY);
     let status = pass.status();
     status.current_node_id = engine.spec.node_id.clone();
     status.maintenance = engine.spec.maintenance;
-    status.idle_after_epoch = status.idle_after_epoch.filter(|_| engine.spec.maintenance);
+    status.idle_after_epoch = status.idle_after_epoch.filter(|_| is_idle);
     if let Some((consistency, reason)) = consistency {
         (status.consistency, status.consistency_reason) = (Some(consistency), reason);
     }

@@ -70,7 +70,7 @@ pub(super) fn step(pass: &mut Pass<'_>) -> bool {
 fn blocked(pass: &Pass<'_>) -> Option<String> {
     let attachment = pass.observed.attachments.get(pass.name);
     let tickets = attachment.into_iter().flat_map(|found| &found.spec.tickets);
-    let mut tickets = tickets.filter(|(_, ticket)| ticket.type_.is_for_hosts());
+    let mut tickets = tickets.filter(|(_, ticket)| ticket.type_.is_for_hosts() && !pass.old.is_restoring());
     let node = pass.old.spec.node_id.as_str();
     if let Some((name, ticket)) = tickets.next().filter(|_| !node.is_empty()) {
         let remedy = crate::attachment::release(pass.name, name, ticket);

@@ -16,20 +16,23 @@ use addax_api::{Engine, condition};
 
 use super::balance;
 use super::{Pass, revert};
+use crate::model::predicates::is_eligible;
 
-/// The tickets that request the volume on that node.
+/// The eligible tickets that request the volume on that node.
 pub(super) fn tickets<'a>(pass: &Pass<'a>, node: &str) -> impl Iterator<Item = &'a Ticket> {
     let all = pass.observed.attachments.get(pass.name).into_iter().flat_map(|found| found.spec.tickets.values());
-    all.filter(move |ticket| ticket.node_id == node)
+    let volume = pass.old;
+    all.filter(move |ticket| ticket.node_id == node && is_eligible(volume, ticket))
 }
 
 /// The allowed hosts and the access policy for a new engine on that node.
 pub(super) fn wanted(pass: &Pass<'_>, node: &str, frontend: Frontend) -> (Vec<String>, AccessPolicy) {
     let spec = &pass.new.spec;
     let mut access_policy = AccessPolicy { qos: spec.qos, ..AccessPolicy::default() };
-    // No host is allowed during a revert, which would invalidate the host's caches.
+    // No host is allowed during a revert or a restore, which would invalidate the host's caches.
     let is_maintenance = pass.engine.map_or(frontend == Frontend::None, |engine| engine.spec.maintenance);
-    if spec.frontend == Frontend::None || is_maintenance || revert::is_under_way(pass) || balance::hosts_wait(pass) {
+    let is_being_replaced = revert::is_under_way(pass) || pass.old.is_restoring();
+    if spec.frontend == Frontend::None || is_maintenance || is_being_replaced || balance::hosts_wait(pass) {
         return (Vec::new(), access_policy);
     }
     let mut tickets = tickets(pass, node);

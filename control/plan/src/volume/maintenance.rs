@@ -17,6 +17,7 @@ use super::replenish;
 use crate::model::action::Action;
 use crate::model::observed::Tabled;
 use crate::model::patch;
+use crate::model::predicates::is_eligible;
 use crate::scheduler::Place;
 use crate::volume::evict::{self, is_evicting};
 use crate::volume::{Pass, can_leave, expansion_needs_engine};
@@ -33,7 +34,9 @@ pub(crate) fn step(pass: &mut Pass<'_>, config: &VolumeConfig) {
     let is_own = |ticket: &Ticket| ticket.type_ == TicketType::Maintenance;
     let present = old.spec.tickets.values().find(|ticket| is_own(ticket));
     // Ignore tickets for nodes that are down, so that they cannot block the move of data off a failing disk.
-    let is_viable = |ticket: &&Ticket| ticket.node_id == pass.old.spec.node_id || pass.is_node_up(&ticket.node_id);
+    let is_viable = |ticket: &&Ticket| {
+        is_eligible(pass.old, ticket) && (ticket.node_id == pass.old.spec.node_id || pass.is_node_up(&ticket.node_id))
+    };
     let others = || old.spec.tickets.values().filter(|ticket| !is_own(ticket)).filter(is_viable);
     let is_idle = others().next().is_none() && !pass.old.is_deleting();
     let has_hosts = others().any(|ticket| ticket.type_.is_for_hosts());

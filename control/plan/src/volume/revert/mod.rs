@@ -35,7 +35,7 @@ use crate::model::action::{Action, AgentCall, CallTarget, Revert, Severity};
 use crate::model::hash::uuid;
 use crate::model::observed::{AgentView, Tabled};
 use crate::model::patch;
-use crate::model::predicates::held;
+use crate::model::predicates::{held, is_eligible, restore_obstacle};
 
 /// The name of this module's ticket.
 pub const TICKET: &str = "snapshot-revert";
@@ -101,6 +101,10 @@ fn check(pass: &Pass<'_>, request: &RevertRequest) -> Result<String, String> {
     let Some(snapshot) = pass.observed.snapshots.get(name).filter(|found| found.spec.volume == volume) else {
         return Err(format!("volume {volume} has no snapshot {name:?}; see `addax snapshot list {volume}`"));
     };
+    let restore = pass.old.status.as_ref().and_then(|status| status.restore.as_ref());
+    if let Some(why) = restore_obstacle(pass.old).filter(|_| restore.is_none_or(|restore| restore.snapshot != *name)) {
+        return Err(why);
+    }
     let status = usable(snapshot)?;
     if status.size > config.size {
         let (has, size) = (status.size, config.size);
@@ -138,7 +142,9 @@ fn no_host(pass: &Pass<'_>) -> Result<(), String> {
     let tickets = attachment.map(|attachment| attachment.spec.tickets.clone()).unwrap_or_default();
     let mut hosts: Vec<&str> = Vec::new();
     let mut names: Vec<&str> = Vec::new();
-    for (name, ticket) in tickets.iter().filter(|(_, ticket)| ticket.type_.is_for_hosts()) {
+    for (name, ticket) in
+        tickets.iter().filter(|(_, ticket)| ticket.type_.is_for_hosts() && is_eligible(pass.old, ticket))
+    {
         names.push(name);
         hosts.extend(pass.old.spec.frontend.is_local().then_some(LOCAL_HOST));
         hosts.extend(ticket.parameters.allowed_hosts.iter().map(String::as_str));

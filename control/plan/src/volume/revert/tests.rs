@@ -192,3 +192,15 @@ fn a_revert_whose_node_dies_goes_on_elsewhere() {
     let (seen, _) = step(&seen.with(node("n1").dead()).me("n2"), 1);
     assert_eq!(seen.attachments.get("v").unwrap().spec.tickets[TICKET].node_id, "n2");
 }
+
+#[test]
+fn a_volume_that_is_being_restored_can_be_reverted_only_to_its_restore_point() {
+    for (point, phase) in [("other", RevertPhase::Rejected), ("s", RevertPhase::Reverting)] {
+        let status = addax_api::restore::RestoreStatus { snapshot: point.to_owned(), ..Default::default() };
+        let waiting_host = attachment("v").ticket_for("cli", TicketType::Api, "n1", &["nqn.host"]);
+        let seen = change(asked().with(waiting_host), |volume| {
+            volume.status.as_mut().unwrap().restore = Some(status.into());
+        });
+        assert_eq!(revert(&step(&seen, 0).0).phase, phase);
+    }
+}
