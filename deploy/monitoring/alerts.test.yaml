@@ -25,3 +25,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, node: up, disk: d }
             exp_annotations: { summary: Disk d of node up is not ready }
+  - interval: 1m
+    input_series:
+      - { series: 'addax_volume_last_backup_timestamp_seconds{volume="old"}', values: 0x1700 }
+      - { series: 'addax_volume_last_backup_timestamp_seconds{volume="recent"}', values: 86400x1700 }
+    alert_rule_test:
+      - { eval_time: 25h, alertname: AddaxBackupStale }
+      - eval_time: 27h
+        alertname: AddaxBackupStale
+        exp_alerts:
+          - exp_labels: { severity: warning, volume: old }
+            exp_annotations: { summary: The newest backup of volume old is more than 26 hours old }

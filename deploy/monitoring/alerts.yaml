@@ -47,6 +47,31 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Recurring job {{ $labels.job }} has failed on volume {{ $labels.volume }}"
+      # The two thresholds of 26 hours suit daily backups. Adjust them to your schedule.
+      - alert: AddaxBackupStale
+        expr: time() - addax_volume_last_backup_timestamp_seconds > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The newest backup of volume {{ $labels.volume }} is more than 26 hours old"
+      - alert: AddaxStandbyStale
+        expr: time() - addax_volume_standby_timestamp_seconds > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The data in standby volume {{ $labels.volume }} is more than 26 hours old"
+      - alert: AddaxBackupFailing
+        expr: addax_volume_backup_failing == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The latest backup of volume {{ $labels.volume }} is failing"
+          description: "Run `addax volume show {{ $labels.volume }}` to see the error."
+      - alert: AddaxRestoreFailing
+        expr: addax_volume_restore_failing == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The restore of volume {{ $labels.volume }} is failing"
+          description: "Run `addax volume show {{ $labels.volume }}` to see the error."
       - alert: AddaxVolumeErrors
         expr: increase(addax_volume_io_errors_total[5m]) > 0
         labels: { severity: critical }

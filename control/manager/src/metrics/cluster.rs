@@ -101,6 +101,19 @@ fn volume_samples(observed: &Observed, volume: &Volume, samples: &mut Samples) {
     let usable: Vec<i64> = snapshots.filter(|status| status.ready).map(|status| status.allocated_bytes).collect();
     samples.add("volume_snapshots", &own, usable.len() as f64);
     samples.add("volume_snapshots_bytes", &own, usable.iter().sum::<i64>() as f64);
+    if let Some(backup) = &status.last_backup {
+        samples.add("volume_backup_failing", &own, flag(!backup.error.is_empty()));
+        if let Some(at) = &backup.at {
+            samples.add("volume_last_backup_timestamp_seconds", &own, at.0.as_second() as f64);
+        }
+    }
+    if let Some(restore) = status.restore.as_ref().filter(|_| volume.is_restoring()) {
+        samples.add("volume_restore_failing", &own, flag(!restore.error.is_empty()));
+        if let Some(at) = restore.restored_at.as_ref().filter(|_| volume.spec.standby.is_some() && !restore.initialized)
+        {
+            samples.add("volume_standby_timestamp_seconds", &own, at.0.as_second() as f64);
+        }
+    }
     for (job, run) in &status.recurring_jobs {
         samples.add("recurring_job_failed", &[("job", job), own[0]], flag(run.phase == JobPhase::Failed));
     }

@@ -69,6 +69,25 @@ pub const METRICS: &[MetricInfo] = &[
         "space that the snapshots exclusively occupy, on the replica where it is largest",
     ),
     metric(
+        "volume_last_backup_timestamp_seconds",
+        "gauge",
+        "volume",
+        "time of the data in the newest completed backup, in seconds since the Unix epoch; absent before the first backup",
+    ),
+    metric("volume_backup_failing", "gauge", "volume", "1 while the latest backup has failed or is being retried"),
+    metric(
+        "volume_restore_failing",
+        "gauge",
+        "volume",
+        "1 while an error keeps a restore or a standby volume from progressing",
+    ),
+    metric(
+        "volume_standby_timestamp_seconds",
+        "gauge",
+        "volume",
+        "time of the data in a standby volume, in seconds since the Unix epoch",
+    ),
+    metric(
         "volume_io_seconds",
         "histogram",
         "volume, op",

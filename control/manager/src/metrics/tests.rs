@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
+use addax_api::backup::LastBackup;
 use addax_api::recurring_job::{JobPhase, JobRun, RecurringJobStatus, Task};
+use addax_api::restore::{RestoreStatus, Standby};
 use addax_api::volume::Robustness;
 use addax_api::{Node, NodeSpec, RecurringJob, RecurringJobSpec, Time, Volume, VolumeConfig, VolumeSpec, VolumeStatus};
 use addax_plan::model::observed::ThisNode;
@@ -27,9 +29,14 @@ fn store() -> Arc<Datastore> {
         owner_id: "n1".to_owned(),
         robustness: Robustness::Degraded,
         config: Some(VolumeConfig { size: 1 << 20, in_sync: vec!["a".to_owned()], ..VolumeConfig::default() }),
+        last_backup: Some(LastBackup { at: Some(Time(Timestamp::UNIX_EPOCH)), ..LastBackup::default() }.into()),
+        restore: Some(
+            RestoreStatus { restored_at: Some(Time(Timestamp::UNIX_EPOCH)), ..RestoreStatus::default() }.into(),
+        ),
         recurring_jobs: [("nightly".to_owned(), run)].into(),
         ..VolumeStatus::default()
     });
+    volume.spec.standby = Some(Standby::Follow);
     store.watched(volume);
     let mut other = Volume::new("elsewhere", VolumeSpec::with_size(1 << 20));
     owned(&mut other.status, |status| status.owner_id = "n2".to_owned());
