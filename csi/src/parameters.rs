@@ -232,14 +232,48 @@ pub(crate) fn is_encrypted(parameters: &Map) -> bool {
     parameters.get(ENCRYPTED).is_some_and(|text| text == "true")
 }
 
-/// Parses the parameters of a VolumeSnapshotClass, and returns whether a mounted file system must be frozen.
-pub(crate) fn freezes(given: &Map) -> Result<bool> {
-    own(given).iter().try_fold(true, |_, (name, text)| match name.as_str() {
-        "freeze" => Ok(Values::Switch.parse(name, text)? == true),
-        _ => Err(Status::invalid_argument(format!(
-            "there is no parameter {name:?} for snapshots; the only valid parameter is freeze"
-        ))),
-    })
+/// The parameters of a VolumeSnapshotClass.
+pub(crate) struct SnapshotClass {
+    /// Whether a mounted file system must be frozen.
+    pub freeze: bool,
+    /// Whether the snapshot is stored in a backup target.
+    pub is_backup: bool,
+    pub backup_target: String,
+    /// Whether the backup uploads every block again.
+    pub full: bool,
+}
+
+impl SnapshotClass {
+    pub(crate) fn parse(given: &Map) -> Result<Self> {
+        let backup_target = addax_api::backup_target::DEFAULT.to_owned();
+        let mut class = Self { freeze: true, is_backup: false, backup_target, full: false };
+        for (name, text) in &own(given) {
+            match name.as_str() {
+                "freeze" => class.freeze = Values::Switch.parse(name, text)? == true,
+                // `snap` and `bak` are Longhorn's spellings.
+                "type" => {
+                    Values::Words(&["snapshot", "backup", "snap", "bak"]).parse(name, text)?;
+                    class.is_backup = matches!(text.as_str(), "backup" | "bak");
+                }
+                "backupMode" => class.full = Values::Words(&["incremental", "full"]).parse(name, text)? == "full",
+                "backupTarget" => {
+                    validate_label(name, text, MAX_LABEL)
+                        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+                    class.backup_target.clone_from(text);
+                }
+                _ => {
+                    return Err(Status::invalid_argument(format!(
+                        "there is no parameter {name:?} for snapshots; the valid parameters are freeze, type, \
+                         backupTarget and backupMode"
+                    )));
+                }
+            }
+        }
+        match given.keys().find(|name| name.starts_with("backup") && !class.is_backup) {
+            Some(name) => Err(Status::invalid_argument(format!("parameter {name} requires type: backup"))),
+            None => Ok(class),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -284,7 +318,9 @@ mod tests {
         assert!(said(&none, &one(ENCRYPTED, "true")).contains("\"encrypted\" that can be modified"));
         assert!(said(&one("recurringJobs", "a,B"), &none).contains("recurringJobs: 'B'"));
         assert!(Context::parse(&one("encrypt", "true")).is_err() && Context::parse(&one(ENCRYPTED, "yes")).is_err());
-        assert!(freezes(&one("type", "snap")).is_err());
+        for (name, text) in [("kind", "snap"), ("type", "image"), ("backupTarget", "default")] {
+            assert!(SnapshotClass::parse(&one(name, text)).is_err(), "{name}");
+        }
         Class::parse(&one("csi.storage.k8s.io/pvc/name", "data"), &none).unwrap();
         assert_eq!(Class::parse(&one("iops", "1"), &one("iops", "2")).unwrap().spec["qos"], json!({"iops": 2}));
     }

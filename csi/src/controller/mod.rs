@@ -3,6 +3,7 @@
 //! *Failures.* Retrying an interrupted call completes it. [`sweep`] removes the leftovers of calls that are never
 //! retried.
 
+mod backups;
 mod capacity;
 mod health;
 mod metadata;

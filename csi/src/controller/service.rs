@@ -194,8 +194,7 @@ impl pb::controller_server::Controller for Controller {
     }
 
     async fn get_snapshot(&self, request: Request<pb::GetSnapshotRequest>) -> RpcResult<pb::GetSnapshotResponse> {
-        let found = self.snapshot(&request.get_ref().snapshot_id).await?;
-        Ok(Response::new(pb::GetSnapshotResponse { snapshot: self.describe(&[found]).await?.pop() }))
+        self.get_single(&request.get_ref().snapshot_id).await.map(Response::new)
     }
 
     async fn controller_get_node_info(

@@ -9,15 +9,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use addax_api::backup::{BackupState, LABEL_SNAPSHOT_FOR};
 use addax_api::reason::SnapshotReason;
 use addax_api::snapshot::CONDITION_READY;
-use addax_api::{LABEL_VOLUME, ResourceExt, Snapshot, SnapshotSpec, Volume, condition};
+use addax_api::{Backup, LABEL_VOLUME, ResourceExt, Snapshot, SnapshotSpec, Time, Volume, condition};
 use futures::future::{join_all, try_join_all};
 use serde_json::json;
 use tonic::Status;
 
 use super::tickets::{self, PublishMode};
-use super::{Controller, page, volumes};
+use super::{Controller, backups, page, volumes};
 use crate::freeze::{self, Step};
 use crate::objects::{Backoff, absent, is_deleting};
 use crate::{Map, Result, names, parameters, pb, required};
@@ -39,10 +40,13 @@ pub enum Purpose<'a> {
     Group(&'a str),
     /// The source of the clone with this name.
     Clone(&'a str),
+    /// The source of the backup with the same name.
+    Backup,
 }
 
 const GROUP: &str = "group";
 const CLONE: &str = "clone";
+const BACKUP: &str = "backup";
 
 impl Purpose<'_> {
     fn labels(self) -> Map {
@@ -50,6 +54,7 @@ impl Purpose<'_> {
             Self::Single => ("snapshot", None),
             Self::Group(group) => (GROUP, Some(group)),
             Self::Clone(clone) => (CLONE, Some(clone)),
+            Self::Backup => (BACKUP, None),
         };
         let part_of = part_of.map(|name| (names::PART_OF.to_owned(), name.to_owned()));
         part_of.into_iter().chain([(names::PURPOSE.to_owned(), word.to_owned())]).collect()
@@ -66,6 +71,15 @@ pub fn clone_of(snapshot: &Snapshot) -> Option<&str> {
     part_of(snapshot, CLONE)
 }
 
+/// Whether the driver took the snapshot for a backup, and has not handed it over yet.
+pub fn is_for_backup(snapshot: &Snapshot) -> bool {
+    snapshot.labels().get(names::PURPOSE).is_some_and(|purpose| purpose == BACKUP)
+}
+
+pub fn timestamp(Time(at): Time) -> prost_types::Timestamp {
+    prost_types::Timestamp { seconds: at.as_second(), nanos: at.subsec_nanosecond() }
+}
+
 pub fn is_confirmed(snapshot: &Snapshot) -> bool {
     snapshot.annotations().contains_key(names::CONFIRMED)
 }
@@ -74,10 +88,10 @@ pub fn is_confirmed(snapshot: &Snapshot) -> bool {
 /// be created from them.
 fn is_live(snapshot: &Snapshot) -> bool {
     let is_taken = match snapshot.labels().contains_key(names::PURPOSE) {
-        true => is_confirmed(snapshot) && clone_of(snapshot).is_none(),
+        true => is_confirmed(snapshot) && clone_of(snapshot).is_none() && !is_for_backup(snapshot),
         false => snapshot.status.as_ref().is_some_and(|status| status.is_taken()),
     };
-    is_taken && !is_deleting(snapshot)
+    is_taken && !is_deleting(snapshot) && !snapshot.labels().contains_key(LABEL_SNAPSHOT_FOR)
 }
 
 /// Size of the volume when the snapshot was taken, in bytes.
@@ -100,13 +114,11 @@ impl Controller {
         }
         let one = |snapshot: &Snapshot| {
             let status = snapshot.status.clone().unwrap_or_default();
-            let time =
-                |at: jiff::Timestamp| prost_types::Timestamp { seconds: at.as_second(), nanos: at.subsec_nanosecond() };
             pb::Snapshot {
                 size_bytes: status.size - overheads.get(&snapshot.spec.volume).unwrap_or(&0),
                 snapshot_id: snapshot.name_any(),
                 source_volume_id: snapshot.spec.volume.clone(),
-                creation_time: status.created_at.map(|at| time(at.0)),
+                creation_time: status.created_at.map(timestamp),
                 ready_to_use: status.ready,
                 group_snapshot_id: part_of(snapshot, GROUP).unwrap_or_default().to_owned(),
                 accessible_topology: Vec::new(),
@@ -115,12 +127,24 @@ impl Controller {
         Ok(snapshots.iter().map(one).collect())
     }
 
+    pub(super) async fn get_single(&self, id: &str) -> Result<pb::GetSnapshotResponse> {
+        let snapshot = match backups::location(id) {
+            Some(at) => Some(backups::describe(&self.find_backup(&at).await?.ok_or_else(|| absent::<Backup>(id))?)),
+            None => self.describe(&[self.snapshot(id).await?]).await?.pop(),
+        };
+        Ok(pb::GetSnapshotResponse { snapshot })
+    }
+
     pub(super) async fn create_single(&self, request: pb::CreateSnapshotRequest) -> Result<pb::CreateSnapshotResponse> {
         let name = names::object(required("name", &request.name)?);
         let volume = required("source_volume_id", &request.source_volume_id)?.to_owned();
-        let freezes = parameters::freezes(&request.parameters)?;
+        let class = parameters::SnapshotClass::parse(&request.parameters)?;
         let _turn = self.locks.take(&[&volume]).await?;
-        let taken = self.take(&[SnapshotRequest { name, volume }], Purpose::Single, freezes).await?;
+        let request = SnapshotRequest { name, volume };
+        if class.is_backup {
+            return Ok(pb::CreateSnapshotResponse { snapshot: Some(self.back_up(request, class).await?) });
+        }
+        let taken = self.take(&[request], Purpose::Single, class.freeze).await?;
         Ok(pb::CreateSnapshotResponse { snapshot: self.describe(&taken).await?.pop() })
     }
 
@@ -236,7 +260,9 @@ impl Controller {
                 Some(SnapshotReason::LimitReached | SnapshotReason::NoSpace) => {
                     return Err(Status::resource_exhausted(why));
                 }
-                Some(SnapshotReason::NotSupported) => return Err(Status::failed_precondition(why)),
+                Some(SnapshotReason::NotSupported | SnapshotReason::Restoring) => {
+                    return Err(Status::failed_precondition(why));
+                }
                 _ => timeout.pause(format!("snapshot {name} has not been taken yet: {why}")).await?,
             }
             snapshot = self.objects.get(name).await?;
@@ -251,7 +277,9 @@ impl Controller {
     }
 
     pub(super) async fn delete_single(&self, id: &str) -> Result<pb::DeleteSnapshotResponse> {
-        if let Some(snapshot) = self.objects.find::<Snapshot>(required("snapshot_id", id)?).await? {
+        if let Some(location) = backups::location(id) {
+            self.delete_backup(&location).await?;
+        } else if let Some(snapshot) = self.objects.find::<Snapshot>(required("snapshot_id", id)?).await? {
             if let Some(group) = part_of(&snapshot, GROUP) {
                 return Err(Status::invalid_argument(format!(
                     "snapshot {id} belongs to group snapshot {group}; delete the group snapshot instead"
@@ -264,6 +292,13 @@ impl Controller {
     }
 
     pub(super) async fn list_all(&self, request: pb::ListSnapshotsRequest) -> Result<pb::ListSnapshotsResponse> {
+        // Backups are listed only by ID, which is how Kubernetes checks a pre-provisioned snapshot.
+        if let Some(location) = backups::location(&request.snapshot_id) {
+            let found = self.find_backup(&location).await?;
+            let found = found.filter(|_| ["", location.volume.as_str()].contains(&request.source_volume_id.as_str()));
+            let entry = found.map(|one| pb::list_snapshots_response::Entry { snapshot: Some(backups::describe(&one)) });
+            return Ok(pb::ListSnapshotsResponse { entries: entry.into_iter().collect(), next_token: String::new() });
+        }
         let mut all: Vec<Snapshot> = match request.snapshot_id.as_str() {
             "" => self.objects.list("").await?,
             id => self.objects.find(id).await?.into_iter().collect(),
@@ -361,8 +396,12 @@ impl Controller {
         Ok(pb::DeleteVolumeGroupSnapshotResponse {})
     }
 
-    /// Whether the snapshot was taken for a clone that no longer needs it.
+    /// Whether the snapshot was taken for a clone or a backup that no longer needs it.
     pub(super) async fn is_spent(&self, snapshot: &Snapshot) -> Result<bool> {
+        if is_for_backup(snapshot) {
+            let state = self.objects.find::<Backup>(&snapshot.name_any()).await?.map(|backup| backup.state());
+            return Ok(!matches!(state, Some(BackupState::Pending | BackupState::InProgress)));
+        }
         let Some(clone) = clone_of(snapshot) else { return Ok(false) };
         Ok(self.objects.find::<Volume>(clone).await?.is_none_or(|clone| volumes::present_size(&clone).is_some()))
     }

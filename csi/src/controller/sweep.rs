@@ -1,5 +1,5 @@
 //! Garbage collection for calls that were interrupted and never retried. It removes unconfirmed snapshots, snapshots of
-//! completed clones, incomplete volumes whose source snapshot was deleted, freeze requests, and retired volumes without
+//! completed clones and backups, incomplete volumes whose source snapshot was deleted, freeze requests, and retired volumes without
 //! snapshots.
 //!
 //! *Invariants.* Another controller plugin may still be working on an object, so it counts as abandoned only if two

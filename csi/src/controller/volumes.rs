@@ -9,6 +9,7 @@
 //!   so in a race at least one side sees the other.
 //! - The snapshot for a clone is taken after the clone's Volume is created, so no snapshot is left unreferenced.
 
+use addax_api::restore::RestorePhase;
 use addax_api::volume::{CONDITION_EXPANDED, CONDITION_INITIALIZED, CONDITION_SCHEDULED, VolumeSource};
 use addax_api::{ConditionStatus, LABEL_VOLUME, ResourceExt, Snapshot, Volume, condition};
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,7 @@ use tonic::Status;
 
 use super::capacity::{self, CapacityView};
 use super::snapshots::{self, Purpose, SnapshotRequest};
-use super::{Controller, tickets};
+use super::{Controller, backups, tickets};
 use crate::capability::VolumeAccess;
 use crate::objects::{Backoff, absent, is_deleting};
 use crate::parameters::{self, Class, Context, LUKS_HEADER};
@@ -135,6 +136,18 @@ impl Controller {
             timeout.pause(format!("volume {name} is still being created: {why}")).await?;
             volume = self.volume(&name).await?;
         }
+        while volume.is_restoring() {
+            let restore = volume.status.and_then(|status| status.restore).unwrap_or_default();
+            let (progress, error) = (restore.progress, &restore.error);
+            // Kubernetes does not delete a volume whose creation has failed.
+            if restore.phase == RestorePhase::Failed {
+                self.objects.delete::<Volume>(&name).await?;
+                return Err(Status::data_loss(format!("volume {name} could not be restored: {error}")));
+            }
+            let error = if error.is_empty() { String::new() } else { format!(": {error}") };
+            timeout.pause(format!("volume {name} is still being restored ({progress}%){error}")).await?;
+            volume = self.volume(&name).await?;
+        }
         if matches!(origin.source, Some(Source::Volume(_))) {
             self.forget(&clone_snapshot(&name)).await?;
         }
@@ -151,7 +164,18 @@ impl Controller {
     ) -> Result<Volume> {
         let overhead = overhead(&origin.parameters);
         let mut snapshot = None;
-        if let Some(source) = &origin.source {
+        let from_backup = match &origin.source {
+            Some(Source::Snapshot(id)) => backups::location(id),
+            _ => None,
+        };
+        if let Some(location) = &from_backup {
+            // A backup without the label may still be encrypted, so only this direction can be checked.
+            let backup = self.restorable(location).await?;
+            if backups::overhead(&backup) > overhead {
+                return Err(Status::invalid_argument("parameter encrypted must be true, as it is for the source"));
+            }
+            least = least.max(backups::size(&backup) - overhead);
+        } else if let Some(source) = &origin.source {
             let (from, size, taken) = match source {
                 Source::Volume(id) => {
                     self.volume(id).await.map(|from| (from.clone(), from.spec.size, clone_snapshot(name)))?
@@ -174,6 +198,7 @@ impl Controller {
         let mut spec = room.spec(&class, capacity::size(range, least, overhead)? + overhead)?;
         spec.source =
             snapshot.map(|snapshot| VolumeSource { snapshot, full: !parameters::is_linked(&origin.parameters) });
+        spec.from_backup = from_backup;
         room.require(name, &spec)?;
         let mut volume = Volume::new(name, spec);
         volume.labels_mut().extend(class.labels);

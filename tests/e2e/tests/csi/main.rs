@@ -3,6 +3,7 @@
 //! The tests that boot the guest form the `guest-csi` tier.
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod calls;
 mod linux;
 mod metadata;
