@@ -35,6 +35,9 @@ ours() {
 
 root=$out/addax
 ours addax
+# Backup targets on public clouds need the CA certificates. The bundle is generated, so no package lists it.
+install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
+install -D -m 644 /usr/share/doc/ca-certificates/copyright "$root/usr/share/doc/ca-certificates/copyright"
 
 cp -a "$root" "$out/addax-node"
 root=$out/addax-node

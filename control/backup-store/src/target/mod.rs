@@ -7,12 +7,22 @@
 //! answered. Every call can be cancelled by dropping its future. Calls make one attempt; the store adds deadlines and
 //! retries.
 
+mod bucket;
+mod directory;
+mod http;
+mod location;
+mod nfs;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use jiff::Timestamp;
+
+use self::location::Location;
+pub use self::location::{BackupUrl, join_backup_url, split_backup_url};
 
 /// The keys and values of a target's credential Secret, such as `AWS_ACCESS_KEY_ID`.
 pub type Credentials = BTreeMap<String, String>;
@@ -80,11 +90,67 @@ pub trait Target: Send + Sync + 'static {
 }
 
 /// Checks the syntax of a target URL without contacting the target.
+///
+/// # Errors
+/// [`TargetError::Invalid`], with the accepted forms.
 pub fn check_url(url: &str) -> Result<(), TargetError> {
-    Err(TargetError::Invalid(url.to_owned()))
+    location::parse(url).map(drop)
 }
 
 /// Creates the client for a target URL. The client connects on first use.
-pub fn open(url: &str, _credentials: &Credentials) -> Result<Arc<dyn Target>, TargetError> {
-    Err(TargetError::Invalid(url.to_owned()))
+///
+/// # Errors
+/// [`TargetError::Invalid`] if the URL is malformed, or if a credential is missing or malformed.
+pub fn open(url: &str, credentials: &Credentials) -> Result<Arc<dyn Target>, TargetError> {
+    let invalid = |why| TargetError::Invalid(format!("invalid credentials for backup target {url}: {why}"));
+    Ok(match location::parse(url)? {
+        Location::S3(bucket) => Arc::new(bucket::s3(bucket, credentials).map_err(invalid)?),
+        Location::Azure(container) => Arc::new(bucket::azure(container, credentials).map_err(invalid)?),
+        Location::Nfs(export) => Arc::new(nfs::Nfs::new(export)),
+        Location::Directory(root) => Arc::new(directory::Directory::new(root)),
+    })
+}
+
+/// The keys of [`Credentials`] that targets read. All except `AWS_SESSION_TOKEN` and `AWS_REGION` are Longhorn's.
+pub const CREDENTIAL_KEYS: &[&str] = &[
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_IAM_ROLE_ARN",
+    "AWS_REGION",
+    "AWS_ENDPOINTS",
+    "AWS_CERT",
+    "VIRTUAL_HOSTED_STYLE",
+    "AZBLOB_ACCOUNT_NAME",
+    "AZBLOB_ACCOUNT_KEY",
+    "AZBLOB_ENDPOINT",
+    "AZBLOB_CERT",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+];
+
+/// Reads credentials from the environment variables that [`CREDENTIAL_KEYS`] names.
+pub fn credentials_from_env() -> Credentials {
+    CREDENTIAL_KEYS.iter().filter_map(|&key| Some((key.to_owned(), std::env::var(key).ok()?))).collect()
+}
+
+/// Returns a credential unless it is empty. Values in Secrets often end with an accidental newline, which is removed.
+fn credential<'a>(credentials: &'a Credentials, key: &str) -> Option<&'a str> {
+    credentials.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())
+}
+
+/// How often a write creates its directories. A concurrent deletion can remove them while they are still empty.
+const CREATE_ATTEMPTS: usize = 16;
+
+/// Returns the name under which a file is written before it is renamed to `name`. It is unique within the process.
+fn temporary_name(name: &str) -> String {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    let now = Timestamp::now().as_nanosecond() as u64;
+    LAST.fetch_max(now, Ordering::Relaxed);
+    format!("{name}.tmp.{}", LAST.fetch_add(1, Ordering::Relaxed))
+}
+
+fn too_large(key: &str, limit: u64) -> TargetError {
+    TargetError::Invalid(format!("cannot read {key}: the object is larger than the limit of {limit} bytes"))
 }
