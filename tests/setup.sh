@@ -32,6 +32,10 @@ need keyctl keyutils
 need cryptsetup cryptsetup-bin
 need mkfs.btrfs btrfs-progs
 need nbd-client nbd-client
+need curl curl
+need ganesha.nfsd nfs-ganesha
+dpkg-query -W -f '${Status}' nfs-ganesha-vfs 2>/dev/null | grep -q 'ok installed' ||
+	missing="$missing nfs-ganesha-vfs"
 # The guest's shell must be statically linked, so the regular busybox package is not sufficient.
 dpkg-query -W -f '${Status}' busybox-static 2>/dev/null | grep -q 'ok installed' ||
 	missing="$missing busybox-static"
@@ -48,7 +52,7 @@ if [ -n "$missing" ]; then
 	# shellcheck disable=SC2086  # a list of words
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $missing >/dev/null
 fi
-# Debian has no Helm, and its kubectl is too old.
+# Debian has neither Helm nor MinIO, and its kubectl is too old.
 from_conda() {
 	command -v "$1" >/dev/null && return
 	work=$(mktemp -d)
@@ -58,6 +62,7 @@ from_conda() {
 }
 from_conda helm kubernetes-helm=4.2
 from_conda kubectl 'kubernetes-client>=1.31'
+from_conda minio minio-server
 # Unpack the package instead of installing it, because on older releases it would start a server.
 if ! command -v promtool >/dev/null; then
 	folder=$(mktemp -d)

@@ -68,6 +68,8 @@ const CHILD_PROCESS: &str = "child process of other tests";
 const REASONS: &[(&str, Tier)] = &[
     ("needs kubectl", Cluster),
     ("needs root", Faults),
+    ("needs MinIO", Faults),
+    ("needs root and NFS-Ganesha", Faults),
     ("needs a release build", Simulation),
     ("needs valgrind and a release build", Simulation),
     ("needs Go", Kubernetes),
@@ -80,6 +82,7 @@ const REASONS: &[(&str, Tier)] = &[
     ("needs SPDK_DIR and hugepages", Manual),
     ("needs SPDK_DIR with crypto", Manual),
     ("needs root and changes the host's hugepage pool", Manual),
+    ("needs Azurite", Manual),
     ("benchmark", Manual),
 ];
 
@@ -97,6 +100,7 @@ const PREFIXES: &[(&str, Tier)] = &[
     ("kubernetes::", Kubernetes),
     // Emulation is slow, so CI runs only the basic NVMe/TCP tests.
     ("guest::guest::", Guest),
+    ("guest::guest_backup::", Guest),
     ("guest::guest_nvme::", Guest),
     ("guest::guest_volume::", Guest),
     ("guest::", GuestExtended),
