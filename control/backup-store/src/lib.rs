@@ -1,3 +1,56 @@
-//! A backup store in Longhorn's format.
+//! A backup store in Longhorn's format, independent of Kubernetes and of the engine.
+//!
+//! A [`Store`] keeps the backups of each volume as compressed, content-addressed blocks and one block map per backup.
+//! No backup depends on another. Longhorn and Addax can share a store, and each restores the other's backups.
+//!
+//! | Task | Methods of [`Store`] |
+//! |---|---|
+//! | List | [`list_volumes`](Store::list_volumes), [`volume`](Store::volume), [`list_backups`](Store::list_backups), [`backup_info`](Store::backup_info) |
+//! | Back up | [`backup`](Store::backup) |
+//! | Read | [`image`](Store::image), [`restore`](Store::restore), [`export`](Store::export) |
+//! | Maintain | [`verify`](Store::verify), [`delete_backups`](Store::delete_backups), [`delete_volume`](Store::delete_volume) |
+//! | System backups | [`put_system_backup`](Store::put_system_backup), [`get_system_backup`](Store::get_system_backup) |
+//!
+//! # Guarantees
+//! - A backup is marked complete only after all its blocks are stored, and a block is deleted only if no backup refers
+//!   to it.
+//! - Every block is verified before it is returned or restored.
+//! - Every operation can be cancelled by dropping its future, and can be repeated after a failure or a crash.
+//! - Every request has a deadline and a bounded number of retries. [`Error::is_transient`] classifies what remains.
+//! - Listing, reading and restoring work with read-only credentials.
 
+mod backup;
+mod block;
+mod catalog;
+mod delete;
+mod device;
+mod error;
+mod format;
+mod image;
+mod layout;
+mod lock;
+pub mod nbd;
+mod ranges;
+mod restore;
+mod store;
+mod system;
 pub mod target;
+pub mod testing;
+mod transfer;
+mod verify;
+
+pub use backup::BackupRequest;
+pub use block::Compression;
+pub use catalog::{BackupEntry, BackupInfo, BackupState, VolumeInfo};
+pub use delete::DeleteReport;
+pub use device::{FileSink, FileSource, Sink, Source};
+pub use error::{Error, Result};
+pub use format::{DEFAULT_BLOCK_SIZE, Labels, SECTOR_SIZE};
+pub use image::Image;
+pub use layout::check_name;
+pub use restore::{Mode, RestoreReport};
+pub use store::{Options, Store};
+pub use system::SystemBackupInfo;
+pub use target::{Credentials, Target, TargetError};
+pub use transfer::{Progress, Transfer};
+pub use verify::VerifyReport;

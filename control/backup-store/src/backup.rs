@@ -1,0 +1,545 @@
+//! Writing a backup.
+//!
+//! 1. The backup requests a shared lock, creates `volume.cfg` if needed, and writes its in-progress marker.
+//! 2. It chooses a base, checks that the base's block files exist, and uploads the blocks that changed, are missing or
+//!    are known to be bad.
+//! 3. Under the lock, it enlarges `volume.cfg`, replaces the marker with the block map, and updates `volume.cfg`.
+//!
+//! If no deletion is visible, step 2 starts while the lock settles. Nothing that the step learns before the lock is
+//! held is trusted: once it is held, the backup confirms that the base and those block files still exist, and repeats
+//! the step otherwise. From then on no collection can run, so every block of a committed map exists.
+//!
+//! A stored block is reused only if the newest backup or the base lists it, or if this backup uploaded it before an
+//! interruption. Other files may be the truncated remains of a crash, and are overwritten. No request per block is
+//! needed to decide that.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::io;
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+
+use crate::block::{self, Checksum, Compression};
+use crate::format::{self, BackupCfg, Entry, Extras, Labels, SECTOR_SIZE, VolumeCfg, format_time, parse_time, to_json};
+use crate::layout::{self, VolumeDir, check_name};
+use crate::lock::{Kind, Lock};
+use crate::store::Fetched;
+use crate::transfer::{Meter, Pool, compute, concurrently, locked};
+use crate::{BackupInfo, Error, Result, Source, Store, Transfer, ranges};
+
+/// The number of recent backups that are considered as the base.
+const BASE_CANDIDATES: usize = 32;
+/// The number of earlier backups whose names a backup records.
+const EARLIER_BACKUPS: usize = 1000;
+
+/// The description of a backup to write.
+#[derive(Clone, Debug)]
+pub struct BackupRequest {
+    /// The name of the volume in the store.
+    pub volume: String,
+    /// The name of the backup.
+    pub name: String,
+    /// A globally unique name for the content of the source, such as the snapshot's UUID. Later backups pass it to
+    /// [`Source::extents`].
+    pub snapshot: String,
+    /// The point in time that the snapshot holds. The backup with the latest time is the volume's last backup.
+    pub snapshot_created_at: Timestamp,
+    /// The UID of the volume, or an empty string.
+    pub volume_uid: String,
+    /// The labels of the backup, which also replace those of the volume.
+    pub labels: Labels,
+    /// The name of the volume's StorageClass, or an empty string.
+    pub storage_class: String,
+    /// The compression, if the store does not have the volume yet.
+    pub compression: Compression,
+    /// The block size in bytes, if the volume has no backup yet. Longhorn supports only 2 MiB and 16 MiB.
+    pub block_size: u64,
+    /// Whether to read and upload all blocks, which replaces stored copies that were damaged unnoticed.
+    pub full: bool,
+}
+
+impl BackupRequest {
+    /// Describes an incremental backup of a snapshot that was taken now, with LZ4 and 2 MiB blocks.
+    pub fn new(volume: impl Into<String>, name: impl Into<String>, snapshot: impl Into<String>) -> Self {
+        Self {
+            volume: volume.into(),
+            name: name.into(),
+            snapshot: snapshot.into(),
+            snapshot_created_at: Timestamp::now(),
+            volume_uid: String::new(),
+            labels: Labels::new(),
+            storage_class: String::new(),
+            compression: Compression::default(),
+            block_size: format::DEFAULT_BLOCK_SIZE,
+            full: false,
+        }
+    }
+
+    fn check(&self, size: u64) -> Result<()> {
+        check_name("backup", &self.name)?;
+        format::check_block_size(self.block_size).map_err(Error::Invalid)?;
+        let problem = if self.volume == layout::BACKING_IMAGE_VOLUME {
+            format!("the volume name {} is reserved for Longhorn's backing images", self.volume)
+        } else if self.snapshot.is_empty() {
+            "the snapshot name is empty".to_owned()
+        } else if !(1..=format::MAX_SIZE).contains(&size) || !size.is_multiple_of(SECTOR_SIZE) {
+            format!("the size {size} is not a positive multiple of {SECTOR_SIZE} bytes")
+        } else {
+            return Ok(());
+        };
+        Err(Error::Invalid(format!("cannot create backup {}: {problem}", self.name)))
+    }
+}
+
+impl Store {
+    /// Backs up `source`. Repeating the request resumes an interrupted backup, and succeeds for a complete one.
+    ///
+    /// A failed backup leaves its in-progress marker, which suspends garbage collection for the volume until the backup
+    /// is completed or deleted.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`] if the name belongs to another snapshot, [`Error::Invalid`], [`Error::BadVolumeCfg`],
+    /// [`Error::Source`], [`Error::Locked`], [`Error::LockLost`] or [`Error::Cancelled`], or the target fails.
+    pub async fn backup(
+        &self,
+        request: &BackupRequest,
+        source: &dyn Source,
+        transfer: &Transfer,
+    ) -> Result<BackupInfo> {
+        request.check(source.size())?;
+        let dir = VolumeDir::new(&request.volume)?;
+        let lock = Lock::request(self, &dir, Kind::Shared);
+        let (meter, pool) = (Meter::new(transfer), Pool::default());
+        let backup = Backup { store: self, dir, lock, request, source, transfer, meter, pool };
+        let result = transfer.run(backup.run()).await;
+        backup.lock.release().await;
+        result
+    }
+
+    /// Lists the block files below a directory with their modification times. An empty file counts as missing.
+    async fn list_blocks(&self, dir: &VolumeDir, directory: &str) -> Result<HashMap<Checksum, Timestamp>> {
+        let objects = self.list_all(directory).await?.into_iter().filter(|object| object.size > 0);
+        Ok(objects.filter_map(|object| Some((dir.block_at(&object.key)?, object.modified))).collect())
+    }
+}
+
+/// Reads one block, padded with zeroes beyond the end of the source, and hashes it unless it is all zeroes.
+pub(crate) async fn read_block(
+    source: &dyn Source,
+    offset: u64,
+    block_size: u64,
+    pool: &Pool,
+) -> Result<(Vec<u8>, Option<Checksum>)> {
+    let length = block_size.min(source.size() - offset) as usize;
+    let mut data = source.read(offset, pool.take(length)).await.map_err(Error::Source)?;
+    if data.len() != length {
+        let problem = format!("a read of {length} bytes at offset {offset} returned {} bytes", data.len());
+        return Err(Error::Source(io::Error::other(problem)));
+    }
+    data.resize(block_size as usize, 0);
+    compute(move || {
+        let checksum = (!block::is_zero(&data)).then(|| Checksum::of(&data));
+        (data, checksum)
+    })
+    .await
+}
+
+/// Encodes a block, and returns its buffer to the pool.
+pub(crate) async fn encode_block(compression: Compression, data: Vec<u8>, pool: &Pool) -> Result<Bytes> {
+    if compression == Compression::None {
+        return Ok(data.into());
+    }
+    let file = pool.take(data.len());
+    let (file, data) = compute(move || (block::encode(compression, &data, file), data)).await?;
+    pool.give(data);
+    file.map(Bytes::from).map_err(|error| Error::Invalid(format!("cannot compress a block: {error}")))
+}
+
+struct Backup<'a> {
+    store: &'a Store,
+    dir: VolumeDir,
+    lock: Lock,
+    request: &'a BackupRequest,
+    source: &'a dyn Source,
+    transfer: &'a Transfer,
+    meter: Meter<'a>,
+    pool: Pool,
+}
+
+/// What a backup knows about the volume's other backups.
+#[derive(Default)]
+struct History {
+    /// The names, from the newest to the oldest.
+    names: Vec<String>,
+    /// The base if there is one, and otherwise the newest complete backup.
+    reference: Option<(String, BackupCfg)>,
+    /// The offsets of the blocks that may differ from the base, if the reference is one.
+    changed: Option<Vec<u64>>,
+}
+
+/// The state of the block files during one pass.
+#[derive(Default)]
+struct Blocks {
+    /// The blocks that are stored or being uploaded.
+    stored: HashSet<Checksum>,
+    /// The blocks that are in the store, as far as the pass knows, whether or not they are intact.
+    files: HashSet<Checksum>,
+    /// The blocks whose existence was established without the lock and does not follow from the reference.
+    unconfirmed: HashSet<Checksum>,
+    uploaded: HashSet<Checksum>,
+    new_files: u64,
+    new_bytes: u64,
+    replaced_bytes: u64,
+}
+
+/// The result of uploading the blocks.
+struct Pass {
+    cfg: BackupCfg,
+    blocks: Blocks,
+    /// The reference, if it was read without the lock.
+    unconfirmed_reference: Option<(String, Timestamp)>,
+    /// Whether `blocks.files` comes from a complete listing.
+    listed_all: bool,
+}
+
+impl Backup<'_> {
+    async fn run(&self) -> Result<BackupInfo> {
+        self.lock.uncontended().await?;
+        let mut pass = self.pass().await?;
+        self.lock.acquired().await?;
+        let commit = async {
+            if let Some(early) = &pass
+                && !self.confirm(early).await?
+            {
+                pass = self.pass().await?;
+            }
+            self.commit(pass).await
+        };
+        self.lock.guard(commit).await
+    }
+
+    /// Reads the backup's own file, and refuses that of another snapshot.
+    async fn existing(&self) -> Result<Option<BackupCfg>> {
+        let BackupRequest { name, volume, snapshot, .. } = self.request;
+        match self.store.backup_cfg(&self.dir, name).await? {
+            Some(cfg) if cfg.snapshot_name != *snapshot => Err(Error::Conflict(format!(
+                "backup {name} of volume {volume} already exists for snapshot {:?}, not {snapshot:?}; choose another \
+                 name or delete that backup",
+                cfg.snapshot_name
+            ))),
+            cfg => Ok(cfg),
+        }
+    }
+
+    /// Uploads the blocks and builds the map, unless the backup is already complete.
+    async fn pass(&self) -> Result<Option<Pass>> {
+        let (store, dir, request, size) = (self.store, &self.dir, self.request, self.source.size());
+        let started_with_lock = self.lock.is_held();
+        let volume = store.volume_cfg(dir).await?;
+        let history = self.history(volume.as_ref()).await?;
+        let reference = history.reference.as_ref().map(|(_, cfg)| cfg);
+        let block_size = reference.map_or(request.block_size, BackupCfg::block_size);
+        let resumed_at = match self.existing().await? {
+            Some(cfg) if cfg.is_complete() => return Ok(None),
+            Some(_) => store.head(&dir.backup(&request.name)).await?.map(|marker| marker.modified),
+            None => None,
+        };
+        let volume = match volume {
+            Some(volume) => volume,
+            None => {
+                self.prepare_volume(block_size, reference.map_or(request.compression, BackupCfg::compression)).await?
+            }
+        };
+        let mut cfg = self.marker(block_size, volume.compression(), &history.names);
+        if resumed_at.is_none() {
+            store.put(&dir.backup(&request.name), to_json(&cfg)?).await?;
+        }
+
+        let mut unconfirmed_reference = None;
+        if let Some((name, _)) = history.reference.as_ref().filter(|_| !started_with_lock) {
+            let modified = store.head(&dir.backup(name)).await?.map_or(Timestamp::MIN, |object| object.modified);
+            unconfirmed_reference = Some((name.clone(), modified));
+        }
+        let referenced = reference.map_or(&[][..], |cfg| &cfg.blocks);
+        let sampled = history.changed.is_some() && resumed_at.is_none() && self.sample_is_intact(referenced).await?;
+        let listing = if sampled { HashMap::new() } else { store.list_blocks(dir, &dir.blocks()).await? };
+        let record = store.bad_blocks(dir).await?;
+        // A damaged record could name any block.
+        let distrust = request.full || matches!(record, Fetched::Damaged(_));
+        let bad = record.or_default();
+
+        let mut blocks = Blocks::default();
+        let checksums = referenced.iter().map(|entry| entry.checksum);
+        blocks.files = if sampled { checksums.clone().collect() } else { listing.keys().copied().collect() };
+        if !distrust {
+            blocks.stored.extend(checksums.filter(|checksum| blocks.files.contains(checksum)));
+        }
+        for (checksum, modified) in listing {
+            if resumed_at.is_some_and(|start| modified >= start) && blocks.stored.insert(checksum) && !started_with_lock
+            {
+                blocks.unconfirmed.insert(checksum);
+            }
+        }
+        blocks.stored.retain(|checksum| !bad.contains(checksum));
+
+        cfg.is_incremental = history.changed.is_some();
+        let offsets = match history.changed {
+            Some(changed) => {
+                let (inherited, offsets) = inherit(referenced, changed, &blocks.stored);
+                cfg.blocks = inherited;
+                offsets
+            }
+            None => {
+                let extents = self.source.extents(None).await.map_err(Error::Source)?;
+                ranges::blocks(extents.unwrap_or_else(|| std::iter::once(0..size).collect()), block_size, size)
+            }
+        };
+        self.transfer.progress.start(offsets.len() as u64 * block_size);
+        let (blocks, compression) = (Mutex::new(blocks), volume.compression());
+        let copy = |offset| self.copy(offset, block_size, compression, &blocks);
+        cfg.blocks.extend(concurrently(offsets, store.width(block_size), copy).await?.into_iter().flatten());
+        cfg.blocks.sort_unstable_by_key(|entry| entry.offset);
+
+        // Longhorn reads the unlisted blocks of such a volume from the backing image.
+        if !volume.backing_image_name.is_empty() {
+            let zeroes = vec![0; block_size as usize];
+            let zero = Checksum::of(&zeroes);
+            self.upload(zero, zeroes, compression, &blocks).await?;
+            let entry = |offset| Entry { offset, checksum: cfg.block_at(offset).unwrap_or(zero) };
+            cfg.blocks = (0..size).step_by(block_size as usize).map(entry).collect();
+        }
+        let blocks = std::mem::take(&mut *locked(&blocks));
+        Ok(Some(Pass { cfg, blocks, unconfirmed_reference, listed_all: !sampled }))
+    }
+
+    async fn history(&self, volume: Option<&VolumeCfg>) -> Result<History> {
+        let mut entries = self.store.list_backups(&self.dir.name).await?;
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.modified));
+        // The last backup is read directly, so that an incomplete listing does not cause a full backup.
+        let last = volume.map(|volume| volume.last_backup_name.clone()).filter(|name| layout::is_name(name));
+        let others = entries.into_iter().map(|entry| entry.name).filter(|name| Some(name) != last.as_ref());
+        let names = last.iter().cloned().chain(others).filter(|name| *name != self.request.name).collect();
+        let mut history = History { names, ..History::default() };
+
+        let size = self.source.size();
+        for name in history.names.iter().take(BASE_CANDIDATES) {
+            let cfg = match self.store.backup_cfg(&self.dir, name).await {
+                Ok(Some(cfg)) if cfg.is_complete() => cfg,
+                Ok(_) | Err(Error::BadBackupCfg { .. }) => continue,
+                Err(error) => return Err(error),
+            };
+            let block_size = history.reference.as_ref().map_or(&cfg, |(_, newest)| newest).block_size();
+            let fits = match &cfg.addax {
+                Some(extras) => extras.volume_size <= size,
+                None => {
+                    volume.is_some_and(|volume| volume.backing_image_name.is_empty())
+                        && cfg.blocks.last().is_none_or(|last| last.offset + block_size <= size)
+                }
+            };
+            if fits && cfg.block_size() == block_size && !cfg.snapshot_name.is_empty() && !self.request.full {
+                let extents = self.source.extents(Some(&cfg.snapshot_name)).await.map_err(Error::Source)?;
+                history.changed = extents.map(|extents| ranges::blocks(extents, block_size, size));
+            }
+            if history.changed.is_some() || history.reference.is_none() {
+                history.reference = Some((name.clone(), cfg));
+            }
+            if history.changed.is_some() || self.request.full {
+                break;
+            }
+        }
+        Ok(history)
+    }
+
+    /// Checks a random part of a large base's block files. A small base is not sampled, because it is listed anyway.
+    async fn sample_is_intact(&self, base: &[Entry]) -> Result<bool> {
+        let budget = self.store.options.audit_blocks;
+        if base.len() as u64 <= budget {
+            return Ok(false);
+        }
+        // The sample consists of whole first-level directories, of which there are 256.
+        let (first, count) = (fastrand::u8(..), (budget * 256 / base.len() as u64).max(1) as u8);
+        let list = |index: u8| async move {
+            let directory = format!("{}/{:02x}", self.dir.blocks(), first.wrapping_add(index));
+            self.store.list_blocks(&self.dir, &directory).await
+        };
+        let listings = concurrently((0..count).collect(), self.store.options.concurrency, list).await?;
+        let found: HashMap<_, _> = listings.into_iter().flatten().collect();
+        let mut sample = base.iter().filter(|entry| entry.checksum.0[0].wrapping_sub(first) < count).peekable();
+        Ok(sample.peek().is_some() && sample.all(|entry| found.contains_key(&entry.checksum)))
+    }
+
+    fn marker(&self, block_size: u64, compression: Compression, earlier: &[String]) -> BackupCfg {
+        let (request, volume_size) = (self.request, self.source.size());
+        let mode = if request.full { "full" } else { "incremental" };
+        BackupCfg {
+            name: request.name.clone(),
+            volume_name: request.volume.clone(),
+            snapshot_name: request.snapshot.clone(),
+            snapshot_created_at: format_time(request.snapshot_created_at),
+            labels: request.labels.clone(),
+            parameters: Labels::from([
+                (format::BLOCK_SIZE_PARAMETER.to_owned(), block_size.to_string()),
+                (format::MODE_PARAMETER.to_owned(), mode.to_owned()),
+            ]),
+            compression_method: compression.to_string(),
+            addax: Some(Extras {
+                volume_size,
+                block_size,
+                sector_size: SECTOR_SIZE,
+                map_checksum: format::map_checksum(volume_size, block_size, &[]),
+                volume_uid: request.volume_uid.clone(),
+                snapshot_uuid: request.snapshot.clone(),
+                earlier_backups: earlier.iter().take(EARLIER_BACKUPS).cloned().collect(),
+            }),
+            ..BackupCfg::default()
+        }
+    }
+
+    async fn copy(
+        &self,
+        offset: u64,
+        block_size: u64,
+        compression: Compression,
+        blocks: &Mutex<Blocks>,
+    ) -> Result<Option<Entry>> {
+        let (data, checksum) = read_block(self.source, offset, block_size, &self.pool).await?;
+        match checksum {
+            Some(checksum) => self.upload(checksum, data, compression, blocks).await?,
+            None => self.pool.give(data),
+        }
+        self.transfer.progress.advance(block_size);
+        Ok(checksum.map(|checksum| Entry { offset, checksum }))
+    }
+
+    /// Uploads a block unless it is stored or in flight. A failed upload fails the pass, and with it the duplicates.
+    async fn upload(
+        &self,
+        checksum: Checksum,
+        data: Vec<u8>,
+        method: Compression,
+        blocks: &Mutex<Blocks>,
+    ) -> Result<()> {
+        if !locked(blocks).stored.insert(checksum) {
+            self.pool.give(data);
+            return Ok(());
+        }
+        let file = encode_block(method, data, &self.pool).await?;
+        let length = file.len() as u64;
+        self.meter.charge(length).await;
+        let had_lock = self.lock.is_held();
+        self.store.put(&self.dir.block(checksum), file.clone()).await?;
+        self.pool.reclaim(file);
+
+        let mut blocks = locked(blocks);
+        blocks.uploaded.insert(checksum);
+        if !had_lock {
+            blocks.unconfirmed.insert(checksum);
+        }
+        if blocks.files.insert(checksum) {
+            blocks.new_files += 1;
+            blocks.new_bytes += length;
+        } else {
+            blocks.replaced_bytes += length;
+        }
+        Ok(())
+    }
+
+    /// Returns whether everything that a pass relied on before the lock was held still exists.
+    async fn confirm(&self, pass: &Pass) -> Result<bool> {
+        let (store, dir) = (self.store, &self.dir);
+        if let Some((name, modified)) = &pass.unconfirmed_reference
+            && store.head(&dir.backup(name)).await?.is_none_or(|object| object.modified != *modified)
+        {
+            return Ok(false);
+        }
+        let mut doubtful: Vec<Checksum> = pass.blocks.unconfirmed.iter().copied().collect();
+        // One listing is cheaper than a request per block, unless the volume has many other blocks.
+        if doubtful.len() > store.options.concurrency && pass.blocks.files.len() <= 4 * doubtful.len() {
+            let listing = store.list_blocks(dir, &dir.blocks()).await?;
+            doubtful.retain(|checksum| !listing.contains_key(checksum));
+        }
+        let exists = |checksum| async move { Ok(store.head(&dir.block(checksum)).await?.is_some()) };
+        Ok(concurrently(doubtful, store.options.concurrency, exists).await?.into_iter().all(|exists| exists))
+    }
+
+    /// Creates `volume.cfg` or enlarges its size. The size never shrinks, because older backups restore at that size.
+    async fn prepare_volume(&self, block_size: u64, compression: Compression) -> Result<VolumeCfg> {
+        let mut volume = self.store.volume_cfg(&self.dir).await?.unwrap_or_else(|| VolumeCfg {
+            name: self.request.volume.clone(),
+            labels: self.request.labels.clone(),
+            created_time: format_time(Timestamp::now()),
+            compression_method: compression.to_string(),
+            storage_class_name: self.request.storage_class.clone(),
+            data_engine: "v1".to_owned(),
+            ..VolumeCfg::default()
+        });
+        let size = volume.size.max(self.source.size()).next_multiple_of(block_size);
+        if size != volume.size {
+            volume.size = size;
+            self.store.put(&self.dir.cfg(), to_json(&volume)?).await?;
+        }
+        Ok(volume)
+    }
+
+    async fn commit(&self, pass: Option<Pass>) -> Result<BackupInfo> {
+        let (store, dir, request) = (self.store, &self.dir, self.request);
+        let (cfg, counted) = match (self.existing().await?, pass) {
+            (Some(cfg), _) if cfg.is_complete() => (cfg, None),
+            (Some(_), Some(Pass { mut cfg, blocks, listed_all, .. })) => {
+                let block_size = cfg.block_size();
+                self.prepare_volume(block_size, cfg.compression()).await?;
+                store.update_bad_blocks(dir, |bad| bad.retain(|checksum| !blocks.uploaded.contains(checksum))).await?;
+                cfg.created_time = format_time(Timestamp::now());
+                cfg.size = cfg.blocks.len() as u64 * block_size;
+                cfg.newly_uploaded_data_size = blocks.new_bytes;
+                cfg.re_uploaded_data_size = blocks.replaced_bytes;
+                if let Some(extras) = &mut cfg.addax {
+                    extras.map_checksum = format::map_checksum(extras.volume_size, block_size, &cfg.blocks);
+                }
+                store.put(&dir.backup(&request.name), to_json(&cfg)?).await?;
+                (cfg, Some((listed_all.then_some(blocks.files.len() as u64), blocks.new_files)))
+            }
+            // Somebody emptied, unmounted or replaced the target, or deleted the backup before the lock was held.
+            _ => return Err(Error::Inconsistent(format!("{} vanished during the backup", dir.backup(&request.name)))),
+        };
+
+        let total = match counted {
+            Some((total, _)) => total,
+            None => Some(store.list_blocks(dir, &dir.blocks()).await?.len() as u64),
+        };
+        let old = self.prepare_volume(cfg.block_size(), cfg.compression()).await?;
+        let mut volume = old.clone();
+        volume.block_count = total.unwrap_or(old.block_count + counted.map_or(0, |(_, added)| added));
+        if supersedes(&cfg, &old, counted.is_some(), Timestamp::now()) {
+            volume.last_backup_name = request.name.clone();
+            volume.last_backup_at = cfg.snapshot_created_at.clone();
+            volume.labels = cfg.labels.clone();
+            volume.storage_class_name = request.storage_class.clone();
+        }
+        if volume != old {
+            store.put(&dir.cfg(), to_json(&volume)?).await?;
+        }
+        Ok(BackupInfo::new(dir, &request.name, &cfg, &volume, &BTreeSet::new()))
+    }
+}
+
+/// Splits a base into the entries that a backup inherits and the ascending offsets that the backup must read.
+fn inherit(base: &[Entry], mut changed: Vec<u64>, stored: &HashSet<Checksum>) -> (Vec<Entry>, Vec<u64>) {
+    let unchanged = base.iter().filter(|entry| changed.binary_search(&entry.offset).is_err());
+    let (inherited, lost): (Vec<Entry>, Vec<Entry>) = unchanged.partition(|entry| stored.contains(&entry.checksum));
+    changed.extend(lost.iter().map(|entry| entry.offset));
+    changed.sort_unstable();
+    (inherited, changed)
+}
+
+/// Decides whether a backup becomes the volume's last backup. Standby volumes follow that name, so neither a backup of
+/// an older snapshot nor a repeated request may move it backward. A time in the future comes from a wrong clock.
+fn supersedes(backup: &BackupCfg, volume: &VolumeCfg, just_completed: bool, now: Timestamp) -> bool {
+    let Some(last) = parse_time(&volume.last_backup_at).filter(|_| !volume.last_backup_name.is_empty()) else {
+        return true;
+    };
+    let own = parse_time(&backup.snapshot_created_at).unwrap_or(Timestamp::MIN);
+    let is_later = just_completed || backup.earlier_backups().contains(&volume.last_backup_name);
+    own > last || is_later && (own == last || last > now)
+}

@@ -1,0 +1,226 @@
+//! The catalog of a store: its volumes and backups.
+//!
+//! The catalog takes no lock, writes nothing and never lists blocks. A failed request is an error, never an empty
+//! result; but a target can answer with an empty or incomplete listing, so callers must not delete data because of one.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+
+use crate::block::{Checksum, Compression};
+use crate::format::{BackupCfg, Labels, VolumeCfg, parse_time};
+use crate::layout::{self, VolumeDir, check_name, file_name, is_name};
+use crate::transfer::concurrently;
+use crate::{Error, Result, Store};
+
+/// A volume in a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeInfo {
+    /// The name.
+    pub name: String,
+    /// The newest size in bytes, rounded up to the block size.
+    pub size: u64,
+    /// The labels of the newest backup.
+    pub labels: Labels,
+    /// The time of the first backup.
+    pub created_at: Option<Timestamp>,
+    /// The name of the newest backup, which standby volumes follow.
+    pub last_backup: Option<String>,
+    /// The time of the newest backup's snapshot.
+    pub last_backup_at: Option<Timestamp>,
+    /// The approximate number of block files.
+    pub block_count: u64,
+    /// The compression of new blocks.
+    pub compression: Compression,
+    /// The name of the Longhorn backing image that the volume is based on.
+    pub backing_image: Option<String>,
+    /// The name of the volume's StorageClass.
+    pub storage_class: Option<String>,
+    /// Longhorn's data engine, `v1` or `v2`. It does not restrict restores.
+    pub data_engine: String,
+}
+
+/// A backup as a listing shows it. Its [`BackupInfo`] can be cached while the entry is unchanged, except for the
+/// number of bad blocks and the size of a Longhorn backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupEntry {
+    /// The name.
+    pub name: String,
+    /// The modification time of the configuration file, by the server's clock.
+    pub modified: Timestamp,
+    /// The length of the configuration file in bytes.
+    pub size: u64,
+}
+
+/// Whether a backup can be restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupState {
+    /// The backup is running or was interrupted.
+    InProgress,
+    /// All blocks and the block map were stored.
+    Complete,
+}
+
+/// A backup in a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupInfo {
+    /// The name of the volume.
+    pub volume: String,
+    /// The name of the backup.
+    pub name: String,
+    /// Whether the backup is complete.
+    pub state: BackupState,
+    /// The name of the snapshot; for Addax, its UUID.
+    pub snapshot: String,
+    /// The point in time that the backup holds.
+    pub snapshot_created_at: Option<Timestamp>,
+    /// The time at which the backup was completed.
+    pub created_at: Option<Timestamp>,
+    /// The labels.
+    pub labels: Labels,
+    /// The size of the restored image in bytes.
+    pub size: u64,
+    /// Whether `size` is the size at the time of the backup. Longhorn records only the volume's newest size.
+    pub exact_size: bool,
+    /// The uncompressed bytes of the blocks that the backup lists.
+    pub stored_size: u64,
+    /// The compressed bytes that the backup uploaded.
+    pub uploaded_size: u64,
+    /// The block size in bytes.
+    pub block_size: u64,
+    /// The compression of the blocks.
+    pub compression: Compression,
+    /// Whether the backup read only the changes since another backup. It does not depend on that backup.
+    pub incremental: bool,
+    /// The Longhorn backing image that holds the data of the unlisted blocks. Without it, the image is incomplete.
+    pub backing_image: Option<String>,
+    /// Whether the backup is labeled as a LUKS2 image.
+    pub encrypted: bool,
+    /// The UID of the Addax volume that was backed up.
+    pub volume_uid: Option<String>,
+    /// The number of listed blocks that a verification or a restore found missing or corrupt.
+    pub bad_blocks: u64,
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+impl BackupInfo {
+    pub(crate) fn new(
+        dir: &VolumeDir,
+        name: &str,
+        cfg: &BackupCfg,
+        volume: &VolumeCfg,
+        bad: &BTreeSet<Checksum>,
+    ) -> Self {
+        Self {
+            volume: dir.name.clone(),
+            name: name.to_owned(),
+            state: if cfg.is_complete() { BackupState::Complete } else { BackupState::InProgress },
+            snapshot: cfg.snapshot_name.clone(),
+            snapshot_created_at: parse_time(&cfg.snapshot_created_at),
+            created_at: parse_time(&cfg.created_time),
+            labels: cfg.labels.clone(),
+            size: cfg.addax.as_ref().map_or(volume.size, |extras| extras.volume_size),
+            exact_size: cfg.addax.is_some(),
+            stored_size: cfg.blocks.len() as u64 * cfg.block_size(),
+            uploaded_size: cfg.newly_uploaded_data_size + cfg.re_uploaded_data_size,
+            block_size: cfg.block_size(),
+            compression: cfg.compression(),
+            incremental: cfg.is_incremental,
+            backing_image: non_empty(&volume.backing_image_name).filter(|_| cfg.addax.is_none()),
+            encrypted: cfg.labels.get("volume-encrypted").is_some_and(|value| value == "enabled"),
+            volume_uid: cfg.addax.as_ref().and_then(|extras| non_empty(&extras.volume_uid)),
+            bad_blocks: cfg.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64,
+        }
+    }
+}
+
+impl Store {
+    /// Returns the sorted names of the volume directories. A directory can lack `volume.cfg`, for example while its
+    /// first backup starts; [`volume`](Self::volume) then returns [`Error::NotFound`].
+    pub async fn list_volumes(&self) -> Result<Vec<String>> {
+        let directories = self.descend(layout::VOLUMES, 3).await?;
+        let is_volume = |key: &&String| VolumeDir::new(file_name(key)).is_ok_and(|dir| dir.root == **key);
+        let mut names: BTreeSet<_> = directories.iter().filter(is_volume).map(|key| file_name(key)).collect();
+        names.remove(layout::BACKING_IMAGE_VOLUME);
+        Ok(names.into_iter().map(str::to_owned).collect())
+    }
+
+    /// Returns the sorted names of Longhorn's system backups, which Addax cannot restore.
+    pub async fn list_longhorn_system_backups(&self) -> Result<Vec<String>> {
+        let directories = self.descend(layout::LONGHORN_SYSTEM_BACKUPS, 2).await?;
+        let names: BTreeSet<_> = directories.iter().map(|key| file_name(key).to_owned()).collect();
+        Ok(names.into_iter().collect())
+    }
+
+    /// Returns the directories that are `depth` levels below `root`.
+    async fn descend(&self, root: &str, depth: usize) -> Result<Vec<String>> {
+        let mut level = vec![root.to_owned()];
+        for _ in 0..depth {
+            let list = |directory: String| async move { Ok(self.list(&directory).await?.directories) };
+            level = concurrently(level, self.options.concurrency, list).await?.concat();
+        }
+        Ok(level)
+    }
+
+    /// Describes a volume.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] or [`Error::BadVolumeCfg`], or the target fails.
+    pub async fn volume(&self, volume: &str) -> Result<VolumeInfo> {
+        let cfg = self.volume_cfg(&VolumeDir::new(volume)?).await?;
+        let cfg = cfg.ok_or_else(|| Error::NotFound(format!("volume {volume}")))?;
+        Ok(VolumeInfo {
+            name: volume.to_owned(),
+            size: cfg.size,
+            created_at: parse_time(&cfg.created_time),
+            last_backup: non_empty(&cfg.last_backup_name),
+            last_backup_at: parse_time(&cfg.last_backup_at),
+            block_count: cfg.block_count,
+            compression: cfg.compression(),
+            backing_image: non_empty(&cfg.backing_image_name),
+            storage_class: non_empty(&cfg.storage_class_name),
+            data_engine: non_empty(&cfg.data_engine).unwrap_or_else(|| "v1".to_owned()),
+            labels: cfg.labels,
+        })
+    }
+
+    /// Lists the backups of a volume in one request, sorted by name. An unknown volume has no backups.
+    pub async fn list_backups(&self, volume: &str) -> Result<Vec<BackupEntry>> {
+        let mut entries = Vec::new();
+        for object in self.list(&VolumeDir::new(volume)?.backups()).await?.objects {
+            if let Some(name) = layout::backup_name(&object.key).filter(|name| is_name(name)) {
+                entries.push(BackupEntry { name: name.to_owned(), modified: object.modified, size: object.size });
+            }
+        }
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+
+    /// Describes a backup, which can be in progress.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], [`Error::BadBackupCfg`] or [`Error::BadVolumeCfg`], or the target fails.
+    pub async fn backup_info(&self, volume: &str, backup: &str) -> Result<BackupInfo> {
+        Ok(self.describe(&VolumeDir::new(volume)?, backup).await?.0)
+    }
+
+    pub(crate) async fn describe(&self, dir: &VolumeDir, name: &str) -> Result<(BackupInfo, BackupCfg)> {
+        check_name("backup", name)?;
+        let cfg = self.backup_cfg(dir, name).await?;
+        let cfg = cfg.ok_or_else(|| Error::NotFound(format!("backup {name} of volume {}", dir.name)))?;
+        // A backup by Addax describes itself, and stays readable without `volume.cfg`. Longhorn enlarges that file
+        // before it completes a backup, so the file is read second.
+        let volume = match cfg.addax {
+            Some(_) => VolumeCfg::default(),
+            None => self.volume_cfg(dir).await?.ok_or_else(|| Error::BadVolumeCfg {
+                key: dir.cfg(),
+                reason: "it is missing, and only it records the size of the volume".to_owned(),
+            })?,
+        };
+        let bad = self.bad_blocks(dir).await?.or_default();
+        Ok((BackupInfo::new(dir, name, &cfg, &volume, &bad), cfg))
+    }
+}

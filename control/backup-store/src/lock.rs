@@ -1,0 +1,286 @@
+//! Volume locks, compatible with Longhorn's protocol.
+//!
+//! Backups and restores share a volume; a deletion excludes them and, unlike in Longhorn, other deletions. A background
+//! task owns the lock file and takes these steps:
+//!
+//! 1. It writes the file as not acquired and waits for the settle time.
+//! 2. It waits until no live conflicting lock ranks first. Acquired locks rank first, then older ones, then by name.
+//! 3. It writes the file as acquired and lists the locks again. If a conflicting lock is also acquired, it returns to
+//!    step 1. Of two contenders, at least one therefore sees the other.
+//! 4. It refreshes the file until the [`Lock`] is released or dropped, and then deletes the file.
+//!
+//! Ages are measured by the server's clock, from the modification time of the task's own file. A listing without that
+//! file proves nothing, and an unreadable lock counts as an acquired deletion. A lock that was not refreshed in time
+//! is lost for good, and [`Lock::guard`] stops the work that depends on it.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::format::to_json;
+use crate::layout::{VolumeDir, file_name};
+use crate::store::Fetched;
+use crate::{Error, Result, Store, TargetError};
+
+/// The shortest interval between two checks of a contended lock.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest delay that the removal of a lock file adds to an operation. A file that remains expires.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of consecutive listings that may omit the task's own file before the task gives up.
+const BLIND_LISTINGS: u32 = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Shared = 1,
+    Deletion = 2,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct LockFile {
+    name: String,
+    r#type: i64,
+    acquired: bool,
+}
+
+/// A lock file as a listing shows it.
+struct Contender {
+    key: String,
+    modified: Timestamp,
+    shared: bool,
+    acquired: bool,
+}
+
+impl Contender {
+    fn blocks(&self, own: &Self) -> bool {
+        !(self.shared && own.shared)
+            && (self.acquired || !own.acquired && (self.modified, &self.key) < (own.modified, &own.key))
+    }
+}
+
+#[derive(Clone)]
+enum State {
+    Starting,
+    /// The file is written, and no conflicting lock is visible.
+    Settling,
+    Queued,
+    HeldUntil(Instant),
+    Failed(TargetError),
+    TimedOut(String),
+    Lost,
+}
+
+/// A requested or acquired lock.
+pub(crate) struct Lock {
+    pub key: String,
+    volume: String,
+    state: watch::Receiver<State>,
+    stop: DropGuard,
+    task: JoinHandle<()>,
+}
+
+impl Lock {
+    /// Starts to acquire a lock in the background.
+    pub fn request(store: &Store, dir: &VolumeDir, kind: Kind) -> Self {
+        let key = format!("{}/lock-{:016x}.lck", dir.locks(), fastrand::u64(..));
+        let (sender, state) = watch::channel(State::Starting);
+        let stop = CancellationToken::new();
+        let owner = Owner { store: store.clone(), directory: dir.locks(), key: key.clone(), kind, state: sender };
+        let task = tokio::spawn(owner.run(stop.clone()));
+        Self { key, volume: dir.name.clone(), state, stop: stop.drop_guard(), task }
+    }
+
+    /// Waits until the lock is acquired or no conflicting lock is visible.
+    pub async fn uncontended(&self) -> Result<()> {
+        self.wait(|state| !matches!(state, State::Starting | State::Queued)).await
+    }
+
+    pub async fn acquired(&self) -> Result<()> {
+        self.wait(|state| !matches!(state, State::Starting | State::Queued | State::Settling)).await
+    }
+
+    pub fn is_held(&self) -> bool {
+        self.held_until().is_some()
+    }
+
+    fn held_until(&self) -> Option<Instant> {
+        match *self.state.borrow() {
+            State::HeldUntil(until) if Instant::now() < until => Some(until),
+            _ => None,
+        }
+    }
+
+    /// Runs `work` only while the lock is held. Once the lock may have expired, `work` is never polled again.
+    pub async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut work = std::pin::pin!(work);
+        while let Some(until) = self.held_until() {
+            let step = std::future::poll_fn(|context| {
+                // The timer alone is not enough: after a pause of the process, other events can arrive before it.
+                if self.is_held() { work.as_mut().poll(context).map(Some) } else { None.into() }
+            });
+            if let Ok(Some(result)) = tokio::time::timeout_at(until, step).await {
+                return result;
+            }
+        }
+        Err(Error::LockLost { volume: self.volume.clone() })
+    }
+
+    /// Removes the lock file, as far as the target allows.
+    pub async fn release(self) {
+        drop(self.stop);
+        let _ = self.task.await;
+    }
+
+    async fn wait(&self, ready: fn(&State) -> bool) -> Result<()> {
+        let state = self.state.clone().wait_for(ready).await.map_or(State::Lost, |state| state.clone());
+        match state {
+            State::Failed(error) => Err(error.into()),
+            State::TimedOut(reason) => Err(Error::Locked { volume: self.volume.clone(), reason }),
+            State::Lost => Err(Error::LockLost { volume: self.volume.clone() }),
+            _ => Ok(()),
+        }
+    }
+}
+
+struct Owner {
+    store: Store,
+    directory: String,
+    key: String,
+    kind: Kind,
+    state: watch::Sender<State>,
+}
+
+/// The interval in which the server dated a write of the lock file.
+#[derive(Clone, Copy)]
+struct Written {
+    started: Instant,
+    finished: Instant,
+}
+
+enum Survey {
+    Free,
+    BlockedBy(String),
+    /// The listing does not show the task's own file.
+    Blind,
+}
+
+impl Owner {
+    async fn run(self, stop: CancellationToken) {
+        let work = async {
+            // A write that is abandoned could create the file after its removal, so the first one gets time to finish.
+            let mut first = std::pin::pin!(self.write(false));
+            let written = match stop.run_until_cancelled(&mut first).await {
+                Some(written) => written,
+                None => return timeout(RELEASE_TIMEOUT, first).await.ok().map(|_| State::Lost),
+            };
+            let end = match written {
+                Ok(written) => stop.run_until_cancelled(self.acquire_and_hold(written)).await?,
+                Err(error) => Err(error),
+            };
+            Some(end.unwrap_or_else(|error| match error {
+                Error::Target(error) => State::Failed(error),
+                error => State::TimedOut(error.to_string()),
+            }))
+        };
+        self.state.send_replace(work.await.unwrap_or(State::Lost));
+        if !matches!(timeout(RELEASE_TIMEOUT, self.store.delete(&self.key)).await, Ok(Ok(()))) {
+            tracing::debug!(key = self.key, "the lock file was not removed");
+        }
+    }
+
+    /// Returns the state in which the lock ends.
+    async fn acquire_and_hold(&self, mut written: Written) -> Result<State> {
+        let options = &self.store.options;
+        let give_up = Instant::now() + options.lock_wait;
+        let mut blind = 0;
+        loop {
+            let settled = written.finished + options.lock_settle;
+            let is_settled = Instant::now() >= settled;
+            let mut survey = self.survey(written, false).await?;
+            if matches!(survey, Survey::Free) {
+                if !is_settled {
+                    self.state.send_replace(State::Settling);
+                    sleep_until(settled).await;
+                    continue;
+                }
+                written = self.write(true).await?;
+                survey = self.survey(written, true).await?;
+                if matches!(survey, Survey::Free) {
+                    return Ok(self.hold(written).await);
+                }
+                written = self.write(false).await?;
+            }
+            self.state.send_replace(State::Queued);
+            blind = if matches!(survey, Survey::Blind) { blind + 1 } else { 0 };
+            if blind >= BLIND_LISTINGS || Instant::now() >= give_up {
+                return Ok(State::TimedOut(match survey {
+                    Survey::BlockedBy(key) => format!("another operation still holds {key}"),
+                    _ => format!("listings of the backup target omit the new lock file {}", self.key),
+                }));
+            }
+            sleep(options.lock_settle.max(POLL_INTERVAL).mul_f64(0.5 + fastrand::f64())).await;
+            // A rewrite loses the place in the queue, so it happens only to keep the file alive or to recreate it.
+            if blind > 0 || written.started.elapsed() >= options.lock_expiry / 2 {
+                written = self.write(false).await?;
+            }
+        }
+    }
+
+    async fn hold(&self, written: Written) -> State {
+        let options = &self.store.options;
+        // The margin covers requests in flight and the clock skew of Longhorn's clients.
+        let validity = options.lock_expiry.mul_f64(0.8);
+        let mut until = written.started + validity;
+        while Instant::now() < until {
+            self.state.send_replace(State::HeldUntil(until));
+            sleep(options.lock_refresh).await;
+            if Instant::now() >= until {
+                break;
+            }
+            match tokio::time::timeout_at(until, self.write(true)).await {
+                Ok(Ok(written)) if written.finished < until => until = written.started + validity,
+                Ok(Err(error)) => tracing::warn!(key = self.key, %error, "cannot refresh the lock"),
+                _ => break,
+            }
+        }
+        State::Lost
+    }
+
+    async fn write(&self, acquired: bool) -> Result<Written> {
+        let name = file_name(&self.key).trim_end_matches(".lck").to_owned();
+        let started = Instant::now();
+        self.store.put(&self.key, to_json(&LockFile { name, r#type: self.kind as i64, acquired })?).await?;
+        Ok(Written { started, finished: Instant::now() })
+    }
+
+    async fn survey(&self, written: Written, acquired: bool) -> Result<Survey> {
+        let elapsed = written.finished.elapsed().as_secs_f64();
+        let objects = self.store.list(&self.directory).await?.objects;
+        let Some(own) = objects.iter().find(|object| object.key == self.key) else { return Ok(Survey::Blind) };
+        let own =
+            Contender { key: own.key.clone(), modified: own.modified, shared: self.kind == Kind::Shared, acquired };
+        let expiry = self.store.options.lock_expiry.as_secs_f64();
+        for object in objects {
+            let age = own.modified.duration_since(object.modified).as_secs_f64() + elapsed;
+            if object.key == self.key || !object.key.ends_with(".lck") || age > expiry {
+                continue;
+            }
+            let parse = |file: &[u8]| serde_json::from_slice::<LockFile>(file).map_err(|error| error.to_string());
+            let (shared, acquired) = match self.store.fetch_parsed(&object.key, 4096, parse).await? {
+                Fetched::Intact(file) => (file.r#type == Kind::Shared as i64, file.acquired),
+                Fetched::Damaged(_) => (false, true),
+                Fetched::Missing => continue,
+            };
+            let other = Contender { key: object.key, modified: object.modified, shared, acquired };
+            if other.blocks(&own) {
+                return Ok(Survey::BlockedBy(other.key));
+            }
+        }
+        Ok(Survey::Free)
+    }
+}

@@ -1,0 +1,213 @@
+//! Restoring an [`Image`] into a [`Sink`].
+//!
+//! Each distinct block is downloaded once, verified, and written to all its offsets. After a failure the sink holds a
+//! mixture of old and new blocks; repeating the restore in the same mode, or in [`Mode::Compare`], completes it.
+//!
+//! A restore requests a shared lock so that deletions wait for it, but neither waits for the lock nor needs it: a
+//! deletion spares the blocks of existing backups, and verification detects the loss of any other block.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Mutex;
+
+use bytes::Bytes;
+
+use crate::block::{Checksum, is_zero};
+use crate::lock::{Kind, Lock};
+use crate::transfer::{Meter, Pool, compute, concurrently, locked};
+use crate::{Error, FileSink, Image, Result, Sink, Store, Transfer, ranges};
+
+/// The unit in bytes in which zeroes within a block are skipped, so that an empty sink stays sparse.
+const HOLE_SIZE: usize = 64 << 10;
+
+/// What a sink holds before a restore.
+#[derive(Clone, Copy, Debug)]
+pub enum Mode<'a> {
+    /// The sink reads as zeroes.
+    Empty,
+    /// The sink holds exactly this image. Only differing blocks are downloaded, and vanished blocks are zeroed.
+    Increment(&'a Image),
+    /// The sink holds anything. Its blocks are read and hashed, only differing blocks are downloaded, and everything
+    /// that the backup does not list is zeroed, even beyond the size of the image.
+    Compare,
+}
+
+/// The outcome of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreReport {
+    /// The ascending byte offsets of the missing or corrupt blocks, which read as zeroes in the sink. The list is
+    /// empty unless the restore was asked to keep going.
+    pub bad_offsets: Vec<u64>,
+}
+
+impl Store {
+    /// Makes the content of `sink` equal to `image`, and flushes the sink. With `keep_going`, bad blocks are reported
+    /// instead of ending the restore. Bad blocks are also recorded in the store if the target is writable.
+    ///
+    /// # Errors
+    /// [`Error::MissingBlock`] or [`Error::CorruptBlock`] with the lowest bad offset, [`Error::NotFound`] if the backup
+    /// was deleted meanwhile, [`Error::Sink`] or [`Error::Cancelled`], or the target fails.
+    pub async fn restore(
+        &self,
+        image: &Image,
+        sink: &dyn Sink,
+        mode: Mode<'_>,
+        keep_going: bool,
+        transfer: &Transfer,
+    ) -> Result<RestoreReport> {
+        let lock = Lock::request(self, &image.0.dir, Kind::Shared);
+        let (meter, pool, bad) = (Meter::new(transfer), Pool::default(), Mutex::default());
+        let restore = Restore { store: self, image, sink, mode, keep_going, transfer, meter, pool, bad };
+        let result = transfer.run(restore.run()).await;
+        lock.release().await;
+        result
+    }
+
+    /// Writes `image` to a sparse raw file, replacing the file's content. A failed export leaves a partial file.
+    ///
+    /// # Errors
+    /// As for [`restore`](Self::restore).
+    pub async fn export(
+        &self,
+        image: &Image,
+        path: &Path,
+        keep_going: bool,
+        transfer: &Transfer,
+    ) -> Result<RestoreReport> {
+        let (file, size) = (path.to_owned(), image.size());
+        let sink = compute(move || FileSink::open(&file, 0).and_then(|_| FileSink::open(&file, size))).await?;
+        let named = |error: std::io::Error| std::io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let sink = sink.map_err(|error| Error::Sink(named(error)))?;
+        self.restore(image, &sink, Mode::Empty, keep_going, transfer).await
+    }
+}
+
+/// Returns the blocks that may have to be written with their offsets, in the order of their first offset.
+fn plan(image: &Image, mode: Mode<'_>) -> Vec<(Checksum, Vec<u64>)> {
+    let mut groups: HashMap<Checksum, Vec<u64>> = HashMap::new();
+    for entry in &image.0.cfg.blocks {
+        // Equal checksums imply equal block sizes.
+        if !matches!(mode, Mode::Increment(old) if old.0.cfg.block_at(entry.offset) == Some(entry.checksum)) {
+            groups.entry(entry.checksum).or_insert_with(|| Vec::with_capacity(1)).push(entry.offset);
+        }
+    }
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    groups.sort_unstable_by_key(|(_, offsets)| offsets[0]);
+    groups
+}
+
+/// Returns the ranges of a block that are not all zeroes.
+fn data_runs(data: &[u8]) -> Vec<Range<u64>> {
+    let pieces = data.chunks(HOLE_SIZE).zip((0..).step_by(HOLE_SIZE)).filter(|(piece, _)| !is_zero(piece));
+    ranges::normalize(pieces.map(|(piece, start)| start..start + piece.len() as u64).collect())
+}
+
+struct Restore<'a> {
+    store: &'a Store,
+    image: &'a Image,
+    sink: &'a dyn Sink,
+    mode: Mode<'a>,
+    keep_going: bool,
+    transfer: &'a Transfer,
+    meter: Meter<'a>,
+    pool: Pool,
+    bad: Mutex<Vec<(Checksum, Vec<u64>)>>,
+}
+
+impl Restore<'_> {
+    async fn run(&self) -> Result<RestoreReport> {
+        let (dir, info) = (&self.image.0.dir, self.image.info());
+        let occupied = match self.mode {
+            Mode::Empty => Vec::new(),
+            Mode::Increment(old) => old.extents(),
+            Mode::Compare => ranges::normalize(self.sink.extents().await.map_err(Error::Sink)?),
+        };
+        let groups = plan(self.image, self.mode);
+        self.transfer.progress.start(groups.iter().map(|(_, offsets)| offsets.len() as u64 * info.block_size).sum());
+        let width = self.store.width(info.block_size);
+        let result = concurrently(groups, width, |(checksum, offsets)| self.block(checksum, offsets, &occupied)).await;
+
+        let bad = std::mem::take(&mut *locked(&self.bad));
+        if !bad.is_empty() {
+            if self.store.head(&dir.backup(&info.name)).await?.is_none() {
+                return Err(Error::NotFound(format!("backup {} of volume {}", info.name, info.volume)));
+            }
+            let record = self.store.update_bad_blocks(dir, |record| record.extend(bad.iter().map(|block| block.0)));
+            if let Err(error) = record.await {
+                tracing::debug!(volume = info.volume, %error, "cannot record the bad blocks");
+            }
+        }
+        result?;
+
+        let vanished = ranges::subtract(&occupied, &self.image.extents());
+        concurrently(vanished, width, |range| async { self.sink.zero(range).await.map_err(Error::Sink) }).await?;
+        self.sink.flush().await.map_err(Error::Sink)?;
+        let mut bad_offsets: Vec<u64> = bad.into_iter().flat_map(|(_, offsets)| offsets).collect();
+        bad_offsets.sort_unstable();
+        Ok(RestoreReport { bad_offsets })
+    }
+
+    async fn block(&self, checksum: Checksum, offsets: Vec<u64>, occupied: &[Range<u64>]) -> Result<()> {
+        let block_size = self.image.info().block_size;
+        let mut needed = Vec::new();
+        for offset in offsets {
+            let is_occupied = ranges::overlaps(occupied, &self.image.block_range(offset));
+            if matches!(self.mode, Mode::Compare) && is_occupied && self.hash_sink(offset).await? == checksum {
+                self.transfer.progress.advance(block_size);
+            } else {
+                needed.push(offset);
+            }
+        }
+        let Some(&first) = needed.first() else { return Ok(()) };
+        let data = match self.store.block(&self.image.0.dir, first, checksum, block_size, &self.pool).await {
+            Ok((data, transferred)) => {
+                self.meter.charge(transferred).await;
+                Bytes::from(data)
+            }
+            Err(error) if error.bad_offset().is_some() => {
+                locked(&self.bad).push((checksum, needed.clone()));
+                if !self.keep_going {
+                    return Err(error);
+                }
+                let mut zeroes = self.pool.take(block_size as usize);
+                zeroes.fill(0);
+                Bytes::from(zeroes)
+            }
+            Err(error) => return Err(error),
+        };
+        for offset in needed {
+            let range = self.image.block_range(offset);
+            let data = data.slice(..(range.end - offset) as usize);
+            self.write(range, data, occupied).await.map_err(Error::Sink)?;
+            self.transfer.progress.advance(block_size);
+        }
+        self.pool.reclaim(data);
+        Ok(())
+    }
+
+    async fn write(&self, range: Range<u64>, data: Bytes, occupied: &[Range<u64>]) -> std::io::Result<()> {
+        // Only an empty sink is known to be unwritten: an interrupted increment leaves data outside the old extents.
+        let is_blank = !matches!(self.mode, Mode::Increment(_)) && !ranges::overlaps(occupied, &range);
+        if is_blank {
+            for run in data_runs(&data) {
+                self.sink.write(range.start + run.start, data.slice(run.start as usize..run.end as usize)).await?;
+            }
+            Ok(())
+        } else if is_zero(&data) {
+            self.sink.zero(range).await
+        } else {
+            self.sink.write(range.start, data).await
+        }
+    }
+
+    async fn hash_sink(&self, offset: u64) -> Result<Checksum> {
+        let block_size = self.image.info().block_size as usize;
+        let buffer = self.pool.take((self.image.block_range(offset).end - offset) as usize);
+        let mut data = self.sink.read(offset, buffer).await.map_err(Error::Sink)?;
+        data.resize(block_size, 0);
+        let (checksum, data) = compute(move || (Checksum::of(&data), data)).await?;
+        self.pool.give(data);
+        Ok(checksum)
+    }
+}

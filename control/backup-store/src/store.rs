@@ -1,0 +1,278 @@
+//! The [`Store`] handle, and the requests that all operations are built from.
+//!
+//! Every request has a deadline, and is retried while the target is unavailable. A file that cannot be decoded counts
+//! as damaged only if the target confirms its length; otherwise the download was truncated and is retried.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::block::{self, Checksum};
+use crate::format::{BackupCfg, VolumeCfg, to_json};
+use crate::layout::VolumeDir;
+use crate::target::{self, Credentials, Listing, Object, Target, TargetError};
+use crate::transfer::compute;
+use crate::{Error, Result};
+
+/// The limit in bytes on a backup's configuration file, which is enough for 10 million blocks.
+const BACKUP_CFG_LIMIT: u64 = 1 << 30;
+/// The limit in bytes on other metadata files.
+pub(crate) const METADATA_LIMIT: u64 = 64 << 20;
+/// A recursive listing consists of many requests, so its deadline is this multiple of the request deadline.
+const LISTING_DEADLINE_FACTOR: u32 = 30;
+
+/// The timeouts and limits of a [`Store`].
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The deadline of one attempt of a request. The default is 60 seconds.
+    pub request_timeout: Duration,
+    /// The number of attempts of a request. The default is 5.
+    pub attempts: u32,
+    /// The delay before the first retry, which doubles with each retry. The default is 250 milliseconds.
+    pub retry_delay: Duration,
+    /// The time for a new lock file to become visible to other clients. The default is Longhorn's 2 seconds.
+    pub lock_settle: Duration,
+    /// The interval at which a lock file is rewritten. The default is 30 seconds.
+    pub lock_refresh: Duration,
+    /// The age at which a lock file is abandoned. The default is Longhorn's 150 seconds; all clients must agree on it.
+    pub lock_expiry: Duration,
+    /// The longest wait for a lock. The default is 30 minutes.
+    pub lock_wait: Duration,
+    /// The number of requests or blocks that one operation has in flight. The default is 8.
+    pub concurrency: usize,
+    /// The memory in bytes for the block buffers of one operation, which can reduce the concurrency. The default is
+    /// 96 MiB.
+    pub memory: u64,
+    /// The approximate number of block files whose existence an incremental backup checks. A larger volume is
+    /// sampled, and is checked completely only if the sample lacks a file. The default is 16,384.
+    pub audit_blocks: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            request_timeout: Duration::from_secs(60),
+            attempts: 5,
+            retry_delay: Duration::from_millis(250),
+            lock_settle: Duration::from_secs(2),
+            lock_refresh: Duration::from_secs(30),
+            lock_expiry: Duration::from_secs(150),
+            lock_wait: Duration::from_secs(30 * 60),
+            concurrency: 8,
+            memory: 96 << 20,
+            audit_blocks: 16_384,
+        }
+    }
+}
+
+/// A backup store on a target. Clones share the target's connections.
+#[derive(Clone)]
+pub struct Store {
+    pub(crate) target: Arc<dyn Target>,
+    pub(crate) options: Arc<Options>,
+}
+
+impl Store {
+    /// Opens the store at a target URL with the default options, without contacting the target.
+    ///
+    /// # Errors
+    /// The URL or the credentials are malformed.
+    pub fn open(url: &str, credentials: &Credentials) -> Result<Self> {
+        Ok(Self::new(target::open(url, credentials)?, Options::default()))
+    }
+
+    /// Creates a store on a target.
+    pub fn new(target: Arc<dyn Target>, options: Options) -> Self {
+        Self { target, options: Arc::new(options) }
+    }
+
+    /// Returns a store on the same target with other options.
+    pub fn with_options(&self, options: Options) -> Self {
+        Self::new(self.target.clone(), options)
+    }
+
+    /// Returns the target.
+    pub fn target(&self) -> &Arc<dyn Target> {
+        &self.target
+    }
+
+    /// Returns how many blocks may be in flight. Each needs a buffer for its data and one for its file.
+    pub(crate) fn width(&self, block_size: u64) -> usize {
+        self.options.concurrency.min((self.options.memory / (2 * block_size)) as usize).max(1)
+    }
+
+    /// Repeats `attempt` while it fails with [`TargetError::Unavailable`].
+    async fn retry<T, F: Future<Output = Result<T>>>(&self, mut attempt: impl FnMut() -> F) -> Result<T> {
+        let mut delay = self.options.retry_delay;
+        for _ in 1..self.options.attempts {
+            match attempt().await {
+                Err(Error::Target(TargetError::Unavailable(error))) => tracing::debug!(%error, "retrying a request"),
+                result => return result,
+            }
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(self.options.request_timeout);
+        }
+        attempt().await
+    }
+
+    pub(crate) async fn head(&self, key: &str) -> Result<Option<Object>> {
+        self.retry(|| deadline(self.options.request_timeout, key, self.target.head(key)))
+            .await
+            .map(Some)
+            .or_else(absent)
+    }
+
+    pub(crate) async fn put(&self, key: &str, data: Bytes) -> Result<()> {
+        self.retry(|| deadline(self.options.request_timeout, key, self.target.put(key, data.clone()))).await
+    }
+
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
+        self.retry(|| deadline(self.options.request_timeout, key, self.target.delete(key))).await
+    }
+
+    pub(crate) async fn list(&self, directory: &str) -> Result<Listing> {
+        self.retry(|| deadline(self.options.request_timeout, directory, self.target.list(directory))).await
+    }
+
+    pub(crate) async fn list_all(&self, directory: &str) -> Result<Vec<Object>> {
+        let timeout = self.options.request_timeout.saturating_mul(LISTING_DEADLINE_FACTOR);
+        self.retry(|| deadline(timeout, directory, self.target.list_all(directory))).await
+    }
+
+    /// Downloads a file and decodes it.
+    pub(crate) async fn fetch<T, F: Future<Output = Result<Result<T, String>>>>(
+        &self,
+        key: &str,
+        limit: u64,
+        decode: impl Fn(Bytes) -> F,
+    ) -> Result<Fetched<T>> {
+        let timeout = self.options.request_timeout;
+        let attempt = || async {
+            let file = match deadline(timeout, key, self.target.get(key, limit)).await {
+                Err(error @ Error::Target(TargetError::Invalid(_))) => {
+                    return match deadline(timeout, key, self.target.head(key)).await?.size {
+                        size if size > limit => Ok(Fetched::Damaged(format!("it has {size} bytes, more than {limit}"))),
+                        _ => Err(error),
+                    };
+                }
+                result => result?,
+            };
+            let length = file.len() as u64;
+            match decode(file).await? {
+                Ok(value) => Ok(Fetched::Intact(value)),
+                Err(defect) => match deadline(timeout, key, self.target.head(key)).await?.size {
+                    size if size == length => Ok(Fetched::Damaged(defect)),
+                    size => Err(TargetError::Unavailable(format!("read {key}: got {length} of {size} bytes")).into()),
+                },
+            }
+        };
+        match self.retry(attempt).await {
+            Err(Error::Target(TargetError::NotFound(_))) => Ok(Fetched::Missing),
+            result => result,
+        }
+    }
+
+    /// Downloads a file and parses it on a blocking thread.
+    pub(crate) async fn fetch_parsed<T: Send + 'static>(
+        &self,
+        key: &str,
+        limit: u64,
+        parse: fn(&[u8]) -> Result<T, String>,
+    ) -> Result<Fetched<T>> {
+        self.fetch(key, limit, |file| compute(move || parse(&file))).await
+    }
+
+    pub(crate) async fn volume_cfg(&self, dir: &VolumeDir) -> Result<Option<VolumeCfg>> {
+        let key = dir.cfg();
+        let fetched = self.fetch_parsed(&key, METADATA_LIMIT, VolumeCfg::parse).await?;
+        fetched.or_error(|reason| Error::BadVolumeCfg { key, reason })
+    }
+
+    pub(crate) async fn backup_cfg(&self, dir: &VolumeDir, name: &str) -> Result<Option<BackupCfg>> {
+        let key = dir.backup(name);
+        let fetched = self.fetch_parsed(&key, BACKUP_CFG_LIMIT, BackupCfg::parse).await?;
+        fetched.or_error(|reason| Error::BadBackupCfg { key, reason })
+    }
+
+    /// Downloads and verifies the block at `offset`, and returns it with the length of its file.
+    pub(crate) async fn block(
+        &self,
+        dir: &VolumeDir,
+        offset: u64,
+        checksum: Checksum,
+        block_size: u64,
+        pool: &crate::transfer::Pool,
+    ) -> Result<(Vec<u8>, u64)> {
+        let key = dir.block(checksum);
+        let decode = |file: Bytes| {
+            let mut data = pool.take(block_size as usize);
+            compute(move || block::decode(&file, checksum, &mut data).map(|()| (data, file.len() as u64)))
+        };
+        match self.fetch(&key, block::file_limit(block_size), decode).await? {
+            Fetched::Intact(block) => Ok(block),
+            Fetched::Missing => Err(Error::MissingBlock { offset, key }),
+            Fetched::Damaged(reason) => Err(Error::CorruptBlock { offset, key, reason }),
+        }
+    }
+
+    /// Reads the record of the blocks that are known to be missing or corrupt.
+    pub(crate) async fn bad_blocks(&self, dir: &VolumeDir) -> Result<Fetched<BTreeSet<Checksum>>> {
+        let parse = |file: &[u8]| serde_json::from_slice(file).map_err(|error| error.to_string());
+        self.fetch_parsed(&dir.bad_blocks(), METADATA_LIMIT, parse).await
+    }
+
+    /// Changes the record of bad blocks. A damaged record is replaced, and an empty one is removed.
+    pub(crate) async fn update_bad_blocks(
+        &self,
+        dir: &VolumeDir,
+        change: impl FnOnce(&mut BTreeSet<Checksum>),
+    ) -> Result<()> {
+        let old = self.bad_blocks(dir).await?;
+        let damaged = matches!(old, Fetched::Damaged(_));
+        let old = old.or_default();
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old && !damaged {
+            Ok(())
+        } else if new.is_empty() {
+            self.delete(&dir.bad_blocks()).await
+        } else {
+            self.put(&dir.bad_blocks(), to_json(&new)?).await
+        }
+    }
+}
+
+/// The state of a file that the target has answered for.
+pub(crate) enum Fetched<T> {
+    Intact(T),
+    Missing,
+    Damaged(String),
+}
+
+impl<T> Fetched<T> {
+    pub fn or_error(self, error: impl FnOnce(String) -> Error) -> Result<Option<T>> {
+        match self {
+            Self::Intact(value) => Ok(Some(value)),
+            Self::Missing => Ok(None),
+            Self::Damaged(reason) => Err(error(reason)),
+        }
+    }
+
+    pub fn or_default(self) -> T
+    where
+        T: Default,
+    {
+        if let Self::Intact(value) = self { value } else { T::default() }
+    }
+}
+
+fn absent<T>(error: Error) -> Result<Option<T>> {
+    if matches!(error, Error::Target(TargetError::NotFound(_))) { Ok(None) } else { Err(error) }
+}
+
+async fn deadline<T>(timeout: Duration, key: &str, request: impl Future<Output = Result<T, TargetError>>) -> Result<T> {
+    let late = |_| TargetError::Unavailable(format!("the backup target did not answer within {timeout:?} for {key}"));
+    Ok(tokio::time::timeout(timeout, request).await.map_err(late)??)
+}

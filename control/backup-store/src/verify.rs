@@ -1,0 +1,186 @@
+//! Verifying and repairing stored blocks.
+//!
+//! A verification downloads each distinct block once. It rewrites a bad block only with data that has the block's
+//! checksum, so any source is safe to use. Blocks that stay bad are recorded in `addax-bad-blocks.json` in the volume's
+//! directory, which Longhorn ignores; new backups upload those blocks again instead of inheriting them. Like a restore,
+//! a verification requests a shared lock but does not need it.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use crate::backup::{encode_block, read_block};
+use crate::block::{Checksum, Compression};
+use crate::layout::VolumeDir;
+use crate::lock::{Kind, Lock};
+use crate::transfer::{Meter, Pool, concurrently};
+use crate::{Error, Result, Source, Store, TargetError, Transfer};
+
+/// The number of a bad block's offsets at which the source is searched for the block's data.
+const REPAIR_OFFSETS: usize = 16;
+
+/// The outcome of a verification.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VerifyReport {
+    /// The number of distinct blocks that were checked.
+    pub checked_blocks: u64,
+    /// The number of distinct blocks that were missing or corrupt and were rewritten from the source.
+    pub repaired_blocks: u64,
+    /// The number of distinct blocks that are still missing or corrupt.
+    pub bad_blocks: u64,
+    /// The checked backups that list bad blocks, with the ascending byte offsets of those blocks.
+    pub damaged: BTreeMap<String, Vec<u64>>,
+    /// The backups whose configuration is unreadable, with the reason.
+    pub unreadable: BTreeMap<String, String>,
+    /// Whether the store's record of bad blocks is up to date. It is not if the target is read-only or full.
+    pub recorded: bool,
+}
+
+/// How the checked backups use a block.
+struct Usage {
+    block_size: u64,
+    compression: Compression,
+    offsets: Vec<u64>,
+}
+
+#[derive(PartialEq)]
+enum Verdict {
+    Intact,
+    Repaired,
+    Bad,
+}
+
+impl Store {
+    /// Verifies the blocks of the named backups, or of all complete backups of the volume, and repairs bad blocks from
+    /// `source` where it still holds their data. Damage is reported in the result, not as an error.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] or [`Error::InProgress`] for the volume or a named backup, [`Error::BadVolumeCfg`],
+    /// [`Error::Source`] or [`Error::Cancelled`], or the target fails.
+    pub async fn verify(
+        &self,
+        volume: &str,
+        backups: Option<&[String]>,
+        source: Option<&dyn Source>,
+        transfer: &Transfer,
+    ) -> Result<VerifyReport> {
+        let dir = VolumeDir::new(volume)?;
+        let names: BTreeSet<String> = match backups {
+            Some(names) => names.iter().cloned().collect(),
+            None => {
+                let last = transfer.run(self.volume(volume)).await?.last_backup;
+                transfer.run(self.list_backups(volume)).await?.into_iter().map(|entry| entry.name).chain(last).collect()
+            }
+        };
+        let lock = Lock::request(self, &dir, Kind::Shared);
+        let (meter, pool) = (Meter::new(transfer), Pool::default());
+        let verification = Verification { store: self, dir, source, transfer, meter, pool };
+        let result = transfer.run(verification.run(names, backups.is_none())).await;
+        lock.release().await;
+        result
+    }
+}
+
+fn is_unwritable(error: &Error) -> bool {
+    matches!(error, Error::Target(TargetError::Denied(_) | TargetError::Full(_)))
+}
+
+struct Verification<'a> {
+    store: &'a Store,
+    dir: VolumeDir,
+    source: Option<&'a dyn Source>,
+    transfer: &'a Transfer,
+    meter: Meter<'a>,
+    pool: Pool,
+}
+
+impl Verification<'_> {
+    async fn run(&self, names: BTreeSet<String>, all: bool) -> Result<VerifyReport> {
+        let mut report = VerifyReport::default();
+        let mut usages: HashMap<Checksum, Usage> = HashMap::new();
+        let mut checked = Vec::new();
+        for name in names {
+            let image = match self.store.image(&self.dir.name, &name).await {
+                Ok(image) => image,
+                Err(Error::NotFound(_) | Error::InProgress { .. }) if all => continue,
+                Err(Error::BadBackupCfg { reason, .. }) => {
+                    report.unreadable.insert(name, reason);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let (block_size, compression) = (image.info().block_size, image.info().compression);
+            for entry in &image.0.cfg.blocks {
+                let usage = usages.entry(entry.checksum).or_insert(Usage { block_size, compression, offsets: vec![] });
+                if usage.offsets.len() < REPAIR_OFFSETS && !usage.offsets.contains(&entry.offset) {
+                    usage.offsets.push(entry.offset);
+                }
+            }
+            checked.push(name);
+        }
+
+        self.transfer.progress.start(usages.values().map(|usage| usage.block_size).sum());
+        let width = self.store.width(usages.values().map(|usage| usage.block_size).max().unwrap_or(1));
+        let check = |(checksum, usage): (Checksum, Usage)| async move {
+            let verdict = self.check(checksum, &usage).await?;
+            self.transfer.progress.advance(usage.block_size);
+            Ok((checksum, verdict))
+        };
+        let verdicts: HashMap<_, _> = concurrently(Vec::from_iter(usages), width, check).await?.into_iter().collect();
+        report.checked_blocks = verdicts.len() as u64;
+        report.repaired_blocks = verdicts.values().filter(|verdict| **verdict == Verdict::Repaired).count() as u64;
+
+        // The maps are read again, which also leaves out the blocks of backups that were deleted meanwhile.
+        let mut bad = BTreeSet::new();
+        if verdicts.values().any(|verdict| *verdict == Verdict::Bad) {
+            for name in checked {
+                for entry in self.store.backup_cfg(&self.dir, &name).await?.unwrap_or_default().blocks {
+                    if verdicts.get(&entry.checksum) == Some(&Verdict::Bad) {
+                        bad.insert(entry.checksum);
+                        report.damaged.entry(name.clone()).or_default().push(entry.offset);
+                    }
+                }
+            }
+        }
+        report.bad_blocks = bad.len() as u64;
+        let update = self.store.update_bad_blocks(&self.dir, |record| {
+            record.retain(|checksum| !verdicts.contains_key(checksum));
+            record.extend(bad);
+        });
+        match update.await {
+            Ok(()) => report.recorded = true,
+            Err(error) if is_unwritable(&error) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(report)
+    }
+
+    async fn check(&self, checksum: Checksum, usage: &Usage) -> Result<Verdict> {
+        match self.store.block(&self.dir, usage.offsets[0], checksum, usage.block_size, &self.pool).await {
+            Ok((data, transferred)) => {
+                self.pool.give(data);
+                self.meter.charge(transferred).await;
+                return Ok(Verdict::Intact);
+            }
+            Err(error) if error.bad_offset().is_some() => tracing::warn!(volume = self.dir.name, %error, "bad block"),
+            Err(error) => return Err(error),
+        }
+        let Some(source) = self.source else { return Ok(Verdict::Bad) };
+        for &offset in &usage.offsets {
+            if offset >= source.size() {
+                continue;
+            }
+            let (data, found) = read_block(source, offset, usage.block_size, &self.pool).await?;
+            if found.unwrap_or_else(|| Checksum::of(&data)) != checksum {
+                self.pool.give(data);
+                continue;
+            }
+            let file = encode_block(usage.compression, data, &self.pool).await?;
+            self.meter.charge(file.len() as u64).await;
+            return match self.store.put(&self.dir.block(checksum), file).await {
+                Ok(()) => Ok(Verdict::Repaired),
+                Err(error) if is_unwritable(&error) => Ok(Verdict::Bad),
+                Err(error) => Err(error),
+            };
+        }
+        Ok(Verdict::Bad)
+    }
+}
