@@ -17,7 +17,7 @@ RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e
 OPTIMIZED = $(TARGET)/$(PROFILE)
 
 .PHONY: help setup build programs images deb generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
-	bench bench-control lint fmt docs
+	bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
 	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 15
@@ -116,6 +116,12 @@ endif
 bench-control: build ## Benchmark three managers with 100 nodes and up to 10000 volumes into target/bench (BENCH=--help)
 	$(RELEASE) --bin bench-control
 	$(OPTIMIZED)/bench-control --addax $(OPTIMIZED)/addax --out $(TARGET)/bench $(BENCH)
+
+bench-backup: ## Compare backup and restore with Longhorn's library in target/bench (needs Go and 5 GiB; RUNS=5)
+	$(RELEASE) --bin bench-backup
+	mkdir -p $(TARGET)/bench
+	cd tests/longhorn && go build -mod=readonly -buildvcs=false -o $(TARGET)/bench/longhorn .
+	$(OPTIMIZED)/bench-backup $(TARGET)/bench/longhorn $(TARGET)/bench $(or $(RUNS),5)
 
 lint: ## Check formatting, Clippy, licenses, dependency sources and the generated CRDs
 	$(CARGO) fmt --all -- --check

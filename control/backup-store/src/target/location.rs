@@ -122,17 +122,18 @@ pub(super) fn is_name(text: &str) -> bool {
 
 fn parse_export(url: &Url, host: &str, path: String) -> Result<Export, String> {
     let port = url.port().unwrap_or(2049);
-    let mut export = Export { host: host.into(), port, path, versions: &["4.1", "4.2", "4.0"], reserved_port: true };
+    let mut export = Export { host: host.into(), port, path, versions: &["4.1", "4.2"], reserved_port: true };
     for (_, options) in url.query_pairs() {
         for option in options.split(',') {
             let refuse = |allowed: &str| format!("the NFS option {option:?} is not supported; use {allowed}");
             match option.split_once('=').unwrap_or((option, "")) {
                 ("port", "0") | ("nfsvers" | "vers", "4") | ("sec", "sys") | ("xprtsec", "none") => {}
                 ("port", port) => export.port = port.parse().map_err(|_| refuse("a port from 1 to 65535"))?,
-                ("nfsvers" | "vers", "4.0") | ("minorversion", "0") => export.versions = &["4.0"],
                 ("nfsvers" | "vers", "4.1") | ("minorversion", "1") => export.versions = &["4.1"],
                 ("nfsvers" | "vers", "4.2") | ("minorversion", "2") => export.versions = &["4.2"],
-                ("nfsvers" | "vers" | "minorversion", _) => return Err(refuse("nfsvers=4, 4.0, 4.1 or 4.2")),
+                ("nfsvers" | "vers" | "minorversion", _) => {
+                    return Err(refuse("nfsvers=4.1 or 4.2, or mount the export and use vfs:///DIRECTORY"));
+                }
                 // Ignoring these would silently send data without the requested protection.
                 ("sec" | "xprtsec", _) => return Err(refuse("sec=sys, or mount the export and use vfs:///DIRECTORY")),
                 ("noresvport", _) => export.reserved_port = false,
@@ -271,6 +272,7 @@ mod tests {
             ("vfs:///mnt/a%2F..%2Fetc", "\"..\""),
             ("nfs://server", "nfs://HOST:/EXPORT"),
             ("nfs://server:/a?nfsOptions=vers=3", "nfsvers=4"),
+            ("nfs://server:/a?nfsOptions=nfsvers=4.0", "mount the export"),
             ("nfs://server:/a?nfsOptions=sec=krb5p", "sec=sys"),
             ("nfs://server:/a?nfsOptions=port=x", "65535"),
         ] {

@@ -144,7 +144,7 @@ impl Nfs {
             }
             Some(Ok(Ok(Err(error)))) => Err(classify(&error, self.describe(verb, key, cause(&error)))),
             Some(Ok(Err(error))) => {
-                let advice = "check that the server exports the directory to this host with NFSv4";
+                let advice = "check that the server exports the directory to this host with NFSv4.1 or NFSv4.2";
                 let text = format!("the mount failed: {}; {advice}", cause(&error));
                 Err(classify(&error, self.describe(verb, key, &text)))
             }

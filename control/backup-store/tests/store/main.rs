@@ -1,0 +1,4 @@
+//! Integration tests of the backup store.
+
+mod longhorn;
+mod servers;
