@@ -204,7 +204,19 @@ pub async fn cluster_controller(args: ClusterControllerArgs, kubeconfig: Option<
     use addax_manager::cluster_controller::{Addresses, run};
     let client = client_of_pod(kubeconfig).await?;
     let addresses = Addresses { credentials: args.listen, webhook: args.webhook, webhook_names: args.webhook_name };
-    on_signals()?.run_until_cancelled(run(&client, &addresses)).await.unwrap_or(Ok(())).map_err(|error| anyhow!(error))
+    let (client_tls, mut tls) = tokio::sync::watch::channel(None);
+    let backups = async {
+        if tls.wait_for(Option::is_some).await.is_ok() {
+            let instance = addax_credentials::CONTROLLER_DNS_NAME.to_owned();
+            addax_backup::run(addax_backup::Config { client: client.clone(), tls, instance }).await;
+        }
+    };
+    let shutdown = on_signals()?;
+    tokio::select! {
+        result = run(&client, &addresses, &client_tls) => result.map_err(|error| anyhow!(error)),
+        () = backups => Ok(()),
+        () = shutdown.cancelled() => Ok(()),
+    }
 }
 
 /// Returns a token that is cancelled by SIGTERM or SIGINT.
@@ -303,5 +315,17 @@ pub async fn manager(
         namespace: addax_api::NAMESPACE.to_owned(),
         metrics,
     };
-    renewal.run(async |shutdown| addax_manager::Manager::run(config, shutdown).await.context("manager")).await
+    let backups = config.controller.is_none().then(|| addax_backup::Config {
+        client: config.client.clone(),
+        tls: tokio::sync::watch::channel(config.tls.clone()).1,
+        instance: args.node.clone(),
+    });
+    let singleton = || async {
+        if let Some(backups) = backups.clone() {
+            addax_backup::run_without_cluster_controller(backups).await;
+        }
+    };
+    renewal
+        .run(async |shutdown| addax_manager::Manager::run_with(config, shutdown, singleton).await.context("manager"))
+        .await
 }

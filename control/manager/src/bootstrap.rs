@@ -98,8 +98,34 @@ impl Manager {
     /// # Errors
     /// See [`ManagerError`]. Only an invalid configuration causes an error.
     pub async fn run(config: ManagerConfig, shutdown: CancellationToken) -> Result<(), ManagerError> {
+        Self::run_with(config, shutdown, || async {}).await
+    }
+
+    /// Like [`Self::run`], and also runs `singleton` for as long as this node is the first live node in the order of
+    /// names. Two managers may run it at the same time while they disagree about which nodes are alive.
+    ///
+    /// # Errors
+    /// See [`Self::run`].
+    pub async fn run_with<F: Future<Output = ()>>(
+        config: ManagerConfig,
+        shutdown: CancellationToken,
+        singleton: impl Fn() -> F,
+    ) -> Result<(), ManagerError> {
         let manager = Self::new(config)?;
-        manager.serve(&shutdown).await;
+        let mut is_first = manager.store.is_first.subscribe();
+        let elected = async {
+            while is_first.wait_for(|is_first| *is_first).await.is_ok() {
+                let work = async {
+                    singleton().await;
+                    std::future::pending().await
+                };
+                tokio::select! {
+                    () = work => {}
+                    _ = is_first.wait_for(|is_first| !*is_first) => {}
+                }
+            }
+        };
+        tokio::join!(manager.serve(&shutdown), shutdown.run_until_cancelled(elected));
         // Reconciles have finished or were abandoned, so the background tasks can stop.
         manager.end.disarm().cancel();
         manager.tasks.close();

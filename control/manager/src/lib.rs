@@ -28,9 +28,10 @@ mod clock;
 pub mod cluster_controller;
 mod controllers;
 mod datastore;
+pub mod events;
 mod lease;
 pub mod metrics;
-mod queue;
+pub mod queue;
 mod tls;
 pub mod webhook;
 

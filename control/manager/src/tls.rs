@@ -25,7 +25,8 @@ impl std::fmt::Debug for TlsFiles {
 }
 
 impl TlsFiles {
-    pub(crate) fn client(&self, node: &str) -> ClientTlsConfig {
+    /// The configuration for a connection to the agent of `node`.
+    pub fn client(&self, node: &str) -> ClientTlsConfig {
         let config = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.ca_pem))
             .identity(Identity::from_pem(&self.cert_pem, &self.key_pem));

@@ -8,7 +8,6 @@
 //! watch's latency. If the outcome of a write is unknown (a timeout or a server error), the object is read before the
 //! next reconcile of the same key, so no plan runs on a cache that is older than its own writes.
 
-mod events;
 mod kubernetes;
 
 use std::collections::{BTreeSet, HashMap};
@@ -17,9 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_api::kubernetes::FIELD_MANAGER;
-use addax_plan::event_recorder::EventRecorder;
+use addax_api::{GROUP, VERSION};
 use addax_plan::model::action::{Action, AgentCall, Key, Kind, Object, ObjectRef};
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, Client};
 use serde::Serialize;
@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 
 use crate::agents::{Agents, CallError};
 use crate::datastore::{Datastore, Stored, with_kind};
+use crate::events::EventWriter;
 
 /// Deadline of a call to the API server.
 const API_DEADLINE: Duration = Duration::from_secs(15);
@@ -80,8 +81,7 @@ pub(crate) struct Actor {
     namespace: String,
     /// Objects whose writes have an unknown outcome, by the key whose reconcile wrote them.
     unsure: Mutex<HashMap<Key, BTreeSet<Key>>>,
-    /// Deduplicates and rate-limits events.
-    recorder: Mutex<EventRecorder>,
+    events: EventWriter,
 }
 
 impl std::fmt::Debug for Actor {
@@ -121,7 +121,9 @@ struct Call<'a> {
 
 impl Actor {
     pub(crate) fn new(store: Arc<Datastore>, agents: Arc<Agents>, client: Client, namespace: String) -> Self {
-        Self { store, agents, client, namespace, unsure: Mutex::default(), recorder: Mutex::default() }
+        let node = store.read(|observed| observed.this_node.name.clone());
+        let events = EventWriter::new(client.clone(), "addax.io/manager", node);
+        Self { store, agents, client, namespace, unsure: Mutex::default(), events }
     }
 
     /// Re-reads the objects that earlier reconciles of this key wrote with an unknown outcome. Call it before planning.
@@ -174,7 +176,16 @@ impl Actor {
             Action::Kubernetes(write) => self.write_kubernetes(&write).await,
             Action::Collect { bundle, node } => self.collect(&bundle, &node).await,
             Action::Event { object, severity, reason, message } => {
-                events::record(self, &object, severity, &reason, message).await;
+                let regarding = ObjectReference {
+                    api_version: Some(format!("{GROUP}/{VERSION}")),
+                    kind: Some(object.kind.as_str().to_owned()),
+                    name: Some(object.name),
+                    namespace: Some(self.namespace.clone()),
+                    uid: Some(object.uid),
+                    resource_version: Some(object.resource_version),
+                    field_path: None,
+                };
+                self.events.record(regarding, severity, &reason, message).await;
                 Ok(())
             }
             Action::RequeueAt(at) => {

@@ -196,7 +196,7 @@ async fn events_are_emitted_and_their_failures_are_ignored() {
         object: object.clone(),
         severity: Severity::Warning,
         reason: "Degraded".to_owned(),
-        message: "ä".repeat(events::NOTE_MAX),
+        message: "ä".repeat(crate::events::NOTE_MAX),
     };
     let world = world().await;
     let object = world.volume("v").await;

@@ -15,7 +15,7 @@ use addax_api::{Engine, NAMESPACE, Volume, VolumeAttachment};
 use addax_credentials::client::{ENTRY_ADDRESS, ENTRY_CA, TOKEN_AUDIENCE};
 use addax_credentials::host_keys::{KeySource, REQUEST_TIMEOUT};
 use addax_credentials::validity::{LIFETIME, cluster_time};
-use addax_credentials::{CONTROLLER_DNS_NAME, Error, Identity};
+use addax_credentials::{AGENT_DNS_NAME, CONTROLLER_DNS_NAME, Error, Identity};
 use addax_listener::Handshake;
 use addax_listener::http::serve_connection;
 use addax_listener::tls::TlsConfig;
@@ -41,6 +41,7 @@ use tonic::{Request, Response, Status};
 
 use super::certificate::{BACKDATE, Entries, renew};
 use crate::datastore::secrets::needed_on_node;
+use crate::tls::TlsFiles;
 
 /// The Secret that holds the CA of the nodes. The ConfigMap [`CA`] publishes its certificates.
 pub(super) const CA_SECRET: &str = "addax-node";
@@ -87,12 +88,25 @@ impl Service {
         Self { client, ca: watch::Sender::new(None) }
     }
 
-    /// Creates or rotates the CA if that is due, and publishes its bundle and `address`.
-    pub(super) async fn reconcile(&self, address: SocketAddr) -> Result<(), Error> {
+    /// Creates or rotates the CA if that is due, and publishes its bundle and `address`. Renews `client_tls`.
+    pub(super) async fn reconcile(
+        &self,
+        address: SocketAddr,
+        client_tls: &watch::Sender<Option<TlsFiles>>,
+    ) -> Result<(), Error> {
         let (ca, key) = (renew(&self.client, CA_SECRET, &[]).await?, KeyPair::generate()?);
         let mut params = CertificateParams::new([CONTROLLER_DNS_NAME.to_owned()])?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let certificate = sign(&ca, params, &key, cluster_time(&self.client).await?)?;
+        let now = cluster_time(&self.client).await?;
+        let certificate = sign(&ca, params, &key, now)?;
+        // No node has this name, so agents grant only what they grant to the manager of another node.
+        let as_manager = Identity::Manager(CONTROLLER_DNS_NAME.to_owned()).certificate_params()?;
+        client_tls.send_replace(Some(TlsFiles {
+            ca_pem: ca.trusted(),
+            cert_pem: sign(&ca, as_manager, &key, now)?,
+            key_pem: key.serialize_pem(),
+            server_name: Some(AGENT_DNS_NAME.to_owned()),
+        }));
         let data = json!({ENTRY_CA: ca.trusted(), ENTRY_ADDRESS: address.to_string()});
         // Nodes request a certificate as soon as the ConfigMap changes, so the new CA must be in use first.
         self.ca.send_replace(Some((ca, TlsConfig::anonymous(certificate, key.serialize_pem()).acceptor()?)));

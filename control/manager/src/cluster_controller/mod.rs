@@ -1,6 +1,7 @@
 //! The cluster controller: the one component that has the permissions which nodes must not have.
 //!
 //! - It is the CA of managers and agents, and delivers certificates and host keys to nodes (see `credentials`).
+//! - It issues itself the certificate with which the backup controller, which runs in the same process, calls agents.
 //! - It serves the webhooks, and rotates their certificate.
 //! - It creates a guard pod for each PodDisruptionBudget of a node. A drain ignores the pods of DaemonSets, so a budget on the agent's
 //!   own pod would not block it.
@@ -34,6 +35,7 @@ use tokio::time::timeout;
 
 use crate::datastore::kubernetes::{Foreign, named};
 use crate::queue::delay;
+use crate::tls::TlsFiles;
 
 /// Maximum number of changes that one reconcile consumes.
 const CHANGES_MAX: usize = 4096;
@@ -53,11 +55,15 @@ pub struct Addresses {
     pub webhook_names: Vec<String>,
 }
 
-/// Runs until the future is dropped.
+/// Runs until the future is dropped. Keeps a valid certificate for calls to agents in `client_tls`.
 ///
 /// # Errors
 /// When it cannot listen on one of the addresses.
-pub async fn run(client: &Client, addresses: &Addresses) -> Result<(), Error> {
+pub async fn run(
+    client: &Client,
+    addresses: &Addresses,
+    client_tls: &watch::Sender<Option<TlsFiles>>,
+) -> Result<(), Error> {
     let bind = async |address| {
         TcpListener::bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))
     };
@@ -68,7 +74,7 @@ pub async fn run(client: &Client, addresses: &Addresses) -> Result<(), Error> {
 
     let credentials = credentials::Service::new(client.clone());
     let ca = reconcile_loop("CA", by_name(secrets.clone(), credentials::CA_SECRET), async || {
-        credentials.reconcile(addresses.credentials).await
+        credentials.reconcile(addresses.credentials, client_tls).await
     });
 
     let webhook_tls = watch::Sender::new(None);

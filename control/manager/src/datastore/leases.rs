@@ -117,6 +117,7 @@ impl Datastore {
                 tracing::info!(?come, ?gone, "the set of live nodes changed");
                 self.wake(keys);
                 self.agents_changed.notify_one();
+                self.is_first.send_replace(self.read(|observed| alive.first() == Some(&observed.this_node.name)));
                 known = alive;
             }
             tokio::select! {

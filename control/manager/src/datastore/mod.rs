@@ -58,6 +58,8 @@ pub struct Datastore {
     pub(crate) leases_changed: Notify,
     /// The watches have stalled and must be restarted.
     pub(crate) watches_stale: Notify,
+    /// Whether this node is the first live node in the order of names.
+    pub(crate) is_first: tokio::sync::watch::Sender<bool>,
     /// Counters for metrics.
     pub(crate) counters: Counters,
 }
@@ -93,6 +95,7 @@ impl Datastore {
             attachments_changed: Notify::new(),
             leases_changed: Notify::new(),
             watches_stale: Notify::new(),
+            is_first: tokio::sync::watch::Sender::new(false),
             counters: Counters::default(),
         }
     }

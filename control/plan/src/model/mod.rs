@@ -4,5 +4,5 @@ pub mod action;
 pub mod hash;
 pub mod kubernetes;
 pub mod observed;
-pub(crate) mod patch;
+pub mod patch;
 pub mod predicates;

@@ -55,7 +55,7 @@ fn parts<T: Tabled + Serialize>(object: &T) -> Parts {
 }
 
 /// The JSON merge patch (RFC 7386) that turns `old` into `new`; empty when they are equal.
-fn merge_patch(old: &Map<String, Value>, new: &Map<String, Value>) -> Map<String, Value> {
+pub fn merge_patch(old: &Map<String, Value>, new: &Map<String, Value>) -> Map<String, Value> {
     let mut patch = Map::new();
     for key in old.keys().filter(|key| !new.contains_key(*key)) {
         patch.insert(key.clone(), Value::Null);

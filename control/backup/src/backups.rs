@@ -1,0 +1,402 @@
+//! New backups of one volume, the snapshots that they read, and the volume's `status.lastBackup`.
+//!
+//! *States.* A Backup is `pending` until its snapshot is taken and its turn has come, and then `inProgress` until it is
+//! `completed` or `failed`. A volume has one backup in progress per target. From then on, `catalog` maintains the object.
+//!
+//! *Invariants.* A snapshot has the controller's finalizer exactly while an unfinished backup needs it. Of the snapshots
+//! that the controller took, it keeps one per target as the base of the next incremental backup.
+//!
+//! *Failures.* A failed job is retried with backoff on another replica. A backup fails permanently only if it can never
+//! succeed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use addax_api::backup::{BackupState, CONDITION_READY, LABEL_SNAPSHOT_FOR, LastBackup};
+use addax_api::recurring_job::LABEL_TAKEN_BY;
+use addax_api::{
+    Backup, BackupStatus, BackupTarget, LABEL_VOLUME, Replica, ResourceExt, Snapshot, SnapshotSpec, SnapshotStatus,
+    Time, Volume, condition, snapshot,
+};
+use addax_plan::model::action::Severity;
+use addax_proto::backup_v1::job::Task;
+use addax_proto::backup_v1::{BackupInfo, BackupTask};
+use jiff::Timestamp;
+use serde_json::json;
+use tonic::Code;
+
+use crate::catalog::{STORED_LABEL_JOB, describe};
+use crate::job::State;
+use crate::observed::{Observed, is_deleted, name, uid};
+use crate::plan::{Plan, after, hashed_name, is_held};
+
+/// Seconds for which a new object may refer to one that the cache lacks, because the watches lag independently.
+const GRACE_SECONDS: i64 = 5;
+/// Reason of the `Ready` condition while something is wrong that may still be corrected.
+const RETRYING: &str = "Retrying";
+
+/// Why a backup makes no progress.
+enum Obstacle {
+    /// It waits for something that is expected to happen.
+    Waiting(String),
+    /// It waits for a fault to be corrected.
+    Retrying(String),
+    /// It can never succeed.
+    Failed(String),
+}
+
+/// Whether the object requests a backup that has neither completed nor failed.
+pub fn is_unfinished(backup: &Backup) -> bool {
+    backup.spec.stored_name.is_empty() && matches!(backup.state(), BackupState::Pending | BackupState::InProgress)
+}
+
+/// The ID of the backup's job.
+pub fn job_id(backup: &Backup) -> String {
+    format!("backup/{}", uid(backup))
+}
+
+fn snapshot_name(backup: &Backup) -> String {
+    match backup.spec.snapshot.as_str() {
+        "" => hashed_name(name(backup), &[uid(backup)]),
+        named => named.to_owned(),
+    }
+}
+
+/// The status of a snapshot that has been taken.
+pub fn taken(snapshot: &Snapshot) -> Option<&SnapshotStatus> {
+    snapshot.status.as_ref().filter(|status| status.is_taken())
+}
+
+/// Returns a request for a snapshot of the volume, with one label that says what it is for.
+pub fn new_snapshot(name: &str, volume: &str, description: String, (label, value): (&str, &str)) -> Snapshot {
+    let mut snapshot =
+        Snapshot::new(name, SnapshotSpec { volume: volume.to_owned(), description, ..SnapshotSpec::default() });
+    snapshot.labels_mut().extend([(LABEL_VOLUME.to_owned(), volume.to_owned()), (label.to_owned(), value.to_owned())]);
+    snapshot
+}
+
+/// Plans the unfinished backups of a volume.
+pub fn plan(plan: &mut Plan, volume: &str) {
+    let observed = plan.observed;
+    let mut requests: Vec<&Backup> =
+        observed.backups.of(volume).filter(|backup| is_unfinished(backup) && !is_deleted(*backup)).collect();
+    requests.sort_by_cached_key(|backup| {
+        let version = observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version);
+        (backup.state() != BackupState::InProgress, backup.creation_timestamp().map(|time| time.0), version)
+    });
+    let (mut turns, mut held) = (BTreeMap::new(), BTreeSet::new());
+    for backup in &requests {
+        let result = Source::of(plan, backup).and_then(|source| {
+            held.insert(name(source.snapshot));
+            plan.hold(source.snapshot, true);
+            match *turns.entry(&backup.spec.backup_target).or_insert(name(*backup)) {
+                first if first == name(*backup) => source.upload(plan),
+                _ => Err(Obstacle::Waiting("an earlier backup of the volume is in progress".to_owned())),
+            }
+        });
+        if let Err(obstacle) = result {
+            report(plan, backup, obstacle);
+        }
+    }
+    for snapshot in observed.snapshots.of(volume).filter(|snapshot| !held.contains(name(*snapshot))) {
+        plan.hold(snapshot, false);
+    }
+    prune_snapshots(plan, volume, &requests);
+    if let Some(volume) = observed.volumes.get(volume).filter(|volume| !is_deleted(*volume)) {
+        summarize(plan, volume);
+    }
+}
+
+/// Whether the object is so new that the cache may lack what it refers to. If so, plans it again later.
+fn is_new<K: ResourceExt>(plan: &mut Plan, object: &K) -> bool {
+    let end = object.creation_timestamp().map(|created| after(created.0, GRACE_SECONDS));
+    end.filter(|end| *end > plan.now).inspect(|end| plan.wake_at(*end)).is_some()
+}
+
+fn report(plan: &mut Plan, old: &Backup, obstacle: Obstacle) {
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    let (reason, message) = match &obstacle {
+        Obstacle::Waiting(message) => ("Waiting", message),
+        Obstacle::Retrying(message) => (RETRYING, message),
+        Obstacle::Failed(message) => ("Failed", message),
+    };
+    if let Obstacle::Failed(_) = obstacle {
+        status.state = BackupState::Failed;
+    }
+    condition::set(&mut status.conditions, CONDITION_READY, false, reason, message, plan.now);
+    if plan.update(old, &new) && !matches!(obstacle, Obstacle::Waiting(_)) {
+        let reason = if reason == RETRYING { "BackupDelayed" } else { "BackupFailed" };
+        plan.event(old, Severity::Warning, reason, format!("backup of volume {}: {message}", old.spec.volume));
+    }
+}
+
+/// A backup whose snapshot has been taken.
+struct Source<'a> {
+    backup: &'a Backup,
+    target: &'a BackupTarget,
+    volume: &'a Volume,
+    snapshot: &'a Snapshot,
+    taken: &'a SnapshotStatus,
+}
+
+impl<'a> Source<'a> {
+    /// Checks the objects that the backup depends on, and requests its snapshot if necessary.
+    fn of(plan: &mut Plan<'a>, backup: &'a Backup) -> Result<Self, Obstacle> {
+        let (observed, spec) = (plan.observed, &backup.spec);
+        let uuid = backup.status.as_ref().map_or("", |status| &status.snapshot_uuid);
+        let missing = |plan: &mut Plan, what: String| match uuid.is_empty() && is_new(plan, backup) {
+            true => Obstacle::Waiting(format!("waiting for {what}")),
+            false => Obstacle::Failed(format!("{what} does not exist")),
+        };
+        let volume =
+            observed.volumes.get(&spec.volume).ok_or_else(|| missing(plan, format!("volume {}", spec.volume)))?;
+        if is_deleted(volume) {
+            return Err(Obstacle::Failed(format!("volume {} is being deleted", spec.volume)));
+        }
+        let Some(target) = observed.target(&spec.backup_target) else {
+            let target = &spec.backup_target;
+            let message = format!("backup target {target} does not exist; see `addax backup-target create --help`");
+            return Err(if is_new(plan, backup) { Obstacle::Waiting(message) } else { Obstacle::Retrying(message) });
+        };
+        if target.spec.read_only {
+            return Err(Obstacle::Failed(format!("backup target {} is read-only", spec.backup_target)));
+        }
+        let wanted = snapshot_name(backup);
+        let snapshot = observed.snapshots.get(&wanted).filter(|snapshot| snapshot.spec.volume == spec.volume);
+        // A backup that has begun reads a snapshot from before the restore.
+        if volume.is_restoring() && uuid.is_empty() {
+            return Err(Obstacle::Failed(format!("volume {} is a standby volume or is being restored", spec.volume)));
+        }
+        let waiting =
+            |why: &str| format!("waiting for snapshot {wanted}{}{why}", if why.is_empty() { "" } else { ": " });
+        let Some(snapshot) = snapshot else {
+            if !spec.snapshot.is_empty() || !uuid.is_empty() {
+                return Err(missing(plan, format!("snapshot {wanted} of volume {}", spec.volume)));
+            }
+            let description = format!("backup {}", name(backup));
+            plan.create(new_snapshot(&wanted, &spec.volume, description, (LABEL_SNAPSHOT_FOR, &spec.backup_target)));
+            return Err(Obstacle::Waiting(waiting("")));
+        };
+        let is_replaced = taken(snapshot).is_some_and(|taken| !uuid.is_empty() && taken.uuid != uuid);
+        if is_replaced || (is_deleted(snapshot) && !is_held(&snapshot.metadata)) {
+            return Err(Obstacle::Failed(format!("snapshot {wanted} was deleted")));
+        }
+        match (taken(snapshot), snapshot_obstacle(snapshot)) {
+            (_, Some((true, why))) if taken(snapshot).is_some() => {
+                Err(Obstacle::Failed(format!("snapshot {wanted} is lost: {why}")))
+            }
+            (Some(taken), _) => Ok(Self { backup, target, volume, snapshot, taken }),
+            (None, Some((true, why))) => Err(Obstacle::Retrying(waiting(why))),
+            (None, other) => Err(Obstacle::Waiting(waiting(other.map_or("", |(_, why)| why)))),
+        }
+    }
+
+    /// Starts the job, or reports its progress or result.
+    fn upload(&self, plan: &mut Plan) -> Result<(), Obstacle> {
+        let (old, id) = (self.backup, job_id(self.backup));
+        let job = plan.job(&id);
+        let mut new = old.clone();
+        let status = new.status.get_or_insert_default();
+        match job {
+            Some(job) if job.state == State::Finished => {
+                let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
+                let info = stored.find(|info| info.name == name(old));
+                let info = info.ok_or_else(|| Obstacle::Failed("the agent did not report the backup".to_owned()))?;
+                self.complete(plan, new, info);
+                return Ok(());
+            }
+            Some(job) if job.failed_with(&[Code::InvalidArgument]) => return Err(Obstacle::Failed(job.error.clone())),
+            // An unavailable target must not delay the deletion of a snapshot indefinitely.
+            Some(job) if job.state != State::Running && is_deleted(self.snapshot) => {
+                return Err(Obstacle::Failed(format!("snapshot {} was deleted; {}", name(self.snapshot), job.error)));
+            }
+            _ => {}
+        }
+        let replica = match plan.is_due(&id) {
+            true => Some(self.replica(plan.observed, job.map_or(0, |job| job.failures))?),
+            false => None,
+        };
+        if let Some(replica) = replica {
+            status.owner_id = replica.spec.node_id.clone();
+        }
+        status.state = BackupState::InProgress;
+        status.snapshot = name(self.snapshot).to_owned();
+        status.snapshot_uuid = self.taken.uuid.clone();
+        status.snapshot_created_at = self.taken.created_at.clone();
+        status.volume_size = self.taken.size;
+        if let Some(job) = job.filter(|job| job.update.total_bytes > 0) {
+            status.progress = job.percent();
+            status.uploaded_bytes = crate::plan::signed(job.update.transferred_bytes);
+        }
+        let error = job.map_or("", |job| &job.error);
+        let reason = if error.is_empty() { "InProgress" } else { RETRYING };
+        let is_news = condition::set(&mut status.conditions, CONDITION_READY, false, reason, error, plan.now);
+        plan.update(old, &new);
+        if old.state() == BackupState::Pending {
+            let message = format!("backing up volume {} to target {}", old.spec.volume, old.spec.backup_target);
+            plan.event(old, Severity::Normal, "BackupStarted", message);
+        } else if is_news && !error.is_empty() {
+            plan.event(
+                old,
+                Severity::Warning,
+                "BackupDelayed",
+                format!("backup of volume {}: {error}", old.spec.volume),
+            );
+        }
+        if let Some(replica) = replica {
+            // The job leaves a marker in the store, which the deletion of the object must remove.
+            plan.hold(old, true);
+            plan.start(&id, name(self.target), &replica.spec.node_id, self.task(replica));
+        }
+        Ok(())
+    }
+
+    fn complete(&self, plan: &mut Plan, mut new: Backup, info: &BackupInfo) {
+        describe(&mut new, self.target, info, plan.now);
+        plan.update(self.backup, &new);
+        let kind = if info.incremental { "incremental" } else { "full" };
+        let message = format!("{kind} backup of volume {}: uploaded {} bytes", name(self.volume), info.uploaded_bytes);
+        plan.event(self.backup, Severity::Normal, "BackupCompleted", message);
+    }
+
+    /// Chooses the replica to read. Each failure moves on to the next best one.
+    fn replica<'o>(&self, observed: &'o Observed, failures: u32) -> Result<&'o Replica, Obstacle> {
+        let base = base_snapshot(observed, name(self.volume), name(self.target)).and_then(taken);
+        let holds = |status: &SnapshotStatus, replica: &Replica| {
+            status.replicas.get(name(replica)).is_some_and(|holder| holder.reported)
+        };
+        let mut replicas = observed.usable_replicas(self.volume);
+        replicas.retain(|replica| self.taken.replicas.contains_key(name(*replica)));
+        replicas.sort_by_key(|replica| {
+            let serves_hosts = replica.spec.node_id == self.volume.spec.node_id;
+            (base.is_some_and(|base| !holds(base, replica)), serves_hosts, !holds(self.taken, replica))
+        });
+        (failures as usize).checked_rem(replicas.len()).map(|index| replicas[index]).ok_or_else(|| {
+            let snapshot = name(self.snapshot);
+            Obstacle::Retrying(format!(
+                "no in-sync replica with snapshot {snapshot} is on a ready node that runs addax-engine"
+            ))
+        })
+    }
+
+    fn task(&self, replica: &Replica) -> Task {
+        let mut labels = self.backup.spec.labels.clone();
+        labels.extend(self.backup.labels().get(LABEL_TAKEN_BY).map(|job| (STORED_LABEL_JOB.to_owned(), job.clone())));
+        if let Some(workload) = self.volume.status.as_ref().and_then(|status| status.kubernetes.as_ref()) {
+            let (namespace, claim) = workload.persistent_volume_claim.split_once('/').unwrap_or_default();
+            let pods: Vec<_> = workload.pods.iter().map(|pod| json!({"podName": pod})).collect();
+            let value = json!({
+                "pvName": workload.persistent_volume,
+                "pvStatus": if claim.is_empty() { "Available" } else { "Bound" },
+                "namespace": namespace,
+                "pvcName": claim,
+                "workloadsStatus": pods,
+            });
+            labels.insert("KubernetesStatus".to_owned(), value.to_string());
+        }
+        Task::Backup(BackupTask {
+            volume: name(self.volume).to_owned(),
+            backup: name(self.backup).to_owned(),
+            replica: name(replica).to_owned(),
+            snapshot: self.taken.uuid.clone(),
+            snapshot_created_unix_ms: self.taken.created_at.as_ref().map_or(0, |time| time.0.as_millisecond()),
+            size_bytes: self.taken.size.unsigned_abs(),
+            full: self.backup.spec.full,
+            compression: self.target.spec.compression.as_str().to_owned(),
+            labels: labels.into_iter().collect(),
+        })
+    }
+}
+
+/// Why the snapshot is not ready, and whether that takes an operator to correct.
+pub fn snapshot_obstacle(snapshot: &Snapshot) -> Option<(bool, &str)> {
+    use addax_api::reason::SnapshotReason::{LimitReached, Lost, NoSpace, NotSupported};
+    let status = snapshot.status.as_ref().filter(|status| !status.ready)?;
+    let ready = condition::get(&status.conditions, snapshot::CONDITION_READY)?;
+    Some(([LimitReached, NoSpace, NotSupported, Lost].iter().any(|reason| ready.reason == *reason), &ready.message))
+}
+
+/// The newest snapshot that the controller took for the target and whose backup was completed.
+fn base_snapshot<'a>(observed: &'a Observed, volume: &str, target: &str) -> Option<&'a Snapshot> {
+    let is_stored = |backup: &&Backup| {
+        backup.spec.backup_target == target
+            && backup.status.as_ref().is_some_and(|status| status.completed_at.is_some())
+    };
+    let statuses = observed.backups.of(volume).filter(is_stored).filter_map(|backup| backup.status.as_ref());
+    let stored: BTreeSet<&str> = statuses.map(|status| status.snapshot_uuid.as_str()).collect();
+    let is_base = |snapshot: &&Snapshot| {
+        snapshot.labels().get(LABEL_SNAPSHOT_FOR).is_some_and(|label| label == target)
+            && !is_deleted(*snapshot)
+            && taken(snapshot).is_some_and(|status| stored.contains(status.uuid.as_str()))
+    };
+    observed
+        .snapshots
+        .of(volume)
+        .filter(is_base)
+        .max_by_key(|snapshot| taken(snapshot).map(|status| status.tree_version))
+}
+
+/// Deletes the snapshots that the controller took and no longer needs.
+fn prune_snapshots(plan: &mut Plan, volume: &str, requests: &[&Backup]) {
+    let observed = plan.observed;
+    let requested: BTreeSet<String> = requests.iter().map(|backup| snapshot_name(backup)).collect();
+    for snapshot in observed.snapshots.of(volume).filter(|snapshot| !requested.contains(name(*snapshot))) {
+        let Some(target) = snapshot.labels().get(LABEL_SNAPSHOT_FOR).filter(|_| !is_deleted(snapshot)) else {
+            continue;
+        };
+        let is_base = base_snapshot(observed, volume, target).is_some_and(|base| name(base) == name(snapshot));
+        let has_backup = || {
+            observed
+                .backups
+                .of(volume)
+                .filter_map(|backup| backup.status.as_ref())
+                .any(|status| status.snapshot == name(snapshot))
+        };
+        if !is_base && (has_backup() || !is_new(plan, snapshot)) {
+            plan.delete(snapshot);
+        }
+    }
+}
+
+/// Orders backups by the time of their data.
+pub fn age(status: &BackupStatus) -> [Option<Timestamp>; 2] {
+    [&status.snapshot_created_at, &status.completed_at].map(|time| time.as_ref().map(|time| time.0))
+}
+
+/// Maintains `status.lastBackup` of the volume.
+fn summarize(plan: &mut Plan, old: &Volume) {
+    let Some(before) = old.status.as_ref().map(|status| status.last_backup.as_deref().cloned().unwrap_or_default())
+    else {
+        return;
+    };
+    let created = |time: Option<Time>| time.map(|time| time.0);
+    let backups = || plan.observed.backups.of(name(old)).filter_map(|backup| Some((backup, backup.status.as_ref()?)));
+    // Older backups are those of an earlier volume with the same name.
+    let completed = backups().filter(|(_, status)| {
+        status.state == BackupState::Completed && age(status)[0] >= created(old.creation_timestamp())
+    });
+    let base = |backup: &Backup| {
+        plan.observed.snapshots.get(&snapshot_name(backup)).and_then(taken).map(|status| status.tree_version)
+    };
+    let newest = completed.max_by_key(|(backup, status)| (age(status), base(backup)));
+    let since = newest.and_then(|(_, status)| age(status)[1]).or(created(old.creation_timestamp()));
+    let errors = backups().filter_map(|(backup, status)| {
+        let ready = condition::get(&status.conditions, CONDITION_READY)?;
+        let is_later = status.state == BackupState::Failed && created(backup.creation_timestamp()) > since;
+        (is_later || ready.reason == RETRYING)
+            .then(|| (created(backup.creation_timestamp()), format!("backup {}: {}", name(backup), ready.message)))
+    });
+    let mut last = LastBackup {
+        name: newest.map_or("", |(backup, _)| name(backup)).to_owned(),
+        at: newest.and_then(|(_, status)| status.snapshot_created_at.clone()),
+        error: errors.max().map(|(_, error)| error).unwrap_or_default(),
+    };
+    if last.error.is_empty() && last.name == before.name {
+        last.error = before.error.clone();
+    }
+    if last != before {
+        let mut new = old.clone();
+        new.status.get_or_insert_default().last_backup = (last != LastBackup::default()).then(|| last.into());
+        plan.update(old, &new);
+    }
+}

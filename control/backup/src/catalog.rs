@@ -1,0 +1,422 @@
+//! The stored backups of one volume name: Backup and BackupVolume objects that mirror the listings, verification, and
+//! deletion.
+//!
+//! *Invariants.* Stored data is deleted only because its Backup was deleted, never because of a listing. A listing says
+//! nothing about a backup that was completed or deleted after the listing began. A Backup has the finalizer only while
+//! its deletion would have to change the store.
+//!
+//! *Failures.* Failed jobs are retried with backoff. Deleting the target releases all finalizers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use addax_api::backup::{BackupState, CONDITION_READY, DeletionPolicy};
+use addax_api::backup_target::LABEL_TARGET;
+use addax_api::backup_volume::{BackupVerifyStatus, CONDITION_AVAILABLE};
+use addax_api::recurring_job::LABEL_TAKEN_BY;
+use addax_api::restore::BackupReference;
+use addax_api::{
+    Backup, BackupSpec, BackupTarget, BackupVolume, BackupVolumeSpec, LABEL_VOLUME, ResourceExt, condition,
+};
+use addax_plan::model::action::Severity;
+use addax_proto::backup_v1::job::Task;
+use addax_proto::backup_v1::{BackupInfo, DeleteTask, ListTask, Verification, VerifyTask, VolumeInfo};
+use jiff::Timestamp;
+use tonic::Code;
+
+use crate::backups::{self, age, is_unfinished};
+use crate::job::State;
+use crate::observed::{Listing, is_deleted, name, uid};
+use crate::plan::{Key, Plan, after, hashed_name, is_held, is_label_value, is_legal_name, signed, time_of};
+use crate::restore;
+
+/// The stored label that names the recurring job of a backup, as in Longhorn.
+pub const STORED_LABEL_JOB: &str = "RecurringJob";
+/// Reason of the `Ready` condition of a backup that the latest listing lacks.
+const MISSING: &str = "Missing";
+/// Reason of the `Ready` condition of a backup with bad blocks.
+const CORRUPT: &str = "Corrupt";
+/// Maximum number of objects that one plan imports, so that a large store does not delay other work.
+const IMPORTS_MAX: usize = 64;
+/// Maximum number of names in `status.verify.corruptBackups`.
+const CORRUPT_BACKUPS_MAX: usize = 100;
+
+/// Plans the stored backups of the volume in all targets.
+pub fn plan(plan: &mut Plan, volume: &str) {
+    let observed = plan.observed;
+    let mut targets: BTreeMap<&str, Vec<&Backup>> =
+        observed.targets.iter().map(|found| (name(found), Vec::new())).collect();
+    for stored in observed.backup_volumes.of(volume) {
+        targets.entry(&stored.spec.backup_target).or_default();
+    }
+    for backup in observed.backups.of(volume) {
+        targets.entry(&backup.spec.backup_target).or_default().push(backup);
+    }
+    for (target, backups) in targets {
+        let stored = observed.backup_volumes.of(volume).find(|stored| stored.spec.backup_target == target);
+        let Some(target) = observed.target(target) else {
+            for backup in backups {
+                plan.hold(backup, false);
+                // A request that has not begun waits for its target.
+                if !is_unfinished(backup) || backup.state() == BackupState::InProgress {
+                    plan.delete(backup);
+                }
+            }
+            stored.into_iter().for_each(|stored| plan.delete(stored));
+            continue;
+        };
+        let listing = observed.listings.get(name(target));
+        let info = listing.and_then(|listing| listing.volumes.get(volume));
+        let catalog = Catalog { target, volume, backups, listing, info };
+        catalog.delete(plan);
+        catalog.mirror(plan);
+        catalog.summarize(plan, stored);
+    }
+}
+
+/// Sets the status of a backup from its description in the store.
+pub fn describe(backup: &mut Backup, target: &BackupTarget, info: &BackupInfo, now: Timestamp) {
+    let volume = backup.spec.volume.clone();
+    let status = backup.status.get_or_insert_default();
+    let separator = if target.spec.url.contains('?') { '&' } else { '?' };
+    status.url = format!("{}{separator}backup={}&volume={volume}", target.spec.url, info.name);
+    if !info.complete {
+        status.state = BackupState::Unavailable;
+        let (reason, message) = match info.error.as_str() {
+            "" => ("Unfinished", "the backup is unfinished; it is still being made, or was abandoned"),
+            error => ("Unreadable", error),
+        };
+        condition::set(&mut status.conditions, CONDITION_READY, false, reason, message, now);
+        return;
+    }
+    (status.state, status.progress) = (BackupState::Completed, 100);
+    status.snapshot_uuid = info.snapshot.clone();
+    status.snapshot_created_at = time_of(info.snapshot_created_unix_ms);
+    status.completed_at = time_of(info.completed_unix_ms);
+    status.volume_size = signed(info.volume_size_bytes);
+    status.size = signed(info.size_bytes);
+    status.uploaded_bytes = signed(info.uploaded_bytes);
+    status.incremental = info.incremental;
+    status.backing_image = info.backing_image.clone();
+    status.labels = info.labels.clone().into_iter().collect();
+    // Only a verification can tell that a corrupt backup has been repaired.
+    if !is_corrupt(backup) {
+        set_intact(backup, now);
+    }
+}
+
+fn is_corrupt(backup: &Backup) -> bool {
+    let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+    ready.is_some_and(|ready| ready.reason == CORRUPT)
+}
+
+fn set_intact(backup: &mut Backup, now: Timestamp) {
+    let status = backup.status.get_or_insert_default();
+    match restore::backing_image_obstacle(&status.backing_image) {
+        Some(why) => condition::set(&mut status.conditions, CONDITION_READY, false, "BackingImage", &why, now),
+        None => condition::set(&mut status.conditions, CONDITION_READY, true, "Completed", "", now),
+    };
+}
+
+/// Whether this cluster began the backup and did not see it complete, so that the store may hold its marker.
+fn is_abandoned(backup: &Backup) -> bool {
+    let was_started = backup.status.as_ref().is_some_and(|status| !status.owner_id.is_empty());
+    backup.spec.stored_name.is_empty()
+        && was_started
+        && matches!(backup.state(), BackupState::InProgress | BackupState::Failed)
+}
+
+/// Whether the object stands for stored data that must be deleted with it.
+fn owns_data(backup: &Backup) -> bool {
+    let is_stored = !backup.spec.stored_name.is_empty()
+        || matches!(backup.state(), BackupState::Completed | BackupState::Unavailable);
+    is_stored && backup.spec.deletion_policy == DeletionPolicy::Delete
+}
+
+/// Whether the stored backup holds the snapshot of the object, rather than merely having its name.
+fn is_same(backup: &Backup, info: &BackupInfo) -> bool {
+    backup
+        .status
+        .as_ref()
+        .is_some_and(|status| !status.snapshot_uuid.is_empty() && status.snapshot_uuid == info.snapshot)
+}
+
+/// The backups of one volume in one target.
+struct Catalog<'a> {
+    target: &'a BackupTarget,
+    volume: &'a str,
+    backups: Vec<&'a Backup>,
+    listing: Option<&'a Listing>,
+    info: Option<&'a VolumeInfo>,
+}
+
+impl Catalog<'_> {
+    fn labels(&self) -> BTreeMap<String, String> {
+        let labels = [(LABEL_TARGET, name(self.target)), (LABEL_VOLUME, self.volume)];
+        labels
+            .into_iter()
+            .filter(|(_, value)| is_label_value(value))
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect()
+    }
+
+    /// Whether the listing tells the current state of the stored backup.
+    fn is_current(&self, plan: &Plan, backup: &str) -> bool {
+        let (backup_target, volume) = (name(self.target).to_owned(), self.volume.to_owned());
+        let location = BackupReference { backup_target, volume, backup: backup.to_owned() };
+        self.listing.is_some_and(|listing| plan.observed.is_current(listing, &location))
+    }
+
+    /// Makes the Backup objects agree with the listing.
+    fn mirror(&self, plan: &mut Plan) {
+        let Some(listing) = self.listing else { return };
+        let stored = self.info.into_iter().flat_map(|info| &info.backups);
+        let listed: BTreeMap<&str, &BackupInfo> = stored.map(|info| (info.name.as_str(), info)).collect();
+        let mut unknown = listed.clone();
+        for old in &self.backups {
+            let location = old.location();
+            let info = listed.get(location.backup.as_str());
+            let has_failed = old.state() == BackupState::Failed;
+            // A request may have failed because another backup has its name.
+            if has_failed && info.is_some_and(|info| info.complete && !is_same(old, info)) {
+                continue;
+            }
+            unknown.remove(location.backup.as_str());
+            if is_unfinished(old) || is_deleted(*old) || !plan.observed.is_current(listing, &location) {
+                continue;
+            }
+            let mut new = (*old).clone();
+            match info {
+                Some(info) if info.complete || !has_failed => describe(&mut new, self.target, info, plan.now),
+                None if !has_failed && self.info.is_none_or(|info| info.error.is_empty()) => {
+                    let status = new.status.get_or_insert_default();
+                    let ready =
+                        condition::get(&status.conditions, CONDITION_READY).filter(|ready| ready.reason == MISSING);
+                    let is_confirmed =
+                        ready.is_some_and(|ready| listing.confirms_absence(ready.last_transition_time.0));
+                    // With the policy `Delete`, removing the object would delete the data if it came back.
+                    if is_confirmed && !old.spec.stored_name.is_empty() && !owns_data(old) {
+                        plan.delete(*old);
+                        continue;
+                    }
+                    if ready.is_none() {
+                        condition::remove(&mut status.conditions, CONDITION_READY);
+                    }
+                    status.state = BackupState::Unavailable;
+                    let message = format!("the backup is not in {}", self.target.spec.url);
+                    condition::set(&mut status.conditions, CONDITION_READY, false, MISSING, &message, plan.now);
+                }
+                _ => {}
+            }
+            if plan.update(*old, &new) && old.state() == BackupState::Completed && new.state() != old.state() {
+                let message = format!("the backup of volume {} is missing or unreadable in its target", self.volume);
+                plan.event(*old, Severity::Warning, "BackupUnavailable", message);
+            }
+        }
+        unknown.retain(|backup, _| !backup.is_empty() && backup.len() <= 253 && self.is_current(plan, backup));
+        for info in unknown.values().take(IMPORTS_MAX) {
+            let is_free = is_legal_name(&info.name) && plan.observed.backups.get(&info.name).is_none();
+            let hashed = || hashed_name(&info.name, &[name(self.target), self.volume, &info.name]);
+            let spec = BackupSpec { stored_name: info.name.clone(), ..BackupSpec::new(self.volume, name(self.target)) };
+            let mut backup = Backup::new(&if is_free { info.name.clone() } else { hashed() }, spec);
+            let job = info.labels.get(STORED_LABEL_JOB).filter(|job| is_label_value(job));
+            backup.labels_mut().extend(self.labels());
+            backup.labels_mut().extend(job.map(|job| (LABEL_TAKEN_BY.to_owned(), job.clone())));
+            plan.create(backup);
+        }
+    }
+
+    /// Maintains the finalizers, and deletes the stored data of deleted objects in one batch.
+    fn delete(&self, plan: &mut Plan) {
+        let id = format!("delete/{}", name(self.target));
+        let mut deleted = Vec::new();
+        for backup in &self.backups {
+            let needs_cleanup = !self.target.spec.read_only && (owns_data(backup) || is_abandoned(backup));
+            if needs_cleanup && is_deleted(*backup) && is_held(&backup.metadata) {
+                deleted.push(*backup);
+            } else {
+                plan.hold(*backup, needs_cleanup);
+            }
+        }
+        if deleted.is_empty() {
+            return;
+        }
+        let job = plan.job(&id);
+        let is_done = |backup: &Backup| {
+            job.is_some_and(|job| job.state == State::Finished && job.deleting.contains(&backup.location().backup))
+        };
+        let mut batch = Vec::new();
+        for backup in deleted {
+            let verdict = if is_done(backup) { Ok(false) } else { self.must_delete(plan, backup) };
+            let delay = match verdict {
+                Ok(false) => {
+                    plan.hold(backup, false);
+                    continue;
+                }
+                Ok(true) => {
+                    batch.push(backup.location().backup);
+                    job.map(|job| job.error.clone()).unwrap_or_default()
+                }
+                Err(why) => why,
+            };
+            let mut new = backup.clone();
+            let conditions = &mut new.status.get_or_insert_default().conditions;
+            condition::set(conditions, CONDITION_READY, false, "Deleting", &delay, plan.now);
+            plan.update(backup, &new);
+        }
+        if !batch.is_empty() && (plan.is_due(&id) || job.is_some_and(|job| job.state == State::Finished)) {
+            let task = DeleteTask { volume: self.volume.to_owned(), backups: batch };
+            plan.start_anywhere(&id, name(self.target), Task::Delete(task));
+        }
+    }
+
+    /// Whether the store holds something to delete for a deleted object. An error says what the decision waits for.
+    fn must_delete(&self, plan: &mut Plan, backup: &Backup) -> Result<bool, String> {
+        if let Some(volume) = plan.observed.volumes.iter().find(|volume| restore::reads(volume, &backup.location())) {
+            return Err(format!("volume {} is being restored from the backup", name(volume)));
+        }
+        if owns_data(backup) {
+            return Ok(true);
+        }
+        let uploads = plan.observed.jobs.get(&Key::Backups(self.volume.to_owned()));
+        if uploads.is_some_and(|jobs| jobs.contains_key(&backups::job_id(backup))) {
+            plan.wake_at(after(plan.now, 1));
+            return Err("the upload is being cancelled".to_owned());
+        }
+        // The upload may have completed unnoticed, so only the store can tell.
+        let id = format!("list/{}", uid(backup));
+        if plan.is_due(&id) {
+            plan.start_anywhere(&id, name(self.target), Task::List(ListTask { volume: self.volume.to_owned() }));
+        }
+        match plan.job(&id) {
+            Some(job) if job.state == State::Finished => {
+                let is_own = |info| backup.spec.deletion_policy == DeletionPolicy::Delete && is_same(backup, info);
+                let mut stored = job.volumes.values().flat_map(|volume| &volume.backups);
+                Ok(stored.any(|info| {
+                    info.name == name(backup) && (is_own(info) || (!info.complete && info.error.is_empty()))
+                }))
+            }
+            job => Err(job.map(|job| job.error.clone()).unwrap_or_default()),
+        }
+    }
+
+    /// Creates, updates or removes the BackupVolume.
+    fn summarize(&self, plan: &mut Plan, old: Option<&BackupVolume>) {
+        let is_stored = |backup: &&Backup| matches!(backup.state(), BackupState::Completed | BackupState::Unavailable);
+        let is_listed = self.info.is_some_and(|info| {
+            !info.error.is_empty() || info.backups.iter().any(|backup| self.is_current(plan, &backup.name))
+        });
+        let is_wanted = is_listed || self.backups.iter().any(is_stored);
+        let Some(old) = old else {
+            if is_wanted {
+                let spec = BackupVolumeSpec {
+                    backup_target: name(self.target).to_owned(),
+                    volume: self.volume.to_owned(),
+                    verify: None,
+                };
+                let mut new = BackupVolume::new(&hashed_name(self.volume, &[name(self.target), self.volume]), spec);
+                new.labels_mut().extend(self.labels());
+                plan.create(new);
+            }
+            return;
+        };
+        if !is_wanted && self.listing.is_some() {
+            return plan.delete(old);
+        }
+        let mut new = old.clone();
+        let status = new.status.get_or_insert_default();
+        let completed = self.backups.iter().filter(|backup| backup.state() == BackupState::Completed);
+        let completed: Vec<_> =
+            completed.filter_map(|backup| Some((backup.location().backup, backup.status.as_ref()?))).collect();
+        let is_last = |backup: &str| self.info.is_some_and(|info| info.last_backup == backup);
+        let newest = completed.iter().max_by_key(|(backup, status)| (age(status), is_last(backup)));
+        status.backups = u32::try_from(completed.len()).unwrap_or(u32::MAX);
+        status.last_backup = newest.map(|(backup, _)| backup.clone()).unwrap_or_default();
+        status.last_backup_at = newest.and_then(|(_, status)| status.snapshot_created_at.clone());
+        status.size = newest
+            .map(|(_, status)| status.volume_size)
+            .or(self.info.map(|info| signed(info.size_bytes)))
+            .unwrap_or(status.size);
+        if let Some(listing) = self.listing {
+            status.owner_id = listing.node.clone();
+            let (reason, message) = match self.info {
+                Some(info) if !info.error.is_empty() => ("Unreadable", info.error.as_str()),
+                None if completed.is_empty() => (MISSING, "the volume is not in the store"),
+                _ => ("Listed", ""),
+            };
+            condition::set(&mut status.conditions, CONDITION_AVAILABLE, message.is_empty(), reason, message, plan.now);
+        }
+        let verified = self.verify(plan, old);
+        status.verify = verified.clone().or(status.verify.take());
+        plan.update(old, &new);
+        if let Some(result) = verified.filter(|result| result.finished) {
+            let (checked, repaired, bad) = (result.checked_blocks, result.repaired_blocks, result.bad_blocks);
+            let counts = format!("{checked} blocks were checked, {repaired} were repaired and {bad} are bad");
+            let severity = if bad == 0 && result.error.is_empty() { Severity::Normal } else { Severity::Warning };
+            plan.event(old, severity, "BackupVerified", if result.error.is_empty() { counts } else { result.error });
+        }
+    }
+
+    /// Advances the requested verification and returns its status, or `None` if there is nothing to do.
+    fn verify(&self, plan: &mut Plan, stored: &BackupVolume) -> Option<BackupVerifyStatus> {
+        let last = stored.status.as_ref().and_then(|status| status.verify.as_ref());
+        let request = stored
+            .spec
+            .verify
+            .as_ref()
+            .filter(|request| !last.is_some_and(|last| last.id == request.id && last.finished))?;
+        let id = format!("verify/{}/{}", uid(stored), request.id);
+        let mut status = BackupVerifyStatus { id: request.id.clone(), ..BackupVerifyStatus::default() };
+        let job = plan.job(&id);
+        if let Some(job) = job {
+            (status.progress, status.error) = (job.percent(), job.error.clone());
+            status.finished = job.state == State::Finished
+                || job.failed_with(&[Code::NotFound, Code::InvalidArgument, Code::DataLoss]);
+            if job.state == State::Finished {
+                let result = job.update.verification.clone().unwrap_or_default();
+                self.mark_corrupt(plan, &request.backup, &result);
+                status.checked_blocks = signed(result.checked_blocks);
+                status.repaired_blocks = signed(result.repaired_blocks);
+                status.bad_blocks = signed(result.bad_blocks);
+                status.corrupt_backups = result.corrupt_backups.into_iter().take(CORRUPT_BACKUPS_MAX).collect();
+            }
+        }
+        if !status.finished && plan.is_due(&id) {
+            let (observed, read_only) = (plan.observed, self.target.spec.read_only);
+            let volume = observed.volumes.get(self.volume).filter(|_| !read_only);
+            let replicas = volume.map(|volume| observed.usable_replicas(volume)).unwrap_or_default();
+            // After each replica has failed, one attempt does without repairs.
+            let replica = replicas.get(job.map_or(0, |job| job.failures as usize) % (replicas.len() + 1));
+            let task = Task::Verify(VerifyTask {
+                volume: self.volume.to_owned(),
+                backup: request.backup.clone(),
+                replica: replica.map_or("", |replica| name(*replica)).to_owned(),
+                read_only,
+            });
+            if let Some(replica) = replica {
+                plan.start(&id, name(self.target), &replica.spec.node_id, task);
+            } else if !plan.start_anywhere(&id, name(self.target), task) {
+                status.error = "no node is ready".to_owned();
+            }
+        }
+        Some(status)
+    }
+
+    /// Records the result of a verification in the backups that it covered. An empty `scope` covers all.
+    fn mark_corrupt(&self, plan: &mut Plan, scope: &str, result: &Verification) {
+        let corrupt: BTreeSet<&String> = result.corrupt_backups.iter().collect();
+        for old in
+            self.backups.iter().filter(|backup| backup.state() == BackupState::Completed && !is_deleted(**backup))
+        {
+            let (mut new, stored) = ((*old).clone(), old.location().backup);
+            if corrupt.contains(&stored) {
+                let message = "the backup has missing or corrupt blocks that could not be repaired; \
+                               `addax backup export --keep-going` recovers the rest";
+                let conditions = &mut new.status.get_or_insert_default().conditions;
+                condition::set(conditions, CONDITION_READY, false, CORRUPT, message, plan.now);
+            } else if scope.is_empty() || scope == stored {
+                set_intact(&mut new, plan.now);
+            }
+            plan.update(*old, &new);
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Jobs: their state as plans see it, and the stream to the agent that runs one.
+//!
+//! *Failures.* A job fails if its agent is unreachable, returns an error, or is silent for [`SILENCE_MAX`], and if the
+//! contents of its target's Secret change. Closing the stream cancels the job on the agent.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use addax_api::{BackupTarget, MIB, NAMESPACE};
+use addax_manager::TlsFiles;
+use addax_proto::backup_v1 as pb;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Secret;
+use kube::{Api, Client};
+use pb::backups_client::BackupsClient;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Endpoint;
+use tonic::{Code, Status};
+
+use crate::observed::name;
+use crate::plan::after;
+
+/// Longest wait for the next update. An agent sends one at least every five seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between two reports of progress, and thus between two patches.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a running job checks whether its Secret has changed.
+const SECRET_INTERVAL: Duration = Duration::from_secs(15);
+/// Longest backoff, in seconds.
+const BACKOFF_MAX_SECONDS: i64 = 60;
+/// Size limit of a message, which must hold the document of a system backup.
+const MESSAGE_BYTES_MAX: usize = 65 << 20;
+
+/// A job that runs or has ended.
+#[derive(Clone, Debug, Default)]
+pub struct Job {
+    /// Name of the BackupTarget.
+    pub target: String,
+    /// See [`crate::plan::access`].
+    pub access: [String; 3],
+    /// The node whose agent runs the latest attempt.
+    pub node: String,
+    /// Time at which the latest attempt began.
+    pub began: Timestamp,
+    /// Time at which the latest attempt ended.
+    pub ended: Timestamp,
+    /// The backups that the job deletes.
+    pub deleting: Vec<String>,
+    /// State of the latest attempt.
+    pub state: State,
+    /// Number of failed attempts.
+    pub failures: u32,
+    /// Message of the latest failure, which is kept while the next attempt has made no progress.
+    pub error: String,
+    /// The latest progress. Once the job has finished, this is the last update, with the result.
+    pub update: pb::JobUpdate,
+    /// The volumes that the finished job reported, by name.
+    pub volumes: BTreeMap<String, pb::VolumeInfo>,
+}
+
+/// State of a job.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum State {
+    /// The stream is open.
+    #[default]
+    Running,
+    /// The job succeeded.
+    Finished,
+    /// The job failed. `Job::error` says why.
+    Failed(Failure),
+}
+
+/// A failed attempt.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Failure {
+    /// The gRPC code.
+    pub code: Code,
+    /// Earliest time of the next attempt.
+    pub retry_at: Timestamp,
+}
+
+impl Job {
+    /// Progress in percent. It stays below 100 until the job has finished.
+    pub fn percent(&self) -> u32 {
+        let percent = (u128::from(self.update.done_bytes) * 100).checked_div(self.update.total_bytes.into());
+        if self.state == State::Finished { 100 } else { percent.map_or(0, |percent| percent.min(99) as u32) }
+    }
+
+    /// Whether the latest attempt failed with one of the codes.
+    pub fn failed_with(&self, codes: &[Code]) -> bool {
+        matches!(&self.state, State::Failed(failure) if codes.contains(&failure.code))
+    }
+
+    /// Records a failed attempt.
+    pub fn fail(&mut self, status: &Status, now: Timestamp) {
+        let backoff = BACKOFF_MAX_SECONDS.min(1 << self.failures.min(6));
+        self.failures = self.failures.saturating_add(1);
+        self.ended = now;
+        self.error = format!("node {}: {}", self.node, status.message());
+        self.state = State::Failed(Failure { code: status.code(), retry_at: after(now, backoff) });
+    }
+}
+
+/// The last update of a job, and the volumes of all updates.
+pub type Outcome = (pb::JobUpdate, BTreeMap<String, pb::VolumeInfo>);
+
+/// One attempt of a job.
+pub struct Call {
+    /// The API server, from which the target's Secret is read.
+    pub client: Client,
+    /// Certificates for the connection to the agent.
+    pub tls: Option<TlsFiles>,
+    /// Name of the node.
+    pub node: String,
+    /// `ip:port` of the agent.
+    pub address: String,
+    /// The target.
+    pub target: BackupTarget,
+}
+
+impl Call {
+    /// Runs the task to its end, and reports its progress at most once a second.
+    pub async fn run(&self, task: pb::job::Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
+        let credentials = self.credentials().await?;
+        let target = pb::Target {
+            name: name(&self.target).to_owned(),
+            url: self.target.spec.url.clone(),
+            credentials: credentials.clone().into_iter().collect(),
+            bytes_per_second: u64::from(self.target.spec.mib_per_second) * MIB.unsigned_abs(),
+        };
+        let rotated = async {
+            loop {
+                sleep(SECRET_INTERVAL).await;
+                if self.credentials().await.is_ok_and(|current| current != credentials) {
+                    return Status::aborted("the job was restarted because the Secret of the backup target changed");
+                }
+            }
+        };
+        tokio::select! {
+            outcome = self.stream(pb::Job { target: Some(target), task: Some(task) }, progress) => outcome,
+            status = rotated => Err(status),
+        }
+    }
+
+    async fn credentials(&self) -> Result<BTreeMap<String, String>, Status> {
+        let name = &self.target.spec.credential_secret;
+        if name.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let failed = |why: String| Status::unavailable(format!("cannot read Secret {NAMESPACE}/{name}: {why}"));
+        let secret = timeout(SILENCE_MAX, Api::<Secret>::namespaced(self.client.clone(), NAMESPACE).get_opt(name))
+            .await
+            .map_err(|late| failed(late.to_string()))?
+            .map_err(|error| failed(error.to_string()))?
+            .ok_or_else(|| {
+                failed("it does not exist; create it, or change the target's credentialSecret".to_owned())
+            })?;
+        let entries = secret.data.into_iter().flatten();
+        Ok(entries.map(|(key, value)| (key, String::from_utf8_lossy(&value.0).into_owned())).collect())
+    }
+
+    async fn stream(&self, job: pb::Job, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
+        let unreachable =
+            |error| Status::unavailable(format!("cannot connect to the agent at {}: {error}", self.address));
+        let silent = |_| Status::deadline_exceeded(format!("the agent sent nothing for {} s", SILENCE_MAX.as_secs()));
+        let endpoint = match &self.tls {
+            Some(tls) => Endpoint::from_shared(format!("https://{}", self.address))
+                .and_then(|endpoint| endpoint.tls_config(tls.client(&self.node))),
+            None => Endpoint::from_shared(format!("http://{}", self.address)),
+        };
+        let endpoint = endpoint.map_err(unreachable)?.connect_timeout(CONNECT_TIMEOUT);
+        let channel = timeout(SILENCE_MAX, endpoint.connect()).await.map_err(silent)?.map_err(unreachable)?;
+        let mut agent = BackupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut updates = timeout(SILENCE_MAX, agent.run_job(job)).await.map_err(silent)??.into_inner();
+        let (mut volumes, mut reported) = (BTreeMap::<String, pb::VolumeInfo>::new(), Instant::now());
+        loop {
+            let update = timeout(SILENCE_MAX, updates.message()).await.map_err(silent)??;
+            let mut update = update.ok_or_else(|| Status::unavailable("the agent ended the job before it finished"))?;
+            if let Some(mut volume) = update.volume.take() {
+                match volumes.get_mut(&volume.name) {
+                    Some(earlier) => earlier.backups.append(&mut volume.backups),
+                    None => drop(volumes.insert(volume.name.clone(), volume)),
+                }
+            }
+            if update.finished {
+                return Ok((update, volumes));
+            }
+            if update.total_bytes > 0 && reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                progress(update);
+            }
+        }
+    }
+}

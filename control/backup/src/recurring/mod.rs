@@ -1,0 +1,238 @@
+//! Recurring jobs with the tasks `backup` and `system-backup`. Managers number the runs, and this module executes them
+//! with the selection and concurrency rules of [`addax_plan::recurring`].
+//!
+//! *Exactly once.* A run is recorded in the Volume's status before its Backup is created, and the Backup's name is
+//! derived from the run.
+//!
+//! *Failures.* A backup that makes no progress for [`STALL_SECONDS`] fails, so that it cannot block later runs.
+
+pub mod retention;
+#[cfg(test)]
+pub mod tests;
+
+use addax_api::backup::{BackupState, CONDITION_READY};
+use addax_api::backup_target::{DEFAULT, LABEL_TARGET};
+use addax_api::recurring_job::{JobPhase, JobRun, LABEL_TAKEN_BY, Task};
+use addax_api::{
+    Backup, BackupSpec, LABEL_VOLUME, RecurringJob, ResourceExt, SystemBackup, SystemBackupSpec, Time, Volume,
+    condition,
+};
+use addax_plan::model::action::Severity;
+use addax_plan::recurring::{in_turn, run_of, start_deadline};
+use jiff::Timestamp;
+
+use crate::observed::{Observed, is_deleted, name, uid};
+use crate::plan::{Key, Plan, after, hashed_name};
+use crate::system::{self, LABEL_SYSTEM_BACKUP};
+
+/// Time without progress after which the backup of a job or of a system backup fails, in seconds.
+const STALL_SECONDS: i64 = 3600;
+/// Annotation of a Backup: the time of the latest check for progress, and the highest percentage and uploaded bytes.
+const PROGRESS_CHECK: &str = "addax.io/progress-check";
+/// Annotation of a RecurringJob: the name of the system backup of the latest run that was started or given up.
+const LAST_SYSTEM_BACKUP: &str = "addax.io/last-system-backup";
+
+/// Name of the job's target.
+pub fn target_of(job: &RecurringJob) -> &str {
+    if job.spec.backup_target.is_empty() { DEFAULT } else { &job.spec.backup_target }
+}
+
+/// Returns why no backup can be written to the target.
+pub fn unwritable(observed: &Observed, target: &str) -> Option<String> {
+    match observed.target(target) {
+        None => Some(format!("backup target {target} does not exist; create it with `addax backup-target create`")),
+        Some(found) => found.spec.read_only.then(|| format!("backup target {target} is read-only")),
+    }
+}
+
+/// Whether a backup in this state may still complete.
+pub fn is_unfinished(state: BackupState) -> bool {
+    matches!(state, BackupState::Pending | BackupState::InProgress)
+}
+
+/// Returns a request for a backup, with a label that names its creator.
+pub fn new_backup(backup: &str, volume: &str, target: &str, creator: (&str, &str)) -> Backup {
+    let mut backup = Backup::new(backup, BackupSpec::new(volume, target));
+    backup.spec.labels.insert(creator.0.to_owned(), creator.1.to_owned());
+    let labels = [creator, (LABEL_VOLUME, volume), (LABEL_TARGET, target)];
+    backup.labels_mut().extend(labels.map(|(label, value)| (label.to_owned(), value.to_owned())));
+    backup
+}
+
+/// The message of the backup's `Ready` condition.
+pub fn problem(backup: &Backup) -> &str {
+    let ready = backup.status.as_ref().and_then(|status| condition::get(&status.conditions, CONDITION_READY));
+    ready.map_or("", |ready| &ready.message)
+}
+
+fn backup_jobs(observed: &Observed) -> impl Iterator<Item = &RecurringJob> {
+    observed.recurring_jobs.iter().filter(|job| job.spec.task == Task::Backup)
+}
+
+fn latest_run(job: &RecurringJob) -> u32 {
+    job.status.as_ref().map_or(0, |status| status.run)
+}
+
+/// Plans the runs of all backup jobs on a volume.
+pub fn plan_runs(plan: &mut Plan, volume: &str) {
+    let observed = plan.observed;
+    observed.backups.of(volume).for_each(|backup| fail_if_stalled(plan, backup));
+    let Some(old) = observed.volumes.get(volume) else { return };
+    for job in observed.recurring_jobs.iter().filter(|job| job.spec.task.is_backup()) {
+        let run = match run_of(job, old).filter(|run| run.phase == JobPhase::Running) {
+            Some(run) => follow(plan, job, old, run).map(|(phase, message)| JobRun {
+                phase,
+                message,
+                since: Some(Time(plan.now)),
+                ..run.clone()
+            }),
+            None => in_turn(observed.volumes.iter(), job, plan.now).any(|next| name(next) == volume).then(|| JobRun {
+                job: uid(job).to_owned(),
+                run: latest_run(job),
+                since: Some(Time(plan.now)),
+                backup: hashed_name(name(job), &[uid(job), uid(old), &latest_run(job).to_string()]),
+                ..JobRun::default()
+            }),
+        };
+        let Some(run) = run else { continue };
+        let failure = (run.phase == JobPhase::Failed)
+            .then(|| format!("run {} of recurring job {}: {}", run.run, name(job), run.message));
+        let mut new = old.clone();
+        new.status.get_or_insert_default().recurring_jobs.insert(job.name_any(), run);
+        plan.update(old, &new);
+        if let Some(message) = failure {
+            plan.event(old, Severity::Warning, "RecurringJobFailed", message);
+        }
+    }
+}
+
+/// Continues a run. Returns its result once it has ended.
+fn follow(plan: &mut Plan, job: &RecurringJob, volume: &Volume, run: &JobRun) -> Option<(JobPhase, String)> {
+    let failed = |message: String| Some((JobPhase::Failed, message));
+    if job.spec.task != Task::Backup || run.backup.is_empty() {
+        return failed("the job's task was changed during the run".to_owned());
+    }
+    let Some(backup) = plan.observed.backups.get(&run.backup) else {
+        if is_deleted(volume) || volume.is_restoring() {
+            return Some((JobPhase::Skipped, "the volume is being deleted or restored".to_owned()));
+        }
+        if let Some(why) = unwritable(plan.observed, target_of(job)) {
+            return failed(why);
+        }
+        let mut backup = new_backup(&run.backup, name(volume), target_of(job), (LABEL_TAKEN_BY, name(job)));
+        backup.spec.full = run.run.checked_rem(job.spec.full_backup_interval) == Some(0);
+        plan.create(backup);
+        return None;
+    };
+    if is_deleted(backup) {
+        return failed(format!("backup {} was deleted", run.backup));
+    }
+    if is_unfinished(backup.state()) {
+        return None;
+    }
+    retention::prune_backups(plan, job, volume, backup);
+    match backup.state() {
+        BackupState::Completed => Some((JobPhase::Done, String::new())),
+        _ => failed(format!("backup {} failed: {}", run.backup, problem(backup))),
+    }
+}
+
+/// Fails the backup of a job or of a system backup if it has not advanced since the previous check.
+fn fail_if_stalled(plan: &mut Plan, old: &Backup) {
+    let is_automatic = [LABEL_TAKEN_BY, LABEL_SYSTEM_BACKUP].iter().any(|label| old.labels().contains_key(*label));
+    if !is_automatic || !old.spec.stored_name.is_empty() || !is_unfinished(old.state()) || is_deleted(old) {
+        return;
+    }
+    let check = old.annotations().get(PROGRESS_CHECK).and_then(|text| serde_json::from_str(text).ok());
+    let created = old.creation_timestamp().unwrap_or(Time(plan.now));
+    let (Time(checked), percent, bytes): (Time, u32, i64) = check.unwrap_or((created, 0, 0));
+    if plan.now < after(checked, STALL_SECONDS) {
+        return plan.wake_at(after(checked, STALL_SECONDS));
+    }
+    let mut new = old.clone();
+    let mut status = old.status.clone().unwrap_or_default();
+    // Compare with the highest values, because the progress of a backup that keeps failing goes up and down.
+    if status.progress > percent || status.uploaded_bytes > bytes {
+        let check = serde_json::json!([Time(plan.now), status.progress.max(percent), status.uploaded_bytes.max(bytes)]);
+        new.annotations_mut().insert(PROGRESS_CHECK.to_owned(), check.to_string());
+        plan.wake_at(after(plan.now, STALL_SECONDS));
+    } else {
+        let message = format!("the backup made no progress for {STALL_SECONDS} s: {}", problem(old));
+        status.state = BackupState::Failed;
+        condition::set(
+            &mut status.conditions,
+            CONDITION_READY,
+            false,
+            "Stalled",
+            message.trim_end_matches([':', ' ']),
+            plan.now,
+        );
+        new.status = Some(status);
+    }
+    plan.update(old, &new);
+}
+
+/// Plans a job with the task `system-backup`.
+pub fn plan_job(plan: &mut Plan, job: &str) {
+    let observed = plan.observed;
+    let is_due = |job: &&RecurringJob| job.spec.task == Task::SystemBackup && latest_run(job) > 0 && !is_deleted(*job);
+    let Some(job) = observed.recurring_jobs.get(job).filter(is_due) else { return };
+    let wanted = hashed_name(name(job), &[uid(job), &latest_run(job).to_string()]);
+    retention::prune_system_backups(plan, job);
+    if job.annotations().get(LAST_SYSTEM_BACKUP) == Some(&wanted) {
+        return;
+    }
+    let mut failure = None;
+    if observed.system_backups.get(&wanted).is_none() {
+        let until = start_deadline(job).unwrap_or(Timestamp::MAX);
+        let running = retention::system_backups_of(observed, job).find(|other| is_unfinished(system::state(other)));
+        if plan.now > until {
+            let why = running.map(|other| format!(", because system backup {} has not finished", name(other)));
+            let seconds = job.spec.starting_deadline_seconds;
+            failure = Some(format!("the run could not start within {seconds} s{}", why.unwrap_or_default()));
+        } else if running.is_some() {
+            return plan.wake_at(after(until, 1));
+        } else if let Some(why) = unwritable(observed, target_of(job)) {
+            failure = Some(why);
+        } else {
+            let spec = SystemBackupSpec { backup_target: target_of(job).to_owned(), ..SystemBackupSpec::default() };
+            let mut backup = SystemBackup::new(&wanted, spec);
+            let labels = [(LABEL_TAKEN_BY, name(job)), (LABEL_TARGET, target_of(job))];
+            backup.labels_mut().extend(labels.map(|(label, value)| (label.to_owned(), value.to_owned())));
+            plan.create(backup);
+        }
+    }
+    let mut new = job.clone();
+    new.annotations_mut().insert(LAST_SYSTEM_BACKUP.to_owned(), wanted);
+    plan.update(job, &new);
+    if let Some(why) = failure {
+        plan.event(job, Severity::Warning, "RecurringJobFailed", format!("run {}: {why}", latest_run(job)));
+    }
+}
+
+/// The volumes whose turn it is. The time does not matter, because the task `backup` has no deadline.
+fn next_volumes(observed: &Observed, job: &RecurringJob) -> Vec<Key> {
+    let next = in_turn(observed.volumes.iter(), job, Timestamp::UNIX_EPOCH);
+    next.map(|volume| Key::RecurringRuns(volume.name_any())).collect()
+}
+
+/// The keys to plan after a change to a job.
+pub fn woken_by_job(observed: &Observed, job: &RecurringJob) -> Vec<Key> {
+    let volumes = if job.spec.task.is_backup() { next_volumes(observed, job) } else { Vec::new() };
+    volumes.into_iter().chain([Key::RecurringJob(job.name_any())]).collect()
+}
+
+/// The keys to plan after a backup has changed its state.
+pub fn woken_by_backup(_: &Observed, backup: &Backup) -> Vec<Key> {
+    vec![Key::RecurringRuns(backup.spec.volume.clone())]
+}
+
+/// The keys to plan after a change to a volume, which may have finished or left a run.
+pub fn woken_by_volume(observed: &Observed, old: Option<&Volume>, new: Option<&Volume>) -> Vec<Key> {
+    let was_open = |job: &&RecurringJob| {
+        let is_open =
+            |volume: Option<&Volume>| volume.is_some_and(|volume| addax_plan::recurring::is_open(job, volume));
+        is_open(old) && !is_open(new)
+    };
+    backup_jobs(observed).filter(was_open).flat_map(|job| next_volumes(observed, job)).collect()
+}

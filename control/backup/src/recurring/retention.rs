@@ -1,0 +1,108 @@
+//! Selects the backups and system backups that a recurring job deletes.
+//!
+//! *Invariants.* A job deletes only what it created in this cluster, in its current target. It never deletes a backup
+//! that a listing found, because another cluster with a job of the same name may own it, or a backup of an earlier
+//! volume of the same name. Complete backups are deleted only after a newer one has completed. The newest complete
+//! backup, and every backup that a remaining system backup refers to, is kept.
+
+use std::cmp::Reverse;
+
+use addax_api::backup::{BackupState, DeletionPolicy};
+use addax_api::recurring_job::LABEL_TAKEN_BY;
+use addax_api::{Backup, RecurringJob, ResourceExt, SystemBackup, Volume};
+use addax_plan::recurring::exceeds;
+use jiff::Timestamp;
+
+use super::target_of;
+use crate::observed::{Observed, is_deleted, name};
+use crate::plan::Plan;
+use crate::system::{self, created_at, newest_backup, taken_at, volume_backup};
+
+/// Number of failed backups per job and volume that may wait for an unreachable target to delete their partial data.
+const WAITING_MAX: usize = 3;
+
+fn is_by(job: &RecurringJob, object: &impl ResourceExt) -> bool {
+    object.labels().get(LABEL_TAKEN_BY).is_some_and(|creator| creator == name(job))
+}
+
+fn set_policy(plan: &mut Plan, old: &Backup, policy: DeletionPolicy) {
+    let mut new = old.clone();
+    new.spec.deletion_policy = policy;
+    plan.update(old, &new);
+    plan.delete(old);
+}
+
+/// Applies the job's retention to the volume's backups, after the backup `latest` has completed or failed.
+pub fn prune_backups(plan: &mut Plan, job: &RecurringJob, volume: &Volume, latest: &Backup) {
+    let (observed, target) = (plan.observed, latest.spec.backup_target.as_str());
+    let is_own = |backup: &&Backup| {
+        let is_of_volume = backup.metadata.creation_timestamp >= volume.metadata.creation_timestamp;
+        is_by(job, *backup) && is_of_volume && backup.spec.stored_name.is_empty() && backup.spec.backup_target == target
+    };
+    let mut earlier: Vec<&Backup> =
+        observed.backups.of(name(volume)).filter(is_own).filter(|backup| name(*backup) != name(latest)).collect();
+    earlier.sort_by_key(|backup| Reverse((taken_at(backup), backup.creation_timestamp())));
+
+    let failed = earlier.iter().filter(|backup| backup.state() == BackupState::Failed);
+    let (waiting, failed): (Vec<&Backup>, Vec<&Backup>) = failed.partition(|backup| is_deleted(**backup));
+    waiting.iter().skip(WAITING_MAX).for_each(|backup| set_policy(plan, backup, DeletionPolicy::Retain));
+    failed.iter().for_each(|backup| set_policy(plan, backup, DeletionPolicy::Delete));
+    if latest.state() != BackupState::Completed {
+        return;
+    }
+    let systems: Vec<&SystemBackup> = observed.system_backups.of(target).collect();
+    let needed = referenced(observed, &systems, name(volume));
+    let complete = earlier.iter().filter(|backup| backup.state() == BackupState::Completed && !is_deleted(**backup));
+    for (backup, newer) in complete.zip(1..) {
+        if exceeds(job, newer, taken_at(backup), plan.now) && !needed.contains(&name(*backup)) {
+            set_policy(plan, backup, DeletionPolicy::Delete);
+        }
+    }
+}
+
+/// Names of the volume's backups that the system backups refer to.
+fn referenced<'a>(observed: &'a Observed, systems: &[&SystemBackup], volume: &str) -> Vec<&'a str> {
+    let kept = systems.iter().filter(|system| !is_deleted(**system) && system::state(system) != BackupState::Failed);
+    let backups = kept.filter_map(|system| {
+        system::backup_for(observed, system, volume, created_at(system).unwrap_or(Timestamp::MAX))
+    });
+    backups.map(name).collect()
+}
+
+/// The system backups that the job has created in its current target.
+pub fn system_backups_of<'a>(observed: &'a Observed, job: &RecurringJob) -> impl Iterator<Item = &'a SystemBackup> {
+    let is_own = move |backup: &&SystemBackup| is_by(job, *backup) && backup.spec.stored_name.is_empty();
+    observed.system_backups.of(target_of(job)).filter(is_own).filter(|backup| !is_deleted(*backup))
+}
+
+/// Applies the job's retention to its system backups, and to the volume backups that those made.
+pub fn prune_system_backups(plan: &mut Plan, job: &RecurringJob) {
+    let (observed, target) = (plan.observed, target_of(job));
+    let mut own: Vec<&SystemBackup> = system_backups_of(observed, job).collect();
+    own.sort_by_key(|backup| Reverse((backup.creation_timestamp(), created_at(backup))));
+    let in_state = |state| own.iter().copied().filter(move |backup| system::state(backup) == state);
+    let Some(latest) = own.first() else { return };
+    let mut expired: Vec<&SystemBackup> =
+        in_state(BackupState::Failed).filter(|backup| name(*backup) != name(*latest)).collect();
+    if let Some(now) = created_at(latest).filter(|_| system::state(latest) == BackupState::Completed) {
+        let complete = in_state(BackupState::Completed).enumerate();
+        expired.extend(complete.filter(|(newer, old)| exceeds(job, *newer, created_at(old), now)).map(|(_, old)| old));
+    }
+    let is_kept = |backup: &&SystemBackup| expired.iter().all(|other| name(*other) != name(*backup));
+    let kept: Vec<&SystemBackup> = observed.system_backups.of(target).filter(is_kept).collect();
+    for old in expired.iter().copied() {
+        for volume in observed.backups.groups() {
+            let Some(backup) = volume_backup(observed, old, volume).filter(|backup| !is_deleted(*backup)) else {
+                continue;
+            };
+            let is_newest = newest_backup(observed, target, volume, Timestamp::MAX).map(name) == Some(name(backup));
+            if !is_newest && !referenced(observed, &kept, volume).contains(&name(backup)) {
+                set_policy(plan, backup, DeletionPolicy::Delete);
+            }
+        }
+        let mut new = old.clone();
+        new.spec.deletion_policy = DeletionPolicy::Delete;
+        plan.update(old, &new);
+        plan.delete(old);
+    }
+}

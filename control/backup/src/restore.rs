@@ -1,0 +1,603 @@
+//! Restores a backup to a new volume, to an existing volume in place, or repeatedly to a standby volume.
+//!
+//! *Steps.* List the store, expand the volume, attach it without hosts, record `incomplete`, run the job, and clear
+//! `incomplete`. A restore in place takes a restore point first. A standby volume takes one after each backup.
+//!
+//! *Invariants.* No job runs unless `incomplete` is stored, and hosts are denied while it is (see `addax_api::restore`).
+//! Only the attempt that stores `incomplete` may assume what the volume holds; every later one compares the contents.
+//!
+//! *Failures.* Transient failures are retried. If a restore in place fails permanently or is cancelled, the volume is
+//! reverted to its restore point. A standby volume never goes back to an older backup.
+
+use addax_api::restore::{
+    BackupReference, LABEL_RESTORE_POINT, RestorePhase, RestoreRequest, RestoreStatus, Standby, TICKET,
+};
+use addax_api::revert::{RevertPhase, RevertRequest};
+use addax_api::volume::{CONDITION_EXPANDED, VolumeState};
+use addax_api::volume_attachment::{Ticket, TicketParameters, TicketType};
+use addax_api::{MIB, ResourceExt, Snapshot, Volume, VolumeAttachment, backup_target, condition};
+use addax_plan::model::action::Severity;
+use addax_plan::model::predicates::attachment_obstacle;
+use addax_proto::backup_v1::job::Task;
+use addax_proto::backup_v1::restore_task::Contents;
+use addax_proto::backup_v1::{BackupInfo, ListTask, RestoreTask, VolumeInfo};
+use jiff::Timestamp;
+use tonic::Code;
+
+use crate::backups::{new_snapshot, snapshot_obstacle, taken};
+use crate::job::{Job, State};
+use crate::observed::{is_deleted, name, uid};
+use crate::plan::{Plan, after, hashed_name, signed, time_of};
+
+/// Value of [`LABEL_RESTORE_POINT`] on a standby volume. The controller deletes these snapshots.
+const POINT_STANDBY: &str = "standby";
+/// Value of [`LABEL_RESTORE_POINT`] before a restore in place. The snapshot is left to the user.
+const POINT_IN_PLACE: &str = "in-place";
+/// Seconds after which a listing without the wanted backup, or a failed revert, is repeated.
+const RETRY_SECONDS: i64 = 10;
+/// Errors of a job that another attempt would repeat.
+const PERMANENT: [Code; 2] = [Code::DataLoss, Code::InvalidArgument];
+
+/// Why a restore makes no progress in this plan.
+#[derive(Debug, PartialEq)]
+enum Obstacle {
+    /// A step is under way. `status.restore.error` keeps its value.
+    Busy,
+    /// The restore waits. The message may be empty.
+    Waiting(String),
+    /// The backup cannot be restored.
+    Failed(String),
+}
+
+/// Why a backup with this backing image cannot be restored; `None` if the name is empty.
+pub fn backing_image_obstacle(image: &str) -> Option<String> {
+    (!image.is_empty())
+        .then(|| format!("the backup holds only the changes to backing image {image}, and Addax has no backing images"))
+}
+
+/// Whether a restore of the volume reads the stored backup, or is about to.
+pub fn reads(volume: &Volume, backup: &BackupReference) -> bool {
+    let status = volume.status.as_ref().and_then(|status| status.restore.as_deref());
+    let source = match status {
+        Some(status) if status.phase != RestorePhase::Restoring => None,
+        Some(status) if !status.id.is_empty() => volume.spec.restore.as_ref().map(|request| &request.from),
+        _ => volume.spec.from_backup.as_ref(),
+    };
+    source.filter(|_| !is_deleted(volume)).is_some_and(|source| {
+        let current = status.map(|status| &status.backup).filter(|current| !current.is_empty());
+        (&source.backup_target, &source.volume, current.unwrap_or(&source.backup))
+            == (&backup.backup_target, &backup.volume, &backup.backup)
+    })
+}
+
+/// Plans the restore of a volume.
+pub fn plan(plan: &mut Plan, volume: &str) {
+    let Some(old) = plan.observed.volumes.get(volume) else { return };
+    let before = old.status.as_ref().and_then(|status| status.restore.as_deref());
+    let attachment = plan.observed.attachments.get(volume);
+    let status = before.cloned().unwrap_or_default();
+    let mut pass =
+        Pass { plan, old, attachment, new: old.clone(), status, node: None, start: None, events: Vec::new() };
+    // The volume's owner writes the first status.
+    let is_active = old.status.is_some() && !is_deleted(old) && pass.step();
+    let Pass { plan, mut new, status, node, start, events, .. } = pass;
+    if is_active {
+        new.status.get_or_insert_default().restore = Some(status.clone().into());
+        plan.update(old, &new);
+    }
+    for (severity, reason, message) in events {
+        plan.event(old, severity, reason, message);
+    }
+    if let Some(old) = attachment.filter(|attachment| !is_deleted(*attachment)) {
+        let mut new = old.clone();
+        let ticket = node.clone().map(|node_id| Ticket {
+            type_: TicketType::Restore,
+            node_id,
+            parameters: TicketParameters::default(),
+        });
+        new.spec.tickets.retain(|_, ticket| ticket.type_ != TicketType::Restore);
+        new.spec.tickets.extend(ticket.map(|ticket| (TICKET.to_owned(), ticket)));
+        plan.update(old, &new);
+    }
+    if let Some(((id, target, task), node)) = start.zip(node) {
+        plan.start(&id, &target, &node, Task::Restore(task));
+    }
+    if old.spec.standby.is_some() && !status.incomplete {
+        let version = |snapshot: &Snapshot| taken(snapshot).map(|status| status.tree_version);
+        let current = plan.observed.snapshots.get(&status.snapshot).and_then(version);
+        for snapshot in plan.observed.snapshots.of(volume) {
+            let is_own = snapshot.labels().get(LABEL_RESTORE_POINT).is_some_and(|label| label == POINT_STANDBY);
+            if is_own && (status.initialized || version(snapshot).is_some_and(|version| Some(version) < current)) {
+                plan.delete(snapshot);
+            }
+        }
+    }
+}
+
+/// Chooses the backup to restore: the named one, or else the newest.
+fn select<'a>(
+    info: Option<&'a VolumeInfo>,
+    source: &BackupReference,
+    wanted: &str,
+) -> Result<&'a BackupInfo, Obstacle> {
+    let place = format!("volume {} in backup target {}", source.volume, source.backup_target);
+    // An unmounted directory looks like an empty store, so this may be temporary.
+    let info = info.ok_or_else(|| Obstacle::Waiting(format!("there is no {place}")))?;
+    let find = |wanted: &str| match info.backups.iter().find(|backup| backup.name == wanted) {
+        Some(backup) if backup.complete => Ok(backup),
+        Some(backup) if backup.error.is_empty() => {
+            Err(Obstacle::Waiting(format!("backup {wanted} of {place} is unfinished")))
+        }
+        Some(backup) => Err(Obstacle::Waiting(format!("backup {wanted} of {place} is unreadable: {}", backup.error))),
+        None if info.error.is_empty() => Err(Obstacle::Failed(format!("backup {wanted} of {place} is missing"))),
+        None => Err(Obstacle::Waiting(format!("cannot read {place}: {}", info.error))),
+    };
+    let backup = if wanted.is_empty() {
+        if !info.error.is_empty() {
+            return Err(Obstacle::Waiting(format!("cannot read {place}: {}", info.error)));
+        }
+        if !info.last_backup.is_empty() {
+            find(&info.last_backup)?;
+        }
+        let age = |backup: &&BackupInfo| {
+            (backup.snapshot_created_unix_ms, backup.completed_unix_ms, backup.name == info.last_backup)
+        };
+        let newest = info.backups.iter().filter(|backup| backup.complete).max_by_key(age);
+        newest.ok_or_else(|| Obstacle::Waiting(format!("{place} has no complete backup")))?
+    } else {
+        find(wanted)?
+    };
+    backing_image_obstacle(&backup.backing_image).map_or(Ok(backup), |why| Err(Obstacle::Failed(why)))
+}
+
+/// One plan of a volume's restore.
+struct Pass<'p, 'a> {
+    plan: &'p mut Plan<'a>,
+    old: &'a Volume,
+    attachment: Option<&'a VolumeAttachment>,
+    new: Volume,
+    status: RestoreStatus,
+    /// The node of the restore ticket, if one is needed.
+    node: Option<String>,
+    /// The ID, target and task of a job to start once the status is stored.
+    start: Option<(String, String, RestoreTask)>,
+    events: Vec<(Severity, &'static str, String)>,
+}
+
+impl<'a> Pass<'_, 'a> {
+    /// Advances the restore. Returns false if there is none.
+    fn step(&mut self) -> bool {
+        let spec = &self.old.spec;
+        let result = match (spec.from_backup.as_ref().filter(|_| !self.status.initialized), spec.standby) {
+            (Some(source), Some(mode)) => self.standby(source, mode),
+            (Some(_), None) if self.status.phase == RestorePhase::Failed => return false,
+            (Some(source), None) => self.restore(source),
+            (None, _) if self.old.is_restoring() => self.in_place(),
+            (None, _) => {
+                return spec.restore.as_ref().is_some_and(|request| request.id != self.status.id && self.admit(request));
+            }
+        };
+        match result {
+            Ok(()) => self.status.error.clear(),
+            Err(Obstacle::Busy) => {}
+            Err(Obstacle::Failed(why)) if spec.standby.is_none() || self.status.initialized => self.fail(why),
+            Err(Obstacle::Waiting(why) | Obstacle::Failed(why)) => {
+                if !why.is_empty() && why != self.status.error {
+                    self.events.push((Severity::Warning, "RestoreDelayed", why.clone()));
+                }
+                self.status.error = why;
+            }
+        }
+        true
+    }
+
+    fn fail(&mut self, why: String) {
+        self.events.push((Severity::Warning, "RestoreFailed", why.clone()));
+        (self.status.phase, self.status.error, self.node) = (RestorePhase::Failed, why, None);
+    }
+
+    fn state(&self) -> VolumeState {
+        self.old.status.as_ref().map_or(VolumeState::Creating, |status| status.state)
+    }
+
+    fn tickets(&self) -> impl Iterator<Item = &'a Ticket> + use<'a> {
+        self.attachment.into_iter().flat_map(|attachment| attachment.spec.tickets.values())
+    }
+
+    fn is_reverting(&self) -> bool {
+        self.old.status.as_ref().is_some_and(|status| status.reverting().is_some())
+    }
+
+    /// Starts or rejects a request to restore in place. Returns false if it must wait for the engine to close.
+    fn admit(&mut self, request: &RestoreRequest) -> bool {
+        let (volume, node) = (name(self.old), &self.old.spec.node_id);
+        let rejection = if self.plan.now > request.not_after.0 {
+            Some(format!("the request expired at {}; submit a new one", request.not_after.0))
+        } else if self.tickets().any(|ticket| ticket.type_.is_for_hosts()) {
+            Some(format!("volume {volume} is attached; detach it, and submit a new request"))
+        } else if self.is_reverting() {
+            Some(format!("volume {volume} is being reverted to a snapshot"))
+        } else {
+            None
+        };
+        if rejection.is_none() && (self.state() != VolumeState::Detached || !node.is_empty()) {
+            self.plan.wake_at(after(request.not_after.0, 1));
+            return false;
+        }
+        self.status =
+            RestoreStatus { id: request.id.clone(), initialized: self.status.initialized, ..RestoreStatus::default() };
+        rejection.into_iter().for_each(|why| self.fail(why));
+        true
+    }
+
+    /// Advances a restore in place, or its rollback.
+    fn in_place(&mut self) -> Result<(), Obstacle> {
+        let request = self.old.spec.restore.as_ref();
+        let result = match request {
+            _ if self.rollback_request().is_some() => Err(Obstacle::Failed(self.status.error.clone())),
+            Some(request) if request.id == self.status.id => self.restore(&request.from),
+            // Without its restore point, only another restore can make the volume usable again.
+            Some(request)
+                if self.status.incomplete && self.point().is_none() && self.plan.now <= request.not_after.0 =>
+            {
+                (self.status.id, self.status.backup) = (request.id.clone(), String::new());
+                Err(Obstacle::Waiting(String::new()))
+            }
+            _ => Err(Obstacle::Failed("the restore was cancelled".to_owned())),
+        };
+        let Err(Obstacle::Failed(why)) = result else { return result };
+        if self.status.incomplete {
+            self.status.error = why.clone();
+            self.roll_back()?;
+        } else if let Some(unused) = self.plan.observed.snapshots.get(&self.point_in_place()) {
+            self.plan.delete(unused);
+            self.status.snapshot.clear();
+        }
+        Err(Obstacle::Failed(why))
+    }
+
+    fn point_in_place(&self) -> String {
+        hashed_name(&format!("{}-before-restore", name(self.old)), &[uid(self.old), &self.status.id])
+    }
+
+    /// The restore point, if the volume can be reverted to it.
+    fn point(&self) -> Option<&'a Snapshot> {
+        let is_usable =
+            |point: &&Snapshot| !is_deleted(*point) && snapshot_obstacle(point).is_none_or(|(is_lost, _)| !is_lost);
+        self.plan.observed.snapshots.get(&self.status.snapshot).filter(is_usable)
+    }
+
+    fn rollback_prefix(&self) -> String {
+        hashed_name("rollback", &[&self.status.snapshot])
+    }
+
+    /// The revert that this module requested for the current restore point.
+    fn rollback_request(&self) -> Option<&'a RevertRequest> {
+        self.old.spec.revert.as_ref().filter(|revert| revert.id.starts_with(&self.rollback_prefix()))
+    }
+
+    /// Reverts the volume to its restore point. Succeeds once that is done.
+    fn roll_back(&mut self) -> Result<(), Obstacle> {
+        self.node = None;
+        let request = self.rollback_request();
+        let last = self.old.status.as_ref().and_then(|status| status.revert.as_ref());
+        match request.map(|request| last.filter(|last| last.id == request.id)) {
+            Some(Some(last)) if last.phase == RevertPhase::Reverted => {
+                (self.new.spec.revert, self.status.incomplete) = (None, false);
+                return Ok(());
+            }
+            Some(Some(last)) if !last.is_under_way() => {
+                let ended =
+                    last.ended_at.as_ref().or(last.started_at.as_ref()).map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+                if self.plan.now < after(ended, RETRY_SECONDS) {
+                    self.plan.wake_at(after(ended, RETRY_SECONDS));
+                    return Err(Obstacle::Busy);
+                }
+                self.events.push((
+                    Severity::Warning,
+                    "RestoreDelayed",
+                    format!("cannot undo the restore: {}", last.message),
+                ));
+            }
+            Some(_) => return Err(Obstacle::Busy),
+            None => {}
+        }
+        if self.point().is_none() {
+            self.new.spec.revert = None;
+            let snapshot = &self.status.snapshot;
+            return Err(Obstacle::Waiting(format!(
+                "the volume is partly restored, and its restore point {snapshot} is gone; restore a backup completely"
+            )));
+        }
+        // The engine through which the job wrote must close first, so that no write follows the revert.
+        let is_closed = self.state() == VolumeState::Detached
+            || self.tickets().any(|ticket| ticket.type_ == TicketType::Maintenance);
+        if is_closed {
+            let id = format!("{}-{}", self.rollback_prefix(), self.old.resource_version().unwrap_or_default());
+            self.new.spec.revert = Some(RevertRequest { id, snapshot: self.status.snapshot.clone(), not_after: None });
+        }
+        Err(Obstacle::Busy)
+    }
+
+    /// Restores one backup to a new volume or in place.
+    fn restore(&mut self, source: &BackupReference) -> Result<(), Obstacle> {
+        let job = self.job(source);
+        if let Some(job) = job.filter(|job| job.failed_with(&PERMANENT)) {
+            return Err(Obstacle::Failed(job.error.clone()));
+        }
+        let is_in_place = !self.status.id.is_empty();
+        let wanted = if source.backup.is_empty() { self.status.backup.clone() } else { source.backup.clone() };
+        let (info, began) = self.list(source, "restore")?;
+        let backup = select(info, source, &wanted);
+        if backup.is_err() || job.is_some_and(|job| job.failed_with(&[Code::NotFound])) {
+            self.list_again(source, "restore", began);
+        }
+        let backup = match backup {
+            // The volume is usable as it is, so it does not wait for a backup that may never appear.
+            Err(Obstacle::Waiting(why)) if is_in_place && !self.status.incomplete => Err(Obstacle::Failed(why)),
+            other => other,
+        }?;
+        if is_in_place && self.status.snapshot.is_empty() {
+            self.attach()?;
+            let description = format!("contents before the restore of backup {}", backup.name);
+            self.take_point(self.point_in_place(), description, POINT_IN_PLACE)?;
+            // The name must be stored before the first write.
+            return Ok(());
+        }
+        self.apply(source, backup, (!is_in_place).then_some(Contents::Empty(true)))?;
+        self.record(backup);
+        self.finish();
+        Ok(())
+    }
+
+    /// Advances a standby volume.
+    fn standby(&mut self, source: &BackupReference, mode: Standby) -> Result<(), Obstacle> {
+        let has_data = !self.status.restored_backup.is_empty();
+        let is_forced = mode == Standby::ForceActivate;
+        if self.rollback_request().is_some() || (is_forced && has_data && self.status.incomplete) {
+            self.roll_back()?;
+        }
+        if is_forced && has_data {
+            self.finish();
+            return Ok(());
+        }
+        if has_data && !self.status.incomplete {
+            self.status.phase = RestorePhase::Standby;
+        }
+        let job = self.job(source);
+        let (info, began) = self.standby_listing(source, mode, has_data)?;
+        // A newer backup does not interrupt the one that is being applied, or a slow restore would never end.
+        let is_healthy = job.is_some_and(|job| !matches!(job.state, State::Failed(_)));
+        let current = select(info, source, &self.status.backup).ok().filter(|_| is_healthy);
+        let backup = current.map_or_else(|| select(info, source, ""), Ok).and_then(|backup| {
+            let (time, applied) = (time_of(backup.snapshot_created_unix_ms), self.status.restored_at.as_ref());
+            if time.map(|time| time.0) >= applied.map(|time| time.0) {
+                return Ok(backup);
+            }
+            Err(Obstacle::Waiting(format!(
+                "the newest backup in the store, {}, is older than backup {}, which was applied",
+                backup.name, self.status.restored_backup
+            )))
+        });
+        let broken = job.filter(|job| job.failed_with(&PERMANENT) && job.began > began);
+        let backup = broken.map_or(backup, |job| Err(Obstacle::Waiting(job.error.clone())));
+        if backup.is_err() && (mode != Standby::Follow || !has_data) {
+            self.list_again(source, mode.as_str(), began);
+        }
+        let backup = backup?;
+        // A backup may have been deleted and made again under the same name.
+        let is_applied = backup.name == self.status.restored_backup;
+        if self.status.incomplete || !is_applied || time_of(backup.snapshot_created_unix_ms) != self.status.restored_at
+        {
+            self.status.phase = RestorePhase::Restoring;
+            let base = Some(Contents::Base(self.status.restored_backup.clone())).filter(|_| !is_applied);
+            let job = self.apply(source, backup, if has_data { base } else { Some(Contents::Empty(true)) })?;
+            // The name is unique to the job, so the snapshot cannot date from an earlier attempt.
+            let point = hashed_name(&format!("{}-standby", name(self.old)), &[uid(self.old), &job.began.to_string()]);
+            self.attach()?;
+            self.take_point(point, format!("contents of backup {}", backup.name), POINT_STANDBY)?;
+            self.record(backup);
+            self.status.phase = RestorePhase::Standby;
+            if mode == Standby::Follow {
+                self.events.push((Severity::Normal, "RestoreCompleted", format!("applied backup {}", backup.name)));
+            }
+        } else if mode != Standby::Follow {
+            self.finish();
+        }
+        Ok(())
+    }
+
+    /// The latest listing that a standby volume may use. Except while it follows, that is one made for the purpose.
+    fn standby_listing(
+        &mut self,
+        source: &BackupReference,
+        mode: Standby,
+        has_data: bool,
+    ) -> Result<(Option<&'a VolumeInfo>, Timestamp), Obstacle> {
+        let observed = self.plan.observed;
+        let periodic =
+            observed.listings.get(&source.backup_target).map(|found| (found.volumes.get(&source.volume), found.began));
+        let own = if mode == Standby::Follow && has_data {
+            let target = observed.target(&source.backup_target).ok_or_else(|| no_target(source))?;
+            let conditions = target.status.as_ref().map_or(&[][..], |status| &status.conditions);
+            let available = condition::get(conditions, backup_target::CONDITION_AVAILABLE);
+            if let Some(failed) = available.filter(|available| !available.message.is_empty() && !self.status.incomplete)
+            {
+                return Err(Obstacle::Waiting(failed.message.clone()));
+            }
+            let job = self.plan.job(&self.list_id(source, mode.as_str())).filter(|job| job.state == State::Finished);
+            job.map(|job| (job.volumes.get(&source.volume), job.began))
+        } else {
+            Some(self.list(source, mode.as_str())?)
+        };
+        own.into_iter().chain(periodic).max_by_key(|(_, began)| *began).ok_or(Obstacle::Busy)
+    }
+
+    fn list_id(&self, source: &BackupReference, purpose: &str) -> String {
+        format!("list/{}/{}/{}/{}/{purpose}", uid(self.old), self.status.id, source.backup_target, source.volume)
+    }
+
+    /// Lists the stored volume once for the purpose. Returns the result and the time at which the listing began.
+    fn list(
+        &mut self,
+        source: &BackupReference,
+        purpose: &str,
+    ) -> Result<(Option<&'a VolumeInfo>, Timestamp), Obstacle> {
+        self.plan.observed.target(&source.backup_target).ok_or_else(|| no_target(source))?;
+        let id = self.list_id(source, purpose);
+        let task = Task::List(ListTask { volume: source.volume.clone() });
+        if self.plan.is_due(&id) && !self.plan.start_anywhere(&id, &source.backup_target, task) {
+            return Err(Obstacle::Waiting("no node is ready".to_owned()));
+        }
+        match self.plan.job(&id) {
+            Some(job) if job.state == State::Finished => Ok((job.volumes.get(&source.volume), job.began)),
+            Some(job) if !job.error.is_empty() => Err(Obstacle::Waiting(job.error.clone())),
+            _ => Err(Obstacle::Busy),
+        }
+    }
+
+    fn list_again(&mut self, source: &BackupReference, purpose: &str, began: Timestamp) {
+        let (id, due) = (self.list_id(source, purpose), after(began, RETRY_SECONDS));
+        if due <= self.plan.now {
+            self.plan.start_anywhere(
+                &id,
+                &source.backup_target,
+                Task::List(ListTask { volume: source.volume.clone() }),
+            );
+        } else {
+            self.plan.wake_at(due);
+        }
+    }
+
+    fn job_id(&self, source: &BackupReference) -> String {
+        let (volume, status) = (uid(self.old), &self.status);
+        format!("restore/{volume}/{}/{}/{}/{}", status.id, source.backup_target, source.volume, status.backup)
+    }
+
+    /// The job that applies `status.backup`. While it runs, the volume keeps its ticket.
+    fn job(&mut self, source: &BackupReference) -> Option<&'a Job> {
+        // A revert discards what the job wrote.
+        if !self.status.incomplete || self.is_reverting() {
+            return None;
+        }
+        let job = self.plan.job(&self.job_id(source))?;
+        if job.state == State::Running {
+            self.node = Some(job.node.clone()).filter(|node| self.plan.observed.runs_addax_engine(node));
+        }
+        Some(job)
+    }
+
+    /// Requests an attachment without hosts. Succeeds once the engine runs.
+    fn attach(&mut self) -> Result<(), Obstacle> {
+        let observed = self.plan.observed;
+        let current = self.tickets().find(|ticket| ticket.type_ == TicketType::Restore).map(|ticket| &ticket.node_id);
+        let replicas = observed.usable_replicas(self.old);
+        // Replica names are random, so the first one spreads concurrent restores over the nodes.
+        let best =
+            replicas.iter().map(|replica| &replica.spec.node_id).min_by_key(|node| **node != self.old.spec.node_id);
+        self.node = current.filter(|node| observed.runs_addax_engine(node)).or(best).cloned();
+        let status =
+            self.old.status.as_ref().filter(|status| status.state == VolumeState::Attached && status.maintenance);
+        let is_open =
+            status.is_some_and(|status| Some(&status.current_node_id) == current && current == self.node.as_ref());
+        if is_open && !self.is_reverting() {
+            return Ok(());
+        }
+        let is_stuck = self.node.is_none() && self.state() != VolumeState::Creating;
+        let why = is_stuck.then_some("no in-sync replica is on a ready node that runs addax-engine");
+        let why = why.or(attachment_obstacle(self.old)).unwrap_or_default();
+        // These obstacles are part of every attachment, so they cause no event.
+        self.status.error = why.to_owned();
+        Err(Obstacle::Busy)
+    }
+
+    /// Takes a restore point. Succeeds once it exists, and records it in the status.
+    fn take_point(&mut self, point: String, description: String, kind: &str) -> Result<(), Obstacle> {
+        let Some(snapshot) = self.plan.observed.snapshots.get(&point) else {
+            self.plan.create(new_snapshot(&point, name(self.old), description, (LABEL_RESTORE_POINT, kind)));
+            return Err(Obstacle::Waiting(String::new()));
+        };
+        match snapshot_obstacle(snapshot) {
+            Some((true, why)) => Err(Obstacle::Failed(format!("cannot take restore point {point}: {why}"))),
+            _ if taken(snapshot).is_none() || is_deleted(snapshot) => Err(Obstacle::Waiting(String::new())),
+            _ => {
+                self.status.snapshot = point;
+                Ok(())
+            }
+        }
+    }
+
+    /// Writes the backup to the volume, which holds `contents` unless it is incomplete. Succeeds with the finished job.
+    fn apply(
+        &mut self,
+        source: &BackupReference,
+        backup: &BackupInfo,
+        contents: Option<Contents>,
+    ) -> Result<&'a Job, Obstacle> {
+        let job = self.job(source).filter(|_| self.status.backup == backup.name);
+        if let Some(job) = job {
+            if job.update.total_bytes > 0 {
+                (self.status.progress, self.status.downloaded_bytes) =
+                    (job.percent(), signed(job.update.transferred_bytes));
+            }
+            if job.state == State::Finished {
+                return Ok(job);
+            }
+        }
+        let size = signed(backup.volume_size_bytes.div_ceil(MIB.unsigned_abs())).saturating_mul(MIB);
+        self.new.spec.size = self.old.spec.size.max(size);
+        self.attach()?;
+        let status = self.old.status.as_ref().ok_or(Obstacle::Busy)?;
+        if status.config.as_ref().is_none_or(|config| config.size < size) {
+            let expanded = condition::get(&status.conditions, CONDITION_EXPANDED);
+            self.status.error = expanded.map(|expanded| expanded.message.clone()).unwrap_or_default();
+            return Err(Obstacle::Busy);
+        }
+        let is_first = !self.status.incomplete;
+        if is_first || self.status.backup != backup.name {
+            let message = format!(
+                "restoring backup {} of volume {} from target {}",
+                backup.name, source.volume, source.backup_target
+            );
+            self.events.push((Severity::Normal, "RestoreStarted", message));
+            (self.status.incomplete, self.status.backup) = (true, backup.name.clone());
+            (self.status.progress, self.status.downloaded_bytes) = (0, 0);
+        }
+        let id = self.job_id(source);
+        let has_moved = job.is_some_and(|job| Some(&job.node) != self.node.as_ref());
+        if is_first || has_moved || self.plan.is_due(&id) {
+            let task = RestoreTask {
+                volume: name(self.old).to_owned(),
+                stored_volume: source.volume.clone(),
+                backup: backup.name.clone(),
+                contents: contents.filter(|_| is_first),
+            };
+            self.start = Some((id, source.backup_target.clone(), task));
+        }
+        Err(Obstacle::Waiting(job.map(|job| job.error.clone()).unwrap_or_default()))
+    }
+
+    /// Records that the volume holds exactly the backup.
+    fn record(&mut self, backup: &BackupInfo) {
+        (self.status.incomplete, self.status.progress, self.node) = (false, 100, None);
+        self.status.restored_backup = backup.name.clone();
+        self.status.restored_at = time_of(backup.snapshot_created_unix_ms);
+    }
+
+    /// Admits hosts.
+    fn finish(&mut self) {
+        self.status.phase = RestorePhase::Restored;
+        self.status.backup = self.status.restored_backup.clone();
+        if self.status.id.is_empty() {
+            self.status.initialized = true;
+            self.status.snapshot.clear();
+        }
+        let message =
+            format!("the volume has the contents of backup {}, and hosts can connect", self.status.restored_backup);
+        self.events.push((Severity::Normal, "RestoreCompleted", message));
+    }
+}
+
+fn no_target(source: &BackupReference) -> Obstacle {
+    Obstacle::Waiting(format!("backup target {} does not exist", source.backup_target))
+}

@@ -1,0 +1,305 @@
+//! The cache, the watches that fill it, and the rules for which keys a change wakes.
+//!
+//! *Invariant.* Only watches change the objects in the cache, so it never goes back in time.
+//!
+//! *Failures.* Watches are retried with backoff. An object that cannot be parsed keeps its cached state.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use addax_api::backup::BackupState;
+use addax_api::restore::BackupReference;
+use addax_api::{
+    Backup, BackupTarget, BackupVolume, InstanceManager, NAMESPACE, Node, RecurringJob, Replica, Snapshot,
+    SystemBackup, SystemRestore, Volume, VolumeAttachment, condition, node,
+};
+use addax_manager::queue::Queue;
+use futures::StreamExt;
+use jiff::Timestamp;
+use kube::api::{ApiResource, DynamicObject};
+use kube::runtime::WatchStreamExt;
+use kube::runtime::watcher::{Config, Event, watcher};
+use kube::{Api, Client};
+use tokio::sync::watch;
+
+use crate::observed::{Observed, Watched, is_deleted, name};
+use crate::plan::{Key, access, is_held};
+use crate::{recurring, system};
+
+/// The state that the watches, the jobs and the executor share.
+#[derive(Default)]
+pub struct Store {
+    observed: Mutex<Observed>,
+    /// The keys to plan.
+    pub queue: Queue<Key>,
+    changes: watch::Sender<()>,
+}
+
+impl Store {
+    /// Locks the observed state.
+    pub fn lock(&self) -> MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues the keys.
+    pub fn wake(&self, keys: impl IntoIterator<Item = Key>) {
+        keys.into_iter().for_each(|key| self.queue.add(key));
+    }
+
+    /// Waits until the watched objects meet the condition.
+    pub async fn until(&self, holds: impl Fn(&mut Observed) -> bool) {
+        let mut changes = self.changes.subscribe();
+        while !holds(&mut self.lock()) && changes.changed().await.is_ok() {}
+    }
+}
+
+/// The keys that depend on objects of a kind.
+trait Wakes: Watched {
+    /// Returns the keys to plan after `object` was added, changed or removed. `old` and `new` are its two states.
+    fn wakes(observed: &mut Observed, object: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key>;
+}
+
+/// All keys.
+pub fn everything(observed: &Observed) -> Vec<Key> {
+    let mut keys: Vec<Key> = observed.jobs.keys().cloned().collect();
+    let targets = observed.targets.iter().map(name).chain(observed.system_backups.groups().map(String::as_str));
+    keys.extend(targets.flat_map(|name| [Key::Target(name.to_owned()), Key::SystemCatalog(name.to_owned())]));
+    let listed = observed.listings.values().flat_map(|listing| listing.volumes.keys());
+    let stored = observed.backups.groups().chain(observed.backup_volumes.groups()).chain(listed);
+    keys.extend(stored.cloned().map(Key::Catalog));
+    keys.extend(observed.backups.groups().chain(observed.snapshots.groups()).cloned().map(Key::Backups));
+    keys.extend(observed.volumes.iter().flat_map(|volume| of_volume(name(volume))));
+    keys.extend(observed.recurring_jobs.iter().map(|job| Key::RecurringJob(name(job).to_owned())));
+    keys.extend(observed.system_backups.iter().map(|backup| Key::SystemBackup(name(backup).to_owned())));
+    keys.extend(observed.system_restores.iter().map(|restore| Key::SystemRestore(name(restore).to_owned())));
+    keys
+}
+
+fn of_volume(volume: &str) -> Vec<Key> {
+    [Key::Backups, Key::Restore, Key::RecurringRuns].map(|key| key(volume.to_owned())).into()
+}
+
+impl Wakes for BackupTarget {
+    fn wakes(observed: &mut Observed, target: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let location = |target: &Self| access(target)[..2].to_vec();
+        if old.map(location) != new.map(location) {
+            observed.listings.remove(name(target));
+        }
+        let request = |target: &Self| (target.spec.clone(), target.metadata.uid.clone(), is_deleted(target));
+        if old.map(request) == new.map(request) {
+            vec![Key::Target(name(target).to_owned())]
+        } else {
+            everything(observed)
+        }
+    }
+}
+
+impl Wakes for BackupVolume {
+    fn wakes(_: &mut Observed, stored: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        vec![Key::Catalog(stored.spec.volume.clone())]
+    }
+}
+
+impl Wakes for Backup {
+    fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let mut keys = vec![Key::Catalog(backup.spec.volume.clone()), Key::Backups(backup.spec.volume.clone())];
+        let (before, after) = (old.map(Backup::state), new.map(Backup::state));
+        if after.is_none() || (after == Some(BackupState::Completed) && before != after) {
+            observed.changed.insert(backup.location(), Timestamp::now());
+        }
+        if before != after || old.map(is_deleted) != new.map(is_deleted) {
+            keys.extend(recurring::woken_by_backup(observed, backup));
+            keys.extend(system::woken_by_backup(observed, backup));
+        }
+        keys
+    }
+}
+
+impl Wakes for SystemBackup {
+    fn wakes(observed: &mut Observed, backup: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let state = |backup: &Self| backup.status.as_ref().map(|status| status.state);
+        let target = backup.spec.backup_target.clone();
+        if new.is_none() || (new.and_then(state) == Some(BackupState::Completed) && old.map(state) != new.map(state)) {
+            let stored = if backup.spec.stored_name.is_empty() { name(backup) } else { &backup.spec.stored_name };
+            let location =
+                BackupReference { backup_target: target.clone(), volume: String::new(), backup: stored.to_owned() };
+            observed.changed.insert(location, Timestamp::now());
+        }
+        let mut keys =
+            vec![Key::SystemBackup(name(backup).to_owned()), Key::SystemCatalog(target.clone()), Key::Target(target)];
+        keys.extend(observed.recurring_jobs.iter().map(|job| Key::RecurringJob(name(job).to_owned())));
+        keys.extend(observed.system_restores.iter().map(|restore| Key::SystemRestore(name(restore).to_owned())));
+        keys
+    }
+}
+
+impl Wakes for SystemRestore {
+    fn wakes(_: &mut Observed, restore: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        vec![Key::SystemRestore(name(restore).to_owned())]
+    }
+}
+
+impl Wakes for RecurringJob {
+    fn wakes(observed: &mut Observed, job: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        recurring::woken_by_job(observed, job)
+    }
+}
+
+impl Wakes for Volume {
+    fn wakes(observed: &mut Observed, volume: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let mut keys = of_volume(name(volume));
+        // A deletion waits for the restores that read the backup.
+        let sources = volume.spec.from_backup.iter().chain(volume.spec.restore.iter().map(|request| &request.from));
+        let earlier = old.and_then(|old| old.spec.restore.as_ref()).map(|request| &request.from);
+        keys.extend(sources.chain(earlier).map(|source| Key::Catalog(source.volume.clone())));
+        keys.extend(recurring::woken_by_volume(observed, old, new));
+        keys.extend(system::woken_by_volume(observed, old, new));
+        keys
+    }
+}
+
+impl Wakes for VolumeAttachment {
+    fn wakes(_: &mut Observed, attachment: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        vec![Key::Restore(name(attachment).to_owned())]
+    }
+}
+
+impl Wakes for Snapshot {
+    fn wakes(_: &mut Observed, snapshot: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        of_volume(&snapshot.spec.volume)
+    }
+}
+
+impl Wakes for Replica {
+    fn wakes(_: &mut Observed, replica: &Self, _: Option<&Self>, _: Option<&Self>) -> Vec<Key> {
+        [Key::Backups, Key::Restore].map(|key| key(replica.spec.volume_name.clone())).into()
+    }
+}
+
+impl Wakes for Node {
+    fn wakes(observed: &mut Observed, _: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let agent = |node: &Self| {
+            let status = node.status.as_ref()?;
+            condition::is_true(&status.conditions, node::CONDITION_READY).then(|| status.agent_address.clone())
+        };
+        if old.and_then(agent) == new.and_then(agent) { Vec::new() } else { everything(observed) }
+    }
+}
+
+impl Wakes for InstanceManager {
+    fn wakes(observed: &mut Observed, _: &Self, old: Option<&Self>, new: Option<&Self>) -> Vec<Key> {
+        let data_plane =
+            |manager: &Self| manager.status.as_ref().map(|status| (status.current_state, status.data_plane.clone()));
+        if old.and_then(data_plane) == new.and_then(data_plane) { Vec::new() } else { everything(observed) }
+    }
+}
+
+/// A watched kind with its type erased, so that the watch is compiled once.
+pub struct Kind {
+    /// The API resource.
+    pub resource: ApiResource,
+    /// Returns the resource version of a cached object.
+    pub version: fn(&mut Observed, &str) -> Option<String>,
+    names: fn(&mut Observed) -> BTreeSet<String>,
+    apply: fn(&Store, &str, Option<DynamicObject>),
+}
+
+impl Kind {
+    fn of<K: Wakes>() -> Self {
+        Self {
+            resource: ApiResource::erase::<K>(&()),
+            version: |observed, name| K::table(observed).get(name)?.meta().resource_version.clone(),
+            names: |observed| K::table(observed).iter().map(|object| name(object).to_owned()).collect(),
+            apply: apply::<K>,
+        }
+    }
+
+    /// The kinds that are always watched. A cluster without backups has next to none of these objects.
+    pub fn of_backups() -> Vec<Self> {
+        vec![
+            Self::of::<BackupTarget>(),
+            Self::of::<BackupVolume>(),
+            Self::of::<Backup>(),
+            Self::of::<SystemBackup>(),
+            Self::of::<SystemRestore>(),
+            Self::of::<RecurringJob>(),
+        ]
+    }
+
+    /// The kinds that are watched only once [`is_needed`] holds.
+    pub fn of_volumes() -> Vec<Self> {
+        vec![
+            Self::of::<Volume>(),
+            Self::of::<VolumeAttachment>(),
+            Self::of::<Snapshot>(),
+            Self::of::<Replica>(),
+            Self::of::<Node>(),
+            Self::of::<InstanceManager>(),
+        ]
+    }
+
+    /// Removes the objects of this kind from the cache.
+    pub fn clear(&self, store: &Store) {
+        let names = (self.names)(&mut store.lock());
+        names.iter().for_each(|name| (self.apply)(store, name, None));
+    }
+
+    /// Keeps the cache current until the future is dropped. Sets `listed` when the first list is complete.
+    pub async fn watch(self, store: Arc<Store>, client: Client, listed: watch::Sender<bool>) {
+        let api = Api::<DynamicObject>::namespaced_with(client, NAMESPACE, &self.resource);
+        let (mut events, mut unseen) = (pin!(watcher(api, Config::default()).default_backoff()), BTreeSet::new());
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(Event::Init) => unseen = (self.names)(&mut store.lock()),
+                Ok(Event::InitApply(object) | Event::Apply(object)) => {
+                    let name = object.metadata.name.clone().unwrap_or_default();
+                    unseen.remove(&name);
+                    (self.apply)(&store, &name, Some(object));
+                }
+                Ok(Event::InitDone) => {
+                    std::mem::take(&mut unseen).iter().for_each(|name| (self.apply)(&store, name, None));
+                    listed.send_replace(true);
+                }
+                Ok(Event::Delete(object)) => (self.apply)(&store, object.metadata.name.as_deref().unwrap_or(""), None),
+                Err(error) => tracing::info!(kind = self.resource.kind, %error, "the watch was interrupted"),
+            }
+        }
+    }
+}
+
+fn apply<K: Wakes>(store: &Store, name: &str, object: Option<DynamicObject>) {
+    let parse = |mut object: DynamicObject| {
+        object.metadata.managed_fields = None;
+        serde_json::to_value(object).and_then(serde_json::from_value::<K>)
+    };
+    let new = match object.map(parse).transpose() {
+        Ok(new) => new,
+        Err(error) => return tracing::error!(kind = %K::kind(&()), name, %error, "the object cannot be read"),
+    };
+    let mut observed = store.lock();
+    let table = K::table(&mut observed);
+    let old = match &new {
+        Some(new) => table.insert(new.clone()),
+        None => table.remove(name),
+    };
+    if let Some(object) = new.as_ref().or(old.as_ref()).filter(|_| old != new) {
+        store.wake(K::wakes(&mut observed, object, old.as_ref(), new.as_ref()));
+    }
+    drop(observed);
+    store.changes.send_replace(());
+}
+
+/// Whether the cluster has any object that concerns the backup controller.
+pub fn is_needed(observed: &Observed) -> bool {
+    let has_no_backups = observed.targets.is_empty()
+        && observed.backup_volumes.is_empty()
+        && observed.backups.is_empty()
+        && observed.system_backups.is_empty()
+        && observed.system_restores.is_empty();
+    !has_no_backups
+        || observed.recurring_jobs.iter().any(|job| job.spec.task.is_backup())
+        || observed.volumes.iter().any(Volume::is_restoring)
+        || observed.snapshots.iter().any(|snapshot| is_held(&snapshot.metadata))
+        || observed.attachments.iter().any(|found| found.spec.tickets.contains_key(addax_api::restore::TICKET))
+}

@@ -1,0 +1,251 @@
+//! The JSON document of a system backup, and the objects that a system restore creates from it.
+//!
+//! *Invariants.* A document holds no Secret, no status, and nothing that refers to the nodes of its cluster. It is
+//! untrusted when it is read: every object is sanitized again, and only the Kubernetes objects of the Addax CSI driver
+//! are accepted.
+
+use std::collections::BTreeMap;
+
+use addax_api::kubernetes::CSI_DRIVER;
+use addax_api::restore::{BackupReference, Standby};
+use addax_api::setting::{DEFAULT_ENGINE_IMAGE, RECOVERY_GENERATION};
+use addax_api::{
+    BackupTarget, BackupTargetSpec, ObjectMeta, RecurringJob, RecurringJobSpec, SystemBackup, Volume, VolumeSpec,
+};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use serde::{Deserialize, Serialize};
+
+use super::{LABEL_SYSTEM_BACKUP, backup_for};
+use crate::observed::{Observed, is_deleted, name};
+
+/// Version of the format. A release rejects a document with a higher version.
+const FORMAT: u32 = 1;
+/// Label of a volume that was deleted through CSI, and that is kept only for its snapshots.
+const LABEL_RETIRED: &str = "addax.io/csi-retired";
+/// Domains of the annotations that record the state of controllers.
+const STATE_DOMAINS: [&str; 2] = ["addax.io", "kubernetes.io"];
+/// Annotations of these domains that are still needed: to recognize a repeated CSI request, and to delete a volume.
+const KEPT_ANNOTATIONS: [&str; 2] = ["addax.io/csi-origin", "pv.kubernetes.io/provisioned-by"];
+
+/// The contents of a system backup.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Document {
+    /// See [`FORMAT`].
+    pub format: u32,
+    /// Name that the target which holds the document had in the original cluster.
+    pub backup_target: String,
+    /// The settings that have a value.
+    pub settings: BTreeMap<String, String>,
+    /// The backup targets.
+    pub backup_targets: Vec<BackupTarget>,
+    /// The recurring jobs.
+    pub recurring_jobs: Vec<RecurringJob>,
+    /// The volumes. `spec.fromBackup` names the backup of each, and is absent if there was none.
+    pub volumes: Vec<Volume>,
+    /// The StorageClasses of the driver.
+    pub storage_classes: Vec<StorageClass>,
+    /// The PersistentVolumes of the volumes.
+    pub persistent_volumes: Vec<PersistentVolume>,
+    /// The claims of the PersistentVolumes.
+    pub persistent_volume_claims: Vec<PersistentVolumeClaim>,
+}
+
+/// The volumes that belong in a system backup.
+pub fn volumes(observed: &Observed) -> impl Iterator<Item = &Volume> {
+    let is_retired =
+        |volume: &Volume| volume.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(LABEL_RETIRED));
+    observed.volumes.iter().filter(move |volume| !is_deleted(*volume) && !is_retired(volume))
+}
+
+/// The backup that a volume still waits for: that of a standby volume, or of an unfinished first restore.
+fn awaited(volume: &Volume) -> Option<&BackupReference> {
+    let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+    volume.spec.from_backup.as_ref().filter(|_| !restore.is_some_and(|restore| restore.initialized))
+}
+
+/// The backup from which a system restore would restore the volume.
+pub fn source(observed: &Observed, system: &SystemBackup, volume: &Volume) -> Option<BackupReference> {
+    let newest = || backup_for(observed, system, name(volume), Timestamp::MAX).map(|backup| backup.location());
+    awaited(volume).cloned().or_else(newest)
+}
+
+impl Document {
+    /// Returns a document with the objects that the controller watches.
+    pub fn of(observed: &Observed, system: &SystemBackup) -> Self {
+        let with_source = |volume: &Volume| {
+            let mut copy = volume.clone();
+            copy.spec.from_backup = source(observed, system, volume);
+            copy.spec.standby = volume.spec.standby.filter(|_| awaited(volume).is_some());
+            copy
+        };
+        let document = Self {
+            format: FORMAT,
+            backup_target: system.spec.backup_target.clone(),
+            backup_targets: observed.targets.iter().filter(|target| !is_deleted(*target)).cloned().collect(),
+            recurring_jobs: observed.recurring_jobs.iter().filter(|job| !is_deleted(*job)).cloned().collect(),
+            volumes: volumes(observed).map(with_source).collect(),
+            ..Self::default()
+        };
+        document.sanitized()
+    }
+
+    /// Reads and sanitizes a document. The error says why the document cannot be used.
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: u32,
+        }
+        let corrupt = |error| format!("the document of the system backup is corrupt: {error}");
+        let Header { format } = serde_json::from_slice(bytes).map_err(corrupt)?;
+        if format != FORMAT {
+            return Err(format!(
+                "the system backup has format {format}, and this release reads only format {FORMAT}; upgrade Addax"
+            ));
+        }
+        serde_json::from_slice(bytes).map(Self::sanitized).map_err(corrupt)
+    }
+
+    /// Returns the document as JSON.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        // The API types are plain structs with string keys, so they always serialize.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+
+    /// Removes everything that must not be carried to another cluster.
+    pub fn sanitized(mut self) -> Self {
+        self.settings.retain(|name, value| {
+            !value.is_empty() && ![RECOVERY_GENERATION, DEFAULT_ENGINE_IMAGE].contains(&name.as_str())
+        });
+        for target in &mut self.backup_targets {
+            let spec = BackupTargetSpec { sync: String::new(), ..target.spec.clone() };
+            *target = BackupTarget { metadata: portable(&target.metadata), spec, status: None };
+        }
+        for job in &mut self.recurring_jobs {
+            let spec = RecurringJobSpec { run_now: String::new(), ..job.spec.clone() };
+            *job = RecurringJob { metadata: portable(&job.metadata), spec, status: None };
+        }
+        for volume in &mut self.volumes {
+            *volume = Volume { metadata: portable(&volume.metadata), spec: portable_spec(&volume.spec), status: None };
+        }
+        self.storage_classes.retain(|class| class.provisioner == CSI_DRIVER);
+        for class in &mut self.storage_classes {
+            (class.metadata, class.allowed_topologies) = (portable(&class.metadata), None);
+        }
+        let volumes: std::collections::BTreeSet<&str> = self.volumes.iter().map(name).collect();
+        self.persistent_volumes.retain(|found| handle(found).is_some_and(|volume| volumes.contains(volume)));
+        self.persistent_volumes.iter_mut().for_each(unbind);
+        let claims: BTreeMap<&str, _> =
+            self.persistent_volumes.iter().map(|found| (name(found), claim_of(found))).collect();
+        self.persistent_volume_claims.retain(|claim| {
+            let expected = bound_to(claim).and_then(|volume| *claims.get(volume)?);
+            expected.is_some() && expected == claim.metadata.namespace.as_deref().zip(claim.metadata.name.as_deref())
+        });
+        for claim in &mut self.persistent_volume_claims {
+            claim.metadata = ObjectMeta { namespace: claim.metadata.namespace.take(), ..portable(&claim.metadata) };
+            claim.status = None;
+            let spec = claim.spec.get_or_insert_default();
+            (spec.data_source, spec.data_source_ref, spec.selector) = (None, None, None);
+        }
+        self
+    }
+
+    /// Adapts the document to a cluster in which its target is named `target`, and labels the volumes with the name of
+    /// the system backup. Other targets become read-only, so that a document cannot send data to another store.
+    pub fn for_cluster(mut self, target: &str, system_backup: &str) -> Self {
+        let original = std::mem::replace(&mut self.backup_target, target.to_owned());
+        self.backup_targets.retain(|other| name(other) != original);
+        self.backup_targets.iter_mut().for_each(|other| other.spec.read_only = true);
+        for job in &mut self.recurring_jobs {
+            if job.spec.task.is_backup() && crate::recurring::target_of(job) == original {
+                target.clone_into(&mut job.spec.backup_target);
+            }
+        }
+        for volume in &mut self.volumes {
+            let labels = volume.metadata.labels.get_or_insert_default();
+            labels.insert(LABEL_SYSTEM_BACKUP.to_owned(), system_backup.to_owned());
+            if let Some(from) = volume.spec.from_backup.as_mut().filter(|from| from.backup_target == original) {
+                target.clone_into(&mut from.backup_target);
+            }
+        }
+        self
+    }
+}
+
+/// Name of the Addax volume behind a PersistentVolume.
+pub fn handle(volume: &PersistentVolume) -> Option<&str> {
+    let csi = volume.spec.as_ref()?.csi.as_ref().filter(|csi| csi.driver == CSI_DRIVER)?;
+    Some(&csi.volume_handle)
+}
+
+/// Namespace and name of the claim for which a PersistentVolume is reserved.
+pub fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    claim.namespace.as_deref().zip(claim.name.as_deref())
+}
+
+/// Name of a claim's PersistentVolume.
+pub fn bound_to(claim: &PersistentVolumeClaim) -> Option<&str> {
+    claim.spec.as_ref()?.volume_name.as_deref()
+}
+
+/// Keeps a PersistentVolume reserved for the name of its claim, so that the restored claim binds to it. Only the fields
+/// of a CSI volume are kept.
+fn unbind(volume: &mut PersistentVolume) {
+    let claim_ref = claim_of(volume).map(|(namespace, name)| ObjectReference {
+        namespace: Some(namespace.to_owned()),
+        name: Some(name.to_owned()),
+        ..ObjectReference::default()
+    });
+    let old = volume.spec.take().unwrap_or_default();
+    let spec = k8s_openapi::api::core::v1::PersistentVolumeSpec {
+        claim_ref,
+        access_modes: old.access_modes,
+        capacity: old.capacity,
+        csi: old.csi,
+        mount_options: old.mount_options,
+        persistent_volume_reclaim_policy: old.persistent_volume_reclaim_policy,
+        storage_class_name: old.storage_class_name,
+        volume_attributes_class_name: old.volume_attributes_class_name,
+        volume_mode: old.volume_mode,
+        ..Default::default()
+    };
+    *volume = PersistentVolume { metadata: portable(&volume.metadata), spec: Some(spec), status: None };
+}
+
+/// The name, the labels, and the annotations that users have set.
+fn portable(metadata: &ObjectMeta) -> ObjectMeta {
+    let mut portable = ObjectMeta {
+        name: metadata.name.clone(),
+        labels: metadata.labels.clone(),
+        annotations: metadata.annotations.clone(),
+        ..ObjectMeta::default()
+    };
+    let is_state = |key: &str| {
+        key.split_once('/').is_some_and(|(domain, _)| STATE_DOMAINS.iter().any(|end| domain.ends_with(end)))
+    };
+    portable
+        .annotations
+        .iter_mut()
+        .for_each(|all| all.retain(|key, _| !is_state(key) || KEPT_ANNOTATIONS.contains(&key.as_str())));
+    portable.labels.iter_mut().for_each(|labels| drop(labels.remove(LABEL_SYSTEM_BACKUP)));
+    portable
+}
+
+fn portable_spec(spec: &VolumeSpec) -> VolumeSpec {
+    VolumeSpec {
+        standby: spec.standby.map(|_| Standby::Follow),
+        source: None,
+        adoption: None,
+        restore: None,
+        node_id: String::new(),
+        engine_image: String::new(),
+        recovery: None,
+        revert: None,
+        verify: None,
+        trim: String::new(),
+        ..spec.clone()
+    }
+}

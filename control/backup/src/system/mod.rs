@@ -1,0 +1,362 @@
+//! System backups and system restores.
+//!
+//! A system backup first backs up the volumes, and then stores one [document](document). A system restore downloads the
+//! document, creates its objects, and waits for the ordinary restores of the volumes.
+//!
+//! *Failures.* A volume whose backup fails does not fail the system backup, which then refers to the volume's newest
+//! earlier backup and reports the volume. Both operations can be repeated from the start after a crash.
+
+mod document;
+mod restore;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use addax_api::backup::{BackupState, DeletionPolicy};
+use addax_api::backup_target::LABEL_TARGET;
+use addax_api::restore::BackupReference;
+use addax_api::system_backup::{CONDITION_READY, SystemBackupStatus, VolumeBackups};
+use addax_api::{Backup, ResourceExt, SystemBackup, SystemBackupSpec, Volume, condition};
+use addax_plan::model::action::Severity;
+use addax_proto::backup_v1 as pb;
+use jiff::Timestamp;
+use pb::job::Task;
+use tonic::Code;
+
+use self::document::Document;
+pub use self::restore::plan_restore;
+pub use self::transfer::run;
+use crate::job::State;
+use crate::observed::{Observed, is_deleted, name, uid};
+use crate::plan::{Key, Plan, hashed_name, is_legal_name, time_of};
+use crate::recurring::{is_unfinished, new_backup, unwritable};
+
+/// Label of a Backup that a system backup made, or of a Volume that was restored from one. The value is its name.
+pub const LABEL_SYSTEM_BACKUP: &str = "addax.io/system-backup";
+/// Stored label: the UID of the SystemBackup that wrote the document.
+const STORED_UID: &str = "addax.io/uid";
+/// Stored label: the number of volumes in the document.
+const STORED_VOLUMES: &str = "addax.io/volumes";
+/// Number of volumes that one system backup backs up concurrently.
+const CONCURRENCY: usize = 5;
+/// Number of failed uploads after which a system backup fails. With the backoff of jobs, this takes about an hour.
+const FAILURES_MAX: u32 = 64;
+/// Maximum number of names in a message.
+const NAMES_MAX: usize = 10;
+
+/// The state, which is `Pending` until a status is written.
+pub fn state(backup: &SystemBackup) -> BackupState {
+    backup.status.as_ref().map_or(BackupState::Pending, |status| status.state)
+}
+
+/// Time at which the objects of the system backup were read.
+pub fn created_at(backup: &SystemBackup) -> Option<Timestamp> {
+    Some(backup.status.as_ref()?.created_at.as_ref()?.0)
+}
+
+/// Time of the data in a backup.
+pub fn taken_at(backup: &Backup) -> Option<Timestamp> {
+    Some(backup.status.as_ref()?.snapshot_created_at.as_ref()?.0)
+}
+
+fn stored_name(backup: &SystemBackup) -> &str {
+    if backup.spec.stored_name.is_empty() { name(backup) } else { &backup.spec.stored_name }
+}
+
+fn is_restorable(backup: &Backup) -> bool {
+    backup.state() == BackupState::Completed && !is_deleted(backup)
+}
+
+fn volume_backup_name(system: &SystemBackup, volume: &str) -> String {
+    hashed_name(name(system), &[uid(system), volume])
+}
+
+/// The backup of the volume that the system backup made.
+pub fn volume_backup<'a>(observed: &'a Observed, system: &SystemBackup, volume: &str) -> Option<&'a Backup> {
+    observed.backups.get(&volume_backup_name(system, volume))
+}
+
+/// The newest backup of the volume in the target that was complete at `time`.
+pub fn newest_backup<'a>(observed: &'a Observed, target: &str, volume: &str, time: Timestamp) -> Option<&'a Backup> {
+    let completed_at = |backup: &Backup| Some(backup.status.as_ref()?.completed_at.as_ref()?.0);
+    let in_target = observed.backups.of(volume).filter(|backup| backup.spec.backup_target == target);
+    let complete = in_target.filter(|backup| is_restorable(backup) && completed_at(backup) <= Some(time));
+    complete.max_by_key(|backup| (taken_at(backup), completed_at(backup)))
+}
+
+/// The backup of the volume that the system backup refers to if its objects are read at `time`.
+pub fn backup_for<'a>(
+    observed: &'a Observed,
+    system: &SystemBackup,
+    volume: &str,
+    time: Timestamp,
+) -> Option<&'a Backup> {
+    let own = volume_backup(observed, system, volume).filter(|backup| is_restorable(backup));
+    own.or_else(|| newest_backup(observed, &system.spec.backup_target, volume, time))
+}
+
+/// Formats the first few names, and the number of the others.
+fn some_of(names: &[&str]) -> String {
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, others)) if !others.is_empty() => format!("{} and {} more", first.join(", "), others.len()),
+        _ => names.join(", "),
+    }
+}
+
+fn set_state(status: &mut SystemBackupStatus, state: BackupState, reason: &str, message: &str, now: Timestamp) {
+    status.state = state;
+    condition::set(&mut status.conditions, CONDITION_READY, state == BackupState::Completed, reason, message, now);
+}
+
+fn describe(status: &mut SystemBackupStatus, stored: &pb::SystemBackupInfo) {
+    status.created_at = time_of(stored.created_unix_ms);
+    status.version.clone_from(&stored.version);
+    status.volumes = stored.labels.get(STORED_VOLUMES).and_then(|count| count.parse().ok()).unwrap_or(0);
+}
+
+/// Deletes the object, and keeps the stored document.
+fn forget(plan: &mut Plan, old: &SystemBackup) {
+    let mut new = old.clone();
+    new.spec.deletion_policy = DeletionPolicy::Retain;
+    plan.update(old, &new);
+    plan.delete(old);
+}
+
+/// Makes the objects of a target's system backups match its latest listing.
+pub fn plan_catalog(plan: &mut Plan, target: &str) {
+    let observed = plan.observed;
+    let is_stored = |backup: &&SystemBackup| {
+        let is_own = backup.spec.stored_name.is_empty();
+        !is_deleted(*backup) && (!is_own || matches!(state(backup), BackupState::Completed | BackupState::Unavailable))
+    };
+    if observed.target(target).is_none() {
+        return observed.system_backups.of(target).filter(is_stored).for_each(|backup| forget(plan, backup));
+    }
+    let Some(listing) = observed.listings.get(target) else { return };
+    let is_current = |backup: &str| {
+        let location =
+            BackupReference { backup_target: target.to_owned(), volume: String::new(), backup: backup.to_owned() };
+        observed.is_current(listing, &location)
+    };
+    for stored in &listing.system_backups {
+        let mut known = observed.system_backups.of(target).filter(|backup| state(backup) != BackupState::Failed);
+        if is_current(&stored.name) && !known.any(|backup| stored_name(backup) == stored.name) {
+            let is_free = is_legal_name(&stored.name) && observed.system_backups.get(&stored.name).is_none();
+            let object = if is_free { stored.name.clone() } else { hashed_name(&stored.name, &[target, &stored.name]) };
+            let (backup_target, stored_name) = (target.to_owned(), stored.name.clone());
+            let mut backup =
+                SystemBackup::new(&object, SystemBackupSpec { backup_target, stored_name, ..Default::default() });
+            backup.labels_mut().insert(LABEL_TARGET.to_owned(), target.to_owned());
+            plan.create(backup);
+        }
+    }
+    for old in observed.system_backups.of(target).filter(is_stored).filter(|old| is_current(stored_name(old))) {
+        let mut new = old.clone();
+        let status = new.status.get_or_insert_default();
+        match listing.system_backups.iter().find(|stored| stored.name == stored_name(old)) {
+            Some(stored) if !stored.error.is_empty() => {
+                set_state(status, BackupState::Unavailable, "Unreadable", &stored.error, plan.now);
+            }
+            Some(_) if status.state == BackupState::Completed => {}
+            Some(stored) => {
+                describe(status, stored);
+                set_state(status, BackupState::Completed, "Completed", "", plan.now);
+            }
+            None => {
+                let ready = condition::get(&status.conditions, CONDITION_READY);
+                let since = ready.filter(|_| status.state == BackupState::Unavailable);
+                let is_gone = since.is_some_and(|ready| listing.confirms_absence(ready.last_transition_time.0));
+                if is_gone && !old.spec.stored_name.is_empty() {
+                    forget(plan, old);
+                    continue;
+                }
+                let message = format!("the system backup is not in backup target {target}");
+                set_state(status, BackupState::Unavailable, "NotInStore", &message, plan.now);
+            }
+        }
+        plan.update(old, &new);
+    }
+}
+
+/// Plans a SystemBackup: its creation or its deletion.
+pub fn plan_backup(plan: &mut Plan, backup: &str) {
+    let Some(old) = plan.observed.system_backups.get(backup) else { return };
+    if is_deleted(old) {
+        return delete(plan, old);
+    }
+    if plan.hold(old, true) || !old.spec.stored_name.is_empty() || !is_unfinished(state(old)) {
+        return;
+    }
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    let (state, reason, message) = advance(plan, old, status);
+    set_state(status, state, reason, &message, plan.now);
+    if plan.update(old, &new) && !is_unfinished(state) {
+        if message.is_empty() {
+            plan.event(old, Severity::Normal, "SystemBackupCompleted", "the system backup is complete".to_owned());
+        } else {
+            let reason = if state == BackupState::Failed { "SystemBackupFailed" } else { "SystemBackupIncomplete" };
+            plan.event(old, Severity::Warning, reason, message);
+        }
+    }
+}
+
+/// Takes the next step of a new system backup. Returns its state, and the reason and message of its condition.
+fn advance(
+    plan: &mut Plan,
+    system: &SystemBackup,
+    status: &mut SystemBackupStatus,
+) -> (BackupState, &'static str, String) {
+    let (observed, target, id) = (plan.observed, system.spec.backup_target.as_str(), uid(system));
+    if let Some(why) = unwritable(observed, target) {
+        return (BackupState::Failed, "TargetUnusable", why);
+    }
+    if plan.job(id).is_none() {
+        let waiting = back_up_volumes(plan, system);
+        if !waiting.is_empty() {
+            return (
+                BackupState::InProgress,
+                "BackingUpVolumes",
+                format!("waiting for the backups of {}", some_of(&waiting)),
+            );
+        }
+    }
+    let job = plan.job(id);
+    if let Some(job) = job.filter(|job| job.state == State::Finished) {
+        status.owner_id.clone_from(&job.node);
+        job.update.system_backups.iter().for_each(|stored| describe(status, stored));
+        return match gaps(observed, system) {
+            gaps if gaps.is_empty() => (BackupState::Completed, "Completed", gaps),
+            gaps => (BackupState::Completed, "VolumesNotBackedUp", gaps),
+        };
+    }
+    if let Some(job) = job.filter(|job| job.failed_with(&[Code::InvalidArgument]) || job.failures >= FAILURES_MAX) {
+        return (BackupState::Failed, "UploadFailed", job.error.clone());
+    }
+    if plan.is_due(id) {
+        let document = Document::of(observed, system);
+        let info = pb::SystemBackupInfo {
+            name: system.name_any(),
+            created_unix_ms: plan.now.as_millisecond(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            labels: [
+                (STORED_UID.to_owned(), id.to_owned()),
+                (STORED_VOLUMES.to_owned(), document.volumes.len().to_string()),
+            ]
+            .into(),
+            document: document.to_bytes(),
+            error: String::new(),
+        };
+        if !plan.start_anywhere(id, target, Task::PutSystemBackup(info)) {
+            return (BackupState::InProgress, "NoAgent", "no node is ready".to_owned());
+        }
+    }
+    (BackupState::InProgress, "Uploading", job.map(|job| job.error.clone()).unwrap_or_default())
+}
+
+/// Whether the system backup has to back up the volume. A volume that is created meanwhile is not waited for.
+fn needs_backup(observed: &Observed, system: &SystemBackup, volume: &Volume) -> bool {
+    let is_wanted = match system.spec.volume_backups {
+        VolumeBackups::Always => true,
+        VolumeBackups::IfNotPresent => {
+            newest_backup(observed, &system.spec.backup_target, name(volume), Timestamp::MAX).is_none()
+        }
+        VolumeBackups::Disabled => false,
+    };
+    is_wanted && !volume.is_restoring() && volume.metadata.creation_timestamp <= system.metadata.creation_timestamp
+}
+
+/// Starts the next volume backups. Returns the volumes that are not done.
+fn back_up_volumes<'a>(plan: &mut Plan<'a>, system: &SystemBackup) -> Vec<&'a str> {
+    let (observed, mut waiting) = (plan.observed, Vec::new());
+    for volume in document::volumes(observed) {
+        let backup = volume_backup(observed, system, name(volume));
+        if backup.map_or_else(
+            || needs_backup(observed, system, volume),
+            |backup| is_unfinished(backup.state()) && !is_deleted(backup),
+        ) {
+            if backup.is_none() && waiting.len() < CONCURRENCY {
+                let (backup, creator) = (volume_backup_name(system, name(volume)), (LABEL_SYSTEM_BACKUP, name(system)));
+                plan.create(new_backup(&backup, name(volume), &system.spec.backup_target, creator));
+            }
+            waiting.push(name(volume));
+        }
+    }
+    waiting
+}
+
+/// Describes the volumes for which the system backup has no backup, or an older one than requested.
+fn gaps(observed: &Observed, system: &SystemBackup) -> String {
+    let (mut missing, mut older) = (Vec::new(), Vec::new());
+    for volume in document::volumes(observed) {
+        if document::source(observed, system, volume).is_none() {
+            missing.push(name(volume));
+        } else if volume_backup(observed, system, name(volume)).is_some_and(|backup| !is_restorable(backup)) {
+            older.push(name(volume));
+        }
+    }
+    let groups = [
+        ("these volumes have no backup, and cannot be restored", missing),
+        ("the backups of these volumes failed, so their earlier backups are used", older),
+    ];
+    let groups = groups.iter().filter(|(_, volumes)| !volumes.is_empty());
+    groups.map(|(what, volumes)| format!("{what}: {}", some_of(volumes))).collect::<Vec<_>>().join("; ")
+}
+
+fn delete(plan: &mut Plan, old: &SystemBackup) {
+    let (target, id) = (&old.spec.backup_target, format!("delete-{}", uid(old)));
+    // The name of an unfinished or failed system backup may belong to the document of another cluster.
+    let is_stored =
+        !old.spec.stored_name.is_empty() || matches!(state(old), BackupState::Completed | BackupState::Unavailable);
+    if old.spec.deletion_policy == DeletionPolicy::Delete && is_stored {
+        if let Some(why) = unwritable(plan.observed, target) {
+            plan.hold(old, false);
+            return plan.event(
+                old,
+                Severity::Warning,
+                "NotDeleted",
+                format!("the stored system backup is kept: {why}"),
+            );
+        }
+        let job = plan.job(&id);
+        if job.is_none_or(|job| job.state != State::Finished) {
+            if plan.is_due(&id) {
+                plan.start_anywhere(&id, target, Task::DeleteSystemBackup(stored_name(old).to_owned()));
+            }
+            let mut new = old.clone();
+            let error = job.map_or("", |job| &job.error);
+            condition::set(
+                &mut new.status.get_or_insert_default().conditions,
+                CONDITION_READY,
+                false,
+                "Deleting",
+                error,
+                plan.now,
+            );
+            plan.update(old, &new);
+            return;
+        }
+    }
+    plan.hold(old, false);
+}
+
+fn unfinished(observed: &Observed) -> Vec<Key> {
+    let backups = observed.system_backups.iter().filter(|backup| is_unfinished(state(backup)));
+    let restores = observed.system_restores.iter().filter(|restore| restore::is_active(restore));
+    let backups = backups.map(|backup| Key::SystemBackup(backup.name_any()));
+    backups.chain(restores.map(|restore| Key::SystemRestore(restore.name_any()))).collect()
+}
+
+/// The keys to plan after a backup has changed its state.
+pub fn woken_by_backup(observed: &Observed, _: &Backup) -> Vec<Key> {
+    unfinished(observed)
+}
+
+/// The keys to plan after a change to a volume.
+pub fn woken_by_volume(observed: &Observed, old: Option<&Volume>, new: Option<&Volume>) -> Vec<Key> {
+    let summary = |volume: &Volume| {
+        let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+        (is_deleted(volume), volume.is_restoring(), restore.map(|restore| (restore.phase, restore.error.clone())))
+    };
+    if old.map(summary) == new.map(summary) { Vec::new() } else { unfinished(observed) }
+}

@@ -1,0 +1,163 @@
+//! The plans of system backups and restores, and the sanitizing of documents.
+
+use addax_api::backup_target::DEFAULT;
+use addax_api::restore::{RestorePhase, RestoreStatus};
+use addax_api::system_restore::{SystemRestoreState, SystemRestoreStatus};
+use addax_api::{SystemRestore, SystemRestoreSpec, Time};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::observed::Listing;
+use crate::recurring::tests::{at, backup, cluster, system_backup, writes};
+
+fn parse(document: &Value) -> Value {
+    json!(Document::parse(document.to_string().as_bytes()).unwrap().for_cluster("new", "s"))
+}
+
+#[test]
+fn the_policy_selects_the_volumes_to_back_up() {
+    let mut observed = cluster(&["a", "b", "c", "d", "e", "f", "g"]);
+    observed.backups.insert(backup("old", 6, BackupState::Completed));
+    for (policy, expected) in
+        [(VolumeBackups::Always, "abcde"), (VolumeBackups::IfNotPresent, "bcdef"), (VolumeBackups::Disabled, "")]
+    {
+        let mut system = system_backup("s", 10, BackupState::Pending);
+        system.spec.volume_backups = policy;
+        observed.system_backups.insert(system);
+        let created = writes(&observed, &Key::SystemBackup("s".to_owned()), 10).0;
+        assert_eq!(
+            created.iter().map(|backup| backup["spec"]["volume"].as_str().unwrap()).collect::<String>(),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_failed_volume_backup_is_replaced_by_an_earlier_one_and_reported() {
+    let (mut observed, system) = (cluster(&["a", "b"]), system_backup("s", 10, BackupState::InProgress));
+    observed.backups.insert(backup("old", 6, BackupState::Completed));
+    observed.backups.insert(backup(&volume_backup_name(&system, "a"), 10, BackupState::Failed));
+    let sources: Vec<_> =
+        Document::of(&observed, &system).volumes.into_iter().map(|volume| volume.spec.from_backup).collect();
+    assert_eq!(sources, [Some(observed.backups.get("old").unwrap().location()), None]);
+    let gaps = gaps(&observed, &system);
+    assert!(gaps.contains("cannot be restored: b;") && gaps.ends_with("are used: a"), "{gaps}");
+}
+
+#[test]
+fn a_document_is_sanitized_when_it_is_read() {
+    let from = json!({"backupTarget": "old", "volume": "v", "backup": "b"});
+    let spec = json!({"size": 1048576, "nodeID": "n", "trim": "t", "source": {"snapshot": "s"}, "adoption": {}, "fromBackup": from});
+    let annotations =
+        json!({"addax.io/csi-formatting": "u", "pv.kubernetes.io/bind-completed": "yes", "example.com/a": "b"});
+    let metadata = |name: &str| json!({"name": name, "namespace": "app", "uid": "u", "finalizers": ["f"], "annotations": annotations});
+    let volume = |name: &str, driver: &str, handle: &str| {
+        let claim = json!({"namespace": "app", "name": "c", "uid": "u"});
+        let spec =
+            json!({"csi": {"driver": driver, "volumeHandle": handle}, "hostPath": {"path": "/"}, "claimRef": claim});
+        json!({"metadata": metadata(name), "spec": spec})
+    };
+    let claim = |name: &str, volume: &str| json!({"metadata": metadata(name), "spec": {"volumeName": volume, "dataSource": {"kind": "k", "name": "n"}}});
+    let target = |name: &str| json!({"metadata": {"name": name}, "spec": {"url": "vfs:///a"}});
+    let document = parse(&json!({
+        "format": 1,
+        "backupTarget": "old",
+        "settings": {"recovery-generation": "3", "default-replica-count": "2", "engine-isolation": ""},
+        "backupTargets": [target("old"), target("other")],
+        "recurringJobs": [{"metadata": {"name": "j"}, "spec": {"task": "backup", "schedule": "@daily", "backupTarget": "old", "runNow": "1"}}],
+        "volumes": [{"metadata": metadata("v"), "spec": spec}],
+        "storageClasses": [{"metadata": {"name": "foreign"}, "provisioner": "other"}],
+        "persistentVolumes": [volume("p", "csi.addax.io", "v"), volume("foreign", "other", "v"), volume("stolen", "csi.addax.io", "w")],
+        "persistentVolumeClaims": [claim("c", "p"), claim("d", "p"), claim("c", "stolen")],
+    }));
+    let counts = ["backupTargets", "storageClasses", "persistentVolumes", "persistentVolumeClaims"];
+    assert_eq!(counts.map(|kind| document[kind].as_array().unwrap().len()), [1, 0, 1, 1]);
+    assert_eq!(document["settings"], json!({"default-replica-count": "2"}));
+    assert_eq!(document["backupTargets"][0]["spec"]["readOnly"], true);
+    assert_eq!(document["recurringJobs"][0]["spec"]["backupTarget"], "new");
+    assert_eq!(document["volumes"][0]["spec"]["fromBackup"]["backupTarget"], "new");
+    assert_eq!(document["persistentVolumes"][0]["spec"]["claimRef"], json!({"namespace": "app", "name": "c"}));
+    assert_eq!(
+        document["persistentVolumeClaims"][0]["metadata"],
+        json!({"name": "c", "namespace": "app", "annotations": {"example.com/a": "b"}})
+    );
+    for field in ["nodeID", "trim", "source", "adoption", "runNow", "hostPath", "dataSource", "uid", "finalizers"] {
+        assert!(!document.to_string().contains(&format!("\"{field}\"")), "{field}");
+    }
+    assert!(Document::parse(br#"{"format": 2, "volumes": 1}"#).unwrap_err().contains("upgrade Addax"));
+    assert!(Document::parse(b"{").unwrap_err().contains("corrupt"));
+}
+
+#[test]
+fn a_deleted_backup_is_replaced_by_the_newest_complete_one() {
+    let stored =
+        [("b1", 1, true), ("b2", 2, true), ("b3", 3, false)].map(|(name, snapshot_created_unix_ms, complete)| {
+            pb::BackupInfo {
+                name: name.to_owned(),
+                snapshot_created_unix_ms,
+                complete,
+                volume_size_bytes: 1 << 30,
+                ..Default::default()
+            }
+        });
+    for (named, chosen, size) in [("b1", "b1", 1 << 20), ("b0", "b2", 1 << 30)] {
+        let mut volume = cluster(&["a"]).volumes.remove("a").unwrap();
+        volume.spec.from_backup = Some(backup(named, 0, BackupState::Completed).location());
+        assert_eq!(transfer::choose_backup(&mut volume, &stored).is_some(), named != chosen);
+        assert_eq!((volume.spec.from_backup.unwrap().backup.as_str(), volume.spec.size), (chosen, size));
+    }
+}
+
+#[test]
+fn a_listing_imports_system_backups_and_an_empty_one_deletes_nothing() {
+    let (mut observed, key) = (cluster(&[]), Key::SystemCatalog(DEFAULT.to_owned()));
+    let system_backups = vec![pb::SystemBackupInfo { name: "s1".to_owned(), ..Default::default() }];
+    observed.listings.insert(DEFAULT.to_owned(), Listing { system_backups, ..Listing::default() });
+    assert_eq!(writes(&observed, &key, 0).0[0]["spec"]["storedName"], "s1");
+    let mut imported = system_backup("s1", 0, BackupState::Unavailable);
+    imported.spec.stored_name = "s1".to_owned();
+    set_state(imported.status.as_mut().unwrap(), BackupState::Unavailable, "NotInStore", "", at(0));
+    observed.system_backups.insert(imported);
+    observed.listings.insert(DEFAULT.to_owned(), Listing::default());
+    assert_eq!(writes(&observed, &key, 9).2, [""; 0]);
+    observed
+        .listings
+        .insert(DEFAULT.to_owned(), Listing { non_empty: vec![at(1), at(2), at(3)], ..Listing::default() });
+    assert_eq!(writes(&observed, &key, 9).2, ["s1"]);
+}
+
+#[test]
+fn only_the_policy_delete_holds_a_system_backup_for_the_store() {
+    let (mut observed, key) = (cluster(&[]), Key::SystemBackup("s".to_owned()));
+    for (policy, state, is_released) in [
+        (DeletionPolicy::Retain, BackupState::Completed, true),
+        (DeletionPolicy::Delete, BackupState::Failed, true),
+        (DeletionPolicy::Delete, BackupState::Completed, false),
+    ] {
+        let mut system = system_backup("s", 0, state);
+        (system.spec.deletion_policy, system.metadata.deletion_timestamp) = (policy, Some(Time(at(1))));
+        observed.system_backups.insert(system);
+        assert_eq!(writes(&observed, &key, 1).1.contains(&json!({"metadata": {"finalizers": []}})), is_released);
+    }
+}
+
+#[test]
+fn a_system_restore_ends_with_its_volumes() {
+    let (mut observed, key) = (cluster(&["a", "unrelated"]), Key::SystemRestore("r".to_owned()));
+    let mut request = SystemRestore::new("r", SystemRestoreSpec { system_backup: "s".to_owned() });
+    request.status =
+        Some(SystemRestoreStatus { state: SystemRestoreState::Restoring, volumes: 1, ..Default::default() });
+    observed.system_restores.insert(request);
+    for (phase, state) in [
+        (RestorePhase::Restoring, json!(null)),
+        (RestorePhase::Failed, json!("failed")),
+        (RestorePhase::Restored, json!("completed")),
+    ] {
+        let mut volume = observed.volumes.get("a").unwrap().clone();
+        volume.labels_mut().insert(LABEL_SYSTEM_BACKUP.to_owned(), "s".to_owned());
+        let restore = RestoreStatus { phase, initialized: phase == RestorePhase::Restored, ..Default::default() };
+        volume.status.get_or_insert_default().restore = Some(restore.into());
+        observed.volumes.insert(volume);
+        assert_eq!(writes(&observed, &key, 0).1[0]["status"]["state"], state);
+    }
+}

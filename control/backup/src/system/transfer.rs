@@ -1,0 +1,311 @@
+//! The jobs of system backups and restores. Besides calling an agent, they read and create the kinds that the controller
+//! does not watch. The embedded API server has no PersistentVolumes, claims or StorageClasses.
+//!
+//! *Invariants.* A restore only creates objects, and sets settings that have no value. It creates a PersistentVolume
+//! only for a volume of the same system backup, and a claim only for such a PersistentVolume, so a document cannot
+//! expose an existing volume. Repeating a restore after an interruption gives the same result.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use addax_api::restore::BackupReference;
+use addax_api::system_restore::SystemRestoreState;
+use addax_api::{
+    NAMESPACE, ObjectMeta, Resource, ResourceExt, Setting, SettingSpec, SystemRestore, Volume, condition, setting,
+};
+use addax_proto::backup_v1 as pb;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams, PostParams};
+use kube::{Api, Client};
+use pb::job::Task;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::document::{Document, bound_to, claim_of, handle};
+use super::restore::CONDITION_CREATED;
+use super::{LABEL_SYSTEM_BACKUP, STORED_UID};
+use crate::job::{Call, Outcome};
+use crate::observed::name;
+use crate::plan::{Key, signed};
+
+/// Deadline of one request to the API server.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of objects per page of a list.
+const PAGE: u32 = 500;
+/// Maximum length of `status.skipped`.
+const SKIPPED_MAX: usize = 100;
+
+/// Runs a job of the key. The tasks that do not transfer a document go straight to the agent.
+pub async fn run(call: &Call, key: &Key, task: Task, progress: impl Fn(pb::JobUpdate)) -> Result<Outcome, Status> {
+    match (key, task) {
+        (_, Task::PutSystemBackup(info)) => upload(call, info).await,
+        (Key::SystemRestore(restore), Task::GetSystemBackup(stored)) => restore_objects(call, restore, stored).await,
+        (_, task) => call.run(task, progress).await,
+    }
+}
+
+/// Sends a request. The inner error is a rejection that repeating the request would not change.
+async fn request<T>(
+    what: &str,
+    request: impl Future<Output = kube::Result<T>>,
+) -> Result<Result<T, Box<kube::core::Status>>, Status> {
+    match timeout(REQUEST_TIMEOUT, request).await {
+        Ok(Ok(answer)) => Ok(Ok(answer)),
+        Ok(Err(kube::Error::Api(status))) if [400, 403, 404, 409, 422].contains(&status.code) => Ok(Err(status)),
+        Ok(Err(error)) => Err(Status::unavailable(format!("cannot {what}: {error}"))),
+        Err(_) => Err(Status::unavailable(format!("cannot {what}: the API server did not respond"))),
+    }
+}
+
+/// Sends a request that must succeed. Returns `None` if the object or its kind does not exist.
+async fn require<T>(what: &str, sent: impl Future<Output = kube::Result<T>>) -> Result<Option<T>, Status> {
+    match request(what, sent).await? {
+        Err(status) if status.code != 404 => Err(Status::unavailable(format!("cannot {what}: {}", status.message))),
+        answer => Ok(answer.ok()),
+    }
+}
+
+async fn list<K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug>(
+    api: Api<K>,
+    keep: fn(&K) -> bool,
+) -> Result<Vec<K>, Status> {
+    let (what, mut params, mut all) =
+        (format!("list {}", K::plural(&())), ListParams::default().limit(PAGE), Vec::new());
+    while let Some(page) = require(&what, api.list(&params)).await? {
+        all.extend(page.items.into_iter().filter(keep));
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            break;
+        }
+    }
+    Ok(all)
+}
+
+async fn download(call: &Call, stored: String) -> Result<pb::SystemBackupInfo, Status> {
+    let (mut update, _) = call.run(Task::GetSystemBackup(stored), drop).await?;
+    update.system_backups.pop().ok_or_else(|| Status::unavailable("the agent returned no system backup"))
+}
+
+/// Adds the remaining kinds to the document, stores it, and reads it back.
+async fn upload(call: &Call, mut info: pb::SystemBackupInfo) -> Result<Outcome, Status> {
+    let (client, mut document) = (&call.client, Document::parse(&info.document).map_err(Status::invalid_argument)?);
+    let settings = list(Api::<Setting>::namespaced(client.clone(), NAMESPACE), |_| true).await?;
+    document.settings = settings.into_iter().map(|setting| (setting.name_any(), setting.spec.value)).collect();
+    document.storage_classes = list(Api::<StorageClass>::all(client.clone()), |_| true).await?;
+    document.persistent_volumes =
+        list(Api::<PersistentVolume>::all(client.clone()), |found| handle(found).is_some()).await?;
+    for (namespace, claim) in document.persistent_volumes.iter().filter_map(claim_of) {
+        let api = Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace);
+        document
+            .persistent_volume_claims
+            .extend(require(&format!("read claim {namespace}/{claim}"), api.get(claim)).await?);
+    }
+    info.document = document.sanitized().to_bytes();
+    let (name, writer) = (info.name.clone(), info.labels.get(STORED_UID).cloned());
+    call.run(Task::PutSystemBackup(info), drop).await?;
+    let stored = pb::SystemBackupInfo { document: Vec::new(), ..download(call, name.clone()).await? };
+    if stored.labels.get(STORED_UID) != writer.as_ref() {
+        return Err(Status::invalid_argument(format!(
+            "the store already has another system backup named {name}; choose another name"
+        )));
+    }
+    Ok((pb::JobUpdate { finished: true, system_backups: vec![stored], ..Default::default() }, Default::default()))
+}
+
+/// Creates the objects of a system backup, and moves the SystemRestore to the state `Restoring`.
+async fn restore_objects(call: &Call, restore: &str, stored: String) -> Result<Outcome, Status> {
+    let api = Api::<SystemRestore>::namespaced(call.client.clone(), NAMESPACE);
+    let Some(object) = require("read the system restore", api.get(restore)).await? else {
+        return Ok(Outcome::default());
+    };
+    let document = Document::parse(&download(call, stored).await?.document).map_err(Status::invalid_argument)?;
+    let mut document = document.for_cluster(name(&call.target), &object.spec.system_backup);
+    let (_, listed) = call.run(Task::List(pb::ListTask::default()), drop).await?;
+    let mut creator = Creator { client: &call.client, failures: Vec::new(), notes: Vec::new() };
+    for volume in &mut document.volumes {
+        let from = volume.spec.from_backup.as_ref().filter(|from| from.backup_target == document.backup_target);
+        let Some(from) = from else { continue };
+        let stored = listed.get(&from.volume);
+        if let Some(error) = stored.map(|stored| &stored.error).filter(|error| !error.is_empty()) {
+            creator.notes.push(format!("Volume {}: its backups cannot be listed: {error}", name(volume)));
+        } else {
+            creator.notes.extend(choose_backup(volume, stored.map_or(&[], |stored| &stored.backups)));
+        }
+    }
+    let volumes = creator.create_all(&document).await?;
+
+    let Creator { failures, notes, .. } = creator;
+    let latest = require("read the system restore", api.get(restore)).await?;
+    let Some(latest) = latest.filter(|latest| latest.uid() == object.uid()) else { return Ok(Outcome::default()) };
+    let mut status = latest.status.unwrap_or_default();
+    let (reason, message) = match failures.first() {
+        Some(first) => ("ObjectsFailed", format!("{} objects were not restored; the first is {first}", failures.len())),
+        None => ("Created", String::new()),
+    };
+    condition::set(&mut status.conditions, CONDITION_CREATED, failures.is_empty(), reason, &message, Timestamp::now());
+    (status.state, status.volumes) = (SystemRestoreState::Restoring, u32::try_from(volumes).unwrap_or(u32::MAX));
+    status.owner_id.clone_from(&call.node);
+    status.skipped = failures.into_iter().chain(notes).take(SKIPPED_MAX).collect();
+    let patch =
+        Patch::Merge(json!({"metadata": {"resourceVersion": latest.metadata.resource_version}, "status": status}));
+    require("update the system restore", api.patch_status(restore, &PatchParams::default(), &patch)).await?;
+    Ok(Outcome::default())
+}
+
+/// Replaces the volume's backup with the newest stored one if it has been deleted. Returns a note in that case.
+pub(super) fn choose_backup(volume: &mut Volume, stored: &[pb::BackupInfo]) -> Option<String> {
+    let from: &mut BackupReference = volume.spec.from_backup.as_mut().filter(|from| !from.backup.is_empty())?;
+    if stored.iter().any(|backup| backup.name == from.backup) {
+        return None;
+    }
+    let complete = stored.iter().filter(|backup| backup.complete && backup.error.is_empty());
+    let newest = complete.max_by_key(|backup| (backup.snapshot_created_unix_ms, backup.completed_unix_ms))?;
+    let deleted = std::mem::replace(&mut from.backup, newest.name.clone());
+    volume.spec.size = volume.spec.size.max(signed(newest.volume_size_bytes));
+    Some(format!(
+        "Backup {deleted}: it is not in the store, so volume {} is restored from {}",
+        name(volume),
+        newest.name
+    ))
+}
+
+struct Creator<'a> {
+    client: &'a Client,
+    /// The objects that could not be created.
+    failures: Vec<String>,
+    /// The objects that were left alone or changed.
+    notes: Vec<String>,
+}
+
+impl Creator<'_> {
+    /// Creates the objects. Returns the number of volumes that belong to this system backup.
+    async fn create_all(&mut self, document: &Document) -> Result<usize, Status> {
+        for (setting, value) in &document.settings {
+            self.set(setting, value).await?;
+        }
+        for target in &document.backup_targets {
+            if self.create(NAMESPACE, target, "/spec").await? {
+                let note = "it is read-only until you have checked its URL and created its Secret";
+                self.notes.push(format!("BackupTarget {}: {note}", name(target)));
+            }
+        }
+        let label = format!("/metadata/labels/{}", LABEL_SYSTEM_BACKUP.replace('/', "~1"));
+        let (mut volumes, mut persistent) = (BTreeSet::new(), BTreeSet::new());
+        for volume in &document.volumes {
+            if volume.spec.from_backup.is_none() {
+                self.failures
+                    .push(format!("Volume {}: it had no backup when the system backup was made", name(volume)));
+            } else if self.create(NAMESPACE, volume, &label).await? {
+                volumes.insert(name(volume));
+            }
+        }
+        for class in &document.storage_classes {
+            self.create("", class, "/parameters").await?;
+        }
+        for volume in &document.persistent_volumes {
+            if handle(volume).is_some_and(|handle| volumes.contains(handle))
+                && self.create("", volume, "/spec/csi").await?
+            {
+                persistent.insert(name(volume));
+            }
+        }
+        for claim in &document.persistent_volume_claims {
+            if bound_to(claim).is_some_and(|volume| persistent.contains(volume)) {
+                let metadata = ObjectMeta { name: claim.namespace(), ..ObjectMeta::default() };
+                if self.create("", &Namespace { metadata, ..Namespace::default() }, "/kind").await? {
+                    self.create(&claim.namespace().unwrap_or_default(), claim, "/spec/volumeName").await?;
+                }
+            }
+        }
+        // Jobs come last, so that a system backup job does not record a partly restored cluster.
+        for job in &document.recurring_jobs {
+            self.create(NAMESPACE, job, "/spec/task").await?;
+        }
+        Ok(volumes.len())
+    }
+
+    /// Sets a setting, unless it has a value.
+    async fn set(&mut self, name: &str, value: &str) -> Result<(), Status> {
+        if setting::find(name).is_none() || setting::validate(name, value).is_err() {
+            self.notes.push(format!("Setting {name}: this release does not accept it"));
+            return Ok(());
+        }
+        let (api, what) =
+            (Api::<Setting>::namespaced(self.client.clone(), NAMESPACE), format!("restore setting {name}"));
+        match require(&what, api.get(name)).await? {
+            None => {
+                self.create(NAMESPACE, &Setting::new(name, SettingSpec { value: value.to_owned() }), "/spec").await?;
+            }
+            Some(old) if old.spec.value.is_empty() => {
+                let patch = json!({"metadata": {"resourceVersion": old.resource_version()}, "spec": {"value": value}});
+                require(&what, api.patch(name, &PatchParams::default(), &Patch::Merge(patch))).await?;
+            }
+            Some(old) if old.spec.value == value => {}
+            Some(old) => {
+                self.notes.push(format!("Setting {name}: it keeps the value {} instead of {value}", old.spec.value))
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates an object. Returns whether it was created, or exists with the same value at the JSON pointer `identity`.
+    async fn create<K: Resource<DynamicType = ()> + Serialize>(
+        &mut self,
+        namespace: &str,
+        object: &K,
+        identity: &str,
+    ) -> Result<bool, Status> {
+        self.create_json(namespace, ApiResource::erase::<K>(&()), name(object), json!(object), identity).await
+    }
+
+    async fn create_json(
+        &mut self,
+        namespace: &str,
+        resource: ApiResource,
+        name: &str,
+        body: Value,
+        identity: &str,
+    ) -> Result<bool, Status> {
+        let (api, title) = match namespace {
+            "" => (Api::<DynamicObject>::all_with(self.client.clone(), &resource), format!("{} {name}", resource.kind)),
+            NAMESPACE => {
+                (Api::namespaced_with(self.client.clone(), namespace, &resource), format!("{} {name}", resource.kind))
+            }
+            _ => (
+                Api::namespaced_with(self.client.clone(), namespace, &resource),
+                format!("{} {namespace}/{name}", resource.kind),
+            ),
+        };
+        // Names become part of a URL.
+        let is_legal =
+            |text: &str| !text.starts_with('.') && text.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
+        let parsed = serde_json::from_value::<DynamicObject>(body.clone()).ok();
+        let Some(object) = parsed.filter(|_| !name.is_empty() && is_legal(name) && is_legal(namespace)) else {
+            self.failures.push(format!("{}: its name is not valid", title.escape_debug()));
+            return Ok(false);
+        };
+        let what = format!("create {title}");
+        if let Some(existing) = require(&what, api.get(name)).await? {
+            let is_same = json!(existing).pointer(identity) == body.pointer(identity);
+            self.notes.extend((!is_same).then(|| format!("{title}: it already exists, and is not replaced")));
+            return Ok(is_same);
+        }
+        match request(&what, api.create(&PostParams::default(), &object)).await? {
+            Ok(_) => return Ok(true),
+            Err(status) if status.code == 409 => {
+                return Err(Status::aborted(format!("cannot {what}: {}", status.message)));
+            }
+            Err(status) if status.code == 404 && namespace != NAMESPACE => {
+                self.notes.push(format!("{title}: this cluster does not have the kind"));
+            }
+            Err(status) => self.failures.push(format!("{title}: {}", status.message)),
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,96 @@
+//! BackupTarget: lists the store, and reports whether it is available.
+//!
+//! *Rules.* The store is listed when the controller starts, when the spec changes and at the poll interval. A failed
+//! listing is retried through another agent, and leaves the previous listing in place.
+
+use addax_api::backup_target::CONDITION_AVAILABLE;
+use addax_api::{BackupTarget, ConditionStatus, Time, condition};
+use addax_plan::model::action::Severity;
+use addax_proto::backup_v1::ListTask;
+use addax_proto::backup_v1::job::Task;
+
+use crate::job::State;
+use crate::observed::{ABSENT_LISTINGS, Listing, Observed, name};
+use crate::plan::{Key, Plan, after};
+use crate::store::everything;
+
+/// Plans the listings and the status of a target.
+pub fn plan(plan: &mut Plan, target: &str) {
+    let Some(old) = plan.observed.target(target) else { return };
+    let id = format!("list/{}", old.metadata.generation.unwrap_or_default());
+    let job = plan.job(&id);
+    let mut is_due = plan.is_due(&id);
+    let outcome = match job.map(|job| (job, &job.state)) {
+        Some((job, State::Finished)) => {
+            if old.spec.poll_interval_seconds > 0 {
+                let next = after(job.ended, old.spec.poll_interval_seconds.into());
+                is_due = next <= plan.now;
+                plan.wake_at(next);
+            }
+            Some(Ok(job))
+        }
+        // One agent that cannot reach the store does not make the target unavailable.
+        Some((job, State::Failed(_))) if (job.failures as usize) < plan.observed.ready_nodes().len().min(2) => {
+            is_due = true;
+            None
+        }
+        Some((job, State::Failed(_))) => Some(Err(job.error.as_str())),
+        _ => None,
+    };
+    let has_no_agent = is_due && plan.observed.ready_nodes().is_empty();
+    if let Some(outcome) = if has_no_agent { Some(Err("no node is ready")) } else { outcome } {
+        report(plan, old, outcome.map(|job| (job.node.as_str(), Time(job.began))));
+    }
+    if is_due {
+        plan.start_anywhere(&id, target, Task::List(ListTask::default()));
+    }
+}
+
+/// Writes the outcome of a listing: its node and start time, or its error.
+fn report(plan: &mut Plan, old: &BackupTarget, outcome: Result<(&str, Time), &str>) {
+    let mut new = old.clone();
+    let status = new.status.get_or_insert_default();
+    let before = condition::get(&status.conditions, CONDITION_AVAILABLE).map(|available| available.status);
+    status.observed_generation = old.metadata.generation.unwrap_or_default();
+    status.last_sync = old.spec.sync.clone();
+    let message = outcome.as_ref().err().map(|error| format!("cannot list {}: {error}", old.spec.url));
+    let reason = if outcome.is_ok() { "Listed" } else { "ListingFailed" };
+    let text = message.as_deref().unwrap_or_default();
+    condition::set(&mut status.conditions, CONDITION_AVAILABLE, outcome.is_ok(), reason, text, plan.now);
+    if let Ok((node, began)) = outcome {
+        (status.owner_id, status.last_synced_at) = (node.to_owned(), Some(began));
+    }
+    plan.update(old, &new);
+    match (message, before == Some(ConditionStatus::False)) {
+        (Some(message), false) => plan.event(old, Severity::Warning, "TargetUnavailable", message),
+        (None, true) => plan.event(old, Severity::Normal, "TargetAvailable", format!("{} is available", name(old))),
+        _ => {}
+    }
+}
+
+/// Makes the result of the target's finished job its current listing. Returns the keys to plan.
+pub fn record_listing(observed: &mut Observed, target: &str, id: &str) -> Vec<Key> {
+    let job = observed.jobs.get_mut(&Key::Target(target.to_owned())).and_then(|jobs| jobs.get_mut(id));
+    let is_current = |job: &&mut crate::job::Job| {
+        observed.targets.get(target).map(crate::plan::access).as_ref() == Some(&job.access)
+    };
+    let Some(job) = job.filter(is_current) else { return Vec::new() };
+    let mut listing = Listing {
+        began: job.began,
+        node: job.node.clone(),
+        volumes: std::mem::take(&mut job.volumes),
+        system_backups: std::mem::take(&mut job.update.system_backups),
+        non_empty: Vec::new(),
+    };
+    if !listing.volumes.is_empty() || !listing.system_backups.is_empty() {
+        listing.non_empty = observed.listings.remove(target).map(|previous| previous.non_empty).unwrap_or_default();
+        listing.non_empty.push(listing.began);
+        listing.non_empty.drain(..listing.non_empty.len().saturating_sub(ABSENT_LISTINGS));
+    }
+    observed.changed.retain(|backup, changed| match backup.backup_target == target {
+        true => *changed >= listing.began,
+        false => observed.targets.get(&backup.backup_target).is_some(),
+    });
+    observed.listings.insert(target.to_owned(), listing);
+    everything(observed)
+}
