@@ -48,6 +48,8 @@ pub struct Options {
     /// The approximate number of block files whose existence an incremental backup checks. A larger volume is
     /// sampled, and is checked completely only if the sample lacks a file. The default is 16,384.
     pub audit_blocks: u64,
+    /// Whether every write and deletion is refused, including those of lock files. The default is false.
+    pub read_only: bool,
 }
 
 impl Default for Options {
@@ -63,6 +65,7 @@ impl Default for Options {
             concurrency: 8,
             memory: 96 << 20,
             audit_blocks: 16_384,
+            read_only: false,
         }
     }
 }
@@ -124,11 +127,20 @@ impl Store {
             .or_else(absent)
     }
 
+    fn check_writable(&self, key: &str) -> Result<()> {
+        match self.options.read_only {
+            true => Err(TargetError::Denied(format!("cannot change {key}: the store was opened read-only")).into()),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) async fn put(&self, key: &str, data: Bytes) -> Result<()> {
+        self.check_writable(key)?;
         self.retry(|| deadline(self.options.request_timeout, key, self.target.put(key, data.clone()))).await
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
+        self.check_writable(key)?;
         self.retry(|| deadline(self.options.request_timeout, key, self.target.delete(key))).await
     }
 

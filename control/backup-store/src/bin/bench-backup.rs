@@ -97,7 +97,7 @@ async fn addax(options: Options, args: &[&str]) -> Result {
                 let offset: u64 = offset.parse()?;
                 changed.push(offset..offset + length.parse::<u64>()?);
             }
-            let request = BackupRequest::new(*volume, *name, &format!("snapshot-{name}"));
+            let request = BackupRequest::new(*volume, *name, format!("snapshot-{name}"));
             let source = Changed(FileSource::open(Path::new(image))?, changed);
             open(url)?.backup(&request, &source, &Transfer::default()).await?;
         }

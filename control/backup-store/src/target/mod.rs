@@ -130,11 +130,6 @@ pub const CREDENTIAL_KEYS: &[&str] = &[
     "NO_PROXY",
 ];
 
-/// Reads credentials from the environment variables that [`CREDENTIAL_KEYS`] names.
-pub fn credentials_from_env() -> Credentials {
-    CREDENTIAL_KEYS.iter().filter_map(|&key| Some((key.to_owned(), std::env::var(key).ok()?))).collect()
-}
-
 /// Returns a credential unless it is empty. Values in Secrets often end with an accidental newline, which is removed.
 fn credential<'a>(credentials: &'a Credentials, key: &str) -> Option<&'a str> {
     credentials.get(key).map(|value| value.trim()).filter(|value| !value.is_empty())

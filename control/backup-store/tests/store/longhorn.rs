@@ -133,7 +133,7 @@ impl Shared {
     }
 
     async fn addax_backup(&self, name: &str, source: &dyn Source) -> addax_backup_store::Result<BackupInfo> {
-        let request = BackupRequest::new(VOLUME, name, &format!("snapshot-{name}"));
+        let request = BackupRequest::new(VOLUME, name, format!("snapshot-{name}"));
         self.store.backup(&request, source, &Transfer::default()).await
     }
 

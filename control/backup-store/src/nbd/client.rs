@@ -1,0 +1,217 @@
+//! An NBD client for one connection, with concurrent requests.
+//!
+//! *Invariants.* The client never reconnects, so all its requests reach the device that was exported when it connected.
+//! A cancelled request leaves the connection usable. Dropping the client closes the connection.
+//!
+//! *Failures.* A request that exceeds [`DEADLINE`] closes the connection. Once the connection is closed, every request
+//! fails. A write that failed or was cancelled may have taken effect.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::AbortHandle;
+use tokio::time::timeout;
+
+use super::{
+    FIXED_NEWSTYLE, NO_ZEROES, OPTION_MAGIC, REQUEST_BYTES_MAX, REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC,
+    command, fields, option, violation,
+};
+
+/// The deadline of the handshake and of each request. It exceeds the time that a mirror needs to eject a replica.
+pub(super) const DEADLINE: Duration = Duration::from_secs(90);
+/// The maximum number of requests that await a reply.
+const IN_FLIGHT_MAX: usize = 32;
+
+struct Request {
+    command: u16,
+    offset: u64,
+    length: u32,
+    data: Bytes,
+    /// The destination of a read, which the reply returns.
+    buffer: Vec<u8>,
+    reply: oneshot::Sender<io::Result<Vec<u8>>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// A connection to an NBD export. Offsets and lengths are in bytes, and must be multiples of the export's block size.
+#[derive(Debug)]
+pub struct Client {
+    size: u64,
+    requests: mpsc::Sender<Request>,
+    permits: std::sync::Arc<Semaphore>,
+    task: AbortHandle,
+}
+
+impl Client {
+    /// Connects to the export `name` on a Unix socket.
+    ///
+    /// # Errors
+    /// Fails if the socket or the export does not exist, or if the handshake times out.
+    pub async fn connect(socket: &Path, name: &str) -> io::Result<Self> {
+        Self::start(timeout(DEADLINE, UnixStream::connect(socket)).await??, name).await
+    }
+
+    pub(super) async fn start(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        name: &str,
+    ) -> io::Result<Self> {
+        let mut stream = BufReader::new(stream);
+        timeout(DEADLINE, greet(&mut stream)).await??;
+        let size = timeout(DEADLINE, select_export(&mut stream, name)).await??;
+        let (reader, writer) = tokio::io::split(stream);
+        let (requests, queue) = mpsc::channel(IN_FLIGHT_MAX);
+        let task = tokio::spawn(async move {
+            let pending = Mutex::default();
+            let outcome = tokio::select! {
+                outcome = send(writer, queue, &pending) => outcome,
+                outcome = receive(reader, &pending) => outcome,
+            };
+            tracing::debug!(?outcome, "NBD connection closed");
+        });
+        Ok(Self { size, requests, permits: Semaphore::new(IN_FLIGHT_MAX).into(), task: task.abort_handle() })
+    }
+
+    /// Returns the size of the export in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Fills and returns `buffer`, which holds at most [`REQUEST_BYTES_MAX`] bytes.
+    ///
+    /// # Errors
+    /// This and the following methods fail with the server's error, on a timeout, or if the connection is closed.
+    pub async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.request(command::READ, offset, buffer.len() as u64, Bytes::new(), buffer).await
+    }
+
+    /// Writes at most [`REQUEST_BYTES_MAX`] bytes.
+    pub async fn write(&self, offset: u64, data: Bytes) -> io::Result<()> {
+        self.request(command::WRITE, offset, data.len() as u64, data, Vec::new()).await.map(drop)
+    }
+
+    /// Makes a range of any length read as zeroes. The server may deallocate it.
+    pub async fn write_zeroes(&self, offset: u64, length: u64) -> io::Result<()> {
+        self.clear(command::WRITE_ZEROES, offset, length).await
+    }
+
+    /// Deallocates a range of any length. Its contents are then defined by the device.
+    pub async fn trim(&self, offset: u64, length: u64) -> io::Result<()> {
+        self.clear(command::TRIM, offset, length).await
+    }
+
+    /// Makes all completed writes durable.
+    pub async fn flush(&self) -> io::Result<()> {
+        self.request(command::FLUSH, 0, 0, Bytes::new(), Vec::new()).await.map(drop)
+    }
+
+    async fn clear(&self, command: u16, offset: u64, length: u64) -> io::Result<()> {
+        for done in (0..length).step_by(REQUEST_BYTES_MAX as usize) {
+            self.request(
+                command,
+                offset + done,
+                (length - done).min(REQUEST_BYTES_MAX.into()),
+                Bytes::new(),
+                Vec::new(),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn request(
+        &self,
+        command: u16,
+        offset: u64,
+        length: u64,
+        data: Bytes,
+        buffer: Vec<u8>,
+    ) -> io::Result<Vec<u8>> {
+        let too_long = || format!("NBD request of {length} bytes: at most {REQUEST_BYTES_MAX} bytes are allowed");
+        let length = u32::try_from(length).ok().filter(|length| *length <= REQUEST_BYTES_MAX);
+        let length = length.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, too_long()))?;
+        let closed = || io::Error::new(ErrorKind::ConnectionAborted, "the NBD connection was closed");
+        let exchange = async {
+            let (reply, answer) = oneshot::channel();
+            let _permit = self.permits.clone().acquire_owned().await.map_err(|_| closed())?;
+            self.requests
+                .send(Request { command, offset, length, data, buffer, reply, _permit })
+                .await
+                .map_err(|_| closed())?;
+            answer.await.map_err(|_| closed())?
+        };
+        timeout(DEADLINE, exchange).await.unwrap_or_else(|_| {
+            self.task.abort();
+            Err(io::Error::new(ErrorKind::TimedOut, format!("the NBD server did not reply within {DEADLINE:?}")))
+        })
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Exchanges the greetings, after which the client may send options.
+pub(super) async fn greet(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+    let flags = FIXED_NEWSTYLE | NO_ZEROES;
+    let greeting = (stream.read_u64().await?, stream.read_u64().await?, stream.read_u16().await? & flags);
+    if greeting != (SERVER_MAGIC, OPTION_MAGIC, flags) {
+        return Err(violation("the NBD server does not support the fixed newstyle handshake"));
+    }
+    stream.write_u32(flags.into()).await
+}
+
+/// Selects an export and returns its size.
+pub(super) async fn select_export(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), name: &str) -> io::Result<u64> {
+    let head = fields!(OPTION_MAGIC, option::EXPORT_NAME, name.len() as u32);
+    stream.write_all(&[&head, name.as_bytes()].concat()).await?;
+    // The server refuses an export by closing the connection.
+    let refused = |error| io::Error::new(ErrorKind::NotFound, format!("the NBD server refused {name:?}: {error}"));
+    let size = stream.read_u64().await.map_err(refused)?;
+    stream.read_u16().await?;
+    Ok(size)
+}
+
+/// The requests that await a reply, by cookie.
+type Pending = Mutex<HashMap<u64, Request>>;
+
+async fn send(
+    mut writer: impl AsyncWrite + Unpin,
+    mut queue: mpsc::Receiver<Request>,
+    pending: &Pending,
+) -> io::Result<()> {
+    for cookie in 0u64.. {
+        let Some(mut request) = queue.recv().await else { break };
+        let head = fields!(REQUEST_MAGIC, 0u16, request.command, cookie, request.offset, request.length);
+        let data = std::mem::take(&mut request.data);
+        pending.lock().unwrap_or_else(PoisonError::into_inner).insert(cookie, request);
+        writer.write_all(&head).await?;
+        writer.write_all(&data).await?;
+    }
+    Ok(())
+}
+
+async fn receive(mut reader: impl AsyncRead + Unpin, pending: &Pending) -> io::Result<()> {
+    loop {
+        let (magic, error, cookie) = (reader.read_u32().await?, reader.read_u32().await?, reader.read_u64().await?);
+        let request = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&cookie);
+        let request =
+            request.filter(|_| magic == SIMPLE_REPLY_MAGIC).ok_or_else(|| violation("unexpected NBD reply"))?;
+        let Request { mut buffer, reply, .. } = request;
+        let outcome = match error {
+            0 => Ok(reader.read_exact(&mut buffer).await.map(|_| buffer)?),
+            // The protocol uses the error numbers of Linux.
+            _ => Err(io::Error::from_raw_os_error(error.cast_signed())),
+        };
+        // The caller may have cancelled the request.
+        let _ = reply.send(outcome);
+    }
+}

@@ -1,0 +1,336 @@
+//! The behavior of single operations: what they transfer, how they wait, and how they treat an operator's changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_backup_store::testing::{Fault, MemoryTarget, MemoryVolume, Method};
+use addax_backup_store::{BackupRequest, Compression, Error, Mode, Options, SystemBackupInfo, Target, Transfer};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn plant_lock(target: &MemoryTarget, content: &'static str) {
+    target.put(&key(target, "locks/lock-0.lck"), content.into()).await.expect("put");
+}
+
+async fn replace(target: &MemoryTarget, file: &str, old: &str, new: &str) {
+    let text = String::from_utf8(target.get(&key(target, file), u64::MAX).await.expect("get").to_vec()).expect("text");
+    assert!(text.contains(old), "{text}");
+    target.put(&key(target, file), text.replace(old, new).into()).await.expect("put");
+}
+
+/// Returns a client that waits before each request of one method for a key with the suffix.
+fn slow(target: &MemoryTarget, slow_method: Method, suffix: &'static str, delay: Duration) -> Arc<MemoryTarget> {
+    let client = target.client();
+    client
+        .inject(move |_, method, key| (method == slow_method && key.ends_with(suffix)).then_some(Fault::Delay(delay)));
+    client
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_distinct_changed_blocks_are_transferred() {
+    let (target, volume) = chain(&["abcdef"]).await;
+    advance(&volume, "b2", "axx.ea");
+    let info = backup(&store(&target), "b2", &volume).await.expect("backup");
+    assert_eq!((info.incremental, info.stored_size), (true, 5 * BLOCK as u64));
+    assert_eq!(block_requests(&target, Method::Put), 1);
+
+    let (old, new) = (store(&target).image(VOLUME, "b1").await, store(&target).image(VOLUME, "b2").await);
+    let (old, new) = (old.expect("open"), new.expect("open"));
+    for (mode, before, downloads) in
+        [(Mode::Empty, "......", 3), (Mode::Increment(&old), "abcdef", 2), (Mode::Compare, "ax.zea", 1)]
+    {
+        let (client, sink, transfer) = (target.client(), MemoryVolume::new(content(before)), Transfer::default());
+        store(&client).restore(&new, &sink, mode, false, &transfer).await.expect("restore");
+        assert!(sink.content() == content("axx.ea"));
+        assert_eq!(block_requests(&client, Method::Get), downloads, "{mode:?}");
+        assert_eq!(transfer.progress.done(), transfer.progress.total());
+    }
+
+    let client = target.client();
+    let full = BackupRequest { full: true, ..request("b3") };
+    store(&client).backup(&full, &volume, &Transfer::default()).await.expect("backup");
+    assert_eq!(block_requests(&client, Method::Put), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_increment_can_change_the_block_size() {
+    let (target, volume) = chain(&["ab.c"]).await;
+    let (store, transfer) = (store(&target), Transfer::default());
+    let old = store.image(VOLUME, "b1").await.expect("open");
+    store.delete_volume(VOLUME).await.expect("delete");
+    advance(&volume, "b2", "a...");
+    store
+        .backup(&BackupRequest { block_size: 2 * BLOCK as u64, ..request("b2") }, &volume, &transfer)
+        .await
+        .expect("backup");
+    let (new, sink) = (store.image(VOLUME, "b2").await.expect("open"), MemoryVolume::new(content("ab.c")));
+    store.restore(&new, &sink, Mode::Increment(&old), false, &transfer).await.expect("restore");
+    assert!(sink.content() == content("a..."));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resumed_backup_keeps_its_blocks_and_its_snapshot() {
+    let (target, volume) = chain(&["a..."]).await;
+    advance(&volume, "b2", "abcd");
+    let failing = block_key(&target, "d");
+    target.inject(move |_, _, key| (key == failing).then_some(Fault::Full));
+    backup(&store(&target), "b2", &volume).await.expect_err("the target is full");
+
+    let client = target.client();
+    let other = BackupRequest { snapshot: "other".to_owned(), ..request("b2") };
+    for uploads in [1, 1] {
+        let refused = store(&client).backup(&other, &volume, &Transfer::default()).await;
+        assert!(matches!(refused, Err(Error::Conflict(_))), "{refused:?}");
+        backup(&store(&client), "b2", &volume).await.expect("backup");
+        assert_eq!(block_requests(&client, Method::Put), uploads);
+    }
+    assert_restores(&target, "b2", "abcd").await;
+    backup(&store(&client), "b1", &volume).await.expect("a repeated request");
+    assert_eq!(store(&client).volume(VOLUME).await.expect("volume").last_backup.as_deref(), Some("b2"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_and_bad_blocks_are_not_inherited() {
+    let (target, volume) = chain(&["abcb"]).await;
+    let (store, transfer) = (store(&target), Transfer::default());
+    target.put(&block_key(&target, "b"), vec![0; 4 * BLOCK].into()).await.expect("put");
+    let (image, sink) = (store.image(VOLUME, "b1").await.expect("open"), MemoryVolume::new(content("zzzz")));
+    let report = store.restore(&image, &sink, Mode::Compare, true, &transfer).await.expect("restore");
+    assert_eq!(report.bad_offsets, [BLOCK as u64, 3 * BLOCK as u64]);
+    assert!(sink.content() == content("a.c."));
+    assert_eq!(store.backup_info(VOLUME, "b1").await.expect("info").bad_blocks, 2);
+
+    target.delete(&block_key(&target, "c")).await.expect("delete");
+    assert!(backup(&store, "b2", &volume).await.expect("backup").incremental);
+    assert_restores(&target, "b2", "abcb").await;
+    assert_eq!(store.backup_info(VOLUME, "b1").await.expect("info").bad_blocks, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_base_is_sampled() {
+    let target = MemoryTarget::new();
+    let volume = MemoryVolume::new(vec![0; 256 * BLOCK]);
+    volume.edit(|data| (0..256).for_each(|index| data[index * BLOCK..][..2].copy_from_slice(&[1, index as u8])));
+    volume.snapshot("b1");
+    backup(&store(&target), "b1", &volume).await.expect("backup");
+
+    let client = target.client();
+    let store = store(&client).with_options(Options { audit_blocks: 64, ..Options::default() });
+    backup(&store, "b2", &volume).await.expect("backup");
+    assert!(!client.requests().iter().any(|(_, key)| key.ends_with("/blocks") || key.ends_with(".blk")));
+    for key in target.keys(".blk") {
+        target.delete(&key).await.expect("delete");
+    }
+    backup(&store, "b3", &volume).await.expect("backup");
+    assert!(restored(&store, "b3").await.expect("restore") == volume.content());
+}
+
+#[tokio::test(start_paused = true)]
+async fn verification_repairs_what_the_source_holds_and_records_the_rest() {
+    let (target, volume) = chain(&["abc", "adc"]).await;
+    for block in ["a", "b"] {
+        target.put(&block_key(&target, block), "damaged".into()).await.expect("put");
+    }
+    let (reader, transfer) = (target.client(), Transfer::default());
+    reader.inject(|_, _, _| Some(Fault::ReadOnly));
+    let report = store(&reader).verify(VOLUME, None, Some(&volume), &transfer).await.expect("verify");
+    assert_eq!((report.checked_blocks, report.repaired_blocks, report.bad_blocks, report.recorded), (4, 0, 2, false));
+
+    let report = store(&target).verify(VOLUME, None, Some(&volume), &transfer).await.expect("verify");
+    assert_eq!((report.repaired_blocks, report.bad_blocks, report.recorded), (1, 1, true));
+    assert_eq!(report.damaged, [("b1".to_owned(), vec![BLOCK as u64])].into());
+    assert_eq!(store(&target).backup_info(VOLUME, "b1").await.expect("info").bad_blocks, 1);
+    assert_restores(&target, "b2", "adc").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_volume_with_a_backing_image_lists_its_zeroes() {
+    let (target, volume) = chain(&["a.."]).await;
+    replace(&target, "volume.cfg", r#""BackingImageName":"\"\"""#, r#""BackingImageName":"\"base\"""#).await;
+    let info = backup(&store(&target), "b2", &volume).await.expect("backup");
+    assert_eq!((info.stored_size, info.backing_image), (3 * BLOCK as u64, None));
+    assert_restores(&target, "b2", "a..").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_altered_map_is_refused_and_suspends_collection() {
+    let (target, _) = chain(&["a.b.", "c..."]).await;
+    replace(&target, "backups/backup_b1.cfg", r#""Offset":16384"#, r#""Offset":24576"#).await;
+    assert!(matches!(store(&target).image(VOLUME, "b1").await, Err(Error::BadBackupCfg { .. })));
+    let report = store(&target).delete_backups(VOLUME, &names(&["b2"])).await.expect("delete");
+    assert_eq!((report.deleted_blocks, report.skipped.is_some()), (0, true));
+    assert_eq!(store(&target).delete_backups(VOLUME, &names(&["b1"])).await.expect("delete").deleted_blocks, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_frees_a_full_target() {
+    let (target, _) = chain(&["ab", "ac"]).await;
+    let observer = target.client();
+    target.inject(move |_, _, _| (!observer.keys("backup_b2.cfg").is_empty()).then_some(Fault::Full));
+    assert_eq!(store(&target).delete_backups(VOLUME, &names(&["b2"])).await.expect("delete").deleted_blocks, 1);
+    assert_eq!(store(&target).volume(VOLUME).await.expect("volume").last_backup.as_deref(), Some("b1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn operations_wait_for_live_locks_by_the_clock_of_the_server() {
+    const SHARED: &str = r#"{"Name":"lock-0","Type":1,"Acquired":true}"#;
+    const DELETION: &str = r#"{"Name":"lock-0","Type":2,"Acquired":true}"#;
+    for (lock, backup_waits) in [(SHARED, false), (DELETION, true), ("{", true)] {
+        let (target, volume) = chain(&["ab"]).await;
+        let (store, start) = (store(&target), Instant::now());
+        plant_lock(&target, lock).await;
+        assert_restores(&target, "b1", "ab").await;
+        let impatient = store.with_options(Options { lock_wait: 10 * SECOND, ..Options::default() });
+        assert!(matches!(impatient.delete_backups(VOLUME, &[]).await, Err(Error::Locked { .. })));
+        backup(&store, "b2", &volume).await.expect("backup");
+        assert_eq!(start.elapsed() >= 149 * SECOND, backup_waits, "{lock}");
+        store.delete_backups(VOLUME, &names(&["b1"])).await.expect("delete");
+        assert!((149..160).contains(&start.elapsed().as_secs()), "{lock}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_backups_and_deletions_take_turns() {
+    for delay in (0..24).map(|step| step * SECOND / 2) {
+        let (target, volume) = chain(&["abc", "dec", "fgc"]).await;
+        // Only the first backup, which is being deleted, can be the base.
+        volume.delete_snapshot("b2");
+        volume.delete_snapshot("b3");
+        advance(&volume, "b4", "abdh");
+        let delete = async |name: &str, after: Duration| {
+            sleep(after).await;
+            store(&slow(&target, Method::Delete, ".blk", 3 * SECOND)).delete_backups(VOLUME, &names(&[name])).await
+        };
+        let create = async {
+            sleep(delay).await;
+            backup(&store(&slow(&target, Method::Put, ".blk", 50 * SECOND)), "b4", &volume).await
+        };
+        let (first, second, created) = tokio::join!(delete("b1", 2 * SECOND), delete("b2", 2 * SECOND), create);
+        assert_eq!((first.expect("delete").skipped, second.expect("delete").skipped), (None, None));
+        created.expect("backup");
+        assert_restores(&target, "b3", "fgc").await;
+        assert_restores(&target, "b4", "abdh").await;
+        assert_eq!(target.keys(".lck"), names(&[]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_collection_during_the_settle_time_is_detected() {
+    for (base_is_deleted, lost) in [(true, "a"), (false, "c")] {
+        let (target, volume) = chain(&["ab"]).await;
+        advance(&volume, "b2", "ac");
+        let collect = async {
+            sleep(SECOND).await;
+            assert_eq!(block_requests(&target, Method::Put), 1, "the upload does not wait for the lock");
+            if base_is_deleted {
+                target.delete(&key(&target, "backups/backup_b1.cfg")).await.expect("delete");
+            }
+            target.delete(&block_key(&target, lost)).await.expect("delete");
+        };
+        let store = store(&target);
+        tokio::join!(backup(&store, "b2", &volume), collect).0.expect("backup");
+        assert_restores(&target, "b2", "ac").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_that_is_not_refreshed_stops_commits_and_collections() {
+    for refreshed in [true, false] {
+        let (target, volume) = chain(&["abcdef", "ghijkl"]).await;
+        advance(&volume, "b3", "mnopqr");
+        let client = || {
+            let (client, start) = (target.client(), Instant::now());
+            client.inject(move |_, method, key| match method {
+                Method::Put | Method::Delete if key.ends_with(".blk") => Some(Fault::Delay(50 * SECOND)),
+                Method::Put if key.ends_with(".lck") && !refreshed && start.elapsed() > 5 * SECOND => Some(Fault::Hang),
+                _ => None,
+            });
+            store(&client).with_options(Options { concurrency: 1, ..Options::default() })
+        };
+        let deleted = client().delete_backups(VOLUME, &names(&["b1"])).await;
+        assert_eq!(matches!(deleted, Err(Error::LockLost { .. })), !refreshed, "{deleted:?}");
+        assert_eq!(target.keys(".blk").len(), if refreshed { 6 } else { 10 });
+        let created = backup(&client(), "b3", &volume).await;
+        assert_eq!(matches!(created, Err(Error::LockLost { .. })), !refreshed, "{created:?}");
+        assert_eq!(store(&target).image(VOLUME, "b3").await.is_ok(), refreshed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancelled_backup_releases_its_lock() {
+    let (target, volume) = chain(&["a"]).await;
+    advance(&volume, "b2", "b");
+    let (store, transfer, request) =
+        (store(&slow(&target, Method::Put, ".blk", 50 * SECOND)), Transfer::default(), request("b2"));
+    let cancel = async {
+        sleep(10 * SECOND).await;
+        assert_eq!(target.keys(".lck").len(), 1);
+        transfer.cancel.cancel();
+    };
+    assert!(matches!(tokio::join!(store.backup(&request, &volume, &transfer), cancel).0, Err(Error::Cancelled)));
+    assert_eq!(target.keys(".lck"), names(&[]));
+    timeout(10 * SECOND, backup(&store, "b2", &volume)).await.expect_err("the backup is dropped");
+    sleep(SECOND).await;
+    assert_eq!(target.keys(".lck"), names(&[]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfers_keep_the_bandwidth_limit() {
+    let (store, volume) = (store(&MemoryTarget::new()), MemoryVolume::new(content("abcdefghij")));
+    let (transfer, start) = (Transfer { bandwidth: Some(BLOCK as u64), ..Transfer::default() }, Instant::now());
+    store
+        .backup(&BackupRequest { compression: Compression::None, ..request("b1") }, &volume, &transfer)
+        .await
+        .expect("backup");
+    assert_eq!((start.elapsed().as_secs(), transfer.progress.transferred()), (10, 10 * BLOCK as u64));
+    let image = store.image(VOLUME, "b1").await.expect("open");
+    store
+        .restore(&image, &MemoryVolume::new(content("..........")), Mode::Empty, false, &transfer)
+        .await
+        .expect("restore");
+    assert_eq!(start.elapsed().as_secs(), 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn system_backups_are_verified_and_never_overwritten() {
+    let target = MemoryTarget::new();
+    let store = store(&target);
+    let info = SystemBackupInfo {
+        name: "weekly".to_owned(),
+        created_at: jiff::Timestamp::UNIX_EPOCH,
+        version: "1.0.0".to_owned(),
+        labels: [("job".to_owned(), "two\nlines".to_owned())].into(),
+    };
+    for _ in 0..2 {
+        store.put_system_backup(&info, b"one\ntwo").await.expect("put");
+    }
+    assert!(matches!(store.put_system_backup(&info, b"other").await, Err(Error::Conflict(_))));
+    assert_eq!(store.get_system_backup("weekly").await.expect("get"), (info, b"one\ntwo".to_vec()));
+    assert_eq!(store.list_system_backups().await.expect("list"), ["weekly"]);
+    let key = &target.keys(".gz")[0];
+    target.put(key, target.get(key, u64::MAX).await.expect("get").slice(..60)).await.expect("put");
+    assert!(matches!(store.get_system_backup("weekly").await, Err(Error::BadBackupCfg { .. })));
+    store.delete_system_backup("weekly").await.expect("delete");
+    assert!(matches!(store.system_backup_info("weekly").await, Err(Error::NotFound(_))));
+}
+
+/// Controllers run operations as tasks, which requires futures that are `Send`.
+#[tokio::test(start_paused = true)]
+async fn operations_can_be_spawned() {
+    let task = async {
+        let (target, volume) = chain(&["a"]).await;
+        let store = store(&target);
+        let image = store.image(VOLUME, "b1").await?;
+        image.read_at(0, &mut [0]).await?;
+        restored(&store, "b1").await?;
+        store.verify(VOLUME, None, Some(&volume), &Transfer::default()).await?;
+        store.delete_backups(VOLUME, &names(&["b1"])).await?;
+        store.delete_volume(VOLUME).await?;
+        store.list_system_backups().await?;
+        store.list_volumes().await
+    };
+    assert_eq!(tokio::spawn(task).await.expect("join").expect("run"), names(&[]));
+}
