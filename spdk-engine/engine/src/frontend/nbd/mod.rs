@@ -8,6 +8,10 @@
 //! export is the only writer of its bdev. Removing an export completes only after all its I/O has completed, and an
 //! export is removed with its bdev. A connection may access the bdev's current size, regardless of the size announced
 //! to it. Clients cannot shrink a bdev.
+//!
+//! *Temporary exports.* A temporary export accepts one connection, and is removed when that connection ends or if no
+//! client connects in time. It therefore never outlives the process that uses it. It does not claim its bdev, so the
+//! caller must exclude other writers.
 
 mod handshake;
 mod server;
@@ -50,6 +54,9 @@ struct Exported {
     bdev_name: String,
     #[serde(default)]
     read_only: bool,
+    /// Whether the export is temporary; see the module documentation.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    temporary: bool,
     /// Maximum size in MiB to which clients may expand the bdev, which must be a logical volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     max_size_in_mib: Option<u64>,
@@ -90,7 +97,8 @@ pub fn register(m: &mut Methods) {
         Ok(told.collect())
     });
     m.add_config("nbd", |app| {
-        exports(app).iter().map(|export| ("addax_nbd_add_export".to_owned(), json!(export.config))).collect()
+        let lasting = exports(app).into_iter().filter(|export| !export.config.temporary);
+        lasting.map(|export| ("addax_nbd_add_export".to_owned(), json!(export.config))).collect()
     });
 }
 
@@ -115,7 +123,8 @@ fn add(app: &App, config: Exported) -> RpcResult {
             there.core().spawn(remove(there.clone(), named.clone()).map(drop));
         }
     };
-    let access = if config.read_only { Access::ReadOnly } else { Access::WriteOne("nbd") };
+    // `ReadOnly` is the only mode that is compatible with every claim. The export itself decides whether to write.
+    let access = if config.read_only || config.temporary { Access::ReadOnly } else { Access::WriteOne("nbd") };
     let desc = app.registry().open(&config.bdev_name, access, listener);
     let desc = desc.map_err(|error| RpcError::new((-error.errno()).into(), error.to_string()))?;
     if let Some(mib) = config.max_size_in_mib.filter(|_| config.read_only || !lvol::is_volume(app, &config.bdev_name)) {
@@ -139,7 +148,19 @@ fn add(app: &App, config: Exported) -> RpcResult {
     if exports.borrow().contains_key(name) {
         return Err(RpcError::new((-libc::EEXIST).into(), format!("name {name:?} is taken at {address}")));
     }
-    exports.borrow_mut().insert(name.clone(), Export::new(config, desc));
+    let named = Named { address: address.clone(), name: name.clone() };
+    let export = Export::new(config, desc);
+    exports.borrow_mut().insert(named.name.clone(), Rc::clone(&export));
+    if export.config.temporary {
+        let there = app.clone();
+        app.core().spawn(async move {
+            if export.wait_until_unused(there.core()).await {
+                drop(export);
+                // The connection has ended, so there is no I/O that could make the removal time out.
+                let _ = remove(there, named).await;
+            }
+        });
+    }
     Ok(json!(true))
 }
 

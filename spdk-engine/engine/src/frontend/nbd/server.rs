@@ -30,6 +30,8 @@ const KIND: &str = "NBD";
 const PENDING_MAX: usize = 256;
 /// Maximum number of connections per export.
 const CONNECTIONS_MAX: usize = 16;
+/// Time for which a temporary export waits for its client.
+const FIRST_CONNECTION_NS: Nanos = 30_000 * NANOS_PER_MS;
 /// Pause after each option, which lets the core serve other work.
 const OPTION_PAUSE_NS: Nanos = NANOS_PER_MS / 10;
 
@@ -39,6 +41,7 @@ struct Pending(Rc<Pool>);
 pub struct Export {
     pub config: Exported,
     pub connections: Cell<usize>,
+    was_connected: Cell<bool>,
     desc: Desc,
     left: Waiters,
     /// Dropped to close all connections.
@@ -53,6 +56,7 @@ impl Export {
             config,
             desc,
             connections: Cell::new(0),
+            was_connected: Cell::new(false),
             left: Waiters::default(),
             life: Some(life).into(),
             end: end.shared(),
@@ -62,7 +66,21 @@ impl Export {
     /// Closes the export's connections and waits for their I/O to complete.
     pub async fn end(&self) {
         self.life.take();
+        self.left.wake();
         self.left.until(|| self.connections.get() == 0).await;
+    }
+
+    /// Waits until the first connection has ended, or until none has arrived in time. Returns false if the export was
+    /// removed in the meantime.
+    pub async fn wait_until_unused(&self, core: &Core) -> bool {
+        let is_removed = || self.life.borrow().is_none();
+        core.timeout(FIRST_CONNECTION_NS, self.left.until(|| self.was_connected.get() || is_removed())).await;
+        self.left.until(|| self.connections.get() == 0).await;
+        !is_removed()
+    }
+
+    fn accepts_connection(&self) -> bool {
+        self.connections.get() < CONNECTIONS_MAX && !(self.config.temporary && self.was_connected.get())
     }
 
     fn offer(&self) -> Offer {
@@ -147,8 +165,7 @@ async fn connection(
     let agreed = pending.0.guard(core, source, haggle).await;
     let Some((agreed, stream)) = agreed.ok_or(ErrorKind::TimedOut)?? else { return Ok(()) };
     let export = exports.iter().filter_map(Weak::upgrade).find(|export| export.config.name == agreed.offer.name);
-    let export =
-        export.filter(|export| export.connections.get() < CONNECTIONS_MAX).ok_or(ErrorKind::ConnectionRefused)?;
+    let export = export.filter(|export| export.accepts_connection()).ok_or(ErrorKind::ConnectionRefused)?;
     let (entry, end) = (Arc::clone(export.desc.entry()), export.end.clone());
     let (growths, asked) = mpsc::channel(0);
     let cores = core.data_cores();
@@ -165,6 +182,7 @@ async fn connection(
         transmission::serve(core.clone(), Socket::new(&core, stream), chan, agreed, growths, end).await
     };
     export.connections.update(|count| count + 1);
+    export.was_connected.set(true);
     let grow = asked.for_each(|(bytes, answer): (u64, oneshot::Sender<_>)| {
         export.grow(&app, bytes).map(|outcome| answer.send(outcome).unwrap_or(()))
     });
