@@ -12,6 +12,8 @@ rules:
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
   # It formats a path, runs a binary or opens a backup store only if the API declares it.
   - { apiGroups: [addax.io], resources: [backuptargets, engineimages, nodes], verbs: [get] }
+  # An incremental backup needs a base snapshot that the replica is known to hold.
+  - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
   {{- include "addax.readCA" . | nindent 2 }}
 ---
 apiVersion: apps/v1

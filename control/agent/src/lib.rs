@@ -17,6 +17,7 @@
 //! | [`disk`] | opens, creates and imports lvstores |
 //! | [`replica`] | exports and fences replicas (session rules 13 and 14) |
 //! | [`engine`] | opens, rebuilds and closes volumes, and updates membership (rules 6, 7, 15 and 23) |
+//! | [`backup`] | runs backups, restores and other jobs on backup targets |
 //! | [`membership_store`] | the membership record in the Kubernetes API |
 //! | [`keys`] | passes host and replica keys to data planes |
 //! | [`diagnose`] | state and logs of the data planes |
@@ -35,6 +36,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod backup;
 pub mod diagnose;
 pub mod disk;
 pub mod engine;

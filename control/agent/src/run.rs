@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+use crate::backup::Backups;
 use crate::diagnose::DataPlaneLocation;
 use crate::disk::{DiskContext, Disks};
 use crate::engine::{EngineContext, Engines, Peers};
@@ -276,6 +277,7 @@ impl Agent {
             .add_service(pb::replicas_server::ReplicasServer::new(services.clone()))
             .add_service(pb::engines_server::EnginesServer::new(services.clone()))
             .add_service(pb::data_planes_server::DataPlanesServer::new(services.clone()))
+            .add_service(Backups::server(services.clone()))
             .add_service(pb::events_server::EventsServer::new(services))
             .into_axum_router()
             .layer(from_fn_with_state(config.node.clone(), authorize));

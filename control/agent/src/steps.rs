@@ -1,8 +1,8 @@
 //! Fault-injection hook that lets tests kill a process between any two steps of the agent.
 //!
-//! A step is an action with side effects: a data-plane call, a write of a membership record, or a write of the agent's
-//! state. In a debug build with `ADDAX_STEPS` set, the agent sends `<pid> <step>` to the Unix socket at that path
-//! before each step, and continues when the connection is closed. Release builds omit the hook.
+//! A step is an action with side effects: a data-plane call, a write of a membership record, a write of the agent's
+//! state, or a stage of a backup job. In a debug build with `ADDAX_STEPS` set, the agent sends `<pid> <step>` to the
+//! Unix socket at that path before each step, and continues when the connection is closed. Release builds omit the hook.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};

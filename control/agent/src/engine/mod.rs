@@ -43,6 +43,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::backup::JobExport;
 use crate::error::{AgentError, blocking};
 use crate::hub::{Hub, Key};
 use crate::keys::Keys;
@@ -79,6 +80,14 @@ pub struct RevertRequest {
     pub head: Uuid,
     /// Replicas that have the snapshot.
     pub holders: BTreeSet<String>,
+}
+
+/// The replicas whose data equals the volume's, while no resynchronization is pending.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SettledReplicas {
+    /// The epoch and the configuration number, one of which changes whenever a replica leaves or returns.
+    pub version: (u64, u64),
+    pub replicas: Vec<String>,
 }
 
 /// Replicas that may still have a snapshot, each with the deletion error.
@@ -383,6 +392,19 @@ impl Engines {
         check_id(&request.id)?;
         let handle = self.handle(&request.volume).ok_or_else(|| not_found(&request.volume))?;
         self.ask(&handle, |reply| Command::Verify { request, reply }).await
+    }
+
+    /// Exports a volume that admits no hosts for a restore, and ends any earlier restore. The connection is closed
+    /// before a host is admitted, and when the mirror stops.
+    pub(crate) async fn export_for_restore(&self, volume: &str) -> Result<JobExport, AgentError> {
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
+        self.ask(&handle, |reply| Command::ExportForRestore { reply }).await
+    }
+
+    /// Reads from the mirror which replicas have exactly the volume's data.
+    pub(crate) async fn settled_replicas(&self, volume: &str) -> Result<SettledReplicas, AgentError> {
+        let handle = self.handle(volume).ok_or_else(|| not_found(volume))?;
+        self.ask(&handle, |reply| Command::SettledReplicas { reply }).await
     }
 
     fn spawn(&self, desired: DesiredEngine, asked: bool) -> Handle {

@@ -320,6 +320,12 @@ impl Owner {
         Ok(Located { lvol: alias(snapshot), base: base.map(alias), disk: disk.clone() })
     }
 
+    /// Locates the head that the replica serves.
+    pub(super) fn locate_head(&self) -> Result<Located, AgentError> {
+        let disk = self.require_disk()?;
+        Ok(Located { lvol: self.data_lvol(self.known_record()?)?.to_string(), base: None, disk: disk.clone() })
+    }
+
     /// Returns the progress of the current copy.
     pub(super) fn copying_now(&self) -> Option<pb::SnapshotCopy> {
         let copying = self.copying.as_ref()?;

@@ -38,6 +38,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::backup::JobExport;
 use crate::disk::{CLUSTER_BYTES, Disks, ReadyDisk};
 use crate::engine::Peers;
 use crate::error::{AgentError, blocking};
@@ -412,6 +413,19 @@ impl Replicas {
             next_byte: found.next_cluster.saturating_mul(cluster_bytes),
             size_bytes: found.clusters.saturating_mul(cluster_bytes),
         })
+    }
+
+    /// Exports a snapshot of a replica, or its head, read-only for a backup job. The export does not delay the deletion
+    /// of its lvol, which closes the connection.
+    pub(crate) async fn export_for_job(&self, name: &str, snapshot: Option<Uuid>) -> Result<JobExport, AgentError> {
+        let handle = self.owner(name)?;
+        let Located { disk, lvol, .. } = match snapshot {
+            Some(snapshot) => call_owner(&handle, |reply| Command::Locate { snapshot, base: None, reply }).await?,
+            None => call_owner(&handle, |reply| Command::LocateHead { reply }).await?,
+        };
+        let export = JobExport::new(disk.plane.clone(), Uuid::new_v4().to_string())?;
+        export.add(&lvol, true).await?;
+        Ok(export)
     }
 
     /// Deletes a snapshot. Succeeds if it does not exist.

@@ -74,6 +74,7 @@ pub(super) enum Command {
     PrepareHead { request: HeadRequest, reply: Reply<()> },
     DiscardHead { head: Uuid, reply: Reply<()> },
     Copy { request: CopyRequest, copier: Copier, reply: Reply<()> },
+    LocateHead { reply: Reply<Located> },
     Locate { snapshot: Uuid, base: Option<Uuid>, reply: Reply<Located> },
 }
 
@@ -261,6 +262,9 @@ impl Owner {
             }
             Command::Copy { request, copier, reply } => {
                 let _ = reply.send(self.copy(request, copier).await);
+            }
+            Command::LocateHead { reply } => {
+                let _ = reply.send(self.locate_head());
             }
             Command::Locate { snapshot, base, reply } => {
                 let _ = reply.send(self.locate(&snapshot, base.as_ref()));

@@ -67,6 +67,25 @@ impl Client {
         ignore_not_found(self.call("addax_nbd_remove_export", json!({"address": socket}), SETTLE_DEADLINE).await)
     }
 
+    /// Adds an NBD export that accepts one connection, and that the data plane removes when the connection ends.
+    pub(crate) async fn add_temporary_nbd_export(
+        &self,
+        socket: &str,
+        name: &str,
+        device: &str,
+        read_only: bool,
+    ) -> Result<(), RpcError> {
+        let params =
+            json!({"address": socket, "name": name, "bdev_name": device, "read_only": read_only, "temporary": true});
+        self.call("addax_nbd_add_export", params, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Removes a named NBD export, and waits for its I/O to complete.
+    pub(crate) async fn remove_named_nbd_export(&self, socket: &str, name: &str) -> Result<(), RpcError> {
+        let params = json!({"address": socket, "name": name});
+        ignore_not_found(self.call("addax_nbd_remove_export", params, SETTLE_DEADLINE).await)
+    }
+
     /// Exposes a device through ublk, reusing a kernel device that is waiting for it. Returns the device path.
     pub(crate) async fn addax_ublk_attach_disk(&self, device: &str) -> Result<String, RpcError> {
         #[derive(Deserialize)]

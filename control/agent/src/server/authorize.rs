@@ -11,6 +11,10 @@ use tonic::Status;
 
 /// Whether `caller` may call the method at `path` (`/PACKAGE.SERVICE/METHOD`) on the agent of `node`.
 fn is_allowed(caller: &Identity, node: &str, path: &str) -> bool {
+    if path == "/addax.backup.v1.Backups/RunJob" {
+        // The backup controller may run on any node. The agent checks each job against the API.
+        return matches!(caller, Identity::Admin | Identity::Manager(_) | Identity::Host(_));
+    }
     let Some((service, method)) = path.strip_prefix("/addax.engine.v1.").and_then(|call| call.split_once('/')) else {
         return path.starts_with("/grpc.health.v1.Health/");
     };
@@ -72,8 +76,11 @@ mod tests {
             ("Replicas/DeleteReplica", "yyy---"),
             ("Replicas/ActivateReplica", "yyyy--"),
             ("Replicas/CompareSnapshots", "yyy-y-"),
+            ("Backups/RunJob", "yyy---"),
         ] {
-            let allowed = callers.iter().map(|caller| is_allowed(caller, "own", &format!("/addax.engine.v1.{call}")));
+            let package = if call.starts_with("Backups") { "backup" } else { "engine" };
+            let allowed =
+                callers.iter().map(|caller| is_allowed(caller, "own", &format!("/addax.{package}.v1.{call}")));
             assert_eq!(
                 allowed.map(|is_allowed| if is_allowed { 'y' } else { '-' }).collect::<String>(),
                 expected,

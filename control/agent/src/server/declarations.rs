@@ -1,10 +1,11 @@
-//! Checks requested disks and engine images against the Node and EngineImage objects in the API.
+//! Checks requested disks, engine images and backup jobs against the objects in the API.
 //!
-//! *Invariant.* The agent formats a path or runs a binary only if the API declares it for this node. A stolen or forged
-//! certificate therefore does not give root on the node.
+//! *Invariant.* The agent formats a path, runs a binary or opens a backup target only if the API declares it. A stolen
+//! or forged certificate therefore does not give root on the node.
 
-use addax_api::{EngineImage, NAMESPACE, Node};
+use addax_api::{BackupTarget, EngineImage, NAMESPACE, Node, Snapshot, Volume};
 use addax_proto::engine_v1 as pb;
+use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use crate::error::AgentError;
 use crate::membership_store::READ_DEADLINE;
 
-/// The disks and engine images that the API declares for one node.
+/// What the API declares for one node.
 #[derive(Clone)]
 pub struct Declarations {
     pub(crate) client: Client,
@@ -26,7 +27,7 @@ impl std::fmt::Debug for Declarations {
 }
 
 impl Declarations {
-    async fn require<K>(&self, name: &str, subject: &str, declares: impl FnOnce(K) -> bool) -> Result<(), AgentError>
+    async fn require<K>(&self, name: &str, subject: &str, declares: impl FnOnce(&K) -> bool) -> Result<K, AgentError>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
     {
@@ -37,23 +38,60 @@ impl Declarations {
             read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))?;
         let refusal =
             || AgentError::Forbidden(format!("{kind} {name:?} does not declare {subject}; change its spec first"));
-        object.is_some_and(declares).then_some(()).ok_or_else(refusal)
+        object.filter(declares).ok_or_else(refusal)
     }
 
     /// Fails unless the Node's spec lists the disk at the requested path and permits the requested `create` and `erase`
     /// options.
     pub(super) async fn require_disk(&self, request: &pb::PutDiskRequest) -> Result<(), AgentError> {
         let pb::PutDiskRequest { name, path, create, erase, .. } = request;
-        self.require(&self.node, &format!("disk {name:?} as requested"), |node: Node| {
+        self.require(&self.node, &format!("disk {name:?} as requested"), |node: &Node| {
             let disk = node.spec.disks.get(name).filter(|disk| disk.path == *path);
             disk.is_some_and(|disk| (disk.create || !create) && (erase.is_empty() || disk.erase == *erase))
         })
         .await
+        .map(drop)
     }
 
     /// Fails unless the EngineImage has the requested digest. The path is not checked, because the digest identifies
     /// the binary.
     pub(super) async fn require_image(&self, request: &pb::PutImageRequest) -> Result<(), AgentError> {
-        self.require(&request.name, "that digest", |image: EngineImage| image.spec.sha256 == request.sha256).await
+        self.require(&request.name, "that digest", |image: &EngineImage| image.spec.sha256 == request.sha256)
+            .await
+            .map(drop)
+    }
+
+    /// Fails unless the BackupTarget has the requested URL. Returns whether the target is read-only.
+    pub(crate) async fn require_backup_target(&self, name: &str, url: &str) -> Result<bool, AgentError> {
+        let declares = |target: &BackupTarget| target.spec.url == url;
+        Ok(self.require(name, &format!("the URL {url}"), declares).await?.spec.read_only)
+    }
+
+    /// Fails unless the Volume's status announces an incomplete restore of that backup.
+    pub(crate) async fn require_restore(&self, volume: &str, backup: &str) -> Result<(), AgentError> {
+        let declares = |volume: &Volume| {
+            let restore = volume.status.as_ref().and_then(|status| status.restore.as_ref());
+            restore.is_some_and(|restore| restore.incomplete && restore.backup == backup)
+        };
+        self.require(volume, &format!("a restore of backup {backup:?}"), declares).await.map(drop)
+    }
+
+    /// Returns the UID of a Volume, and fails if the Volume does not exist.
+    pub(crate) async fn volume_uid(&self, volume: &str) -> Result<Option<String>, AgentError> {
+        Ok(self.require(volume, "a volume", |_: &Volume| true).await?.metadata.uid)
+    }
+
+    /// Returns whether a Snapshot of the volume has this UUID and lists the replica as a holder. An lvol with the
+    /// snapshot's name on any other replica may have been taken too late, and may hold other data (rule 19).
+    pub(crate) async fn holds_snapshot(&self, volume: &str, replica: &str, uuid: &str) -> Result<bool, AgentError> {
+        let api = Api::<Snapshot>::namespaced(self.client.clone(), NAMESPACE);
+        let params = ListParams::default().labels(&format!("{}={volume}", addax_api::LABEL_VOLUME));
+        let unavailable =
+            |error: String| AgentError::Unavailable(format!("cannot list the Snapshots of volume {volume:?}: {error}"));
+        let read = tokio::time::timeout(READ_DEADLINE, api.list(&params)).await;
+        let all =
+            read.map_err(|late| unavailable(late.to_string()))?.map_err(|error| unavailable(error.to_string()))?;
+        let mut statuses = all.into_iter().filter_map(|snapshot| snapshot.status);
+        Ok(statuses.any(|status| status.uuid == uuid && status.replicas.contains_key(replica)))
     }
 }

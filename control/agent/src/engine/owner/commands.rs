@@ -55,6 +55,12 @@ impl Owner {
             Command::DeleteSnapshot { snapshot, reply } => {
                 let _ = reply.send(Ok(self.delete_snapshot(snapshot).await));
             }
+            Command::ExportForRestore { reply } => {
+                let _ = reply.send(self.export_for_restore().await);
+            }
+            Command::SettledReplicas { reply } => {
+                let _ = reply.send(self.settled_replicas().await);
+            }
             Command::Expand { size, reply } => {
                 let _ = reply.send(self.expand(size).await);
             }
@@ -69,6 +75,9 @@ impl Owner {
 
     /// Persists a new desired state and passes it to an open in progress.
     async fn keep(&mut self, desired: DesiredEngine) -> Result<(), AgentError> {
+        if !desired.allowed_hosts.is_empty() {
+            self.end_restore().await?;
+        }
         self.requests.put(&desired).await?;
         self.desired = desired;
         self.published.send_replace(self.desired.clone());

@@ -1,7 +1,8 @@
 //! The owner task of one engine. It opens the volume, keeps it open, and closes it.
 //!
 //! This file holds the task, its state and its wake-up sources. The steps of each phase are in `opening` and `running`.
-//! Calls are handled in `commands`, `snapshots`, `reverts` and `expansion`, and status is reported in `status`.
+//! Calls are handled in `commands`, `snapshots`, `reverts`, `restores` and `expansion`, and status is reported in
+//! `status`.
 //!
 //! *States.*
 //! ```text
@@ -30,6 +31,7 @@
 mod commands;
 mod expansion;
 mod opening;
+mod restores;
 mod reverts;
 mod running;
 mod snapshots;
@@ -51,7 +53,8 @@ use uuid::Uuid;
 use super::build::Identity;
 use super::device::Device;
 use super::open::{FailedAttempts, OpenFailure, Opened, Progress};
-use super::{DesiredStore, EngineContext, FailedDeletions, RevertRequest, Signals};
+use super::{DesiredStore, EngineContext, FailedDeletions, RevertRequest, SettledReplicas, Signals};
+use crate::backup::JobExport;
 use crate::error::AgentError;
 use crate::replica::DesiredHead;
 use crate::rpc::{Departure, LegStatus, MirrorConfig, MirrorIntegrity};
@@ -84,6 +87,8 @@ pub(super) enum Command {
     Snapshot { snapshot: Uuid, reply: Reply<pb::Snapshot> },
     Revert { request: RevertRequest, reply: Reply<pb::RevertedVolume> },
     DeleteSnapshot { snapshot: Uuid, reply: Reply<FailedDeletions> },
+    ExportForRestore { reply: Reply<JobExport> },
+    SettledReplicas { reply: Reply<SettledReplicas> },
     Expand { size: u64, reply: Reply<u64> },
     Verify { request: pb::VerifyVolumeRequest, reply: Reply<pb::Engine> },
 }
@@ -167,6 +172,8 @@ pub(super) struct Owner {
     repair_at: Option<Instant>,
     repair_backoff: Duration,
     stopping: bool,
+    /// Whether the export of a restore may still exist.
+    restore_exported: bool,
     context: EngineContext,
     requests: DesiredStore,
     signals: Arc<Signals>,
@@ -211,6 +218,7 @@ impl Owner {
             repair_at: None,
             repair_backoff: REPAIR_BACKOFF_MIN,
             stopping: false,
+            restore_exported: false,
             context,
             requests,
             signals,

@@ -1,0 +1,252 @@
+//! The service `addax.backup.v1.Backups`: jobs that the backup controller runs on backup targets.
+//!
+//! A job is a task that lives as long as its gRPC stream. `source` backs up snapshots and repairs blocks from them,
+//! `restore` writes volumes, and `catalog` lists the store and keeps system backups. Data reaches the data plane through
+//! the exports in `export`, and the target through the clients in `targets`.
+//!
+//! *Invariants.*
+//! - A job uses only a URL that its BackupTarget declares, and changes no backup on a read-only target.
+//! - Jobs run on their own runtime, so a target that blocks threads cannot delay the agent's other work.
+//! - Each class of jobs has its own concurrency limit, which bounds memory. A waiting job sends updates, too.
+//! - Replicas and engines never wait for a job. If they remove its device, the job fails.
+//!
+//! *Failures.* The proto file lists the codes. Only an answer of the store yields a permanent one.
+
+mod catalog;
+mod export;
+mod restore;
+mod source;
+mod targets;
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use addax_backup_store::{Error, Progress, Store, Transfer};
+use addax_proto::backup_v1 as pb;
+use pb::backups_server::BackupsServer;
+use pb::job::Task;
+use tokio::runtime::Runtime;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Response, Status};
+
+use crate::error::AgentError;
+use crate::server::Services;
+use crate::steps;
+pub(crate) use export::JobExport;
+use targets::{Client, Clients};
+
+/// Interval between the updates of a job.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Size limit of a gRPC message, which must hold the document of a system backup.
+const MESSAGE_BYTES_MAX: usize = 65 << 20;
+/// Maximum number of jobs that run or wait.
+const JOBS_MAX: usize = 4096;
+/// Maximum numbers of running jobs, by class.
+const TRANSFERS_MAX: usize = 2;
+const DELETIONS_MAX: usize = 2;
+const LISTINGS_MAX: usize = 4;
+const SYSTEM_BACKUPS_MAX: usize = 1;
+
+/// The runtime of all jobs. It is never shut down, because a thread may be stuck on an unreachable file system.
+static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name("backup").enable_all().build()
+});
+
+type Updates = mpsc::Sender<Result<pb::JobUpdate, Status>>;
+
+/// The gRPC service.
+#[derive(Clone)]
+pub struct Backups(Arc<Shared>);
+
+struct Shared {
+    services: Services,
+    clients: Clients,
+    jobs: Arc<Semaphore>,
+    transfers: Semaphore,
+    deletions: Semaphore,
+    listings: Semaphore,
+    system_backups: Semaphore,
+    /// For each object, the token that cancels its latest job.
+    latest: Mutex<HashMap<String, CancellationToken>>,
+}
+
+/// What a running job works with.
+struct Job<'a> {
+    services: &'a Services,
+    client: Arc<Client>,
+    store: Store,
+    transfer: Transfer,
+    updates: &'a Updates,
+}
+
+impl Backups {
+    /// Returns the server for the replicas and engines of `services`.
+    pub fn server(services: Services) -> BackupsServer<Self> {
+        let shared = Shared {
+            services,
+            clients: Clients::default(),
+            jobs: Arc::new(Semaphore::new(JOBS_MAX)),
+            transfers: Semaphore::new(TRANSFERS_MAX),
+            deletions: Semaphore::new(DELETIONS_MAX),
+            listings: Semaphore::new(LISTINGS_MAX),
+            system_backups: Semaphore::new(SYSTEM_BACKUPS_MAX),
+            latest: Mutex::default(),
+        };
+        BackupsServer::new(Self(Arc::new(shared))).max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+}
+
+#[tonic::async_trait]
+impl pb::backups_server::Backups for Backups {
+    type RunJobStream = ReceiverStream<Result<pb::JobUpdate, Status>>;
+
+    async fn run_job(&self, request: Request<pb::Job>) -> Result<Response<Self::RunJobStream>, Status> {
+        let pb::Job { target: Some(target), task: Some(task) } = request.into_inner() else {
+            return Err(Status::invalid_argument("a job needs a target and a task"));
+        };
+        let runtime =
+            RUNTIME.as_ref().map_err(|error| Status::internal(format!("cannot start threads for jobs: {error}")))?;
+        let full = |_| Status::resource_exhausted(format!("the agent already has {JOBS_MAX} jobs; try again later"));
+        let permit = self.0.jobs.clone().try_acquire_owned().map_err(full)?;
+        let (shared, (updates, stream)) = (self.0.clone(), mpsc::channel(1));
+        let cancel = shared.services.shutdown.child_token();
+        let object = object_of(&target, &task);
+        if let Some(earlier) = object.clone().and_then(|object| locked(&shared.latest).insert(object, cancel.clone())) {
+            earlier.cancel();
+        }
+        runtime.spawn(async move {
+            shared.supervise(target, task, &updates, &cancel).await;
+            cancel.cancel();
+            if object.is_some() {
+                locked(&shared.latest).retain(|_, token| !token.is_cancelled());
+            }
+            drop(permit);
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+}
+
+/// Names the object of a job that replaces an earlier job for the same object.
+fn object_of(target: &pb::Target, task: &Task) -> Option<String> {
+    match task {
+        Task::Backup(task) => Some(format!("backup {} {} {}", target.name, task.volume, task.backup)),
+        Task::Verify(task) => Some(format!("verify {} {} {}", target.name, task.volume, task.backup)),
+        Task::Restore(task) => Some(format!("restore {}", task.volume)),
+        _ => None,
+    }
+}
+
+impl Shared {
+    /// Runs a job and reports its progress, until it ends, is cancelled or loses its caller.
+    async fn supervise(&self, target: pb::Target, task: Task, updates: &Updates, cancel: &CancellationToken) {
+        let transfer = Transfer { bandwidth: Some(target.bytes_per_second), ..Transfer::default() };
+        let (progress, name) = (transfer.progress.clone(), target.name.clone());
+        let report = async {
+            while updates.send(Ok(with_progress(&progress, pb::JobUpdate::default()))).await.is_ok() {
+                tokio::time::sleep(UPDATE_INTERVAL).await;
+            }
+        };
+        let outcome = tokio::select! {
+            outcome = Box::pin(self.run(target, task, transfer, updates)) => outcome,
+            () = cancel.cancelled() => Err(Status::aborted("the job was replaced, or the agent is shutting down")),
+            () = updates.closed() => return,
+            () = report => return,
+        };
+        if let Err(status) = &outcome {
+            tracing::warn!(target = name, error = status.message(), "backup job failed");
+        }
+        let last = outcome.map(|last| with_progress(&progress, pb::JobUpdate { finished: true, ..last }));
+        // A caller that does not take the result in time repeats the job.
+        let _ = updates.send_timeout(last, 30 * UPDATE_INTERVAL).await;
+    }
+
+    /// Returns the last update of the job.
+    async fn run(
+        &self,
+        target: pb::Target,
+        task: Task,
+        transfer: Transfer,
+        updates: &Updates,
+    ) -> Result<pb::JobUpdate, Status> {
+        let (class, changes_store) = match &task {
+            Task::List(_) => (&self.listings, false),
+            Task::Backup(_) => (&self.transfers, true),
+            Task::Restore(_) => (&self.transfers, false),
+            Task::Verify(task) => (&self.transfers, !task.read_only),
+            Task::Delete(_) => (&self.deletions, true),
+            Task::GetSystemBackup(_) => (&self.system_backups, false),
+            Task::PutSystemBackup(_) | Task::DeleteSystemBackup(_) => (&self.system_backups, true),
+        };
+        let _permit = class.acquire().await.map_err(|closed| Status::internal(closed.to_string()))?;
+        // The API is read after the wait, during which the target may have changed.
+        if let Some(declarations) = &self.services.declarations
+            && declarations.require_backup_target(&target.name, &target.url).await.map_err(local_error)?
+            && changes_store
+        {
+            let text =
+                format!("BackupTarget {:?} is read-only; clear spec.readOnly to change its backups", target.name);
+            return Err(Status::failed_precondition(text));
+        }
+        let client = self.clients.get(target).map_err(|error| store_error(error.into()))?;
+        let job = Job { services: &self.services, store: client.store(changes_store), client, transfer, updates };
+        match task {
+            Task::List(task) => job.list(&task.volume).await,
+            Task::Backup(task) => job.backup(task).await,
+            Task::Restore(task) => job.restore(&task).await,
+            Task::Verify(task) => job.verify(&task).await,
+            Task::Delete(task) => job.delete(&task).await,
+            Task::PutSystemBackup(backup) => job.put_system_backup(backup).await,
+            Task::GetSystemBackup(name) => job.get_system_backup(&name).await,
+            Task::DeleteSystemBackup(name) => {
+                job.store.delete_system_backup(&name).await.map(|()| pb::JobUpdate::default()).map_err(store_error)
+            }
+        }
+    }
+}
+
+impl Job<'_> {
+    async fn delete(&self, pb::DeleteTask { volume, backups }: &pb::DeleteTask) -> Result<pb::JobUpdate, Status> {
+        steps::before("delete_started");
+        match self.store.delete_backups(volume, backups).await {
+            Ok(report) => {
+                let (blocks, collection_skipped) = (report.deleted_blocks, report.skipped);
+                tracing::info!(volume, ?backups, blocks, collection_skipped, "deleted backups");
+            }
+            Err(Error::NotFound(_)) => {}
+            Err(error) => return Err(store_error(error)),
+        }
+        steps::before("delete_finished");
+        Ok(pb::JobUpdate::default())
+    }
+}
+
+fn with_progress(progress: &Progress, update: pb::JobUpdate) -> pb::JobUpdate {
+    let (done_bytes, total_bytes, transferred_bytes) = (progress.done(), progress.total(), progress.transferred());
+    pb::JobUpdate { done_bytes, total_bytes, transferred_bytes, ..update }
+}
+
+/// Converts an error of the store.
+fn store_error(error: Error) -> Status {
+    let code = match error {
+        Error::NotFound(_) => Code::NotFound,
+        Error::Conflict(_) | Error::Invalid(_) => Code::InvalidArgument,
+        // An operator can correct the target or its Secret, so no error of the target is permanent.
+        Error::Target(_) => Code::Unavailable,
+        _ if error.is_transient() => Code::Unavailable,
+        _ => Code::DataLoss,
+    };
+    Status::new(code, error.to_string())
+}
+
+/// Converts an error of this node. It is never permanent, because it says nothing about the store or other nodes.
+fn local_error(error: AgentError) -> Status {
+    let code = if matches!(error, AgentError::Forbidden(_)) { Code::FailedPrecondition } else { Code::Unavailable };
+    Status::new(code, error.to_string())
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,127 @@
+//! Restores a backup to a volume whose engine runs on this node.
+//!
+//! *Invariants.* The job writes only while the Volume announces the restore and the engine admits no hosts. All writes
+//! and the final flush use one connection to one mirror. When the job succeeds, the volume durably equals the backup,
+//! followed by zeroes.
+//!
+//! *Failures.* After a failure, the contents of the volume are unknown, and the next attempt must compare them.
+
+use std::io;
+use std::ops::Range;
+
+use addax_backup_store::{Error, Image, Mode, Sink, nbd};
+use addax_proto::backup_v1 as pb;
+use bytes::Bytes;
+use pb::restore_task::Contents;
+use tonic::Status;
+
+use super::{Job, local_error, store_error};
+use crate::error::AgentError;
+use crate::steps;
+
+/// The mirror of a volume.
+struct VolumeSink {
+    connection: nbd::Client,
+    /// The ranges that may differ from zeroes before the restore. They are needed only to compare the contents.
+    allocated: Vec<Range<u64>>,
+}
+
+#[tonic::async_trait]
+impl Sink for VolumeSink {
+    async fn write(&self, offset: u64, data: Bytes) -> io::Result<()> {
+        steps::before("restore_write");
+        self.connection.write(offset, data).await
+    }
+
+    /// Write-zeroes deallocates clusters unless a snapshot would show through.
+    async fn zero(&self, range: Range<u64>) -> io::Result<()> {
+        steps::before("restore_zero");
+        self.connection.write_zeroes(range.start, range.end - range.start).await
+    }
+
+    async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.connection.read(offset, buffer).await
+    }
+
+    async fn extents(&self) -> io::Result<Vec<Range<u64>>> {
+        Ok(self.allocated.clone())
+    }
+
+    async fn flush(&self) -> io::Result<()> {
+        steps::before("restore_flush");
+        self.connection.flush().await
+    }
+}
+
+impl Job<'_> {
+    pub(super) async fn restore(&self, task: &pb::RestoreTask) -> Result<pb::JobUpdate, Status> {
+        let pb::RestoreTask { volume, stored_volume, backup, contents } = task;
+        let image = self.store.image(stored_volume, backup).await.map_err(store_error)?;
+        if let Some(backing_image) = &image.info().backing_image {
+            return Err(Status::invalid_argument(format!(
+                "backup {backup} holds only the changes to backing image {backing_image:?}, and backing images are \
+                 not supported; restore it with Longhorn"
+            )));
+        }
+        let base = self.base_image(task).await?;
+        let connection = self.connect(task).await.map_err(local_error)?;
+        let (size, volume_size) = (image.size(), connection.size());
+        if size > volume_size {
+            return Err(Status::invalid_argument(format!(
+                "backup {backup} has {size} bytes, but volume '{volume}' has only {volume_size}; use a larger volume"
+            )));
+        }
+        steps::before("restore_started");
+        let (mode, allocated) = match (&base, contents) {
+            (Some(base), _) => (Mode::Increment(base), Vec::new()),
+            (None, Some(Contents::Empty(true))) => (Mode::Empty, Vec::new()),
+            (None, _) => {
+                // The flush completes only after the writes of earlier connections.
+                connection.flush().await.map_err(|error| store_error(Error::Sink(error)))?;
+                let allocated = self.allocated_extents(volume).await.map_err(local_error)?;
+                (Mode::Compare, allocated.unwrap_or_else(|| std::iter::once(0..volume_size).collect()))
+            }
+        };
+        let sink = VolumeSink { connection, allocated };
+        self.store.restore(&image, &sink, mode, false, &self.transfer).await.map_err(store_error)?;
+        steps::before("restore_flushed");
+        tracing::info!(volume, backup, downloaded = self.transfer.progress.transferred(), "restored");
+        Ok(pb::JobUpdate::default())
+    }
+
+    /// Returns the backup that the volume equals, if the task names one and the store still has it.
+    async fn base_image(&self, task: &pb::RestoreTask) -> Result<Option<Image>, Status> {
+        let Some(Contents::Base(base)) = &task.contents else { return Ok(None) };
+        match self.store.image(&task.stored_volume, base).await {
+            Err(error @ Error::Target(_)) => Err(store_error(error)),
+            found => Ok(found.ok()),
+        }
+    }
+
+    async fn connect(&self, task: &pb::RestoreTask) -> Result<nbd::Client, AgentError> {
+        let check = async || match &self.services.declarations {
+            Some(declarations) => declarations.require_restore(&task.volume, &task.backup).await,
+            None => Ok(()),
+        };
+        check().await?;
+        let connection = self.services.engines.export_for_restore(&task.volume).await?.connect().await?;
+        // The restore may have been cancelled, and the volume reverted and reopened, since the first check.
+        check().await?;
+        Ok(connection)
+    }
+
+    /// Returns the ranges of a volume that may differ from zeroes, or `None` if no replica on this node can tell.
+    async fn allocated_extents(&self, volume: &str) -> Result<Option<Vec<Range<u64>>>, AgentError> {
+        let (engines, replicas) = (&self.services.engines, &self.services.replicas);
+        let before = engines.settled_replicas(volume).await?;
+        let Some(replica) = before.replicas.iter().find(|replica| replicas.has(replica)) else { return Ok(None) };
+        let extents = match replicas.export_for_job(replica, None).await {
+            Err(AgentError::Forbidden(_)) => return Ok(None),
+            export => export?.allocated_extents().await?,
+        };
+        if engines.settled_replicas(volume).await? != before {
+            return Err(AgentError::Unavailable(format!("the replicas of volume '{volume}' are changing")));
+        }
+        Ok(Some(extents))
+    }
+}

@@ -1,0 +1,214 @@
+//! Jobs that read a replica: backups, and verifications that repair blocks.
+//!
+//! *Invariants.*
+//! - A job reads through one connection, which the data plane closes before it deletes the lvol or closes the disk.
+//! - A backup is incremental only if the API lists the replica as a holder of the base snapshot. The changed extents
+//!   come from the cluster maps of the two snapshots, so they are correct however the snapshots are related.
+//! - The store checks the checksum of every block that it repairs, so any lvol of the replica is a safe source.
+
+use std::io;
+use std::ops::Range;
+
+use addax_backup_store::{BackupInfo, BackupRequest, BackupState, Source, nbd};
+use addax_proto::backup_v1 as pb;
+use tonic::Status;
+use uuid::Uuid;
+
+use super::catalog::{describe, parse_time};
+use super::{Job, local_error, store_error};
+use crate::error::AgentError;
+use crate::server::Services;
+use crate::steps;
+
+/// Maximum number of snapshots from which one verification tries to repair blocks.
+const REPAIR_SNAPSHOTS_MAX: usize = 8;
+
+/// A snapshot or the head of a replica on this node.
+struct ReplicaSource<'a> {
+    services: &'a Services,
+    volume: &'a str,
+    replica: &'a str,
+    snapshot: Option<Uuid>,
+    /// Size in bytes. The lvol may be larger.
+    size: u64,
+    connection: nbd::Client,
+}
+
+impl<'a> ReplicaSource<'a> {
+    async fn open(
+        services: &'a Services,
+        volume: &'a str,
+        replica: &'a str,
+        snapshot: Option<Uuid>,
+    ) -> Result<Self, AgentError> {
+        if let Some(other) = services.hub.replica(replica).map(|found| found.volume).filter(|other| other != volume) {
+            return Err(AgentError::Forbidden(format!("replica '{replica}' belongs to '{other}', not to '{volume}'")));
+        }
+        let connection = services.replicas.export_for_job(replica, snapshot).await?.connect().await?;
+        Ok(Self { services, volume, replica, snapshot, size: connection.size(), connection })
+    }
+
+    async fn can_compare_with(&self, base: Uuid) -> Result<bool, AgentError> {
+        let (present, base) = (self.services.replicas.snapshots(self.replica).await?, base.to_string());
+        match &self.services.declarations {
+            _ if present.iter().all(|found| found.snapshot != base) => Ok(false),
+            Some(declarations) => declarations.holds_snapshot(self.volume, self.replica, &base).await,
+            None => Ok(true),
+        }
+    }
+
+    async fn difference(&self, base: Option<&str>) -> Result<Option<Vec<Range<u64>>>, AgentError> {
+        // The base is not a UUID if Longhorn made its backup.
+        let (Some(snapshot), Ok(base)) = (self.snapshot, base.map(str::parse).transpose()) else { return Ok(None) };
+        if let Some(base) = base
+            && !self.can_compare_with(base).await?
+        {
+            return Ok(None);
+        }
+        let (mut extents, mut next) = (Vec::new(), 0);
+        while next < self.size {
+            let batch = self.services.replicas.compare_snapshots(self.replica, (snapshot, base), next).await?;
+            if batch.next_byte <= next {
+                return Err(AgentError::Internal(format!("the comparison ends unexpectedly at byte {next}")));
+            }
+            append_clusters(&mut extents, &batch.clusters, batch.cluster_bytes, self.size);
+            next = batch.next_byte;
+        }
+        Ok(Some(extents))
+    }
+
+    fn failed(&self, error: &dyn std::fmt::Display) -> io::Error {
+        let lvol = self.snapshot.map_or("the head".to_owned(), |snapshot| format!("snapshot {snapshot}"));
+        io::Error::other(format!("{lvol} of replica '{}': {error}", self.replica))
+    }
+}
+
+/// Appends ascending clusters as byte ranges. Adjacent ranges are merged, and everything from `size` on is dropped.
+fn append_clusters(extents: &mut Vec<Range<u64>>, clusters: &[u64], cluster_bytes: u64, size: u64) {
+    for start in clusters.iter().map(|cluster| cluster * cluster_bytes).take_while(|start| *start < size) {
+        let end = size.min(start + cluster_bytes);
+        match extents.last_mut() {
+            Some(last) if last.end == start => last.end = end,
+            _ => extents.push(start..end),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Source for ReplicaSource<'_> {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.connection.read(offset, buffer).await.map_err(|error| self.failed(&error))
+    }
+
+    async fn extents(&self, base: Option<&str>) -> io::Result<Option<Vec<Range<u64>>>> {
+        self.difference(base).await.map_err(|error| self.failed(&error))
+    }
+}
+
+impl Job<'_> {
+    pub(super) async fn backup(&self, task: pb::BackupTask) -> Result<pb::JobUpdate, Status> {
+        let invalid = |field: &str, value: &str, allowed: &str| {
+            Status::invalid_argument(format!("{field} is '{value}': {allowed}"))
+        };
+        let snapshot = task.snapshot.parse().map_err(|_| invalid("snapshot", &task.snapshot, "must be a UUID"))?;
+        let mut request = BackupRequest::new(&task.volume, &task.backup, &task.snapshot);
+        let unknown = |_| invalid("compression", &task.compression, "lz4, gzip and none are allowed");
+        request.compression = task.compression.parse().map_err(unknown)?;
+        request.snapshot_created_at = parse_time("snapshot_created_unix_ms", task.snapshot_created_unix_ms)?;
+        (request.labels, request.full) = (task.labels.clone().into_iter().collect(), task.full);
+        steps::before("backup_started");
+        let info = match self.open_snapshot(&task, snapshot, &mut request).await {
+            Ok(source) => self.store.backup(&request, &source, &self.transfer).await.map_err(store_error)?,
+            Err(error) => {
+                // An earlier attempt may have finished without its caller learning of it.
+                let is_done = |info: &BackupInfo| info.state == BackupState::Complete && info.snapshot == task.snapshot;
+                let stored = self.store.backup_info(&task.volume, &task.backup).await;
+                stored.ok().filter(is_done).ok_or_else(|| local_error(error))?
+            }
+        };
+        steps::before("backup_committed");
+        tracing::info!(volume = task.volume, backup = task.backup, info.incremental, info.uploaded_size, "backed up");
+        let (name, size_bytes) = (task.volume, info.size);
+        let volume = pb::VolumeInfo { name, size_bytes, backups: vec![describe(info)], ..Default::default() };
+        Ok(pb::JobUpdate { volume: Some(volume), ..Default::default() })
+    }
+
+    /// Opens the snapshot of a backup, and adds the volume's UID to the request.
+    async fn open_snapshot<'a>(
+        &'a self,
+        pb::BackupTask { volume, replica, size_bytes: size, .. }: &'a pb::BackupTask,
+        snapshot: Uuid,
+        request: &mut BackupRequest,
+    ) -> Result<ReplicaSource<'a>, AgentError> {
+        if let Some(declarations) = &self.services.declarations {
+            request.volume_uid = declarations.volume_uid(volume).await?.unwrap_or_default();
+        }
+        let source = ReplicaSource::open(self.services, volume, replica, Some(snapshot)).await?;
+        if source.size < *size {
+            let text = format!("snapshot {snapshot} of replica '{replica}' has {} bytes, not {size}", source.size);
+            return Err(AgentError::Forbidden(text));
+        }
+        Ok(ReplicaSource { size: *size, ..source })
+    }
+
+    pub(super) async fn verify(&self, task: &pb::VerifyTask) -> Result<pb::JobUpdate, Status> {
+        let pb::VerifyTask { volume, backup, replica, read_only } = task;
+        let only = Some(std::slice::from_ref(backup)).filter(|_| !backup.is_empty());
+        let mut report = self.store.verify(volume, only, None, &self.transfer).await.map_err(store_error)?;
+        let (checked_blocks, mut repaired_blocks) = (report.checked_blocks, 0);
+        let mut corrupt_backups: Vec<String> = std::mem::take(&mut report.unreadable).into_keys().collect();
+        let can_repair = !replica.is_empty() && !read_only && !report.damaged.is_empty();
+        let sources = if can_repair {
+            self.repair_sources(task, report.damaged.keys().cloned().collect()).await
+        } else {
+            Vec::new()
+        };
+        for snapshot in sources {
+            let damaged: Vec<String> = report.damaged.keys().cloned().collect();
+            if damaged.is_empty() {
+                break;
+            }
+            match ReplicaSource::open(self.services, volume, replica, snapshot).await {
+                Ok(source) => {
+                    let repair = self.store.verify(volume, Some(&damaged), Some(&source), &self.transfer);
+                    report = repair.await.map_err(store_error)?;
+                    repaired_blocks += report.repaired_blocks;
+                }
+                Err(error) => tracing::warn!(volume, replica, %error, "cannot read the replica to repair backups"),
+            }
+        }
+        corrupt_backups.extend(report.damaged.into_keys().chain(report.unreadable.into_keys()));
+        let verification =
+            pb::Verification { checked_blocks, repaired_blocks, bad_blocks: report.bad_blocks, corrupt_backups };
+        Ok(pb::JobUpdate { verification: Some(verification), ..Default::default() })
+    }
+
+    /// Returns the snapshots to repair from, starting with those of the damaged backups. The last entry is the head.
+    async fn repair_sources(&self, task: &pb::VerifyTask, damaged: Vec<String>) -> Vec<Option<Uuid>> {
+        let mut own = Vec::new();
+        for backup in damaged {
+            own.extend(self.store.backup_info(&task.volume, &backup).await.map(|info| info.snapshot));
+        }
+        let mut present = self.services.replicas.snapshots(&task.replica).await.unwrap_or_default();
+        present.sort_by_key(|found| !own.contains(&found.snapshot));
+        let snapshots = present.iter().filter_map(|found| found.snapshot.parse().ok()).take(REPAIR_SNAPSHOTS_MAX);
+        snapshots.map(Some).chain([None]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clusters_are_merged_across_batches_and_clipped_to_the_volume() {
+        let mut extents = Vec::new();
+        append_clusters(&mut extents, &[0, 2, 3], 10, 75);
+        append_clusters(&mut extents, &[4, 7, 8], 10, 75);
+        assert_eq!(extents, [0..10, 20..50, 70..75]);
+    }
+}

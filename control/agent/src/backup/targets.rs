@@ -1,0 +1,110 @@
+//! Clients of backup targets. Jobs share them, so that connections and listing caches are reused.
+//!
+//! *Invariants.* A client belongs to one URL and one set of credentials. At most [`CLIENTS_MAX`] are kept.
+
+use std::sync::{Arc, Mutex};
+
+use addax_backup_store::target::{self, Listing, Object};
+use addax_backup_store::{Credentials, Options, Store, Target, TargetError};
+use addax_proto::backup_v1 as pb;
+use bytes::Bytes;
+
+use super::catalog::Cache;
+use super::locked;
+use crate::steps;
+
+const CLIENTS_MAX: usize = 8;
+/// Memory for the block buffers of one job.
+const JOB_BUFFER_BYTES: u64 = 64 << 20;
+
+/// The recently used clients, with the most recent one last.
+#[derive(Default)]
+pub(super) struct Clients(Mutex<Vec<Arc<Client>>>);
+
+/// The client of one target.
+pub(super) struct Client {
+    url: String,
+    credentials: Credentials,
+    target: Arc<dyn Target>,
+    pub(super) cache: Mutex<Cache>,
+}
+
+impl Clients {
+    /// Returns the client for a job's target, without contacting the target.
+    pub(super) fn get(&self, pb::Target { url, credentials, .. }: pb::Target) -> Result<Arc<Client>, TargetError> {
+        let credentials: Credentials = credentials.into_iter().collect();
+        let mut clients = locked(&self.0);
+        let client = match clients.iter().position(|client| client.url == url && client.credentials == credentials) {
+            Some(index) => clients.remove(index),
+            None => {
+                let target = target::open(&url, &credentials)?;
+                Arc::new(Client { url, credentials, target, cache: Mutex::default() })
+            }
+        };
+        if clients.len() == CLIENTS_MAX {
+            clients.remove(0);
+        }
+        clients.push(client.clone());
+        Ok(client)
+    }
+}
+
+impl Client {
+    /// Returns the store for one job. Unless `is_writable` is set, the job can change only lock files.
+    pub(super) fn store(&self, is_writable: bool) -> Store {
+        let options = Options { memory: JOB_BUFFER_BYTES, ..Options::default() };
+        Store::new(Arc::new(Guarded { target: self.target.clone(), is_writable }), options)
+    }
+}
+
+/// A target that enforces read-only jobs, and reports each change as a step, such as `store_put_block`.
+struct Guarded {
+    target: Arc<dyn Target>,
+    is_writable: bool,
+}
+
+impl Guarded {
+    fn admit(&self, verb: &str, key: &str) -> Result<(), TargetError> {
+        let kind = match key.rsplit_once('.') {
+            Some((_, "blk")) => "block",
+            Some((_, "lck")) => "lock",
+            Some((stem, "cfg")) if stem.ends_with("/volume") => "volume",
+            Some((_, "cfg")) => "backup",
+            _ => "other",
+        };
+        if !self.is_writable && kind != "lock" {
+            return Err(TargetError::Denied(format!("cannot {verb} {key}: the job is read-only")));
+        }
+        steps::before(&format!("store_{verb}_{kind}"));
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl Target for Guarded {
+    async fn get(&self, key: &str, limit: u64) -> Result<Bytes, TargetError> {
+        self.target.get(key, limit).await
+    }
+
+    async fn head(&self, key: &str) -> Result<Object, TargetError> {
+        self.target.head(key).await
+    }
+
+    async fn put(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
+        self.admit("put", key)?;
+        self.target.put(key, data).await
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), TargetError> {
+        self.admit("delete", key)?;
+        self.target.delete(key).await
+    }
+
+    async fn list(&self, directory: &str) -> Result<Listing, TargetError> {
+        self.target.list(directory).await
+    }
+
+    async fn list_all(&self, directory: &str) -> Result<Vec<Object>, TargetError> {
+        self.target.list_all(directory).await
+    }
+}

@@ -1,0 +1,66 @@
+//! Lets a restore job write to an open volume.
+//!
+//! *Invariants.* A restore and a host never have access at the same time: the export is created only while the
+//! allow-list is empty, and is removed before a host is added. At most one restore writes to a volume. The export is
+//! removed with its mirror, so a restore never continues across a reopen, which may lose unflushed writes.
+//!
+//! *Failures.* [`AgentError`]. The job is repeated later.
+
+use std::sync::Arc;
+
+use super::{Owner, Phase};
+use crate::backup::JobExport;
+use crate::engine::SettledReplicas;
+use crate::engine::build::mirror_name;
+use crate::error::AgentError;
+use crate::rpc::LegState;
+use crate::supervise::Plane;
+
+impl Owner {
+    pub(super) async fn export_for_restore(&mut self) -> Result<JobExport, AgentError> {
+        let volume = &self.desired.volume;
+        if let Some(host) = self.desired.allowed_hosts.first() {
+            return Err(AgentError::Forbidden(format!("volume '{volume}' still admits host {host}; detach it first")));
+        }
+        let plane = match &self.phase {
+            Phase::Open(open) if !open.closing => open.plane.clone(),
+            _ => return Err(self.not_open()),
+        };
+        let export = self.restore_export(plane)?;
+        export.remove().await?;
+        // Remember the export first, because a call that times out may still create it.
+        self.restore_exported = true;
+        export.add(&mirror_name(volume), false).await?;
+        Ok(export)
+    }
+
+    /// Closes the connection of a restore, if any, and waits for its writes.
+    pub(super) async fn end_restore(&mut self) -> Result<(), AgentError> {
+        if self.restore_exported {
+            let plane = self.context.plane.borrow().plane.clone();
+            let down = || AgentError::Unavailable("a restore cannot be ended until the data plane is back".to_owned());
+            self.restore_export(plane.ok_or_else(down)?)?.remove().await?;
+            self.restore_exported = false;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn settled_replicas(&self) -> Result<SettledReplicas, AgentError> {
+        let Phase::Open(open) = &self.phase else { return Err(self.not_open()) };
+        let mirror = open.device.get().await?.ok_or_else(|| self.not_open())?;
+        let is_settled = |state| state == LegState::InSync && !mirror.resyncing;
+        let legs = mirror.legs.iter().filter(|leg| is_settled(leg.state));
+        Ok(SettledReplicas {
+            version: (open.identity.epoch, mirror.config.config_number),
+            replicas: legs.map(|leg| leg.replica.clone()).collect(),
+        })
+    }
+
+    fn restore_export(&self, plane: Arc<Plane>) -> Result<JobExport, AgentError> {
+        JobExport::new(plane, format!("restore-{}", self.desired.volume))
+    }
+
+    fn not_open(&self) -> AgentError {
+        AgentError::Unavailable(format!("volume '{}' is not open now", self.desired.volume))
+    }
+}
