@@ -27,5 +27,7 @@ mod restore;
 mod store;
 mod system;
 mod target;
+#[cfg(test)]
+mod tests;
 
 pub use executor::{Config, run, run_without_cluster_controller};

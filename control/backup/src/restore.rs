@@ -174,7 +174,10 @@ impl<'a> Pass<'_, 'a> {
             (Some(source), None) => self.restore(source),
             (None, _) if self.old.is_restoring() => self.in_place(),
             (None, _) => {
-                return spec.restore.as_ref().is_some_and(|request| request.id != self.status.id && self.admit(request));
+                return spec
+                    .restore
+                    .as_ref()
+                    .is_some_and(|request| request.id != self.status.id && self.admit(request));
             }
         };
         match result {
@@ -554,6 +557,8 @@ impl<'a> Pass<'_, 'a> {
             return Err(Obstacle::Busy);
         }
         let is_first = !self.status.incomplete;
+        // Adopted replicas hold whatever was written to them before their Volume was lost.
+        let contents = contents.filter(|_| self.old.spec.adoption.is_none());
         if is_first || self.status.backup != backup.name {
             let message = format!(
                 "restoring backup {} of volume {} from target {}",
