@@ -87,6 +87,21 @@ enum Command {
         #[command(subcommand)]
         command: commands::snapshot::SnapshotCommand,
     },
+    /// Manage backups of volumes, and read backups without a cluster.
+    Backup {
+        #[command(subcommand)]
+        command: commands::backup::BackupCommand,
+    },
+    /// Manage backup targets: the servers and directories that hold backups.
+    BackupTarget {
+        #[command(subcommand)]
+        command: commands::backup::target::TargetCommand,
+    },
+    /// Back up and restore all volumes together with the objects of the cluster.
+    SystemBackup {
+        #[command(subcommand)]
+        command: commands::backup::system::SystemBackupCommand,
+    },
     /// Manage recurring jobs.
     RecurringJob {
         #[command(subcommand)]
@@ -293,6 +308,18 @@ async fn run(cli: Cli) -> Result<()> {
         Command::Snapshot { command } => {
             commands::snapshot::run(&client(&layout?, cli.kubeconfig.as_deref()).await?, command, cli.output, cli.quiet)
                 .await
+        }
+        Command::Backup { command } => {
+            let client = async { client(&layout?, cli.kubeconfig.as_deref()).await };
+            commands::backup::run(client, command, cli.output, cli.quiet).await
+        }
+        Command::BackupTarget { command } => {
+            let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
+            commands::backup::target::run(&client, command, cli.output, cli.quiet).await
+        }
+        Command::SystemBackup { command } => {
+            let client = client(&layout?, cli.kubeconfig.as_deref()).await?;
+            commands::backup::system::run(&client, command, cli.output, cli.quiet).await
         }
         Command::RecurringJob { command } => {
             let client = client(&layout?, cli.kubeconfig.as_deref()).await?;

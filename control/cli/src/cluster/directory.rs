@@ -30,7 +30,7 @@ const OWN_PATHS: &[&str] = &[
     "log/{apiserver,@-agent,@-manager}.log",
     "pki/{ca,admin,apiserver,@}.{crt,key,part}",
     "run/{apiserver,@-agent,@-manager}.{pid,part}",
-    "run/{,#-}@.{sock,sock.lock,%.nbd,%.vhost}",
+    "run/{,#-}@.{sock,sock.lock,job,%.nbd,%.vhost}",
     "nodes/@{,/agent,/disks}",
     "nodes/@/disks/{disk-1,.disk-1.addax-new}",
     "nodes/@/agent/data-plane.{pid,pid.new,log,log.1}",

@@ -2,6 +2,7 @@
 //! helpers.
 
 mod adopt;
+pub mod backup;
 mod capacity;
 mod clone;
 pub mod connect;

@@ -16,7 +16,7 @@ use kube::{Client, ResourceExt};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{api, api_error, progress, snapshot, wait_until};
+use super::{api, api_error, backup, progress, snapshot, wait_until};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -70,7 +70,7 @@ pub enum RecurringJobCommand {
     /// Remove jobs or groups from a volume.
     #[command(after_help = "Example: addax recurring-job unassign data --job hourly")]
     Unassign(AssignArgs),
-    /// Delete a job. Its snapshots are kept.
+    /// Delete a job. Its snapshots and backups are kept.
     #[command(visible_alias = "rm", after_help = "Example: addax recurring-job delete nightly")]
     Delete {
         /// Name of the job.
@@ -95,12 +95,18 @@ pub struct CreateArgs {
     /// Group of volumes to which the job applies. May be repeated.
     #[arg(long = "group")]
     groups: Vec<String>,
-    /// Number of snapshots to keep per volume.
+    /// Number of snapshots or backups to keep per volume.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=500))]
     retain: u32,
-    /// Maximum age of a snapshot, such as 30d, 12h or 90m.
+    /// Maximum age of a snapshot or backup, such as 30d, 12h or 90m.
     #[arg(long, value_parser = output::parse_duration)]
     retain_age: Option<i64>,
+    /// Backup target of the tasks backup and system-backup. Defaults to the target named `default`.
+    #[arg(long)]
+    target: Option<String>,
+    /// For the task backup, make every Nth run a full backup. By default, backups are incremental whenever possible.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    full_backup_interval: Option<u32>,
     /// Maximum number of volumes processed concurrently.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     concurrency: u32,
@@ -133,6 +139,10 @@ pub enum TaskChoice {
     SnapshotDelete,
     /// Trim mounted file systems to release unused space.
     FilesystemTrim,
+    /// Back up the volume, then delete the job's backups that exceed the retention limits.
+    Backup,
+    /// Make one system backup, then delete the job's system backups that exceed the retention limits.
+    SystemBackup,
 }
 
 impl From<TaskChoice> for Task {
@@ -142,6 +152,8 @@ impl From<TaskChoice> for Task {
             TaskChoice::SnapshotCleanup => Task::SnapshotCleanup,
             TaskChoice::SnapshotDelete => Task::SnapshotDelete,
             TaskChoice::FilesystemTrim => Task::FilesystemTrim,
+            TaskChoice::Backup => Task::Backup,
+            TaskChoice::SystemBackup => Task::SystemBackup,
         }
     }
 }
@@ -194,7 +206,13 @@ async fn require(client: &Client, job: &str) -> Result<RecurringJob> {
 async fn create(client: &Client, args: CreateArgs) -> Result<RecurringJob> {
     name::validate_label("recurring job name", &args.name, name::MAX_LABEL)?;
     schedule::validate(&args.schedule, &args.time_zone).map_err(|why| anyhow!(why))?;
+    if Task::from(args.task).is_backup() {
+        let target = args.target.as_deref().unwrap_or(addax_api::backup_target::DEFAULT);
+        backup::target::require_writable(client, target).await?;
+    }
     let spec = RecurringJobSpec {
+        backup_target: args.target.unwrap_or_default(),
+        full_backup_interval: args.full_backup_interval.unwrap_or(0),
         time_zone: args.time_zone,
         groups: args.groups,
         retain: args.retain,
@@ -308,6 +326,10 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
     if let Some(scheduled) = scheduled.filter(|scheduled| !scheduled.message.is_empty()) {
         println!("\n{}", scheduled.message);
     }
+    if job.spec.task == Task::SystemBackup {
+        println!("\n`addax system-backup ls` lists the system backups of the job");
+        return Ok(());
+    }
     if runs.is_empty() {
         println!(
             "\nthe job has no volumes; add one with `addax recurring-job assign` (unassigned volumes belong \
@@ -316,13 +338,22 @@ fn show(job: &RecurringJob, runs: &[VolumeRun], format: Format) -> Result<()> {
         return Ok(());
     }
     println!();
-    output::print(format, &["volume", "run", "state", "since", "snapshot", "message"], runs, |of| {
+    let is_backup = job.spec.task.is_backup();
+    let result = if is_backup { "backup" } else { "snapshot" };
+    output::print(format, &["volume", "run", "state", "since", result, "message"], runs, |of| {
         let run = of.run.clone().unwrap_or_default();
         let (number, phase) = match &of.run {
             Some(run) => (run.run.to_string(), run.phase.as_str()),
             None => (String::new(), "waiting"),
         };
         let since = run.since.map(|time| format!("{:.0}", time.0)).unwrap_or_default();
-        vec![of.volume.clone(), number, phase.to_owned(), since, run.snapshot, run.message]
+        vec![
+            of.volume.clone(),
+            number,
+            phase.to_owned(),
+            since,
+            if is_backup { run.backup } else { run.snapshot },
+            run.message,
+        ]
     })
 }

@@ -1,9 +1,10 @@
 //! `addax volume create|set|ls|show|attach|detach|expand|verify|rm`: updates API objects and waits for the result. The
-//! modules `recovery`, `expand`, `verify` and `clone` implement the corresponding subcommands.
+//! modules `recovery`, `expand`, `verify`, `clone` and `backup::restore` implement the corresponding subcommands.
 
 use std::time::Duration;
 
 use addax_api::recovery::{RecoveryAction, RecoveryOutcome};
+use addax_api::restore::Standby;
 use addax_api::volume::{CONDITION_DELETION_BLOCKED, Endpoint, Robustness, VolumeSource, VolumeState};
 use addax_api::volume_attachment::{TICKET_CLI, Ticket, TicketType};
 use addax_api::{Engine, Replica, Volume, VolumeAttachment, VolumeSpec, condition, name, nqn};
@@ -13,6 +14,8 @@ use clap::Subcommand;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Client, ResourceExt};
 
+use super::backup::restore::{self, RestoreArgs, Source};
+use super::backup::wait::{STALL_SECONDS, WaitArgs};
 use super::connect::{self, Host, KeyStore};
 use super::recovery::{self, RecoveryParams};
 use super::tickets::{self, HostArgs};
@@ -31,19 +34,23 @@ pub enum VolumeCommand {
     ///
     /// A volume created from a snapshot is available immediately and shares unchanged data with the snapshot. Replicas
     /// that cannot be cloned on the snapshot's disks are rebuilt when the volume is attached.
+    ///
+    /// A volume created from a backup can be attached when the restore is complete. The backup of an encrypted Longhorn
+    /// volume is restored as it is, so the new volume holds a LUKS image.
     #[command(after_help = "Example: addax volume create data --size 10GiB --replicas 3\n         \
                             addax volume create copy --from-snapshot before-upgrade\n         \
-                            addax volume create apart --from-snapshot before-upgrade --full --timeout 3600")]
+                            addax volume create apart --from-snapshot before-upgrade --full --timeout 3600\n         \
+                            addax volume create restored --from-backup nightly-1")]
     Create {
         /// Name of the volume: up to 52 lower-case letters, digits and '-'.
         name: String,
-        /// Size of the volume, such as 10GiB: a multiple of 1 MiB, up to 64 TiB. With --from-snapshot, the snapshot's
-        /// size is the default and the minimum.
+        /// Size of the volume, such as 10GiB: a multiple of 1 MiB, up to 64 TiB. With --from-snapshot or --from-backup,
+        /// the size of the source is the default and the minimum.
         #[arg(
             long,
             value_parser = parse_volume_size,
             allow_hyphen_values = true,
-            required_unless_present = "from_snapshot"
+            required_unless_present_any = ["from_snapshot", "from_backup"]
         )]
         size: Option<i64>,
         /// Create the volume from this snapshot of another volume.
@@ -53,6 +60,13 @@ pub enum VolumeCommand {
         /// copied.
         #[arg(long, requires = "from_snapshot")]
         full: bool,
+        /// Restore this backup to the new volume. The value is a name from `addax backup ls`, or the URL of a backup in
+        /// a registered target.
+        #[arg(long, value_name = "BACKUP", conflicts_with = "from_snapshot")]
+        from_backup: Option<String>,
+        /// Create a standby volume, which applies each new backup of the same volume until `addax volume activate`.
+        #[arg(long, requires = "from_backup")]
+        standby: bool,
         /// Number of replicas, 1 to 20. Defaults to the setting default-replica-count.
         #[arg(long, allow_hyphen_values = true, value_parser = replica_count_parser())]
         replicas: Option<u32>,
@@ -67,9 +81,28 @@ pub enum VolumeCommand {
         /// Create the volume even if there is not enough space yet, and do not wait for its replicas.
         #[arg(long)]
         no_wait: bool,
-        /// Maximum time to wait for the replicas, in seconds.
-        #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=604800))]
-        timeout: u64,
+        /// Maximum time to wait for the replicas, in seconds. Defaults to 60. With --from-backup, it is also the maximum
+        /// time to wait without progress of the restore, which defaults to 600.
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..=604800))]
+        timeout: Option<u64>,
+    },
+    /// Replace the contents of a detached volume with a backup.
+    ///
+    /// If the restore fails or is cancelled, the volume returns to its earlier contents.
+    #[command(after_help = "Example: addax volume restore data --from-backup nightly-1 --yes\n         \
+                            addax volume restore data --cancel")]
+    Restore(RestoreArgs),
+    /// Apply the newest backup to a standby volume and turn it into a regular volume.
+    #[command(after_help = "Example: addax volume activate data")]
+    Activate {
+        /// Name of the standby volume.
+        name: String,
+        /// Do not read the backup target. The volume keeps the last backup that was applied completely, even if a newer
+        /// one exists.
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
     },
     /// Clone a volume by taking a snapshot and creating a new volume from it.
     ///
@@ -313,6 +346,8 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             size,
             from_snapshot,
             full,
+            from_backup,
+            standby,
             replicas,
             min_in_sync,
             choices,
@@ -321,7 +356,14 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             timeout,
         } => {
             name::validate_volume_name(&name)?;
-            let size = clone::size(client, from_snapshot.as_deref(), size).await?;
+            let (size, from_backup) = match from_backup {
+                Some(backup) => {
+                    let backup = Source::find(client, &backup, quiet).await?;
+                    (backup.size(size)?, Some(backup.from))
+                }
+                None => (clone::size(client, from_snapshot.as_deref(), size).await?, None),
+            };
+            let is_restored = from_backup.is_some();
             let source = from_snapshot.map(|snapshot| VolumeSource { snapshot, full });
             let replicas = match replicas {
                 Some(replicas) => replicas,
@@ -329,6 +371,8 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             };
             let spec = VolumeSpec {
                 source,
+                from_backup,
+                standby: standby.then_some(Standby::Follow),
                 number_of_replicas: replicas,
                 min_in_sync,
                 write_through,
@@ -346,11 +390,19 @@ pub async fn run(client: &Client, command: VolumeCommand, format: Format, quiet:
             adopt::warn_of_orphans(client, &name).await;
             if !no_wait {
                 let bar = progress(quiet, format!("{name}: creating {replicas} replicas"));
-                wait_created(client, &name, Duration::from_secs(timeout)).await?;
+                wait_created(client, &name, Duration::from_secs(timeout.unwrap_or(60))).await?;
                 wait_robustness_known(client, &name).await;
                 bar.finish_and_clear();
+                if is_restored {
+                    let limit = Duration::from_secs(timeout.unwrap_or(STALL_SECONDS));
+                    restore::wait_restored(client, &name, limit, quiet).await?;
+                }
             }
             print_one(client, &name, format).await
+        }
+        VolumeCommand::Restore(args) => restore::run(client, args, format, quiet).await,
+        VolumeCommand::Activate { name, force, wait } => {
+            restore::activate(client, &name, force, &wait, format, quiet).await
         }
         VolumeCommand::Clone { source, name, replicas, full, timeout } => {
             let limit = Duration::from_secs(timeout);
@@ -488,6 +540,7 @@ pub async fn request_attachment(client: &Client, volume: &str, node: &str, hosts
     if found.metadata.deletion_timestamp.is_some() {
         bail!("volume {volume} is being removed");
     }
+    restore::require_usable(&found, "attach")?;
     if found.spec.frontend.is_local() && !hosts.host_nqn.is_empty() {
         bail!("--host-nqn requires frontend nvmf, but volume {volume} has a node-local frontend");
     }
@@ -516,7 +569,7 @@ pub async fn wait_attached(
 }
 
 /// Whether the volume has a ticket whose type matches `by`. Tickets for internal operations are removed automatically.
-async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
+pub(super) async fn is_held(client: &Client, volume: &str, by: fn(TicketType) -> bool) -> Result<bool> {
     let found = api::<VolumeAttachment>(client).get_opt(volume).await.map_err(api_error)?;
     Ok(found.is_some_and(|found| found.spec.tickets.values().any(|ticket| by(ticket.type_))))
 }
@@ -593,7 +646,9 @@ pub async fn remove(client: &Client, volume: &str, limit: Duration) -> Result<()
     let found = found.with_context(|| format!("volume {volume:?} does not exist"))?;
     let state = found.status.as_ref().map(|s| s.state).unwrap_or_default();
     let is_attached = !found.spec.node_id.is_empty() || matches!(state, VolumeState::Attached | VolumeState::Attaching);
-    if is_attached && is_held(client, volume, |type_| type_ != TicketType::Maintenance).await? {
+    if is_attached
+        && is_held(client, volume, |type_| !matches!(type_, TicketType::Maintenance | TicketType::Restore)).await?
+    {
         bail!(
             "volume {volume} is attached to {}: detach it first with `addax volume detach {volume}`",
             found.spec.node_id
@@ -614,7 +669,8 @@ fn confirm(volume: &str) -> Result<bool> {
     Ok(crate::commands::prompt(&format!("Remove volume {volume} and all its data? Type its name: "))? == volume)
 }
 
-const HEADER: [&str; 9] = ["name", "state", "robustness", "size", "used", "in sync", "rebuilding", "node", "endpoint"];
+const HEADER: [&str; 10] =
+    ["name", "state", "robustness", "size", "used", "in sync", "rebuilding", "node", "endpoint", "last backup"];
 
 /// Formats the current size, and the requested size if an expansion is pending.
 fn size(volume: &Volume) -> String {
@@ -630,9 +686,10 @@ fn row(volume: &Volume) -> Vec<String> {
     let (in_sync, rebuilding) = status.config.as_ref().map_or((0, 0), |c| (c.in_sync.len(), c.rebuilding.len()));
     let place = |e: &Endpoint| if e.path.is_empty() { format!("{}:{}", e.traddr, e.trsvcid) } else { e.path.clone() };
     let endpoint = status.endpoint.as_ref().map(place).unwrap_or_default();
+    let state = if status.maintenance { "maintenance" } else { status.state.as_str() };
     vec![
         volume.name_any(),
-        if status.maintenance { "maintenance" } else { status.state.as_str() }.to_owned(),
+        restore::state(volume).unwrap_or_else(|| state.to_owned()),
         status.robustness.as_str().to_owned(),
         size(volume),
         output::bytes(status.used_bytes),
@@ -640,6 +697,7 @@ fn row(volume: &Volume) -> Vec<String> {
         rebuilding.to_string(),
         status.current_node_id.clone(),
         endpoint,
+        restore::last_backup(volume),
     ]
 }
 
@@ -679,6 +737,9 @@ async fn show(client: &Client, volume: &str, format: Format) -> Result<()> {
     }
     if let Some(source) = &found.spec.source {
         println!("created from snapshot {}", output::printable(&source.snapshot));
+    }
+    for line in restore::describe(&found) {
+        println!("{}", output::printable(&line));
     }
     if let Some(reason) = status.consistency_reason {
         println!("consistency: bestEffort, since {}", reason.explanation());

@@ -1,0 +1,360 @@
+//! `addax backup`, and the other commands that create and use backups.
+//!
+//! Commands that name a BackupTarget work only through API objects. Commands that are given the URL of a target read
+//! the store directly and need no cluster.
+
+mod location;
+mod offline;
+pub mod restore;
+pub mod system;
+pub mod target;
+mod verify;
+pub mod wait;
+
+use std::time::Duration;
+
+use addax_api::backup::{BackupState, CONDITION_READY};
+use addax_api::backup_target::DEFAULT;
+use addax_api::{Backup, BackupSpec, Condition, Snapshot, Time, condition, name};
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde_json::json;
+
+use self::wait::{Step, WaitArgs, follow};
+use super::{api, api_error, ignore_not_found, prompt, reason_and_message, snapshot};
+use crate::output::{self, Format};
+
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Back up an attached or detached volume, and wait until the backup is complete.
+    ///
+    /// Only the blocks that changed since the previous backup are read and uploaded, if that is possible.
+    #[command(
+        after_help = "Example: addax backup create data --name before-upgrade\n\nExits with 1 if the backup failed \
+        or made no progress until the timeout."
+    )]
+    Create(CreateArgs),
+    /// List backups, oldest first for each volume.
+    #[command(
+        visible_alias = "list",
+        after_help = "Example: addax backup ls --volume data\n         addax backup ls --target s3://backups@us-east-1/"
+    )]
+    Ls(Filter),
+    /// Show one backup.
+    #[command(after_help = "Example: addax backup show before-upgrade")]
+    Show {
+        /// Name of the backup.
+        name: String,
+    },
+    /// Delete backups from their target. Blocks that other backups need are kept.
+    #[command(visible_alias = "delete", after_help = "Example: addax backup rm before-upgrade --yes")]
+    Rm {
+        /// Names of the backups.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Download the stored blocks of backups and check them against their checksums.
+    ///
+    /// In a cluster, missing and corrupt blocks are repaired if the volume still has their data. With the URL of a
+    /// target, nothing is repaired.
+    #[command(after_help = "Example: addax backup verify --volume data\n         addax backup verify --target \
+        vfs:///mnt/backups\n\nExits with 0 if all selected backups can be restored, and with 1 otherwise.")]
+    Verify {
+        /// Name of a backup. Defaults to all backups that match the options.
+        name: Option<String>,
+        #[command(flatten)]
+        filter: Filter,
+        /// Maximum time to wait without progress, in seconds.
+        #[arg(long, default_value_t = wait::STALL_SECONDS, value_parser = clap::value_parser!(u64).range(1..=604800))]
+        timeout: u64,
+    },
+    /// Write a backup to a sparse raw image file, without a cluster.
+    #[command(
+        after_help = "Example: addax backup export --target s3://backups@us-east-1/ --volume data --backup nightly-1 \
+        --to data.img\n\nExits with 1 if a block is missing or corrupt, and prints its offset in bytes."
+    )]
+    Export(offline::ExportArgs),
+    /// Serve a backup read-only over NBD until interrupted, without a cluster.
+    ///
+    /// Only the blocks that a client reads are downloaded, so single files can be recovered without a restore.
+    #[command(
+        after_help = "Example: addax backup serve --target vfs:///mnt/backups --volume data --backup nightly-1 &\n         \
+        nbd-client 127.0.0.1 /dev/nbd0 -N '' && mount -o ro,noload /dev/nbd0 /mnt"
+    )]
+    Serve(offline::ServeArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// Name of the volume.
+    volume: String,
+    /// Name of the backup: 2 to 63 lower-case letters, digits and '-'. Defaults to a generated name.
+    #[arg(long)]
+    name: Option<String>,
+    /// Name of the backup target.
+    #[arg(long, default_value = DEFAULT)]
+    target: String,
+    /// Existing snapshot of the volume to back up. By default, a new snapshot is taken.
+    #[arg(long)]
+    snapshot: Option<String>,
+    /// Read and upload every block again.
+    #[arg(long)]
+    full: bool,
+    /// Label to store with the backup. May be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
+    labels: Vec<(String, String)>,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Selects backups by volume and target.
+#[derive(Debug, Args)]
+pub struct Filter {
+    /// Select only the backups of this volume.
+    #[arg(long)]
+    volume: Option<String>,
+    /// Select only the backups in this target. With a URL, the command needs no cluster, and reads the credentials from
+    /// the AWS_* or AZBLOB_* environment variables.
+    #[arg(long, value_name = "NAME_OR_URL")]
+    target: Option<String>,
+}
+
+impl Filter {
+    fn matches(&self, target: &str, volume: &str) -> bool {
+        self.target.as_ref().is_none_or(|own| own == target) && self.volume.as_ref().is_none_or(|own| own == volume)
+    }
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or("expected KEY=VALUE")?;
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// Runs a command. `client` is awaited only if the command needs a cluster.
+pub async fn run(
+    client: impl Future<Output = Result<Client>>,
+    command: BackupCommand,
+    format: Format,
+    quiet: bool,
+) -> Result<()> {
+    match command {
+        BackupCommand::Create(args) => {
+            let made = create(&client.await?, args, quiet).await?;
+            output::print(format, &HEADER, &[made], row)
+        }
+        BackupCommand::Export(args) => offline::export(args, format, quiet).await,
+        BackupCommand::Serve(args) => offline::serve(args, format).await,
+        BackupCommand::Ls(Filter { volume, target: Some(url) }) if location::is_url(&url) => {
+            offline::list(&url, volume, format).await
+        }
+        BackupCommand::Verify { name, filter: Filter { volume, target: Some(url) }, .. } if location::is_url(&url) => {
+            offline::verify(&url, volume, name, format, quiet).await
+        }
+        BackupCommand::Ls(filter) => {
+            let client = client.await?;
+            if let Some(name) = &filter.target {
+                target::require(&client, name).await?;
+            }
+            let mut backups = all::<Backup>(&client).await?;
+            backups.retain(|backup| filter.matches(&backup.spec.backup_target, &backup.spec.volume));
+            backups.sort_by_cached_key(|backup| {
+                let taken = backup.status.as_ref().and_then(|status| status.snapshot_created_at.clone());
+                (backup.spec.volume.clone(), taken.is_none(), taken, backup.creation_timestamp())
+            });
+            output::print(format, &HEADER, &backups, row)
+        }
+        BackupCommand::Show { name } => show(require(&client.await?, &name).await?, format),
+        BackupCommand::Rm { names, yes, wait } => {
+            let client = client.await?;
+            for name in &names {
+                target::require_writable(&client, &require(&client, name).await?.spec.backup_target).await?;
+            }
+            confirm_deletion("backup", &names, yes)?;
+            let conditions = |backup: Backup| backup.status.unwrap_or_default().conditions;
+            delete_stored(&client, &names, wait.limit(), quiet, conditions).await
+        }
+        BackupCommand::Verify { name, filter, timeout } => {
+            verify::run(&client.await?, name, filter, Duration::from_secs(timeout), format, quiet).await
+        }
+    }
+}
+
+async fn create(client: &Client, args: CreateArgs, quiet: bool) -> Result<Backup> {
+    let CreateArgs { volume, name, target, snapshot, full, labels, wait } = args;
+    let name = name.unwrap_or_else(|| generate_name("backup"));
+    name::validate_label("backup name", &name, name::MAX_LABEL)?;
+    let found = snapshot::require_volume(client, &volume).await?;
+    ensure!(found.metadata.deletion_timestamp.is_none(), "volume {volume} is being removed");
+    restore::require_usable(&found, "back up")?;
+    target::require_writable(client, &target).await?;
+    if let Some(snapshot) = &snapshot {
+        let found = api::<Snapshot>(client).get_opt(snapshot).await.map_err(api_error)?;
+        let of = found.with_context(|| format!("--snapshot {snapshot}: there is no such snapshot"))?.spec.volume;
+        ensure!(of == volume, "--snapshot {snapshot}: the snapshot belongs to volume {of}, not to {volume}");
+    }
+    let (snapshot, labels) = (snapshot.unwrap_or_default(), labels.into_iter().collect());
+    let backup = Backup::new(&name, BackupSpec { snapshot, full, labels, ..BackupSpec::new(&volume, &target) });
+    let backups = api::<Backup>(client);
+    let created = backups.create(&PostParams::default(), &backup).await.map_err(api_error)?;
+    let Some(limit) = wait.limit() else { return Ok(created) };
+    follow(&backups, &name, &format!("{name}: backing up {volume}"), (limit, quiet), |found| {
+        let found = found.with_context(|| format!("backup {name} was deleted before it was complete"))?;
+        let status = found.status.clone().unwrap_or_default();
+        let note = problem(&status.conditions, CONDITION_READY);
+        match status.state {
+            BackupState::Completed => Ok(Step::Done(found)),
+            BackupState::Failed | BackupState::Unavailable => bail!("backup {name} of volume {volume} failed: {note}"),
+            BackupState::Pending | BackupState::InProgress => {
+                Ok(Step::Running { percent: status.progress, count: status.uploaded_bytes, note })
+            }
+        }
+    })
+    .await
+}
+
+/// Asks the user to confirm that the stored data of these objects is deleted.
+fn confirm_deletion(kind: &str, names: &[String], yes: bool) -> Result<()> {
+    let (question, answer) = match names {
+        [name] => (format!("Delete {kind} {name} from its target? Type its name: "), name.clone()),
+        _ => {
+            let count = names.len();
+            (format!("Delete {count} {kind}s from their targets? Type their number: "), count.to_string())
+        }
+    };
+    ensure!(yes || prompt(&question)? == answer, "{}: not deleted", names.join(", "));
+    Ok(())
+}
+
+/// Deletes Backup or SystemBackup objects together with their stored data, and waits unless `limit` is `None`.
+async fn delete_stored<K>(
+    client: &Client,
+    names: &[String],
+    limit: Option<Duration>,
+    quiet: bool,
+    conditions: fn(K) -> Vec<Condition>,
+) -> Result<()>
+where
+    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
+{
+    let (objects, mut deleted) = (api::<K>(client), Vec::new());
+    let patch = Patch::Merge(json!({ "spec": { "deletionPolicy": "Delete" } }));
+    for name in names {
+        let patched = ignore_not_found(objects.patch(name, &PatchParams::default(), &patch).await)?;
+        ignore_not_found(objects.delete(name, &DeleteParams::default()).await)?;
+        deleted.extend(patched.map(|object| (name, object.uid())));
+    }
+    let Some(limit) = limit else { return Ok(()) };
+    for (name, uid) in deleted {
+        follow(&objects, name, &format!("{name}: deleting"), (limit, quiet), |found| match found {
+            None => Ok(Step::Done(())),
+            Some(found) if found.uid() != uid => bail!("{name} is still in its target; run the command again"),
+            Some(found) => Ok(Step::waiting(problem(&conditions(found), CONDITION_READY))),
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn require(client: &Client, name: &str) -> Result<Backup> {
+    let found = api::<Backup>(client).get_opt(name).await.map_err(api_error)?;
+    found.with_context(|| format!("backup {name:?} does not exist; `addax backup ls` lists the backups"))
+}
+
+/// Lists all objects of a kind.
+async fn all<K>(client: &Client) -> Result<Vec<K>>
+where
+    K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
+{
+    Ok(api::<K>(client).list(&ListParams::default()).await.map_err(api_error)?.items)
+}
+
+/// Generates a name with 64 random bits, because several clusters may write to one store.
+fn generate_name(prefix: &str) -> String {
+    let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
+    format!("{prefix}-{:016x}", high ^ low)
+}
+
+fn request_id() -> String {
+    format!("cli-{}", uuid::Uuid::new_v4().simple())
+}
+
+/// Formats a time to the second, or returns an empty string.
+fn time(time: Option<&Time>) -> String {
+    time.map(|time| format!("{:.0}", time.0)).unwrap_or_default()
+}
+
+/// Returns the message of a condition unless the condition is true.
+fn problem(conditions: &[Condition], type_: &str) -> String {
+    if condition::is_true(conditions, type_) {
+        String::new()
+    } else {
+        output::printable(&reason_and_message(conditions, type_).1)
+    }
+}
+
+fn print_conditions(conditions: &[Condition]) {
+    for Condition { type_, status, reason, message, .. } in conditions {
+        let line = format!("{type_}: {} ({reason}) {message}", output::word(status));
+        println!("{}", output::printable(line.trim_end()));
+    }
+}
+
+const HEADER: [&str; 8] = ["name", "volume", "target", "state", "taken", "volume size", "data", "uploaded"];
+
+fn row(backup: &Backup) -> Vec<String> {
+    let status = backup.status.clone().unwrap_or_default();
+    let state = match status.state {
+        _ if backup.metadata.deletion_timestamp.is_some() => "deleting".to_owned(),
+        BackupState::InProgress => format!("inProgress ({} %)", status.progress),
+        state => state.as_str().to_owned(),
+    };
+    vec![
+        backup.name_any(),
+        backup.spec.volume.clone(),
+        backup.spec.backup_target.clone(),
+        state,
+        time(status.snapshot_created_at.as_ref()),
+        output::bytes(status.volume_size),
+        output::bytes(status.size),
+        output::bytes(status.uploaded_bytes),
+    ]
+}
+
+fn show(backup: Backup, format: Format) -> Result<()> {
+    output::print(format, &HEADER, std::slice::from_ref(&backup), row)?;
+    if format != Format::Table {
+        return Ok(());
+    }
+    let status = backup.status.unwrap_or_default();
+    let labels: Vec<String> = status.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let mode = match (status.state, status.incremental) {
+        (BackupState::Completed, true) => "incremental",
+        (BackupState::Completed, false) => "full",
+        _ => "",
+    };
+    println!();
+    for (field, value) in [
+        ("url:", status.url),
+        ("snapshot:", status.snapshot),
+        ("mode:", mode.to_owned()),
+        ("completed:", time(status.completed_at.as_ref())),
+        ("backing image:", status.backing_image),
+        ("labels:", labels.join(", ")),
+        ("deletion policy:", backup.spec.deletion_policy.as_str().to_owned()),
+    ] {
+        if !value.is_empty() {
+            println!("{field:<17}{}", output::printable(&value));
+        }
+    }
+    print_conditions(&status.conditions);
+    Ok(())
+}

@@ -1,0 +1,331 @@
+//! The commands that read a backup store directly: `export`, `serve`, and `ls` and `verify` with the URL of a target.
+//!
+//! *Invariants.* They need no cluster, and work with read-only credentials. Only `verify` writes to the store, where it
+//! records bad blocks. An export replaces its destination only when it has ended with a usable image.
+
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use addax_backup_store::target::join_backup_url;
+use addax_backup_store::{BackupState, Error, Image, Options, Store, Transfer, nbd};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::task::JoinSet;
+
+use super::{location, verify, wait};
+use crate::output::{self, Format};
+use crate::serve::on_signals;
+
+/// Maximum number of NBD clients.
+const CONNECTIONS_MAX: usize = 8;
+/// Number of volumes that a listing reads concurrently.
+const CONCURRENCY: usize = 8;
+/// Maximum number of offsets in an error message.
+const OFFSETS_SHOWN: usize = 20;
+
+/// Selects one backup in a store.
+#[derive(Debug, Args)]
+pub struct Stored {
+    /// URL of the backup target. The credentials are read from the AWS_* or AZBLOB_* environment variables.
+    #[arg(long, value_name = "URL")]
+    target: String,
+    /// Name of the volume in the target.
+    #[arg(long)]
+    volume: String,
+    /// Name of the backup in the target.
+    #[arg(long)]
+    backup: String,
+}
+
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    #[command(flatten)]
+    stored: Stored,
+    /// Path of the image file to write.
+    #[arg(long, value_name = "FILE")]
+    to: PathBuf,
+    /// Write zeroes in place of missing and corrupt blocks, and keep the image.
+    #[arg(long)]
+    keep_going: bool,
+    /// Replace the file if it exists.
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct ServeArgs {
+    #[command(flatten)]
+    stored: Stored,
+    /// IP address and port to listen on, or the path of a Unix socket, which must contain a '/'.
+    #[arg(long, value_name = "ADDRESS_OR_SOCKET", default_value = "127.0.0.1:10809")]
+    listen: String,
+}
+
+fn open(url: &str, read_only: bool) -> Result<Store> {
+    location::check(url)?;
+    let store = Store::open(url, &location::credentials(url, |key| std::env::var(key).ok())?)?;
+    Ok(store.with_options(Options { read_only, ..Options::default() }))
+}
+
+impl Stored {
+    async fn open(&self) -> Result<(Store, Image)> {
+        let Self { target, volume, backup } = self;
+        let store = open(target, true)?;
+        let image = store.image(volume, backup).await?;
+        if let Some(name) = &image.info().backing_image {
+            eprintln!(
+                "warning: backup {backup} holds only the changes to backing image {name:?}; the rest reads as zeroes"
+            );
+        }
+        Ok((store, image))
+    }
+}
+
+/// Shows the progress of a transfer until `operation` ends.
+async fn with_progress<T>(quiet: bool, text: String, transfer: &Transfer, operation: impl Future<Output = T>) -> T {
+    let (bar, mut operation) = (wait::bar(quiet, text, 1), std::pin::pin!(operation));
+    loop {
+        if let Ok(result) = tokio::time::timeout(Duration::from_millis(200), &mut operation).await {
+            return result;
+        }
+        bar.set_length(transfer.progress.total().max(1));
+        bar.set_position(transfer.progress.done());
+    }
+}
+
+fn bytes(count: u64) -> String {
+    output::bytes(count.try_into().unwrap_or(i64::MAX))
+}
+
+/// A backup as the store describes it. Sizes are in bytes.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Listed {
+    name: String,
+    volume: String,
+    url: String,
+    state: &'static str,
+    snapshot_created_at: Option<jiff::Timestamp>,
+    volume_size: u64,
+    size: u64,
+    labels: addax_backup_store::Labels,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    backing_image: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    error: String,
+}
+
+async fn volumes(store: &Store, only: Option<String>) -> Result<Vec<String>> {
+    Ok(match only {
+        Some(volume) => vec![volume],
+        None => store.list_volumes().await?,
+    })
+}
+
+async fn list_volume(store: &Store, url: &str, volume: String) -> Result<Vec<Listed>> {
+    let mut all = Vec::new();
+    for entry in store.list_backups(&volume).await? {
+        let url = join_backup_url(url, &volume, &entry.name);
+        let listed = Listed { name: entry.name, volume: volume.clone(), url, ..Listed::default() };
+        all.push(match store.backup_info(&volume, &listed.name).await {
+            Ok(info) => Listed {
+                state: match info.state {
+                    BackupState::InProgress => "inProgress",
+                    BackupState::Complete if info.bad_blocks > 0 => "corrupt",
+                    BackupState::Complete => "completed",
+                },
+                snapshot_created_at: info.snapshot_created_at,
+                volume_size: info.size,
+                size: info.stored_size,
+                labels: info.labels,
+                backing_image: info.backing_image.unwrap_or_default(),
+                ..listed
+            },
+            Err(Error::NotFound(_)) => continue,
+            Err(error) if error.is_transient() => return Err(error.into()),
+            Err(error) => Listed { state: "unreadable", error: error.to_string(), ..listed },
+        });
+    }
+    all.sort_by_key(|listed| (listed.snapshot_created_at.is_none(), listed.snapshot_created_at));
+    Ok(all)
+}
+
+/// Lists the backups in the target at `url`. A backup that cannot be parsed is listed with its error.
+pub async fn list(url: &str, only: Option<String>, format: Format) -> Result<()> {
+    let store = open(url, true)?;
+    let lists = stream::iter(volumes(&store, only).await?).map(|volume| list_volume(&store, url, volume));
+    let all: Vec<Listed> = lists.buffered(CONCURRENCY).try_concat().await?;
+    output::print(format, &["name", "volume", "state", "taken", "volume size", "data", "message"], &all, |listed| {
+        let taken = listed.snapshot_created_at.map(|time| format!("{time:.0}")).unwrap_or_default();
+        let message = match listed.backing_image.as_str() {
+            "" => listed.error.clone(),
+            image => format!("based on backing image {image}"),
+        };
+        let (name, volume, state) = (listed.name.clone(), listed.volume.clone(), listed.state.to_owned());
+        vec![name, volume, state, taken, bytes(listed.volume_size), bytes(listed.size), message]
+    })
+}
+
+/// Verifies backups in the target at `url`, and fails if any of them cannot be restored.
+pub async fn verify(url: &str, only: Option<String>, name: Option<String>, format: Format, quiet: bool) -> Result<()> {
+    let (store, mut reports) = (open(url, false)?, Vec::new());
+    let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
+    for volume in volumes(&store, only).await? {
+        let backups = store.list_backups(&volume).await?;
+        if !backups.iter().any(|entry| name.as_ref().is_none_or(|name| entry.name == *name)) {
+            continue;
+        }
+        let verification = store.verify(&volume, name.as_ref().map(std::slice::from_ref), None, &transfer);
+        let mut report = verify::Report { backup_target: url.to_owned(), ..verify::Report::default() };
+        match with_progress(quiet, format!("{volume}: verifying backups"), &transfer, verification).await {
+            Ok(found) => {
+                report.result.checked_blocks = found.checked_blocks.cast_signed();
+                report.result.bad_blocks = found.bad_blocks.cast_signed();
+                report.result.corrupt_backups = found.damaged.into_keys().chain(found.unreadable.into_keys()).collect();
+            }
+            Err(error @ Error::Cancelled) => return Err(error.into()),
+            Err(error) => report.result.error = error.to_string(),
+        }
+        (report.volume, report.result.finished, report.result.progress) = (volume, true, 100);
+        reports.push(report);
+    }
+    verify::conclude(&reports, format)
+}
+
+/// The result of an export.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Exported<'a> {
+    file: &'a Path,
+    size: u64,
+    block_size: u64,
+    bad_offsets: &'a [u64],
+}
+
+/// Writes a backup to a sparse raw image, and fails if a block is missing or corrupt.
+pub async fn export(args: ExportArgs, format: Format, quiet: bool) -> Result<()> {
+    let ExportArgs { stored, to, keep_going, force } = args;
+    let (file, backup) = (to.display(), &stored.backup);
+    if let Ok(found) = std::fs::symlink_metadata(&to) {
+        ensure!(found.is_file(), "--to {file}: must be a regular file; to write a device, use `addax backup serve`");
+        ensure!(force || found.len() == 0, "--to {file}: the file exists; pass --force to replace it");
+    }
+    let (store, image) = stored.open().await?;
+    let directory = to.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let partial = tempfile::Builder::new().prefix(".addax-export-").tempfile_in(directory);
+    let partial = partial.with_context(|| format!("--to {file}: cannot create a file in {}", directory.display()))?;
+    let transfer = Transfer { cancel: on_signals()?, ..Transfer::default() };
+    let export = store.export(&image, partial.path(), keep_going, &transfer);
+    let report = with_progress(quiet, format!("{backup}: exporting"), &transfer, export).await.map_err(|error| {
+        let hint = if error.bad_offset().is_some() { ", or pass --keep-going to export the other blocks" } else { "" };
+        anyhow!("cannot export backup {backup}: {error}{hint}")
+    })?;
+    partial.persist(&to).with_context(|| format!("cannot rename the image to {file}"))?;
+    std::fs::File::open(directory)?.sync_all().with_context(|| format!("cannot sync {}", directory.display()))?;
+
+    let (bad, block_size) = (&report.bad_offsets, image.info().block_size);
+    let exported = Exported { file: &to, size: image.size(), block_size, bad_offsets: bad };
+    output::print(format, &["file", "size", "bad blocks"], &[exported], |_| {
+        vec![file.to_string(), bytes(image.size()), bad.len().to_string()]
+    })?;
+    let more = if bad.len() > OFFSETS_SHOWN { " and more, which `-o json` lists" } else { "" };
+    ensure!(
+        bad.is_empty(),
+        "{file} has zeroes in place of missing or corrupt blocks of {}, at offset {}{more}",
+        bytes(block_size),
+        output::list(&bad[..bad.len().min(OFFSETS_SHOWN)])
+    );
+    Ok(())
+}
+
+/// A backup as an NBD export.
+struct Served {
+    image: Image,
+    extents: Vec<Range<u64>>,
+}
+
+#[async_trait::async_trait]
+impl nbd::Export for Served {
+    fn size(&self) -> u64 {
+        self.image.size()
+    }
+
+    async fn read(&self, offset: u64, length: u64) -> io::Result<Bytes> {
+        let mut data = vec![0; length as usize];
+        let read = self.image.read_at(offset, &mut data).await;
+        read.inspect_err(|error| eprintln!("warning: {error}")).map_err(io::Error::other)?;
+        Ok(data.into())
+    }
+
+    fn extent(&self, offset: u64) -> (u64, bool) {
+        match self.extents.get(self.extents.partition_point(|extent| extent.end <= offset)) {
+            Some(next) if next.start <= offset => (next.end - offset, false),
+            next => (next.map_or(self.size(), |next| next.start) - offset, true),
+        }
+    }
+}
+
+/// Serves a backup read-only over NBD until the process is interrupted.
+pub async fn serve(ServeArgs { stored, listen }: ServeArgs, format: Format) -> Result<()> {
+    let (_, image) = stored.open().await?;
+    let served = Arc::new(Served { extents: image.extents(), image });
+    let announce = |uri: String| {
+        let told = serde_json::json!({ "uri": uri, "size": served.image.size() });
+        output::print(format, &["uri", "size"], &[told], |_| vec![uri.clone(), bytes(served.image.size())])
+    };
+    let (stop, unusable) = (on_signals()?, || format!("--listen {listen}: cannot listen"));
+    if listen.contains('/') {
+        let listener = UnixListener::bind(&listen).with_context(unusable)?;
+        let socket = tempfile::TempPath::try_from_path(&listen)?;
+        announce(format!("nbd+unix:///?socket={}", socket.display()))?;
+        stop.run_until_cancelled(accept(&served, async || Ok(listener.accept().await?.0))).await;
+        return Ok(());
+    }
+    let Ok(address) = listen.parse::<SocketAddr>() else {
+        bail!(
+            "--listen {listen}: must be an IP address with a port, such as 127.0.0.1:10809, or a path such as ./nbd.sock"
+        )
+    };
+    if !address.ip().is_loopback() {
+        eprintln!(
+            "warning: anyone who can connect to {address} can read the backup, because NBD has no authentication"
+        );
+    }
+    let listener = TcpListener::bind(address).await.with_context(unusable)?;
+    announce(format!("nbd://{}", listener.local_addr()?))?;
+    let next = async || listener.accept().await.and_then(|(stream, _)| stream.set_nodelay(true).map(|()| stream));
+    stop.run_until_cancelled(accept(&served, next)).await;
+    Ok(())
+}
+
+/// Serves the connections that `next` returns. Clients beyond [`CONNECTIONS_MAX`] are disconnected.
+async fn accept<S: AsyncRead + AsyncWrite + Send + 'static>(
+    served: &Arc<Served>,
+    next: impl AsyncFn() -> io::Result<S>,
+) {
+    let mut connections = JoinSet::new();
+    loop {
+        let accepted = next().await;
+        while connections.try_join_next().is_some() {}
+        match accepted {
+            Ok(stream) if connections.len() < CONNECTIONS_MAX => {
+                let served = served.clone();
+                connections.spawn(async move { nbd::serve(stream, &*served).await });
+            }
+            Ok(_) => eprintln!("warning: a client was refused, because {CONNECTIONS_MAX} clients are connected"),
+            Err(error) => {
+                eprintln!("warning: cannot accept a connection: {error}");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! Restoring backups to volumes: `addax volume create --from-backup`, `addax volume restore` and `addax volume activate`.
+//!
+//! *Failures.* A backup that cannot be restored is rejected before any object changes. Interrupting a command does not
+//! stop the restore.
+
+use std::time::Duration;
+
+use addax_api::backup::{BackupState, CONDITION_READY};
+use addax_api::restore::{BackupReference, RestorePhase, RestoreRequest, RestoreStatus, Standby};
+use addax_api::volume::VolumeState;
+use addax_api::volume_attachment::TicketType;
+use addax_api::{Backup, BackupTarget, MIB, Time, Volume};
+use addax_backup_store::target::{BackupUrl, split_backup_url};
+use addax_plan::model::predicates::restore_obstacle;
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use jiff::Timestamp;
+use kube::api::{Patch, PatchParams};
+use kube::{Client, ResourceExt};
+use serde_json::{Value, json};
+
+use super::wait::{STALL_SECONDS, Step, WaitArgs, follow};
+use super::{all, location, problem, request_id, target, time};
+use crate::commands::snapshot::require_volume;
+use crate::commands::{api, api_error, prompt, volume, wait_until};
+use crate::output::{self, Format};
+
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// Name of the volume.
+    name: String,
+    /// Name or URL of the backup to restore.
+    #[arg(long, value_name = "BACKUP", required_unless_present = "cancel")]
+    from_backup: Option<String>,
+    /// Cancel the restore that is in progress, and return the volume to its earlier contents.
+    #[arg(long, conflicts_with = "from_backup")]
+    cancel: bool,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// A backup that can be restored.
+pub struct Source {
+    /// The location of the backup.
+    pub from: BackupReference,
+    /// The smallest valid size of a volume that holds the backup, in bytes.
+    size: i64,
+}
+
+impl Source {
+    /// Finds a backup by the name of its object or by its URL.
+    ///
+    /// # Errors
+    /// Fails if the backup is unknown or cannot be restored to a volume.
+    pub async fn find(client: &Client, backup: &str, quiet: bool) -> Result<Self> {
+        let found = match location::is_url(backup) {
+            true => find_by_url(client, backup, quiet).await?,
+            false => super::require(client, backup).await?,
+        };
+        let url = target::require(client, &found.spec.backup_target).await?.spec.url;
+        Self::of(&found, &url)
+    }
+
+    fn of(backup: &Backup, url: &str) -> Result<Self> {
+        let (name, from, status) = (backup.name_any(), backup.location(), backup.status.clone().unwrap_or_default());
+        ensure!(backup.metadata.deletion_timestamp.is_none(), "backup {name} is being deleted");
+        ensure!(
+            status.backing_image.is_empty(),
+            "backup {name} cannot be restored to a volume, because it holds only the changes to the backing image {:?}; \
+             see `addax backup export --help`, with the options --target {url} --volume {} --backup {}",
+            status.backing_image,
+            from.volume,
+            from.backup
+        );
+        if status.state != BackupState::Completed {
+            let why = Some(problem(&status.conditions, CONDITION_READY)).filter(|why| !why.is_empty());
+            let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+            bail!("backup {name} cannot be restored, because its state is {}{why}", status.state.as_str());
+        }
+        Ok(Self { from, size: status.volume_size.max(1).saturating_add(MIB - 1) / MIB * MIB })
+    }
+
+    /// Returns the size of a new volume in bytes, which defaults to the size of the backup.
+    ///
+    /// # Errors
+    /// Fails if the given size is too small.
+    pub fn size(&self, given: Option<i64>) -> Result<i64> {
+        let size = given.unwrap_or(self.size);
+        let (text, least) = (output::bytes(size), output::bytes(self.size));
+        ensure!(size >= self.size, "--size {text}: must be at least {least}, the size of backup {}", self.from.backup);
+        Ok(size)
+    }
+}
+
+async fn find_by_url(client: &Client, url: &str, quiet: bool) -> Result<Backup> {
+    let targets = all::<BackupTarget>(client).await?;
+    let BackupUrl { volume, backup, .. } = split_backup_url(url)?;
+    let target = targets.iter().find(|target| location::is_same_store(&target.spec.url, url)).with_context(|| {
+        let store = url.split('?').next().unwrap_or_default();
+        format!("no backup target has the URL {store}; register it with `addax backup-target create NAME {store}`")
+    })?;
+    let wanted = BackupReference { backup_target: target.name_any(), volume, backup };
+    let find = async || anyhow::Ok(all::<Backup>(client).await?.into_iter().find(|found| found.location() == wanted));
+    if let Some(found) = find().await? {
+        return Ok(found);
+    }
+    // The backup may be newer than the latest listing.
+    target::sync(client, &wanted.backup_target, Duration::from_secs(STALL_SECONDS), quiet).await?;
+    let BackupReference { backup_target, volume, backup } = &wanted;
+    find()
+        .await?
+        .with_context(|| format!("backup target {backup_target} has no backup {backup:?} of volume {volume:?}"))
+}
+
+/// Fails with the reason if a restore prevents the `action`, such as `attach`.
+pub fn require_usable(volume: &Volume, action: &str) -> Result<()> {
+    match restore_obstacle(volume) {
+        Some(why) => bail!("cannot {action} volume {}: {}", volume.name_any(), output::printable(&why)),
+        None => Ok(()),
+    }
+}
+
+fn status(volume: &Volume) -> Option<&RestoreStatus> {
+    volume.status.as_ref()?.restore.as_deref()
+}
+
+fn running<T>(status: &RestoreStatus) -> Step<T> {
+    Step::Running { percent: status.progress, count: status.downloaded_bytes, note: status.error.clone() }
+}
+
+/// Waits until a new volume has the contents of its backup. It may then be a standby volume.
+pub async fn wait_restored(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<()> {
+    follow(&api::<Volume>(client), name, &format!("{name}: restoring"), (limit, quiet), |found| {
+        let found = found.with_context(|| format!("volume {name} was removed"))?;
+        let Some(status) = status(&found) else { return Ok(Step::waiting("")) };
+        match status.phase {
+            RestorePhase::Failed => bail!(
+                "cannot restore volume {name}: {}. The volume is unusable; remove it with `addax volume rm {name}`",
+                output::printable(&status.error)
+            ),
+            RestorePhase::Restored | RestorePhase::Standby if !status.restored_backup.is_empty() => Ok(Step::Done(())),
+            _ => Ok(running(status)),
+        }
+    })
+    .await?;
+    wait_released(client, name).await;
+    Ok(())
+}
+
+/// Waits briefly until the engine of a finished restore has stopped, so that the command prints the final state.
+async fn wait_released(client: &Client, name: &str) {
+    let volumes = api::<Volume>(client);
+    let waited = wait_until(&volumes, name, Duration::from_secs(10), "detached", |found| {
+        let status = found?.status.as_ref()?;
+        let is_settled = !status.maintenance && matches!(status.state, VolumeState::Detached | VolumeState::Attached);
+        (is_settled || found?.is_restoring()).then_some(())
+    });
+    // The restore has ended in any case, so a timeout is not an error.
+    waited.await.unwrap_or_default();
+}
+
+async fn patch(client: &Client, name: &str, spec: Value) -> Result<Volume> {
+    let patch = Patch::Merge(json!({ "spec": spec }));
+    api::<Volume>(client).patch(name, &PatchParams::default(), &patch).await.map_err(api_error)
+}
+
+/// Replaces the contents of a detached volume with a backup, or cancels such a request.
+pub async fn run(client: &Client, args: RestoreArgs, format: Format, quiet: bool) -> Result<()> {
+    let RestoreArgs { name, from_backup, yes, wait, cancel: _ } = args;
+    let found = require_volume(client, &name).await?;
+    let Some(backup) = from_backup else { return cancel(client, &found, &wait, format, quiet).await };
+    require_usable(&found, "restore")?;
+    let Source { from, size } = Source::find(client, &backup, quiet).await?;
+    ensure!(
+        size <= found.spec.size,
+        "backup {backup} needs {}, but volume {name} has {}; expand it first with `addax volume expand {name} {}MiB`",
+        output::bytes(size),
+        output::bytes(found.spec.size),
+        size / MIB
+    );
+    ensure!(
+        !volume::is_held(client, &name, TicketType::is_for_hosts).await?,
+        "volume {name} is attached to {}: detach it first with `addax volume detach {name}`",
+        found.spec.node_id
+    );
+    let question = format!(
+        "Replace the contents of volume {name} with backup {} of volume {}? Type the name of the volume to continue: ",
+        from.backup, from.volume
+    );
+    ensure!(yes || prompt(&output::printable(&question))? == name, "{name}: not restored");
+    let id = request_id();
+    let not_after = Time(Timestamp::now().checked_add(Duration::from_secs(wait.timeout))?);
+    patch(client, &name, json!({ "restore": RestoreRequest { id: id.clone(), from, not_after } })).await?;
+    let Some(limit) = wait.limit() else { return print(client, &name, format).await };
+    follow(&api::<Volume>(client), &name, &format!("{name}: restoring"), (limit, quiet), |found| {
+        let found = found.with_context(|| format!("volume {name} was removed"))?;
+        let Some(status) = status(&found).filter(|status| status.id == id) else {
+            let is_requested = found.spec.restore.is_some_and(|request| request.id == id);
+            ensure!(is_requested, "the restore of volume {name} was cancelled or replaced");
+            return Ok(Step::waiting(""));
+        };
+        match status.phase {
+            RestorePhase::Restored => Ok(Step::Done(())),
+            RestorePhase::Failed if !status.incomplete => bail!(
+                "cannot restore volume {name}: {}. The volume has its earlier contents",
+                output::printable(&status.error)
+            ),
+            _ => Ok(running(status)),
+        }
+    })
+    .await?;
+    wait_released(client, &name).await;
+    print(client, &name, format).await
+}
+
+async fn cancel(client: &Client, volume: &Volume, wait: &WaitArgs, format: Format, quiet: bool) -> Result<()> {
+    let name = volume.name_any();
+    ensure!(
+        volume.spec.from_backup.is_none() || status(volume).is_some_and(|status| status.initialized),
+        "volume {name} was created from a backup and has no earlier contents; remove it with `addax volume rm {name}`"
+    );
+    let request = volume.spec.restore.as_ref().map(|request| &request.id);
+    let is_pending = request.is_some() && request != status(volume).map(|status| &status.id);
+    ensure!(is_pending || volume.is_restoring(), "volume {name} is not being restored");
+    patch(client, &name, json!({ "restore": null })).await?;
+    let Some(limit) = wait.limit() else { return print(client, &name, format).await };
+    follow(&api::<Volume>(client), &name, &format!("{name}: cancelling the restore"), (limit, quiet), |found| {
+        let found = found.with_context(|| format!("volume {name} was removed"))?;
+        match status(&found) {
+            Some(status) if found.is_restoring() => Ok(running(status)),
+            Some(status) if status.phase == RestorePhase::Restored && Some(&status.id) == request => {
+                bail!("volume {name} was restored before the restore could be cancelled")
+            }
+            _ => Ok(Step::Done(())),
+        }
+    })
+    .await?;
+    wait_released(client, &name).await;
+    print(client, &name, format).await
+}
+
+/// Turns a standby volume into a regular volume, and prints the backup whose contents it has.
+pub async fn activate(
+    client: &Client,
+    name: &str,
+    force: bool,
+    wait: &WaitArgs,
+    format: Format,
+    quiet: bool,
+) -> Result<()> {
+    let found = require_volume(client, name).await?;
+    ensure!(found.spec.standby.is_some(), "volume {name} is not a standby volume");
+    let before = status(&found).cloned().unwrap_or_default();
+    if before.initialized {
+        return print(client, name, format).await;
+    }
+    ensure!(
+        !force || !before.restored_backup.is_empty(),
+        "volume {name} cannot be activated with --force, because no backup has been applied completely"
+    );
+    patch(client, name, json!({ "standby": if force { Standby::ForceActivate } else { Standby::Activate } })).await?;
+    let Some(limit) = wait.limit() else { return print(client, name, format).await };
+    let hint = match before.restored_backup.as_str() {
+        backup if force || backup.is_empty() => String::new(),
+        backup => format!("; `addax volume activate {name} --force` activates the volume at backup {backup}"),
+    };
+    follow(&api::<Volume>(client), name, &format!("{name}: activating"), (limit, quiet), |found| {
+        let found = found.with_context(|| format!("volume {name} was removed"))?;
+        let mut status = status(&found).cloned().unwrap_or_default();
+        if !found.is_restoring() {
+            return Ok(Step::Done(()));
+        }
+        if !status.error.is_empty() {
+            status.error.push_str(&hint);
+        }
+        let error = output::printable(&status.error);
+        ensure!(status.phase != RestorePhase::Failed, "cannot activate volume {name}: {error}");
+        Ok(running(&status))
+    })
+    .await?;
+    wait_released(client, name).await;
+    print(client, name, format).await
+}
+
+async fn print(client: &Client, name: &str, format: Format) -> Result<()> {
+    let found = require_volume(client, name).await?;
+    output::print(format, &["volume", "restore", "backup", "point in time"], &[found], |volume| {
+        let request = volume.spec.restore.as_ref();
+        let Some(status) = status(volume).filter(|status| request.is_none_or(|request| request.id == status.id)) else {
+            return vec![name.to_owned(), if request.is_some() { "requested" } else { "none" }.to_owned()];
+        };
+        match status.phase {
+            RestorePhase::Failed if request.is_none() && !status.id.is_empty() => {
+                vec![name.to_owned(), "cancelled".to_owned()]
+            }
+            phase => {
+                let at = time(status.restored_at.as_ref());
+                vec![name.to_owned(), phase.as_str().to_owned(), status.restored_backup.clone(), at]
+            }
+        }
+    })
+}
+
+/// Returns the state to show for a volume that hosts cannot use because of a restore.
+pub fn state(volume: &Volume) -> Option<String> {
+    if !volume.is_restoring() || volume.metadata.deletion_timestamp.is_some() {
+        return None;
+    }
+    let status = status(volume).cloned().unwrap_or_default();
+    let is_standby = volume.spec.standby == Some(Standby::Follow) && !status.restored_backup.is_empty();
+    Some(match status.phase {
+        RestorePhase::Failed => "restore failed".to_owned(),
+        RestorePhase::Standby => "standby".to_owned(),
+        _ if is_standby && !status.initialized => format!("standby ({} %)", status.progress),
+        _ => format!("restoring ({} %)", status.progress),
+    })
+}
+
+/// Returns the time of the data in the volume's newest backup, and whether a later backup has failed.
+pub fn last_backup(volume: &Volume) -> String {
+    let Some(last) = volume.status.as_ref().and_then(|status| status.last_backup.as_ref()) else {
+        return String::new();
+    };
+    let failing = if last.error.is_empty() { "" } else { " (failing)" };
+    format!("{}{failing}", time(last.at.as_ref())).trim_start().to_owned()
+}
+
+/// Returns the lines of `addax volume show` that describe restores and backups.
+pub fn describe(volume: &Volume) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(BackupReference { backup_target, volume: of, .. }) = &volume.spec.from_backup {
+        let is_standby = volume.spec.standby.is_some() && !status(volume).is_some_and(|status| status.initialized);
+        let relation = if is_standby { "standby volume that follows the backups" } else { "created from a backup" };
+        lines.push(format!("{relation} of volume {of} in target {backup_target}"));
+    }
+    if let Some(status) = status(volume) {
+        if !status.restored_backup.is_empty() {
+            let at = time(status.restored_at.as_ref());
+            lines.push(format!("last restored backup: {}, with the data of {at}", status.restored_backup));
+        }
+        if status.phase == RestorePhase::Restoring && !status.backup.is_empty() {
+            let downloaded = output::bytes(status.downloaded_bytes);
+            lines.push(format!("restoring backup {}: {} %, {downloaded} downloaded", status.backup, status.progress));
+        }
+        if !status.error.is_empty() {
+            let outcome = if status.phase == RestorePhase::Failed { "failed" } else { "is delayed" };
+            lines.push(format!("the restore {outcome}: {}", status.error));
+        }
+    }
+    if let Some(last) = volume.status.as_ref().and_then(|status| status.last_backup.as_ref()) {
+        if !last.name.is_empty() {
+            lines.push(format!("last backup: {}, with the data of {}", last.name, time(last.at.as_ref())));
+        }
+        if !last.error.is_empty() {
+            lines.push(format!("warning: the latest backup attempt failed: {}", last.error));
+        }
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use addax_api::{BackupSpec, BackupStatus};
+
+    fn source(state: BackupState, backing_image: &str) -> Result<Source> {
+        let mut backup = Backup::new("b1", BackupSpec::new("data", "default"));
+        let backing_image = backing_image.to_owned();
+        backup.status = Some(BackupStatus { state, backing_image, volume_size: MIB + 512, ..BackupStatus::default() });
+        Source::of(&backup, "vfs:///backups")
+    }
+
+    #[test]
+    fn the_size_of_the_backup_is_rounded_up_and_is_the_minimum() {
+        let source = source(BackupState::Completed, "").unwrap();
+        assert_eq!(source.size(None).unwrap(), 2 * MIB);
+        assert_eq!(source.size(Some(8 * MIB)).unwrap(), 8 * MIB);
+        assert!(source.size(Some(MIB)).is_err());
+    }
+
+    #[test]
+    fn incomplete_and_image_backed_backups_are_rejected() {
+        assert!(source(BackupState::InProgress, "").is_err());
+        assert!(source(BackupState::Unavailable, "").is_err());
+        assert!(source(BackupState::Completed, "ubuntu").err().unwrap().to_string().contains("backing image"));
+    }
+}

@@ -1,0 +1,209 @@
+//! `addax system-backup create|ls|rm|restore`: updates SystemBackup and SystemRestore objects and waits for the result.
+
+use std::time::Duration;
+
+use addax_api::backup::BackupState;
+use addax_api::backup_target::DEFAULT;
+use addax_api::system_backup::CONDITION_READY;
+use addax_api::system_restore::{self, SystemRestoreState};
+use addax_api::{Backup, SystemBackup, SystemBackupSpec, SystemRestore, SystemRestoreSpec, Volume, name};
+use anyhow::{Context, Result, bail, ensure};
+use clap::Subcommand;
+use clap::builder::PossibleValuesParser;
+use kube::api::PostParams;
+use kube::{Client, ResourceExt};
+
+use super::wait::{Step, WaitArgs, follow};
+use super::{all, confirm_deletion, delete_stored, generate_name, problem, target, time};
+use crate::commands::{api, api_error};
+use crate::output::{self, Format};
+
+#[derive(Debug, Subcommand)]
+pub enum SystemBackupCommand {
+    /// Back up all volumes, and then the settings, recurring jobs, PersistentVolumes and PersistentVolumeClaims.
+    ///
+    /// Secrets are not included.
+    #[command(after_help = "Example: addax system-backup create before-upgrade")]
+    Create {
+        /// Name of the system backup: 2 to 63 lower-case letters, digits and '-'. Defaults to a generated name.
+        name: Option<String>,
+        /// Name of the backup target.
+        #[arg(long, default_value = DEFAULT)]
+        target: String,
+        /// Volumes to back up first: all of them, those that have no backup in the target, or none.
+        #[arg(long, value_name = "POLICY", default_value = "always")]
+        #[arg(value_parser = PossibleValuesParser::new(["always", "if-not-present", "disabled"]))]
+        volume_backups: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// List system backups, oldest first.
+    #[command(visible_alias = "list", after_help = "Example: addax system-backup ls")]
+    Ls,
+    /// Delete system backups from their target. The backups of their volumes are kept.
+    #[command(visible_alias = "delete", after_help = "Example: addax system-backup rm before-upgrade --yes")]
+    Rm {
+        /// Names of the system backups.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Create the objects of a system backup and restore its volumes.
+    ///
+    /// Existing volumes, PersistentVolumes and PersistentVolumeClaims are never replaced.
+    #[command(
+        after_help = "Example: addax system-backup restore before-upgrade\n\nExits with 1 if an object or a volume \
+        could not be restored."
+    )]
+    Restore {
+        /// Name of the system backup.
+        name: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+}
+
+pub async fn run(client: &Client, command: SystemBackupCommand, format: Format, quiet: bool) -> Result<()> {
+    match command {
+        SystemBackupCommand::Create { name, target, volume_backups, wait } => {
+            let name = name.unwrap_or_else(|| generate_name("system"));
+            name::validate_label("system backup name", &name, name::MAX_LABEL)?;
+            target::require_writable(client, &target).await?;
+            let volume_backups = serde_json::from_value(volume_backups.into())?;
+            let spec = SystemBackupSpec { backup_target: target, volume_backups, ..SystemBackupSpec::default() };
+            let object = SystemBackup::new(&name, spec);
+            let mut made = api(client).create(&PostParams::default(), &object).await.map_err(api_error)?;
+            if let Some(limit) = wait.limit() {
+                made = wait_created(client, &name, limit, quiet).await?;
+            }
+            output::print(format, &HEADER, &[made], row)
+        }
+        SystemBackupCommand::Ls => {
+            let mut backups = all::<SystemBackup>(client).await?;
+            backups.sort_by_cached_key(|backup| {
+                let created = backup.status.as_ref().and_then(|status| status.created_at.clone());
+                (created.is_none(), created)
+            });
+            output::print(format, &HEADER, &backups, row)
+        }
+        SystemBackupCommand::Rm { names, yes, wait } => {
+            for name in &names {
+                target::require_writable(client, &require(client, name).await?.spec.backup_target).await?;
+            }
+            confirm_deletion("system backup", &names, yes)?;
+            let conditions = |backup: SystemBackup| backup.status.unwrap_or_default().conditions;
+            delete_stored(client, &names, wait.limit(), quiet, conditions).await
+        }
+        SystemBackupCommand::Restore { name, wait } => restore(client, &name, wait.limit(), format, quiet).await,
+    }
+}
+
+async fn require(client: &Client, name: &str) -> Result<SystemBackup> {
+    let found = api::<SystemBackup>(client).get_opt(name).await.map_err(api_error)?;
+    found.with_context(|| format!("system backup {name:?} does not exist; `addax system-backup ls` lists them"))
+}
+
+/// Repeats a wait that timed out, for as long as `transferred` grows. The status of a system backup or system restore
+/// does not change while one large volume is transferred.
+async fn while_transferring<T>(
+    transferred: impl AsyncFn() -> Result<i64>,
+    wait: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
+    let mut before = transferred().await?;
+    loop {
+        let error = match wait().await {
+            Ok(result) => return Ok(result),
+            Err(error) => error,
+        };
+        match transferred().await {
+            Ok(after) if after > before => before = after,
+            _ => return Err(error),
+        }
+    }
+}
+
+async fn wait_created(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<SystemBackup> {
+    let transferred = async || {
+        let statuses = all::<Backup>(client).await?.into_iter().filter_map(|backup| backup.status);
+        Ok(statuses.fold(0, |sum: i64, s| sum.saturating_add(s.uploaded_bytes).saturating_add(s.progress.into())))
+    };
+    let wait = async || {
+        follow(&api::<SystemBackup>(client), name, &format!("{name}: backing up"), (limit, quiet), |found| {
+            let found = found.with_context(|| format!("system backup {name} was deleted before it was complete"))?;
+            let status = found.status.clone().unwrap_or_default();
+            let note = problem(&status.conditions, CONDITION_READY);
+            match status.state {
+                BackupState::Completed => Ok(Step::Done(found)),
+                BackupState::Failed | BackupState::Unavailable => bail!("system backup {name} failed: {note}"),
+                BackupState::Pending | BackupState::InProgress => Ok(Step::waiting(note)),
+            }
+        })
+        .await
+    };
+    while_transferring(transferred, wait).await
+}
+
+async fn restore(client: &Client, backup: &str, limit: Option<Duration>, format: Format, quiet: bool) -> Result<()> {
+    let stored = require(client, backup).await?.status.unwrap_or_default();
+    ensure!(
+        stored.state == BackupState::Completed,
+        "system backup {backup} cannot be restored, because its state is {}: {}",
+        stored.state.as_str(),
+        problem(&stored.conditions, CONDITION_READY)
+    );
+    let (restores, name) = (api::<SystemRestore>(client), generate_name("restore"));
+    let object = SystemRestore::new(&name, SystemRestoreSpec { system_backup: backup.to_owned() });
+    let mut restore = restores.create(&PostParams::default(), &object).await.map_err(api_error)?;
+    if let Some(limit) = limit {
+        let transferred = async || {
+            let statuses = all::<Volume>(client).await?.into_iter().filter_map(|volume| volume.status?.restore);
+            Ok(statuses.fold(0, |sum: i64, s| sum.saturating_add(s.downloaded_bytes).saturating_add(s.progress.into())))
+        };
+        let wait = async || {
+            follow(&restores, &name, &format!("{backup}: restoring"), (limit, quiet), |found| {
+                let found = found.with_context(|| format!("system restore {name} was deleted"))?;
+                let status = found.status.clone().unwrap_or_default();
+                if matches!(status.state, SystemRestoreState::Completed | SystemRestoreState::Failed) {
+                    return Ok(Step::Done(found));
+                }
+                Ok(Step::Running {
+                    percent: status.restored_volumes.saturating_mul(100) / status.volumes.max(1),
+                    count: status.restored_volumes.into(),
+                    note: problem(&status.conditions, system_restore::CONDITION_READY),
+                })
+            })
+            .await
+        };
+        restore = while_transferring(transferred, wait).await?;
+    }
+    let status = restore.status.clone().unwrap_or_default();
+    output::print(format, &["name", "system backup", "state", "restored volumes"], &[restore], |_| {
+        let volumes = format!("{}/{}", status.restored_volumes, status.volumes);
+        vec![name.clone(), backup.to_owned(), status.state.as_str().to_owned(), volumes]
+    })?;
+    for skipped in status.skipped.iter().filter(|_| format == Format::Table) {
+        println!("skipped: {}", output::printable(skipped));
+    }
+    let why = problem(&status.conditions, system_restore::CONDITION_READY);
+    ensure!(status.state != SystemRestoreState::Failed, "system backup {backup} was not restored completely: {why}");
+    Ok(())
+}
+
+const HEADER: [&str; 7] = ["name", "target", "state", "created", "volumes", "version", "message"];
+
+fn row(backup: &SystemBackup) -> Vec<String> {
+    let status = backup.status.clone().unwrap_or_default();
+    vec![
+        backup.name_any(),
+        backup.spec.backup_target.clone(),
+        status.state.as_str().to_owned(),
+        time(status.created_at.as_ref()),
+        status.volumes.to_string(),
+        status.version,
+        problem(&status.conditions, CONDITION_READY),
+    ]
+}

@@ -1,0 +1,332 @@
+//! `addax backup-target create|ls|show|set|sync|rm`: updates BackupTarget objects and waits for the next listing.
+//!
+//! *Failures.* A target whose listing fails is kept, so that `set` can correct it. No command here deletes stored data.
+
+use std::time::Duration;
+
+use addax_api::backup_target::{CONDITION_AVAILABLE, DEFAULT, LABEL_TARGET};
+use addax_api::{BackupTarget, BackupTargetSpec, BackupVolume, ObjectMeta, Resource, Volume, condition, name};
+use anyhow::{Context, Result, bail, ensure};
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::{Client, ResourceExt};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+use super::wait::WaitArgs;
+use super::{all, location, request_id, time};
+use crate::commands::{api, api_error, given, patch_spec, progress, reason_and_message, wait_until};
+use crate::output::{self, Format};
+
+#[derive(Debug, Subcommand)]
+pub enum TargetCommand {
+    /// Register a backup target and list the backups that it already holds.
+    #[command(
+        after_help = "Example: addax backup-target create default s3://backups@us-east-1/ --credentials-from-env\n         \
+        addax backup-target create old nfs://192.0.2.9:/exports/longhorn --read-only\n\nExits with 1 if the target cannot \
+        be listed. The target stays registered in that case."
+    )]
+    Create {
+        /// Name of the target. Other commands use the target named `default` unless they are given another one.
+        name: String,
+        /// URL of the target: s3://BUCKET@REGION/PATH, azblob://CONTAINER@core.windows.net/PATH, nfs://HOST:/EXPORT, or
+        /// vfs:///DIRECTORY for an existing directory that all agents share.
+        url: String,
+        #[command(flatten)]
+        options: TargetOptions,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// List backup targets.
+    #[command(visible_alias = "list", after_help = "Example: addax backup-target ls")]
+    Ls,
+    /// Show a target and the volumes that have backups in it.
+    #[command(after_help = "Example: addax backup-target show default")]
+    Show {
+        /// Name of the target.
+        name: String,
+    },
+    /// Change a target, and list it again.
+    #[command(after_help = "Example: addax backup-target set default --limit 100 --credentials-from-env")]
+    Set {
+        /// Name of the target.
+        name: String,
+        /// New URL of the target. Existing backups are not moved.
+        #[arg(long)]
+        url: Option<String>,
+        #[command(flatten)]
+        options: TargetOptions,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// List the backups in a target now, instead of at the next poll.
+    #[command(after_help = "Example: addax backup-target sync default\n\nExits with 1 if the target cannot be listed.")]
+    Sync {
+        /// Name of the target.
+        name: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
+    /// Unregister a target. The backups in it are kept.
+    #[command(visible_alias = "delete", after_help = "Example: addax backup-target rm old")]
+    Rm {
+        /// Name of the target.
+        name: String,
+        /// Unregister the target even if a standby volume or a restore needs it.
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// Options that can be set at creation and changed later. They serialize to a merge patch of the spec.
+#[derive(Debug, Args, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TargetOptions {
+    /// Existing Secret with the credentials, which has the same keys as in Longhorn.
+    #[arg(long = "secret", value_name = "NAME")]
+    credential_secret: Option<String>,
+    /// Store the credentials from the environment in the Secret NAME-credentials. S3 uses AWS_ACCESS_KEY_ID,
+    /// AWS_SECRET_ACCESS_KEY and optionally AWS_ENDPOINTS, AWS_CERT and VIRTUAL_HOSTED_STYLE. Azure uses
+    /// AZBLOB_ACCOUNT_NAME, AZBLOB_ACCOUNT_KEY and optionally AZBLOB_ENDPOINT and AZBLOB_CERT.
+    #[arg(long, conflicts_with = "credential_secret")]
+    #[serde(skip)]
+    credentials_from_env: bool,
+    /// Interval between listings of the target, such as 30s. With 0, it is listed only on request. Defaults to 5m.
+    #[arg(long = "poll-interval", value_name = "DURATION", value_parser = parse_interval)]
+    poll_interval_seconds: Option<i64>,
+    /// Only list and restore backups, and never create, repair or delete them.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    read_only: Option<bool>,
+    /// Compression method for volumes that have no backup in the target yet. Defaults to lz4.
+    #[arg(long, value_name = "METHOD", value_parser = PossibleValuesParser::new(["lz4", "gzip", "none"]))]
+    compression: Option<String>,
+    /// Bandwidth limit of each backup, restore and verification, in MiB/s. 0 means unlimited.
+    #[arg(long = "limit", value_name = "MIB_PER_S", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    mib_per_second: Option<u32>,
+}
+
+fn parse_interval(text: &str) -> Result<i64, String> {
+    let seconds = if text == "0" { 0 } else { output::parse_duration(text)? };
+    if seconds <= 7 * 86400 { Ok(seconds) } else { Err("must be at most 7d".to_owned()) }
+}
+
+pub async fn run(client: &Client, command: TargetCommand, format: Format, quiet: bool) -> Result<()> {
+    let targets = api::<BackupTarget>(client);
+    let (changed, wait) = match command {
+        TargetCommand::Create { name, url, options, wait } => {
+            name::validate_label("backup target name", &name, name::MAX_LABEL)?;
+            location::check(&url)?;
+            if let Some(found) = targets.get_opt(&name).await.map_err(api_error)? {
+                bail!(
+                    "backup target {name:?} already exists, with the URL {}; change it with `addax backup-target set`",
+                    found.spec.url
+                );
+            }
+            let mut spec = given(&BackupTargetSpec::new(&url))?;
+            spec.extend(options.apply(client, &name, &url).await?);
+            let target = BackupTarget::new(&name, serde_json::from_value(spec.into())?);
+            let created = targets.create(&PostParams::default(), &target).await.map_err(api_error)?;
+            options.set_secret_owner(client, &created).await?;
+            (created, wait)
+        }
+        TargetCommand::Set { name, url, options, wait } => {
+            let found = require(client, &name).await?;
+            url.as_deref().map(location::check).transpose()?;
+            let mut fields = options.apply(client, &name, url.as_ref().unwrap_or(&found.spec.url)).await?;
+            options.set_secret_owner(client, &found).await?;
+            fields.extend(url.map(|url| ("url".to_owned(), url.into())));
+            // New credentials in the same Secret do not change the spec, so the listing must be requested.
+            if !fields.is_empty() {
+                fields.extend(sync_request());
+            }
+            (patch_spec(client, &name, fields).await?, wait)
+        }
+        TargetCommand::Sync { name, wait } => {
+            require(client, &name).await?;
+            (patch_spec(client, &name, sync_request()).await?, wait)
+        }
+        TargetCommand::Ls => return print(client, &all(client).await?, format).await,
+        TargetCommand::Show { name } => return show(client, &name, format).await,
+        TargetCommand::Rm { name, force } => return remove(client, &name, force).await,
+    };
+    let Some(limit) = wait.limit() else { return print(client, &[changed], format).await };
+    let listed = wait_listed(client, &changed, limit, quiet).await?;
+    print(client, std::slice::from_ref(&listed), format).await?;
+    require_available(&listed)
+}
+
+impl TargetOptions {
+    /// Stores the credentials if that was requested, and returns the fields of the spec to set.
+    async fn apply(&self, client: &Client, target: &str, url: &str) -> Result<Map<String, Value>> {
+        let (secrets, mut fields) = (api::<Secret>(client), given(self)?);
+        if let Some(name) = self.credential_secret.as_ref().filter(|name| !name.is_empty()) {
+            let found = secrets.get_opt(name).await.map_err(api_error)?;
+            ensure!(found.is_some(), "--secret {name}: there is no such Secret in {}", addax_api::NAMESPACE);
+        }
+        if !self.credentials_from_env {
+            return Ok(fields);
+        }
+        let credentials = location::credentials(url, |key| std::env::var(key).ok())?;
+        ensure!(!credentials.is_empty(), "--credentials-from-env: only s3:// and azblob:// targets use credentials");
+        let name = secret_name(target);
+        let data = Some(credentials.into_iter().map(|(key, value)| (key, ByteString(value.into_bytes()))).collect());
+        let stored = match secrets.get_opt(&name).await.map_err(api_error)? {
+            Some(mut old) => {
+                ensure!(
+                    old.labels().contains_key(LABEL_TARGET),
+                    "Secret {name} already exists, and this command did not create it; to use it, pass --secret {name}"
+                );
+                old.metadata.owner_references = None;
+                secrets.replace(&name, &PostParams::default(), &Secret { data, ..old }).await
+            }
+            None => {
+                let labels = Some([(LABEL_TARGET.to_owned(), target.to_owned())].into());
+                let metadata = ObjectMeta { name: Some(name.clone()), labels, ..ObjectMeta::default() };
+                secrets.create(&PostParams::default(), &Secret { metadata, data, ..Secret::default() }).await
+            }
+        };
+        stored.map_err(api_error).with_context(|| format!("cannot write Secret {name}"))?;
+        fields.insert("credentialSecret".to_owned(), name.into());
+        Ok(fields)
+    }
+
+    /// Makes the target the owner of its generated Secret, so that the API server deletes both together.
+    async fn set_secret_owner(&self, client: &Client, target: &BackupTarget) -> Result<()> {
+        if self.credentials_from_env {
+            let patch = Patch::Merge(json!({ "metadata": { "ownerReferences": [target.owner_ref(&())] } }));
+            let name = secret_name(&target.name_any());
+            api::<Secret>(client).patch(&name, &PatchParams::default(), &patch).await.map_err(api_error)?;
+        }
+        Ok(())
+    }
+}
+
+fn secret_name(target: &str) -> String {
+    format!("{target}-credentials")
+}
+
+fn sync_request() -> Map<String, Value> {
+    Map::from_iter([("sync".to_owned(), request_id().into())])
+}
+
+/// Returns the named target, or an error that explains how to create it.
+pub async fn require(client: &Client, name: &str) -> Result<BackupTarget> {
+    ensure!(
+        !location::is_url(name),
+        "{name:?} is not the name of a backup target; register the URL with `addax backup-target create NAME URL`"
+    );
+    let found = api::<BackupTarget>(client).get_opt(name).await.map_err(api_error)?;
+    let other = if name == DEFAULT { ", or choose another one with --target" } else { "" };
+    found.with_context(|| {
+        format!("backup target {name:?} does not exist; create it with `addax backup-target create {name} URL`{other}")
+    })
+}
+
+/// Fails unless the named target exists and this cluster may change its contents.
+pub async fn require_writable(client: &Client, name: &str) -> Result<()> {
+    ensure!(
+        !require(client, name).await?.spec.read_only,
+        "backup target {name} is read-only; to allow changes, run `addax backup-target set {name} --read-only=false`"
+    );
+    Ok(())
+}
+
+/// Lists the target now. Fails if the listing fails or takes longer than `limit`.
+pub(super) async fn sync(client: &Client, name: &str, limit: Duration, quiet: bool) -> Result<()> {
+    let changed = patch_spec(client, name, sync_request()).await?;
+    require_available(&wait_listed(client, &changed, limit, quiet).await?)
+}
+
+/// Waits for the end of a listing that began with this version of the spec or a later one.
+async fn wait_listed(client: &Client, target: &BackupTarget, limit: Duration, quiet: bool) -> Result<BackupTarget> {
+    let (name, generation) = (target.name_any(), target.metadata.generation.unwrap_or(1));
+    let bar = progress(quiet, format!("{name}: listing {}", output::printable(&target.spec.url)));
+    let listed = wait_until(&api::<BackupTarget>(client), &name, limit, "listed", |found| {
+        found.filter(|found| found.status.as_ref().is_some_and(|s| s.observed_generation >= generation)).cloned()
+    })
+    .await;
+    bar.finish_and_clear();
+    listed
+}
+
+fn require_available(target: &BackupTarget) -> Result<()> {
+    let (name, conditions) = (target.name_any(), target.status.clone().unwrap_or_default().conditions);
+    ensure!(
+        condition::is_true(&conditions, CONDITION_AVAILABLE),
+        "backup target {name} is registered, but cannot be listed: {}. Correct the cause and run `addax backup-target \
+         sync {name}`, or change the target with `addax backup-target set {name}`",
+        output::printable(&reason_and_message(&conditions, CONDITION_AVAILABLE).1)
+    );
+    Ok(())
+}
+
+async fn remove(client: &Client, name: &str, force: bool) -> Result<()> {
+    require(client, name).await?;
+    let needs = |volume: &&Volume| {
+        let from = volume.spec.restore.as_ref().map(|request| &request.from).or(volume.spec.from_backup.as_ref());
+        volume.is_restoring() && from.is_some_and(|from| from.backup_target == name)
+    };
+    let users: Vec<String> = all::<Volume>(client).await?.iter().filter(needs).map(ResourceExt::name_any).collect();
+    ensure!(
+        users.is_empty() || force,
+        "backup target {name} is needed by these standby or restoring volumes: {}; activate or remove them, or pass \
+         --force",
+        users.join(", ")
+    );
+    let targets = api::<BackupTarget>(client);
+    targets.delete(name, &DeleteParams::default()).await.map_err(api_error)?;
+    wait_until(&targets, name, Duration::from_secs(60), "gone", |found| found.is_none().then_some(())).await
+}
+
+async fn print(client: &Client, targets: &[BackupTarget], format: Format) -> Result<()> {
+    let volumes = all::<BackupVolume>(client).await?;
+    output::print(format, &["name", "url", "state", "volumes", "backups", "last sync"], targets, |target| {
+        let (name, status) = (target.name_any(), target.status.clone().unwrap_or_default());
+        let state = match condition::get(&status.conditions, CONDITION_AVAILABLE) {
+            None => "pending",
+            Some(_) if !condition::is_true(&status.conditions, CONDITION_AVAILABLE) => "unavailable",
+            Some(_) if target.spec.read_only => "read-only",
+            Some(_) => "available",
+        };
+        let own = volumes.iter().filter(|volume| volume.spec.backup_target == name);
+        let backups: u64 = own.clone().filter_map(|volume| volume.status.as_ref()).map(|s| u64::from(s.backups)).sum();
+        let (volumes, url) = (own.count().to_string(), target.spec.url.clone());
+        vec![name, url, state.to_owned(), volumes, backups.to_string(), time(status.last_synced_at.as_ref())]
+    })
+}
+
+async fn show(client: &Client, name: &str, format: Format) -> Result<()> {
+    let target = require(client, name).await?;
+    print(client, std::slice::from_ref(&target), format).await?;
+    if format != Format::Table {
+        return Ok(());
+    }
+    let spec = &target.spec;
+    let unless_zero = |value: u32, unit: &str| if value == 0 { "none".to_owned() } else { format!("{value} {unit}") };
+    println!(
+        "\nsecret:        {}\npoll interval: {}\ncompression:   {}\nlimit:         {}",
+        if spec.credential_secret.is_empty() { "none" } else { &spec.credential_secret },
+        unless_zero(spec.poll_interval_seconds, "s"),
+        spec.compression.as_str(),
+        unless_zero(spec.mib_per_second, "MiB/s"),
+    );
+    super::print_conditions(&target.status.unwrap_or_default().conditions);
+    let mut volumes = all::<BackupVolume>(client).await?;
+    volumes.retain(|volume| volume.spec.backup_target == name);
+    volumes.sort_by(|a, b| a.spec.volume.cmp(&b.spec.volume));
+    println!();
+    output::print(format, &["volume", "size", "backups", "last backup", "taken", "message"], &volumes, |volume| {
+        let status = volume.status.clone().unwrap_or_default();
+        vec![
+            volume.spec.volume.clone(),
+            output::bytes(status.size),
+            status.backups.to_string(),
+            status.last_backup,
+            time(status.last_backup_at.as_ref()),
+            super::problem(&status.conditions, addax_api::backup_volume::CONDITION_AVAILABLE),
+        ]
+    })
+}
