@@ -4,6 +4,7 @@
 //! need.
 
 pub mod attacks;
+pub mod backups;
 pub mod chaos;
 pub mod cluster;
 pub mod disk_image;

@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 
 use anyhow::Result;
 use nix::sys::signal::{Signal, kill};
@@ -34,6 +34,16 @@ pub struct Steps {
 struct Trail {
     taken: Vec<Step>,
     trap: Option<(Step, Pid)>,
+    /// The name of the step to hold, the number of such steps to allow first, and the receiver of the held step.
+    hold: Option<(String, usize, mpsc::SyncSender<Held>)>,
+}
+
+/// A step that an agent does not take until this value is dropped, or for five seconds.
+#[derive(Debug)]
+pub struct Held {
+    /// The node of the agent.
+    pub node: String,
+    _connection: UnixStream,
 }
 
 impl Steps {
@@ -56,7 +66,14 @@ impl Steps {
 
     /// Resets the recording. If `trap` is set, its process is killed before its step.
     pub fn begin(&self, trap: Option<(Step, Pid)>) {
-        *self.lock() = Trail { taken: Vec::new(), trap };
+        *self.lock() = Trail { trap, ..Trail::default() };
+    }
+
+    /// Resets the recording, allows `skip` steps of that name on any nodes, and delivers the next one.
+    pub fn hold(&self, name: &str, skip: usize) -> mpsc::Receiver<Held> {
+        let (sender, receiver) = mpsc::sync_channel(1);
+        *self.lock() = Trail { hold: Some((name.to_owned(), skip, sender)), ..Trail::default() };
+        receiver
     }
 
     /// The steps that were reached since [`Self::begin`].
@@ -80,6 +97,10 @@ impl Steps {
         let step = Step { node, name: name.to_owned(), nth };
         if let Some((_, victim)) = trail.trap.take_if(|(at, _)| *at == step) {
             kill(victim, Signal::SIGKILL).ok()?;
+        }
+        let earlier = trail.taken.iter().filter(|step| step.name == name).count();
+        if let Some((.., test)) = trail.hold.take_if(|(held, skip, _)| held == name && *skip == earlier) {
+            test.try_send(Held { node: step.node.clone(), _connection: stream.try_clone().ok()? }).ok()?;
         }
         trail.taken.push(step);
         Some(())

@@ -3,6 +3,7 @@
 
 mod access;
 mod adoption;
+mod backup_data;
 mod bad_input;
 mod chains;
 mod cli;
@@ -25,4 +26,5 @@ mod removal;
 mod rollback;
 mod snapshots;
 mod space;
+mod system_backups;
 mod upgrade;

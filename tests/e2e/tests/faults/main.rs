@@ -1,6 +1,7 @@
 //! End-to-end tests that crash processes, cut the network and simulate power loss. They need root for network namespaces.
 #![allow(clippy::unwrap_used)]
 
+mod backups;
 mod chaos;
 mod crash_table;
 mod delta_blocks;

@@ -3,6 +3,7 @@
 
 mod guest;
 mod guest_access;
+mod guest_backup;
 mod guest_engine;
 mod guest_frontends;
 mod guest_move;

@@ -2,6 +2,7 @@
 //! the test itself starts the processes of two nodes, with the arguments and service accounts from the chart.
 
 mod permissions;
+mod system_restore;
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -358,7 +359,11 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     let values =
         "firstDiskSize=1GiB,settings.storage-minimal-available-percentage=0,settings.node-lease-duration-seconds=60";
     site.helm(&format!("install addax ./deploy --set {values},monitoring.tlsSecret=metrics"));
-    site.api.start_these_controllers("garbagecollector,namespace,disruption").unwrap();
+    site.api
+        .start_these_controllers(
+            "garbagecollector,namespace,disruption,persistentvolume-binder,pv-protection,pvc-protection",
+        )
+        .unwrap();
     let metrics = control_sim::pki::certificates().unwrap();
     for node in NODES {
         site.objects.create(&format!("kubenodes/{}", node.0), json!({}));
@@ -379,6 +384,7 @@ fn it_is_installed_serves_with_its_own_rights_and_leaves_nothing() {
     site.cli("snapshot create v --name s --no-wait");
     site.serves("a");
     site.cli(&format!("support-bundle --file {}", site.directory.path().join("bundle.tar.gz").display()));
+    system_restore::restores_a_bound_claim(&site);
     credentials_are_limited(&site);
     let keeper = recovery_without_the_cluster_controller(&mut site);
     site.start(NODES[0], "deployment", "cluster-controller");
