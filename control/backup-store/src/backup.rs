@@ -500,7 +500,7 @@ impl Backup<'_> {
                 store.put(&dir.backup(&request.name), to_json(&cfg)?).await?;
                 (cfg, Some((listed_all.then_some(blocks.files.len() as u64), blocks.new_files)))
             }
-            // Somebody emptied, unmounted or replaced the target, or deleted the backup before the lock was held.
+            // The target was emptied, unmounted or replaced, or the backup was deleted before the lock was held.
             _ => return Err(Error::Inconsistent(format!("{} vanished during the backup", dir.backup(&request.name)))),
         };
 

@@ -94,8 +94,6 @@ pub struct BackupInfo {
     pub incremental: bool,
     /// The Longhorn backing image that holds the data of the unlisted blocks. Without it, the image is incomplete.
     pub backing_image: Option<String>,
-    /// Whether the backup is labeled as a LUKS2 image.
-    pub encrypted: bool,
     /// The UID of the Addax volume that was backed up.
     pub volume_uid: Option<String>,
     /// The number of listed blocks that a verification or a restore found missing or corrupt.
@@ -130,7 +128,6 @@ impl BackupInfo {
             compression: cfg.compression(),
             incremental: cfg.is_incremental,
             backing_image: non_empty(&volume.backing_image_name).filter(|_| cfg.addax.is_none()),
-            encrypted: cfg.labels.get("volume-encrypted").is_some_and(|value| value == "enabled"),
             volume_uid: cfg.addax.as_ref().and_then(|extras| non_empty(&extras.volume_uid)),
             bad_blocks: cfg.blocks.iter().filter(|entry| bad.contains(&entry.checksum)).count() as u64,
         }
@@ -146,13 +143,6 @@ impl Store {
         let mut names: BTreeSet<_> = directories.iter().filter(is_volume).map(|key| file_name(key)).collect();
         names.remove(layout::BACKING_IMAGE_VOLUME);
         Ok(names.into_iter().map(str::to_owned).collect())
-    }
-
-    /// Returns the sorted names of Longhorn's system backups, which Addax cannot restore.
-    pub async fn list_longhorn_system_backups(&self) -> Result<Vec<String>> {
-        let directories = self.descend(layout::LONGHORN_SYSTEM_BACKUPS, 2).await?;
-        let names: BTreeSet<_> = directories.iter().map(|key| file_name(key).to_owned()).collect();
-        Ok(names.into_iter().collect())
     }
 
     /// Returns the directories that are `depth` levels below `root`.

@@ -49,7 +49,7 @@ pub enum Error {
         reason: String,
     },
     /// The file `volume.cfg` is damaged or missing.
-    #[error("the volume file {key} is invalid: {reason}; repair the file or restore it from a copy")]
+    #[error("the volume file {key} is invalid: {reason}; repair or replace the file")]
     BadVolumeCfg {
         /// The key of the file.
         key: String,

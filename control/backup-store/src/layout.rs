@@ -4,7 +4,6 @@ use crate::block::Checksum;
 use crate::{Error, Result};
 
 pub(crate) const VOLUMES: &str = "backupstore/volumes";
-pub(crate) const LONGHORN_SYSTEM_BACKUPS: &str = "backupstore/system-backups";
 pub(crate) const SYSTEM_BACKUPS: &str = "backupstore/addax-system-backups";
 /// The pseudo-volume that holds the locks of Longhorn's backing images.
 pub(crate) const BACKING_IMAGE_VOLUME: &str = "BACKINGIMAGE";

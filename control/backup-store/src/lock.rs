@@ -11,7 +11,7 @@
 //!
 //! Ages are measured by the server's clock, from the modification time of the task's own file. A listing without that
 //! file proves nothing, and an unreadable lock counts as an acquired deletion. A lock that was not refreshed in time
-//! is lost for good, and [`Lock::guard`] stops the work that depends on it.
+//! is lost permanently, and [`Lock::guard`] stops the work that depends on it.
 
 use std::time::Duration;
 

@@ -153,7 +153,7 @@ impl Target for MemoryTarget {
     }
 
     async fn put(&self, key: &str, data: Bytes) -> Result<(), TargetError> {
-        // The copy releases the caller's buffer, which can be much larger than its content.
+        // Copying releases the caller's buffer, which can be much larger than its content.
         let data = Bytes::copy_from_slice(&data);
         self.request(Method::Put, key, |objects, now, _| Some(objects.insert(key.to_owned(), (data, now)))).await?;
         Ok(())

@@ -52,8 +52,16 @@ const SYSTEM_BACKUPS_MAX: usize = 1;
 
 /// The runtime of all jobs. It is never shut down, because a thread may be stuck on an unreachable file system.
 static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name("backup").enable_all().build()
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(2).thread_name("backup").on_thread_start(lower_priority).enable_all().build()
 });
+
+/// Makes the calling thread yield to the data plane. It keeps about a tenth of a contended CPU, so jobs never starve.
+#[allow(unsafe_code)]
+fn lower_priority() {
+    // SAFETY: the call accesses no memory. On Linux, it changes only the calling thread, and a failure changes nothing.
+    unsafe { nix::libc::setpriority(nix::libc::PRIO_PROCESS, 0, 10) };
+}
 
 type Updates = mpsc::Sender<Result<pb::JobUpdate, Status>>;
 

@@ -8,6 +8,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -28,14 +29,16 @@ use super::{
 pub(super) const DEADLINE: Duration = Duration::from_secs(90);
 /// The maximum number of requests that await a reply.
 const IN_FLIGHT_MAX: usize = 32;
+/// The size of one read request. The engine serves hosts between requests, so large ones would delay them.
+const READ_BYTES: usize = 128 << 10;
 
 struct Request {
     command: u16,
     offset: u64,
     length: u32,
     data: Bytes,
-    /// The destination of a read, which the reply returns.
-    buffer: Vec<u8>,
+    /// The destination of a read, which the reply returns, and the part of it to fill.
+    buffer: (Vec<u8>, Range<usize>),
     reply: oneshot::Sender<io::Result<Vec<u8>>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -83,17 +86,22 @@ impl Client {
         self.size
     }
 
-    /// Fills and returns `buffer`, which holds at most [`REQUEST_BYTES_MAX`] bytes.
+    /// Fills and returns `buffer`.
     ///
     /// # Errors
     /// This and the following methods fail with the server's error, on a timeout, or if the connection is closed.
-    pub async fn read(&self, offset: u64, buffer: Vec<u8>) -> io::Result<Vec<u8>> {
-        self.request(command::READ, offset, buffer.len() as u64, Bytes::new(), buffer).await
+    pub async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> io::Result<Vec<u8>> {
+        for start in (0..buffer.len()).step_by(READ_BYTES) {
+            let part = start..buffer.len().min(start + READ_BYTES);
+            let (offset, length) = (offset + start as u64, part.len() as u64);
+            buffer = self.request(command::READ, offset, length, Bytes::new(), (buffer, part)).await?;
+        }
+        Ok(buffer)
     }
 
     /// Writes at most [`REQUEST_BYTES_MAX`] bytes.
     pub async fn write(&self, offset: u64, data: Bytes) -> io::Result<()> {
-        self.request(command::WRITE, offset, data.len() as u64, data, Vec::new()).await.map(drop)
+        self.request(command::WRITE, offset, data.len() as u64, data, Default::default()).await.map(drop)
     }
 
     /// Makes a range of any length read as zeroes. The server may deallocate it.
@@ -108,7 +116,7 @@ impl Client {
 
     /// Makes all completed writes durable.
     pub async fn flush(&self) -> io::Result<()> {
-        self.request(command::FLUSH, 0, 0, Bytes::new(), Vec::new()).await.map(drop)
+        self.request(command::FLUSH, 0, 0, Bytes::new(), Default::default()).await.map(drop)
     }
 
     async fn clear(&self, command: u16, offset: u64, length: u64) -> io::Result<()> {
@@ -118,7 +126,7 @@ impl Client {
                 offset + done,
                 (length - done).min(REQUEST_BYTES_MAX.into()),
                 Bytes::new(),
-                Vec::new(),
+                Default::default(),
             )
             .await?;
         }
@@ -131,7 +139,7 @@ impl Client {
         offset: u64,
         length: u64,
         data: Bytes,
-        buffer: Vec<u8>,
+        buffer: (Vec<u8>, Range<usize>),
     ) -> io::Result<Vec<u8>> {
         let too_long = || format!("NBD request of {length} bytes: at most {REQUEST_BYTES_MAX} bytes are allowed");
         let length = u32::try_from(length).ok().filter(|length| *length <= REQUEST_BYTES_MAX);
@@ -205,9 +213,9 @@ async fn receive(mut reader: impl AsyncRead + Unpin, pending: &Pending) -> io::R
         let request = pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&cookie);
         let request =
             request.filter(|_| magic == SIMPLE_REPLY_MAGIC).ok_or_else(|| violation("unexpected NBD reply"))?;
-        let Request { mut buffer, reply, .. } = request;
+        let Request { buffer: (mut buffer, part), reply, .. } = request;
         let outcome = match error {
-            0 => Ok(reader.read_exact(&mut buffer).await.map(|_| buffer)?),
+            0 => Ok(reader.read_exact(&mut buffer[part]).await.map(|_| buffer)?),
             // The protocol uses the error numbers of Linux.
             _ => Err(io::Error::from_raw_os_error(error.cast_signed())),
         };

@@ -59,9 +59,11 @@ async fn concurrent_reads_get_their_own_data() {
 async fn a_failed_request_leaves_the_connection_usable() {
     let client = connect().await;
     assert_eq!(client.read(BAD, vec![0; 1]).await.unwrap_err().raw_os_error(), Some(5));
-    for (offset, length) in [(SIZE - 1, 2), (u64::MAX, 1), (0, 0), (0, REQUEST_BYTES_MAX as usize + 1)] {
+    for (offset, length) in [(SIZE - 1, 2), (u64::MAX, 1)] {
         assert_eq!(client.read(offset, vec![0; length]).await.unwrap_err().kind(), ErrorKind::InvalidInput);
     }
+    let too_long = vec![0; REQUEST_BYTES_MAX as usize + 1];
+    assert_eq!(client.write(0, too_long.into()).await.unwrap_err().kind(), ErrorKind::InvalidInput);
     assert_eq!(client.write(0, pattern(0, 5000)).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(client.write_zeroes(0, 512).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(client.read(SIZE - 1, vec![0; 1]).await.unwrap(), pattern(SIZE - 1, 1));

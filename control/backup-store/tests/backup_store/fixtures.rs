@@ -121,10 +121,8 @@ async fn the_catalog_matches_the_manifest() {
     for entry in stores() {
         let (_directory, store) = unpack(&entry);
         assert_eq!(store.list_volumes().await.expect("list"), names(items(&entry["volumes"]).iter().collect()));
-        assert_eq!(
-            store.list_longhorn_system_backups().await.expect("list"),
-            items(&entry["system_backups"]).iter().map(text).collect::<Vec<_>>()
-        );
+        // The system backups of Longhorn must not be mistaken for those of Addax.
+        assert!(store.list_system_backups().await.expect("list").is_empty());
         for expected in items(&entry["volumes"]) {
             let volume = store.volume(text(&expected["name"])).await.expect("volume");
             assert_eq!(volume.size, expected["size"]);
