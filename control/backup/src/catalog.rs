@@ -384,7 +384,7 @@ impl Catalog<'_> {
             let (observed, read_only) = (plan.observed, self.target.spec.read_only);
             let volume = observed.volumes.get(self.volume).filter(|_| !read_only);
             let replicas = volume.map(|volume| observed.usable_replicas(volume)).unwrap_or_default();
-            // After each replica has failed, one attempt does without repairs.
+            // After each replica has failed, one attempt runs without repairs.
             let replica = replicas.get(job.map_or(0, |job| job.failures as usize) % (replicas.len() + 1));
             let task = Task::Verify(VerifyTask {
                 volume: self.volume.to_owned(),

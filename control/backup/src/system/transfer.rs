@@ -218,8 +218,12 @@ impl Creator<'_> {
         for claim in &document.persistent_volume_claims {
             if bound_to(claim).is_some_and(|volume| persistent.contains(volume)) {
                 let metadata = ObjectMeta { name: claim.namespace(), ..ObjectMeta::default() };
+                let namespace = claim.namespace().unwrap_or_default();
                 if self.create("", &Namespace { metadata, ..Namespace::default() }, "/kind").await? {
-                    self.create(&claim.namespace().unwrap_or_default(), claim, "/spec/volumeName").await?;
+                    // A workload whose claim is bound to another volume would run without the restored data.
+                    let notes = self.notes.len();
+                    self.create(&namespace, claim, "/spec/volumeName").await?;
+                    self.failures.extend(self.notes.drain(notes..));
                 }
             }
         }

@@ -15,7 +15,7 @@ use kube::{Client, ResourceExt};
 
 use super::wait::{Step, WaitArgs, follow};
 use super::{all, confirm_deletion, delete_stored, generate_name, problem, target, time};
-use crate::commands::{api, api_error};
+use crate::commands::{api, api_error, reason_and_message};
 use crate::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -23,7 +23,10 @@ pub enum SystemBackupCommand {
     /// Back up all volumes, and then the settings, recurring jobs, PersistentVolumes and PersistentVolumeClaims.
     ///
     /// Secrets are not included.
-    #[command(after_help = "Example: addax system-backup create before-upgrade")]
+    #[command(
+        after_help = "Example: addax system-backup create before-upgrade\n\nExits with 1 if a volume could not be \
+        backed up."
+    )]
     Create {
         /// Name of the system backup: 2 to 63 lower-case letters, digits and '-'. Defaults to a generated name.
         name: Option<String>,
@@ -80,7 +83,10 @@ pub async fn run(client: &Client, command: SystemBackupCommand, format: Format, 
             if let Some(limit) = wait.limit() {
                 made = wait_created(client, &name, limit, quiet).await?;
             }
-            output::print(format, &HEADER, &[made], row)
+            output::print(format, &HEADER, std::slice::from_ref(&made), row)?;
+            let (reason, gaps) = reason_and_message(&made.status.unwrap_or_default().conditions, CONDITION_READY);
+            ensure!(reason != "VolumesNotBackedUp", "system backup {name} is incomplete: {}", output::printable(&gaps));
+            Ok(())
         }
         SystemBackupCommand::Ls => {
             let mut backups = all::<SystemBackup>(client).await?;

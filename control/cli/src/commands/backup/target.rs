@@ -70,7 +70,7 @@ pub enum TargetCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Unregister a target. The backups in it are kept.
+    /// Unregister a target. The backups in it are kept, and a Secret from --credentials-from-env is deleted.
     #[command(visible_alias = "delete", after_help = "Example: addax backup-target rm old")]
     Rm {
         /// Name of the target.
