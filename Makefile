@@ -104,7 +104,7 @@ coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN:
 soak: setup programs ## Inject random faults into a cluster under verified I/O (SOAK_MINUTES=30, SOAK_VOLUMES=10, SOAK_SEED)
 	$(TARGET)/debug/soak
 
-bench: ## Benchmark the data plane into target/bench (BENCH=--help); SUITE=pauses, rebuilds, node_loss, attach_times, qos or attack
+bench: ## Benchmark the data plane into target/bench (BENCH=--help); SUITE=pauses, rebuilds, node_loss, attach_times, qos, backups or attack
 ifdef SUITE
 	$(MAKE) programs build
 	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/$(SUITE)

@@ -4,6 +4,7 @@
 mod access;
 mod adoption;
 mod backup_data;
+mod backups;
 mod bad_input;
 mod chains;
 mod cli;
