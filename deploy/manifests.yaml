@@ -39,6 +39,9 @@ metadata:
   labels: { app.kubernetes.io/part-of: addax }
 spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: addax-cluster-controller } }
+  policyTypes: [Ingress, Egress]
+  # The backup controller runs its jobs on the agents.
+  egress: [{ ports: [{ port: 7450 }] }]
   # No selector can match the API server or the pods on the host network.
   ingress: [{ ports: [{ port: credentials }, { port: webhook }] }]
 ---
@@ -127,6 +130,10 @@ metadata: { name: addax-cluster-controller }
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  # A system backup reads these kinds, and a system restore creates them. Neither can change an existing object.
+  - { apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, create] }
+  - { apiGroups: [""], resources: [namespaces, persistentvolumeclaims], verbs: [get, create] }
+  - { apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get, list, create] }
   # It sets the caBundle of these three objects.
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
@@ -197,8 +204,10 @@ rules:
   # The agent updates membership records by compare-and-swap, and checks where a replica belongs.
   - { apiGroups: [addax.io], resources: [replicas, volumes], verbs: [get] }
   - { apiGroups: [addax.io], resources: [volumes/status], verbs: [patch, update] }
-  # It formats a path or runs a binary only if the API declares it.
-  - { apiGroups: [addax.io], resources: [engineimages, nodes], verbs: [get] }
+  # It formats a path, runs a binary or opens a backup store only if the API declares it.
+  - { apiGroups: [addax.io], resources: [backuptargets, engineimages, nodes], verbs: [get] }
+  # An incremental backup needs a base snapshot that the replica is known to hold.
+  - { apiGroups: [addax.io], resources: [snapshots], verbs: [list] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [addax-ca], verbs: [get, list, watch] }
 ---
 # Source: addax/templates/cluster-controller.yaml
@@ -219,6 +228,12 @@ rules:
   - { apiGroups: [""], resources: [pods], verbs: [list, watch, create, delete] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, watch] }
   - { apiGroups: [policy], resources: [poddisruptionbudgets/finalizers], verbs: [update] }
+  # The backup controller.
+  - { apiGroups: [addax.io], resources: ["backups","backuptargets","backupvolumes","systembackups","systemrestores","snapshots"], verbs: [list, watch, create, patch, delete] }
+  - { apiGroups: [addax.io], resources: [backups/status, backuptargets/status, backupvolumes/status, systembackups/status, systemrestores/status, volumes/status], verbs: [patch] }
+  - { apiGroups: [addax.io], resources: [recurringjobs, settings, volumeattachments, volumes], verbs: [list, watch, create, patch] }
+  - { apiGroups: [addax.io], resources: [engines, instancemanagers, nodes, replicas], verbs: [list, watch] }
+  - { apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch] }
 ---
 # Source: addax/templates/csi-controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -231,7 +246,8 @@ rules:
   - { apiGroups: [addax.io], resources: [snapshots, volumes], verbs: [get, list, create, patch, delete] }
   - { apiGroups: [addax.io], resources: [volumeattachments], verbs: [get, list, patch] }
   - { apiGroups: [addax.io], resources: [nodes], verbs: [get, list] }
-  - { apiGroups: [addax.io], resources: [engines], verbs: [get] }
+  - { apiGroups: [addax.io], resources: [backups], verbs: [get, list, watch, create, patch, delete] }
+  - { apiGroups: [addax.io], resources: [backuptargets, engines], verbs: [get] }
   - { apiGroups: [addax.io], resources: [replicas, settings], verbs: [list] }
   # The registrations of the node plugins.
   - { apiGroups: [""], resources: [configmaps], verbs: [get] }
@@ -597,7 +613,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
             seccompProfile: { type: RuntimeDefault }
-          resources: {"requests":{"cpu":"10m","memory":"32Mi"}}
+          resources: {"requests":{"cpu":"20m","memory":"128Mi"}}
           readinessProbe: { tcpSocket: { port: webhook } }
 ---
 # Source: addax/templates/csi-controller.yaml
@@ -826,7 +842,7 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [configmaps, nodes, pods] }
-      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes] }
+      - { apiGroups: [addax.io], apiVersions: ["*"], operations: [CREATE, UPDATE], resources: [engineimages, nodes, recurringjobs] }
       - { apiGroups: [coordination.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [leases] }
       - { apiGroups: [policy], apiVersions: ["*"], operations: ["*"], resources: [poddisruptionbudgets] }
       - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: ["*"], resources: [volumeattachments] }
@@ -863,6 +879,9 @@ spec:
     # Every agent would run the binary as root.
     - message: a node may not change the spec of an EngineImage
       expression: variables.resource != 'addax.io/engineimages' || oldObject != null && object.spec == oldObject.spec
+    # A shorter retention would make the backup controller delete backups.
+    - message: a node may not change the spec of a RecurringJob
+      expression: variables.resource != 'addax.io/recurringjobs' || oldObject != null && object.spec == oldObject.spec
     # RBAC allows the remaining three only if the node-down settings are enabled.
     - message: a node may delete only pods that have a persistent volume and that a StatefulSet or ReplicaSet recreates
       expression: >-
@@ -888,6 +907,8 @@ spec:
   matchConstraints:
     resourceRules:
       - { apiGroups: [""], apiVersions: ["*"], operations: ["*"], resources: [pods, secrets] }
+      - { apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [namespaces, persistentvolumeclaims, persistentvolumes] }
+      - { apiGroups: [storage.k8s.io], apiVersions: ["*"], operations: [CREATE], resources: [storageclasses] }
       - apiGroups: [admissionregistration.k8s.io, apiextensions.k8s.io]
         apiVersions: ["*"]
         operations: [UPDATE]
@@ -914,6 +935,35 @@ spec:
           container.securityContext.runAsNonRoot && !container.securityContext.allowPrivilegeEscalation &&
           ['command', 'args', 'env', 'envFrom', 'ports', 'lifecycle', 'livenessProbe', 'readinessProbe', 'startupProbe'].all(field,
             !(field in container))))
+    # A hostPath volume would give a pod the file system of its node.
+    - message: this account may write only the PersistentVolumes of csi.addax.io
+      expression: >-
+        variables.resource != '/persistentvolumes' ||
+        [object, oldObject].all(version, version == null || version.spec.?csi.?driver.orValue('') == 'csi.addax.io')
+    # A kubelet may read every Secret that a PersistentVolume of one of its pods refers to.
+    - message: >-
+        a PersistentVolume may refer only to Secrets in the namespace of its claim; add other namespaces to the chart's
+        csi.secretNamespaces
+      expression: >-
+        variables.resource != '/persistentvolumes' || object == null || !has(object.spec.csi) ||
+        object.spec.csi.all(field, !field.endsWith('SecretRef') ||
+          object.spec.csi[field]['namespace'] in [] ||
+          object.spec.csi[field]['namespace'] == object.spec.?claimRef[?'namespace'].orValue('') ||
+          oldObject != null && object.spec.csi[?field] == oldObject.spec.csi[?field] && object.spec.?claimRef == oldObject.spec.?claimRef)
+    # Otherwise, the claim could be provisioned from the data of another claim.
+    - message: the cluster controller may create only claims that name their PersistentVolume and have no data source
+      expression: >-
+        variables.resource != '/persistentvolumeclaims' ||
+        object.spec.?volumeName.orValue('') != '' && !has(object.spec.dataSource) && !has(object.spec.dataSourceRef)
+    # Labels select the Pod Security level and the network policies of a namespace.
+    - message: the cluster controller may create only namespaces without labels and annotations
+      expression: >-
+        variables.resource != '/namespaces' || !has(object.metadata.annotations) &&
+        object.metadata.?labels.orValue({}).all(label, label == 'kubernetes.io/metadata.name')
+    - message: the cluster controller may create only StorageClasses of csi.addax.io that are not the default
+      expression: >-
+        variables.resource != 'storage.k8s.io/storageclasses' || object.provisioner == 'csi.addax.io' &&
+        object.metadata.?annotations.orValue({}).all(name, !name.endsWith('/is-default-class'))
     # A redirected webhook would see and change objects of the whole cluster.
     - message: the cluster controller may change only the caBundle of a webhook configuration
       expression: >-
@@ -959,8 +1009,10 @@ spec:
     - { name: specs, expression: "[object, oldObject].filter(version, version != null).map(version, version.spec)" }
   validations:
     # A hostPath volume would give a pod the file system of its node.
-    - message: the CSI controller may write only the PersistentVolumes of csi.addax.io
-      expression: variables.resource != '/persistentvolumes' || variables.specs.all(spec, spec.?csi.?driver.orValue('') == 'csi.addax.io')
+    - message: this account may write only the PersistentVolumes of csi.addax.io
+      expression: >-
+        variables.resource != '/persistentvolumes' ||
+        [object, oldObject].all(version, version == null || version.spec.?csi.?driver.orValue('') == 'csi.addax.io')
     # A kubelet may read every Secret that a PersistentVolume of one of its pods refers to.
     - message: >-
         a PersistentVolume may refer only to Secrets in the namespace of its claim; add other namespaces to the chart's
