@@ -387,6 +387,40 @@ fn limits(range: &impl RangeBounds<usize>, len: usize) -> Option<(usize, usize)>
     Some((start, end))
 }
 
+/// Tracks the handles to memory that belongs to another allocator, such as the buffers of SPDK's target.
+pub struct Loan(Arc<HeapBlock>);
+
+impl Default for Loan {
+    fn default() -> Self {
+        // The block is empty. Only its reference count is used.
+        Self(Arc::new(HeapBlock { ptr: NonNull::dangling(), layout: Layout::new::<()>() }))
+    }
+}
+
+impl Loan {
+    /// Returns a handle to `len` bytes at `start`.
+    ///
+    /// # Safety
+    /// The bytes are initialized. Until [`Self::is_returned`] is true, they stay allocated and are accessed only through
+    /// handles of this loan.
+    #[must_use]
+    #[inline]
+    pub unsafe fn lend(&self, start: NonNull<u8>, len: usize) -> BufSlice {
+        // SAFETY: the caller keeps the bytes valid for as long as a handle exists.
+        Buf { memory: unsafe { Memory::new(start, len) }, home: Home::Part(Arc::clone(&self.0)) }.into_slice()
+    }
+
+    /// Whether all handles have been dropped. The loan can then be used again.
+    #[must_use]
+    #[inline]
+    pub fn is_returned(&self) -> bool {
+        let returned = Arc::strong_count(&self.0) == 1;
+        // Pairs with the release of the dropped handles, so their accesses are over.
+        fence(Ordering::Acquire);
+        returned
+    }
+}
+
 /// Memory of an unpooled buffer.
 pub(crate) struct HeapBlock {
     ptr: NonNull<u8>,
@@ -421,7 +455,9 @@ impl HeapBlock {
 
 impl Drop for HeapBlock {
     fn drop(&mut self) {
-        // SAFETY: `new` allocated this with the same layout, and the last handle is gone.
-        unsafe { alloc::dealloc(self.ptr.as_ptr(), self.layout) }
+        if self.layout.size() > 0 {
+            // SAFETY: `new` allocated this with the same layout, and the last handle is gone.
+            unsafe { alloc::dealloc(self.ptr.as_ptr(), self.layout) }
+        }
     }
 }

@@ -30,7 +30,7 @@ pub mod status;
 mod sys;
 pub mod sysfs;
 
-pub use buf::{Buf, BufSlice};
+pub use buf::{Buf, BufSlice, Loan};
 pub use intake::Intake;
 pub use ledger::LedgerError;
 pub use map::{Hugepages, MapError, MapPolicy, Region, RegionKind};

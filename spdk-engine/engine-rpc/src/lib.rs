@@ -19,9 +19,10 @@ mod tests;
 pub use config::{Checkpoint, MirrorConfig, RequestConfig, SnapshotTree};
 pub use event::{Event, EventBatch};
 pub use response::{
-    Committed, CorruptedRange, Departure, EngineInfo, InSyncReplicas, LegStatus, MetadataBlocks, MirrorIntegrity,
-    MirrorStatus, PendingUpdate, RebuildLimit, RebuildTotals, Rollback, ScrubResults,
+    Committed, CorruptedRange, DataPlane, Departure, EngineInfo, InSyncReplicas, LegStatus, MetadataBlocks,
+    MirrorIntegrity, MirrorStatus, PendingUpdate, RebuildLimit, RebuildTotals, Rollback, ScrubResults, spdk_socket,
 };
 pub use states::{
-    CorruptionOutcome, DropReason, FailureCause, LegState, MirrorState, ScrubState, StateReason, UpdateReason,
+    Capability, CorruptionOutcome, DropReason, FailureCause, LegState, MirrorState, ScrubState, StateReason,
+    UpdateReason,
 };

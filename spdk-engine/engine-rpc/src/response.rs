@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Checkpoint, CorruptionOutcome, FailureCause, LegState, MirrorConfig, MirrorState, UpdateReason};
+use crate::{
+    Capability, Checkpoint, CorruptionOutcome, FailureCause, LegState, MirrorConfig, MirrorState, UpdateReason,
+};
 
 /// The result of `addax_get_info`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,9 +19,35 @@ pub struct EngineInfo {
     /// The process ID.
     #[serde(default)]
     pub pid: u32,
-    /// Supported features, such as `mirror`.
+    /// The kind of data plane and its capabilities.
     #[serde(default)]
-    pub features: Vec<String>,
+    pub data_plane: DataPlane,
+}
+
+/// A kind of data plane. The default describes `addax-engine`, whose earlier versions did not report it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataPlane {
+    /// The name of the binary.
+    pub name: String,
+    /// The features that the process supports.
+    pub capabilities: Vec<Capability>,
+    /// Whether the process contains SPDK, which then serves the hosts and has its own [RPC socket](spdk_socket).
+    pub embeds_spdk: bool,
+}
+
+impl Default for DataPlane {
+    fn default() -> Self {
+        use Capability::*;
+        let capabilities =
+            vec![Mirror, Lvstore, Qos, LocalFrontends, CachedKeys, Tls, HostTls, Reservations, EngineImages];
+        Self { name: "addax-engine".to_owned(), capabilities, embeds_spdk: false }
+    }
+}
+
+/// Returns the path of SPDK's RPC socket in the `addax-spdk` process whose own socket is `socket`.
+#[must_use]
+pub fn spdk_socket(socket: &std::path::Path) -> std::path::PathBuf {
+    socket.with_added_extension("spdk")
 }
 
 /// One element of the result of `addax_mirror_get`.

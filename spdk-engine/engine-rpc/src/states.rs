@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 /// Defines an enum of strings. Any string that is not listed is read as `Unknown`.
 macro_rules! wire_enum {
-    ($(#[$doc:meta])* $name:ident { $($variant:ident = $text:literal,)* }) => {
+    ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
         pub enum $name {
-            $(#[serde(rename = $text)] $variant,)*
+            $($(#[$about])* #[serde(rename = $text)] $variant,)*
             /// A value that is absent, or that this version does not know. The engine never sends it.
             #[default]
             #[serde(other, rename = "unknown")]
@@ -221,5 +221,33 @@ impl From<&mirror_core::Event> for StateReason {
             Core::MetaFull { .. } => Self::MetaFull,
             Core::RemoveRefused { .. } => Self::RemoveRejected,
         }
+    }
+}
+
+wire_enum! {
+    /// A feature that only some data planes have. Upstream SPDK has none of them.
+    Capability {
+        /// Addax's mirror and initiator, which follow the consistency rules.
+        Mirror = "mirror",
+        /// Addax's lvstore on io_uring, which passes flushes on and reports a full disk.
+        Lvstore = "lvstore",
+        /// Separate limits for read and write IOPS, and bursts.
+        Qos = "qos",
+        /// The NBD, ublk and vhost-user frontends. Backups and restores use NBD.
+        LocalFrontends = "localFrontends",
+        /// Key files are read once, so they can be deleted after the call that names them.
+        CachedKeys = "cachedKeys",
+        /// The target on this RPC socket can require TLS from individual initiators.
+        Tls = "tls",
+        /// The target that serves hosts can require TLS from individual hosts.
+        HostTls = "hostTls",
+        /// Reservations are kept when the engine moves.
+        Reservations = "reservations",
+        /// An engine image can replace the binary.
+        EngineImages = "engineImages",
+        /// NVMe drives can be used through a userspace PCIe driver.
+        Pci = "pci",
+        /// Hosts can connect over NVMe/RDMA.
+        Rdma = "rdma",
     }
 }

@@ -11,7 +11,7 @@
 //! | [`listener`] | Limits and deadlines for pending connections; private sockets |
 //! | [`keyring`] | Named key files |
 //! | [`rpc`], [`events`] | JSON-RPC socket, methods, events for agents |
-//! | [`app`], [`start`] | Shared state; process startup and shutdown |
+//! | [`app`], [`process`], [`start`] | Shared state; process startup and shutdown |
 //!
 //! Control state (registry, targets, admin queues, RPC) lives on core 0, the control core. I/O queues live on data
 //! cores.
@@ -25,8 +25,10 @@ pub mod events;
 pub mod frontend;
 pub mod keyring;
 pub mod listener;
+mod log_escape;
 pub mod nvme;
 pub mod nvmf;
+pub mod process;
 pub mod reactor;
 pub mod rpc;
 pub mod start;

@@ -1,10 +1,15 @@
-//! Process startup and shutdown: cores, buffer pools, the application and signals.
+//! Starts and stops the reactors. The calling thread becomes the control core, and a [`Platform`] provides the data
+//! cores.
 
+use std::cell::RefCell;
+use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::thread;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::thread::{self, JoinHandle};
 
 use addax_hugepages::BufPool;
+use futures::future::LocalBoxFuture;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::app::{App, Options};
@@ -12,16 +17,62 @@ use crate::reactor::idle::Policy;
 use crate::reactor::net::KernelNet;
 use crate::reactor::uring::UringDriver;
 use crate::reactor::{CONTROL, Core, CoreId, Peer, Reactor};
+use crate::rpc::Methods;
 
-/// Startup configuration.
-#[derive(Debug, Clone)]
-pub struct StartConfig {
-    /// CPUs to run on. Each one gets a data core that is pinned to it.
-    pub cpus: Vec<u32>,
-    pub pool: BufPool,
-    pub options: Options,
-    /// Whether threads are pinned.
-    pub pin: bool,
+/// The environment that runs the data cores: plain [`Threads`], or SPDK's reactors.
+pub trait Platform {
+    /// Returns the name of the binary.
+    fn name(&self) -> &'static str;
+    /// Starts data core 1, 2 and so on, one on each CPU of `options`, and returns them in that order.
+    ///
+    /// # Errors
+    /// Fails if a core cannot be started.
+    fn start(&self, pool: &BufPool, options: &Options) -> io::Result<Vec<Peer>>;
+    /// Adds the platform's RPC methods.
+    fn register(&self, _app: &App, _methods: &mut Methods) {}
+    /// Stops the I/O of the platform's frontends for a graceful shutdown.
+    fn pause_frontends(&self, _app: &App) -> LocalBoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
+    /// Stops the data cores and waits for them. The control core has already stopped.
+    fn stop(&self, cores: &[Peer]);
+}
+
+/// Runs each data core on a pinned thread of its own.
+#[derive(Debug, Default)]
+pub struct Threads(RefCell<Vec<JoinHandle<()>>>);
+
+impl Platform for Threads {
+    fn name(&self) -> &'static str {
+        "addax-engine"
+    }
+
+    fn start(&self, pool: &BufPool, options: &Options) -> io::Result<Vec<Peer>> {
+        let policy = if options.interrupt_mode { Policy::SLEEP } else { Policy::POLL };
+        let start = |(id, cpu): (u32, &u32)| {
+            let ((sender, created), pool, cpu) = (mpsc::channel(), pool.clone(), *cpu);
+            self.0.borrow_mut().push(thread::Builder::new().name(format!("reactor_{cpu}")).spawn(move || {
+                pin_to(cpu);
+                match UringDriver::new() {
+                    Ok(driver) => {
+                        let (mut reactor, peer) = data_core(CoreId(id), cpu, driver, pool, policy);
+                        let _ = sender.send(Ok(peer));
+                        reactor.run();
+                    }
+                    Err(error) => drop(sender.send(Err(error))),
+                }
+            })?);
+            created.recv().map_err(|_| io::Error::other("a reactor thread exited during startup"))?
+        };
+        (1..).zip(&options.cpus).map(start).collect()
+    }
+
+    fn stop(&self, cores: &[Peer]) {
+        cores.iter().for_each(|peer| peer.mail.post(Core::stop));
+        for thread in self.0.take() {
+            let _ = thread.join();
+        }
+    }
 }
 
 /// Runs the engine until [`Core::stop`] is called on the control core. The calling thread becomes the control core.
@@ -29,70 +80,42 @@ pub struct StartConfig {
 /// `init` is called on the control core once all cores are running.
 ///
 /// # Errors
-/// Fails if a core's io_uring cannot be created.
-pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> std::io::Result<()> {
+/// Fails if a core cannot be started.
+pub fn run(
+    platform: &dyn Platform,
+    pool: BufPool,
+    options: Options,
+    init: impl FnOnce(App) + 'static,
+) -> io::Result<()> {
     // The usual soft limit of 1024 is too low for many volumes, and would shrink the pools of pending connections.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
     let driver = Box::new(UringDriver::new()?);
-    let (mut control, control_peer) = Reactor::new(CONTROL, driver, config.pool.clone(), Policy::SLEEP);
-    let mut peers = vec![control_peer];
-    let mut threads = Vec::new();
-    let policy = if config.options.interrupt_mode { Policy::SLEEP } else { Policy::POLL };
-    let (send_peers, receive): (Vec<_>, Vec<_>) =
-        config.cpus.iter().map(|_| std::sync::mpsc::channel::<Arc<Vec<Peer>>>()).unzip();
-    for (index, (cpu, receive)) in config.cpus.iter().copied().zip(receive).enumerate() {
-        let id = CoreId(index as u32 + 1);
-        let (answer, made) = std::sync::mpsc::channel();
-        let (pool, pin) = (config.pool.clone(), config.pin);
-        let name = format!("reactor_{cpu}");
-        threads.push(thread::Builder::new().name(name).spawn(move || {
-            if pin {
-                pin_to(cpu);
-            }
-            let made = data_driver(&pool).map(|driver| Reactor::new(id, Box::new(driver), pool, policy));
-            let (mut reactor, mut peer) = match made {
-                Ok(made) => made,
-                Err(error) => {
-                    let _ = answer.send(Err(error));
-                    return;
-                }
-            };
-            peer.cpu = pin.then_some(cpu);
-            peer.stats.tid.store(thread_id(), std::sync::atomic::Ordering::Relaxed);
-            let _ = answer.send(Ok(peer));
-            let Ok(peers) = receive.recv() else { return };
-            reactor.set_peers(peers);
-            reactor.run();
-        })?);
-        let peer = made.recv().map_err(|_| std::io::Error::other("a reactor thread exited during startup"))??;
-        peers.push(peer);
-    }
-    peers[0].stats.tid.store(thread_id(), std::sync::atomic::Ordering::Relaxed);
-    let peers = Arc::new(peers);
-    for sender in send_peers {
-        let _ = sender.send(Arc::clone(&peers));
+    let (mut control, control_peer) = Reactor::new(CONTROL, driver, pool.clone(), Policy::SLEEP);
+    control_peer.stats.tid.store(thread_id(), Ordering::Relaxed);
+    let peers = Arc::new([vec![control_peer], platform.start(&pool, &options)?].concat());
+    for peer in &peers[1..] {
+        // This is the first message of each data core, so none has needed its peers yet.
+        let peers = Arc::clone(&peers);
+        peer.mail.post(move |core| core.set_peers(peers));
     }
     control.set_peers(Arc::clone(&peers));
-    let app = App::new(control.core().clone(), Rc::new(KernelNet), config.options);
+    let app = App::new(control.core().clone(), Rc::new(KernelNet), options);
     control.core().defer(move |_| init(app));
     control.run();
-    for peer in peers.iter().skip(1) {
-        peer.mail.post(Core::stop);
-    }
-    for thread in threads {
-        let _ = thread.join();
-    }
+    platform.stop(&peers[1..]);
     Ok(())
 }
 
-/// Creates the driver of a data core and registers the buffer pool with it for disk I/O.
-fn data_driver(pool: &BufPool) -> std::io::Result<UringDriver> {
-    let mut driver = UringDriver::new()?;
-    driver.register(pool);
-    Ok(driver)
+/// Creates a data core on the calling thread, which runs on `cpu`, and registers the pool for disk I/O.
+#[must_use]
+pub fn data_core(id: CoreId, cpu: u32, mut driver: UringDriver, pool: BufPool, policy: Policy) -> (Reactor, Peer) {
+    driver.register(&pool);
+    let (reactor, peer) = Reactor::new(id, Box::new(driver), pool, policy);
+    peer.stats.tid.store(thread_id(), Ordering::Relaxed);
+    (reactor, Peer { cpu: Some(cpu), ..peer })
 }
 
 fn thread_id() -> u64 {

@@ -24,6 +24,7 @@ pub mod disk;
 pub mod driver;
 mod exec;
 pub mod fair;
+mod hosted;
 mod hot;
 pub mod idle;
 pub mod message;
@@ -225,6 +226,10 @@ impl Core {
     #[must_use]
     pub fn peers(&self) -> Arc<Vec<Peer>> {
         Arc::clone(&self.0.peers.borrow())
+    }
+
+    pub(crate) fn set_peers(&self, peers: Arc<Vec<Peer>>) {
+        *self.0.peers.borrow_mut() = peers;
     }
 
     /// The data cores (every core but the control core; the control core itself when there is no other).
@@ -497,7 +502,7 @@ impl Reactor {
 
     /// Sets the list of all cores. Call it before the first iteration.
     pub fn set_peers(&self, peers: Arc<Vec<Peer>>) {
-        *self.core.0.peers.borrow_mut() = peers;
+        self.core.set_peers(peers);
     }
 
     /// The handle for code on this core.

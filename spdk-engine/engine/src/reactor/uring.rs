@@ -187,6 +187,13 @@ impl UringDriver {
     }
 }
 
+impl AsRawFd for UringDriver {
+    /// Returns the descriptor of the ring, which is readable while events are pending.
+    fn as_raw_fd(&self) -> RawFd {
+        self.ring.as_raw_fd()
+    }
+}
+
 impl Driver for UringDriver {
     fn now(&self) -> Nanos {
         let mut ts = libc::timespec { tv_sec: 0, tv_nsec: 0 };

@@ -112,7 +112,7 @@ pub fn register(m: &mut Methods, methods: Rc<OnceCell<Rc<Methods>>>) {
             engine_incarnation: app.instance().to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             pid: std::process::id(),
-            features: vec!["mirror".to_owned()]
+            data_plane: engine_rpc::DataPlane::clone(&app.module(engine_rpc::DataPlane::default)),
         }))
     });
     m.add("addax_wait_events", When::Runtime, |app, params| async move {

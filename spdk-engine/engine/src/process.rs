@@ -1,0 +1,273 @@
+//! The life of a data-plane process: options, logging, the method table, signals and graceful shutdown.
+//!
+//! `addax-engine` and `addax-spdk` both run [`main`]. They differ only in their [`Platform`].
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use addax_hugepages::{BufPool, ClassConfig, Hugepages, MapPolicy, PoolConfig};
+use nix::sys::stat::{Mode, umask};
+use tracing_subscriber::reload;
+
+use crate::app::{App, Options, Phase};
+use crate::bdev::mirror::device::limit::RebuildLimit;
+use crate::bdev::{mirror, nvme, raid};
+use crate::cpus::{Cpus, parse_cpus};
+use crate::frontend::{nbd, ublk, vhost};
+use crate::log_escape::Escaped;
+use crate::rpc::config::Config;
+use crate::rpc::framework::{InitGate, LOG_LEVELS, Logging};
+use crate::rpc::server::Server;
+use crate::rpc::{self, Methods};
+use crate::start::{Platform, run};
+use crate::{bdev, frontend, keyring, nvmf};
+
+/// Command-line options of a data plane.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// CPUs for the data cores, as a hexadecimal mask (0x3) or a list in brackets ([0,2-3]).
+    #[arg(short = 'm', long = "cpumask", default_value = "0x1", value_parser = parse_cpus)]
+    cpumask: Cpus,
+    /// Memory for I/O buffers, in MiB. All of it stays resident because the kernel pins it for disk I/O.
+    #[arg(short = 's', long = "mem-size", default_value_t = 48, value_parser = clap::value_parser!(u32).range(8..=65536))]
+    mem_size: u32,
+    /// Path of the RPC socket.
+    #[arg(short = 'r', long = "rpc-socket", default_value = "/var/tmp/spdk.sock")]
+    rpc_socket: PathBuf,
+    /// Directory for the sockets of vhost controllers whose names are not absolute paths.
+    #[arg(short = 'S', long, default_value = ".")]
+    socket_dir: PathBuf,
+    /// JSON configuration file to load at startup.
+    #[arg(short = 'c', long = "config", visible_alias = "json")]
+    config: Option<PathBuf>,
+    /// Stay in the startup phase until framework_start_init is called.
+    #[arg(long)]
+    wait_for_rpc: bool,
+    /// Do not use hugepages.
+    #[arg(long)]
+    pub no_huge: bool,
+    /// Do not access PCI devices. Only addax-spdk accesses them.
+    #[arg(short = 'u', long)]
+    pub no_pci: bool,
+    /// Sleep when idle instead of polling.
+    #[arg(long)]
+    interrupt_mode: bool,
+    /// Combined bandwidth limit for all volume rebuilds in this process, in MiB/s; 0 means unlimited. Below this limit,
+    /// rebuilds are throttled according to their impact on host I/O.
+    #[arg(long, default_value_t = 0, value_name = "MIB", value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    rebuild_mib_per_s: u32,
+    /// Enable debug logging for an engine module, such as nvmf. Can be repeated.
+    #[arg(short = 'L', long = "logflag")]
+    logflag: Vec<String>,
+    /// Log level: ERROR, WARNING, NOTICE, INFO or DEBUG.
+    #[arg(long, default_value = "NOTICE", value_parser = parse_level)]
+    log_level: String,
+    /// Log as JSON lines.
+    #[arg(long)]
+    log_json: bool,
+    /// Shared memory ID. Accepted for SPDK compatibility and ignored.
+    #[arg(short = 'i', long = "shm-id", hide = true, allow_negative_numbers = true)]
+    _shm_id: Option<i64>,
+    /// Tracepoint group mask. Accepted for SPDK compatibility and ignored.
+    #[arg(short = 'e', long = "tpoint-group", hide = true)]
+    _tpoint_group: Option<String>,
+}
+
+fn parse_level(text: &str) -> Result<String, String> {
+    let upper = text.to_uppercase();
+    if LOG_LEVELS.contains(&upper.as_str()) {
+        return Ok(upper);
+    }
+    Err(format!("invalid log level {text:?}; expected one of: {}", LOG_LEVELS.join(", ")))
+}
+
+fn filter(level: &str, flags: &[String]) -> String {
+    let level = match level {
+        "ERROR" => "error",
+        "WARNING" | "NOTICE" => "warn",
+        "INFO" => "info",
+        _ => "debug",
+    };
+    let mut text = level.to_owned();
+    for flag in flags {
+        text.push_str(&format!(",addax_engine::{flag}=debug"));
+    }
+    text
+}
+
+type Reload = reload::Handle<tracing_subscriber::EnvFilter, tracing_subscriber::Registry>;
+
+fn start_logging(args: &Args) -> Reload {
+    use tracing_subscriber::layer::SubscriberExt;
+    use tracing_subscriber::util::SubscriberInitExt;
+    let first = tracing_subscriber::EnvFilter::new(filter(&args.log_level, &args.logflag));
+    let (layer, handle) = reload::Layer::new(first);
+    let output = || Escaped(std::io::stderr());
+    let text = (!args.log_json).then(|| tracing_subscriber::fmt::layer().with_ansi(false).with_writer(output));
+    let json = args.log_json.then(|| tracing_subscriber::fmt::layer().json().with_writer(output));
+    tracing_subscriber::registry().with(layer).with(text).with(json).init();
+    handle
+}
+
+fn pool(args: &Args) -> Result<BufPool, String> {
+    let bytes = u64::from(args.mem_size) << 20;
+    // Reserve a quarter for small transfers: 4 KiB I/O is the most frequent, but 128 KiB I/O needs the most memory.
+    let small = ClassConfig { bytes: 8 << 10, count: (bytes / 4 / (8 << 10)) as u32 };
+    let large_bytes = 132 << 10;
+    let large = ClassConfig { bytes: large_bytes, count: (bytes * 3 / 4 / large_bytes as u64) as u32 };
+    let hugepages = if args.no_huge { Hugepages::Never } else { Hugepages::Auto };
+    let policy = MapPolicy { hugepages, ..MapPolicy::default() };
+    BufPool::new(PoolConfig { small, large, policy }).map_err(|e| format!("cannot allocate I/O buffers: {e}"))
+}
+
+fn all_methods(app: &App, platform: &dyn Platform) -> Rc<Methods> {
+    let cell: Rc<OnceCell<Rc<Methods>>> = Rc::default();
+    let mut methods = Methods::default();
+    rpc::framework::register(&mut methods, Rc::clone(&cell));
+    rpc::config::register(&mut methods, Rc::clone(&cell));
+    rpc::bdev::register(&mut methods);
+    bdev::examine::register(&mut methods);
+    bdev::rpc::register(&mut methods);
+    bdev::passthru::register(&mut methods);
+    keyring::register(&mut methods);
+    bdev::crypto::register(&mut methods);
+    nvme::register(&mut methods);
+    bdev::lvol::register(&mut methods);
+    raid::register(&mut methods);
+    mirror::register(&mut methods);
+    rpc::bdev::register_examine_entry(&mut methods);
+    bdev::qos::register(&mut methods);
+    nvmf::register(&mut methods);
+    nbd::register(&mut methods);
+    ublk::register(&mut methods);
+    vhost::register(&mut methods);
+    platform.register(app, &mut methods);
+    let methods = Rc::new(methods);
+    let _ = cell.set(Rc::clone(&methods));
+    methods
+}
+
+/// Runs a data plane until a signal stops it. Call it before the process has other threads, which must not receive
+/// the signals.
+pub fn main(args: Args, platform: impl Platform + 'static) -> ExitCode {
+    let name = platform.name();
+    // Replace the inherited umask, which could remove the owner's permissions from new files and sockets.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    let reload = start_logging(&args);
+    match start(args, reload, Rc::new(platform)) {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("{name}: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// State that outlives the reactors.
+struct Process {
+    platform: Rc<dyn Platform>,
+    /// The RPC socket.
+    server: RefCell<Option<Server>>,
+    /// Whether startup failed.
+    failed: Cell<bool>,
+}
+
+fn start(args: Args, reload: Reload, platform: Rc<dyn Platform>) -> Result<ExitCode, String> {
+    let config = args.config.as_deref().map(Config::read).transpose()?;
+    let pool = pool(&args)?;
+    let options = Options {
+        rpc_socket: args.rpc_socket.clone(),
+        cpus: args.cpumask.0.clone(),
+        interrupt_mode: args.interrupt_mode,
+        rebuild_limit: Arc::new(RebuildLimit::new(args.rebuild_mib_per_s)),
+    };
+    block_signals()?;
+    let process = Rc::new(Process { platform, server: RefCell::default(), failed: Cell::new(false) });
+    let inside = Rc::clone(&process);
+    run(&*process.platform, pool, options, move |app| init(&app, args, config, reload, inside))
+        .map_err(|e| format!("cannot start the reactors: {e}"))?;
+    // Remove the RPC socket so that clients do not find a stale one.
+    drop(process.server.take());
+    Ok(if process.failed.get() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Blocks SIGTERM and SIGINT. A dedicated thread waits for them and forwards them to the control core.
+fn block_signals() -> Result<(), String> {
+    let mut set = nix::sys::signal::SigSet::empty();
+    set.add(nix::sys::signal::Signal::SIGTERM);
+    set.add(nix::sys::signal::Signal::SIGINT);
+    set.thread_block().map_err(|e| format!("cannot block signals: {e}"))
+}
+
+fn init(app: &App, args: Args, config: Option<Config>, reload: Reload, process: Rc<Process>) {
+    let control = app.core().peers()[0].mail.clone();
+    *app.module(OnSignal::default).0.borrow_mut() = Some((app.clone(), Rc::clone(&process.platform)));
+    let waiter = std::thread::Builder::new().name("signals".into()).spawn(move || {
+        let mut set = nix::sys::signal::SigSet::empty();
+        set.add(nix::sys::signal::Signal::SIGTERM);
+        set.add(nix::sys::signal::Signal::SIGINT);
+        while set.wait().is_ok() {
+            control.post(stop_by_signal);
+        }
+    });
+    if let Err(error) = waiter {
+        tracing::error!(%error, "cannot start the signal handling thread");
+    }
+    let logging = app.module(Logging::default);
+    *logging.level.borrow_mut() = args.log_level.clone();
+    let flags = args.logflag.clone();
+    *logging.apply.borrow_mut() = Some(Rc::new(move |level| {
+        let _ = reload.reload(tracing_subscriber::EnvFilter::new(filter(level, &flags)));
+    }));
+    let app_in_task = app.clone();
+    app.core().spawn(async move {
+        if let Err(error) = bring_up(&app_in_task, &args, config, &process).await {
+            eprintln!("{}: {error}", process.platform.name());
+            process.failed.set(true);
+            app_in_task.core().stop();
+        }
+    });
+}
+
+/// Holds the application until the first signal takes it for a graceful shutdown.
+#[derive(Default)]
+struct OnSignal(RefCell<Option<(App, Rc<dyn Platform>)>>);
+
+/// The first signal starts a graceful shutdown, which leaves the disks clean. A second signal stops the process
+/// immediately.
+fn stop_by_signal(core: &crate::reactor::Core) {
+    let Some((app, platform)) = core.local(OnSignal::default).0.borrow_mut().take() else { return core.stop() };
+    core.spawn(async move {
+        // Pause the frontends first, so that they submit no I/O to lvstores that are being unloaded.
+        frontend::pause_all(&app).await;
+        platform.pause_frontends(&app).await;
+        bdev::lvol::stop_all(&app).await;
+        app.core().stop();
+    });
+}
+
+async fn bring_up(app: &App, args: &Args, config: Option<Config>, process: &Process) -> Result<(), String> {
+    let methods = all_methods(app, &*process.platform);
+    app.module(vhost::SocketDir::default).0.replace(args.socket_dir.clone());
+    bdev::examine::start(app, methods.examiners.clone());
+    let server = Server::start(app.clone(), Rc::clone(&methods), &args.rpc_socket)
+        .map_err(|e| format!("RPC socket {}: {e}", args.rpc_socket.display()))?;
+    *process.server.borrow_mut() = Some(server);
+    let gate = app.module(InitGate::default);
+    if let Some(config) = &config {
+        config.replay(app, &methods).await?;
+    }
+    if args.wait_for_rpc {
+        let _ = gate.wait_for_start().await;
+    }
+    app.set_phase(Phase::Runtime);
+    if let Some(config) = &config {
+        config.replay(app, &methods).await?;
+    }
+    gate.finished();
+    tracing::info!(instance = %app.instance(), "ready");
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! Runs a reactor from another event loop, such as SPDK's, instead of [`Reactor::run`].
+//!
+//! A polling loop only calls [`Reactor::poll`]. A loop that sleeps calls [`Reactor::prepare_sleep`], waits until the
+//! driver's descriptor is readable or the returned time has come, and then calls [`Reactor::end_sleep`].
+
+use super::driver::Nanos;
+use super::{Reactor, add};
+
+impl Reactor {
+    /// Runs one poll iteration and updates the core's statistics. Returns true if it did any work.
+    pub fn poll(&mut self) -> bool {
+        let (before, was_working) = (self.core.now(), self.stale_iterations == 0);
+        let worked = self.turn();
+        add(if was_working { &self.stats.busy_ns } else { &self.stats.spin_ns }, self.core.now() - before);
+        worked
+    }
+
+    /// Arms all wake-ups after an idle iteration. Returns the time at which the reactor must be polled again, which has
+    /// already passed if there is new work, or `None` if no timer is set.
+    pub fn prepare_sleep(&mut self) -> Option<Nanos> {
+        {
+            let mut driver = self.core.0.driver.borrow_mut();
+            self.core.0.hot.cool_all(|fd, token| driver.watch_once(fd, token));
+            // The second call submits the watches that the first one had to rearm.
+            driver.poll(&mut self.events);
+            driver.poll(&mut self.events);
+        }
+        // Polling the driver consumes wake-ups, so messages must be checked afterwards.
+        self.mail.announce_park(true);
+        if self.run_messages() || !self.events.is_empty() {
+            return Some(self.core.now());
+        }
+        self.core.0.timers.borrow_mut().next_due()
+    }
+
+    /// Resumes after [`Self::prepare_sleep`].
+    pub fn end_sleep(&mut self) {
+        self.mail.announce_park(false);
+        let before = self.core.now();
+        self.refresh_clock();
+        add(&self.stats.parked_ns, self.core.now() - before);
+    }
+}
