@@ -22,7 +22,7 @@ use crate::rpc::config::Config;
 use crate::rpc::framework::{InitGate, LOG_LEVELS, Logging};
 use crate::rpc::server::Server;
 use crate::rpc::{self, Methods};
-use crate::start::{Platform, run};
+use crate::start::{Platform, StartConfig, run_on};
 use crate::{bdev, frontend, keyring, nvmf};
 
 /// Command-line options of a data plane.
@@ -187,7 +187,8 @@ fn start(args: Args, reload: Reload, platform: Rc<dyn Platform>) -> Result<ExitC
     block_signals()?;
     let process = Rc::new(Process { platform, server: RefCell::default(), failed: Cell::new(false) });
     let inside = Rc::clone(&process);
-    run(&*process.platform, pool, options, move |app| init(&app, args, config, reload, inside))
+    let start = StartConfig { cpus: args.cpumask.0.clone(), pool, options, pin: true };
+    run_on(&*process.platform, start, move |app| init(&app, args, config, reload, inside))
         .map_err(|e| format!("cannot start the reactors: {e}"))?;
     // Remove the RPC socket so that clients do not find a stale one.
     drop(process.server.take());

@@ -19,15 +19,26 @@ use crate::reactor::uring::UringDriver;
 use crate::reactor::{CONTROL, Core, CoreId, Peer, Reactor};
 use crate::rpc::Methods;
 
+/// Startup configuration.
+#[derive(Debug, Clone)]
+pub struct StartConfig {
+    /// CPUs to run on. Each one gets a data core that is pinned to it.
+    pub cpus: Vec<u32>,
+    pub pool: BufPool,
+    pub options: Options,
+    /// Whether threads are pinned.
+    pub pin: bool,
+}
+
 /// The environment that runs the data cores: plain [`Threads`], or SPDK's reactors.
 pub trait Platform {
     /// Returns the name of the binary.
     fn name(&self) -> &'static str;
-    /// Starts data core 1, 2 and so on, one on each CPU of `options`, and returns them in that order.
+    /// Starts data core 1, 2 and so on, one on each CPU of `config`, and returns them in that order.
     ///
     /// # Errors
     /// Fails if a core cannot be started.
-    fn start(&self, pool: &BufPool, options: &Options) -> io::Result<Vec<Peer>>;
+    fn start(&self, config: &StartConfig) -> io::Result<Vec<Peer>>;
     /// Adds the platform's RPC methods.
     fn register(&self, _app: &App, _methods: &mut Methods) {}
     /// Stops the I/O of the platform's frontends for a graceful shutdown.
@@ -38,7 +49,7 @@ pub trait Platform {
     fn stop(&self, cores: &[Peer]);
 }
 
-/// Runs each data core on a pinned thread of its own.
+/// Runs each data core on a thread of its own.
 #[derive(Debug, Default)]
 pub struct Threads(RefCell<Vec<JoinHandle<()>>>);
 
@@ -47,15 +58,18 @@ impl Platform for Threads {
         "addax-engine"
     }
 
-    fn start(&self, pool: &BufPool, options: &Options) -> io::Result<Vec<Peer>> {
+    fn start(&self, config: &StartConfig) -> io::Result<Vec<Peer>> {
+        let (StartConfig { cpus, pool, options, .. }, pin) = (config, config.pin);
         let policy = if options.interrupt_mode { Policy::SLEEP } else { Policy::POLL };
         let start = |(id, cpu): (u32, &u32)| {
             let ((sender, created), pool, cpu) = (mpsc::channel(), pool.clone(), *cpu);
             self.0.borrow_mut().push(thread::Builder::new().name(format!("reactor_{cpu}")).spawn(move || {
-                pin_to(cpu);
+                if pin {
+                    pin_to(cpu);
+                }
                 match UringDriver::new() {
                     Ok(driver) => {
-                        let (mut reactor, peer) = data_core(CoreId(id), cpu, driver, pool, policy);
+                        let (mut reactor, peer) = data_core(CoreId(id), pin.then_some(cpu), driver, pool, policy);
                         let _ = sender.send(Ok(peer));
                         reactor.run();
                     }
@@ -64,7 +78,7 @@ impl Platform for Threads {
             })?);
             created.recv().map_err(|_| io::Error::other("a reactor thread exited during startup"))?
         };
-        (1..).zip(&options.cpus).map(start).collect()
+        (1..).zip(cpus).map(start).collect()
     }
 
     fn stop(&self, cores: &[Peer]) {
@@ -81,41 +95,47 @@ impl Platform for Threads {
 ///
 /// # Errors
 /// Fails if a core cannot be started.
-pub fn run(
-    platform: &dyn Platform,
-    pool: BufPool,
-    options: Options,
-    init: impl FnOnce(App) + 'static,
-) -> io::Result<()> {
+pub fn run(config: StartConfig, init: impl FnOnce(App) + 'static) -> io::Result<()> {
+    run_on(&Threads::default(), config, init)
+}
+
+/// Like [`run`], with the data cores of `platform`.
+pub(crate) fn run_on(platform: &dyn Platform, config: StartConfig, init: impl FnOnce(App) + 'static) -> io::Result<()> {
     // The usual soft limit of 1024 is too low for many volumes, and would shrink the pools of pending connections.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, most, most) {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
     let driver = Box::new(UringDriver::new()?);
-    let (mut control, control_peer) = Reactor::new(CONTROL, driver, pool.clone(), Policy::SLEEP);
+    let (mut control, control_peer) = Reactor::new(CONTROL, driver, config.pool.clone(), Policy::SLEEP);
     control_peer.stats.tid.store(thread_id(), Ordering::Relaxed);
-    let peers = Arc::new([vec![control_peer], platform.start(&pool, &options)?].concat());
+    let peers = Arc::new([vec![control_peer], platform.start(&config)?].concat());
     for peer in &peers[1..] {
         // This is the first message of each data core, so none has needed its peers yet.
         let peers = Arc::clone(&peers);
         peer.mail.post(move |core| core.set_peers(peers));
     }
     control.set_peers(Arc::clone(&peers));
-    let app = App::new(control.core().clone(), Rc::new(KernelNet), options);
+    let app = App::new(control.core().clone(), Rc::new(KernelNet), config.options);
     control.core().defer(move |_| init(app));
     control.run();
     platform.stop(&peers[1..]);
     Ok(())
 }
 
-/// Creates a data core on the calling thread, which runs on `cpu`, and registers the pool for disk I/O.
+/// Creates a data core on the calling thread, which may be pinned to `cpu`, and registers the pool for disk I/O.
 #[must_use]
-pub fn data_core(id: CoreId, cpu: u32, mut driver: UringDriver, pool: BufPool, policy: Policy) -> (Reactor, Peer) {
+pub fn data_core(
+    id: CoreId,
+    cpu: Option<u32>,
+    mut driver: UringDriver,
+    pool: BufPool,
+    policy: Policy,
+) -> (Reactor, Peer) {
     driver.register(&pool);
     let (reactor, peer) = Reactor::new(id, Box::new(driver), pool, policy);
     peer.stats.tid.store(thread_id(), Ordering::Relaxed);
-    (reactor, Peer { cpu: Some(cpu), ..peer })
+    (reactor, Peer { cpu, ..peer })
 }
 
 fn thread_id() -> u64 {
