@@ -18,6 +18,20 @@ use crate::types::is_default;
 
 /// Finalizer of the backup controller. On a Snapshot, it delays the deletion while a backup reads the snapshot.
 pub const FINALIZER: &str = "addax.io/backup";
+
+/// Returns a merge patch after which deleting a Backup or a SystemBackup also deletes its stored data.
+///
+/// The patch adds the finalizer together with the policy. The backup controller would add it too, but the object could
+/// be gone by then.
+pub fn patch_to_delete_data(object: &impl ResourceExt) -> serde_json::Value {
+    let mut patch = serde_json::json!({"spec": {"deletionPolicy": DeletionPolicy::Delete}});
+    // The API server accepts no new finalizer on an object that is being deleted.
+    if object.meta().deletion_timestamp.is_none() {
+        let others = object.finalizers().iter().map(String::as_str).filter(|other| *other != FINALIZER);
+        patch["metadata"]["finalizers"] = others.chain([FINALIZER]).collect();
+    }
+    patch
+}
 /// Label of a snapshot that the backup controller took for a backup. The value is the name of the target.
 pub const LABEL_SNAPSHOT_FOR: &str = "addax.io/snapshot-for-backup";
 /// Condition: whether the backup can be restored. If it cannot, the message explains why.

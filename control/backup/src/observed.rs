@@ -178,8 +178,8 @@ impl Observed {
         self.nodes.iter().map(name).filter(|node| self.agent(node).is_some()).collect()
     }
 
-    /// Whether the node is ready and runs `addax-engine`, which alone can back up and restore.
-    pub fn runs_addax_engine(&self, node: &str) -> bool {
+    /// Whether the node is ready and runs one of Addax's data planes. Upstream SPDK cannot back up or restore.
+    pub fn can_transfer_data(&self, node: &str) -> bool {
         let mut statuses = self.instance_managers.of(node).filter_map(|manager| manager.status.as_ref());
         self.agent(node).is_some()
             && statuses.any(|status| {
@@ -193,7 +193,7 @@ impl Observed {
         let is_usable = |replica: &&Replica| {
             config.is_some_and(|config| config.is_in_sync(name(*replica)))
                 && !is_deleted(*replica)
-                && self.runs_addax_engine(&replica.spec.node_id)
+                && self.can_transfer_data(&replica.spec.node_id)
         };
         self.replicas.of(name(volume)).filter(is_usable).collect()
     }

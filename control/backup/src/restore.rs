@@ -485,7 +485,7 @@ impl<'a> Pass<'_, 'a> {
         }
         let job = self.plan.job(&self.job_id(source))?;
         if job.state == State::Running {
-            self.node = Some(job.node.clone()).filter(|node| self.plan.observed.runs_addax_engine(node));
+            self.node = Some(job.node.clone()).filter(|node| self.plan.observed.can_transfer_data(node));
         }
         Some(job)
     }
@@ -498,7 +498,7 @@ impl<'a> Pass<'_, 'a> {
         // Replica names are random, so the first one spreads concurrent restores over the nodes.
         let best =
             replicas.iter().map(|replica| &replica.spec.node_id).min_by_key(|node| **node != self.old.spec.node_id);
-        self.node = current.filter(|node| observed.runs_addax_engine(node)).or(best).cloned();
+        self.node = current.filter(|node| observed.can_transfer_data(node)).or(best).cloned();
         let status =
             self.old.status.as_ref().filter(|status| status.state == VolumeState::Attached && status.maintenance);
         let is_open =

@@ -255,6 +255,8 @@ impl World {
 
     fn complete_backup(&mut self, job: &Started) {
         let Task::Backup(task) = &job.task else { panic!("{job:?}") };
+        // The watch records this time, so that an older listing does not make the backup unavailable.
+        self.observed.changed.insert(self.backup(&task.backup).location(), self.now());
         self.finish(job, &[BackupInfo { snapshot: task.snapshot.clone(), ..stored(&task.backup, self.second) }]);
     }
 

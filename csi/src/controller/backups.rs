@@ -8,7 +8,7 @@
 //! therefore valid in every cluster that has a BackupTarget of that name. Longhorn's `bak://VOLUME/BACKUP` refers to
 //! the default target.
 
-use addax_api::backup::{BackupState, CONDITION_READY, DeletionPolicy, LABEL_SNAPSHOT_FOR};
+use addax_api::backup::{BackupState, CONDITION_READY, LABEL_SNAPSHOT_FOR, patch_to_delete_data};
 use addax_api::backup_target::{self, LABEL_TARGET};
 use addax_api::name::{MAX_LABEL, validate_label};
 use addax_api::restore::BackupReference;
@@ -161,8 +161,7 @@ impl Controller {
     /// Deletes a backup together with its stored data.
     pub(super) async fn delete_backup(&self, location: &BackupReference) -> Result<()> {
         let Some(backup) = self.find_backup(location).await? else { return Ok(()) };
-        let policy = json!({"spec": {"deletionPolicy": DeletionPolicy::Delete}});
-        self.objects.patch::<Backup>(&backup.name_any(), policy).await?;
+        self.objects.patch::<Backup>(&backup.name_any(), patch_to_delete_data(&backup)).await?;
         self.objects.delete::<Backup>(&backup.name_any()).await
     }
 }

@@ -29,6 +29,8 @@ fn set_policy(plan: &mut Plan, old: &Backup, policy: DeletionPolicy) {
     let mut new = old.clone();
     new.spec.deletion_policy = policy;
     plan.update(old, &new);
+    // Without the finalizer, the object would be gone before the catalog could delete its data.
+    plan.hold(old, true);
     plan.delete(old);
 }
 

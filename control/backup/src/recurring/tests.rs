@@ -131,6 +131,7 @@ fn retention_deletes_only_the_surplus_backups_of_this_job_after_a_success() {
     assert_eq!(deleted_after(BackupState::Failed), ["failed"]);
     assert_eq!(deleted_after(BackupState::Completed), ["failed", "b20", "b10"]);
     assert_eq!(writes(&observed, &runs("a"), 100).1[0], json!({"spec": {"deletionPolicy": "Delete"}}));
+    assert_eq!(writes(&observed, &runs("a"), 100).1[1], json!({"metadata": {"finalizers": ["addax.io/backup"]}}));
 
     observed.system_backups.insert(system_backup("s", 15, BackupState::Completed));
     assert_eq!(writes(&observed, &runs("a"), 100).2, ["failed", "b20"]);

@@ -308,10 +308,10 @@ mod every_step {
         wait(|| world.cluster.processes_of_role(&held.node, "agent"), Vec::is_empty);
         world.cluster.up_again().unwrap();
         // The ticket is added directly, because the command refuses the request by itself.
-        let ticket = json!({"type": "cli", "nodeID": held.node});
+        let ticket = json!({"type": "api", "nodeID": held.node});
         world.objects.edit("volumeattachments/partial", json!({"tickets": {"early": ticket}}));
         world.cluster.cli(&["volume", "attach", "partial", "--node", &held.node, "--timeout", "3"]).unwrap_err();
-        for engine in world.objects.list("engines", &json!({"spec": {"volume": "partial"}})) {
+        for engine in world.objects.list("engines", &json!({"spec": {"volumeName": "partial"}})) {
             assert!(engine["spec"]["allowedHosts"].as_array().is_none_or(Vec::is_empty), "{engine:#}");
         }
         world.objects.edit("volumeattachments/partial", json!({"tickets": {"early": null}}));

@@ -13,14 +13,13 @@ pub mod wait;
 
 use std::time::Duration;
 
-use addax_api::backup::{BackupState, CONDITION_READY};
+use addax_api::backup::{BackupState, CONDITION_READY, patch_to_delete_data};
 use addax_api::backup_target::DEFAULT;
 use addax_api::{Backup, BackupSpec, Condition, Snapshot, Time, condition, name};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Client, ResourceExt};
-use serde_json::json;
 
 use self::wait::{Step, WaitArgs, follow};
 use super::{api, api_error, ignore_not_found, prompt, reason_and_message, snapshot};
@@ -245,8 +244,9 @@ where
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
 {
     let (objects, mut deleted) = (api::<K>(client), Vec::new());
-    let patch = Patch::Merge(json!({ "spec": { "deletionPolicy": "Delete" } }));
     for name in names {
+        let Some(object) = objects.get_opt(name).await.map_err(api_error)? else { continue };
+        let patch = Patch::Merge(patch_to_delete_data(&object));
         let patched = ignore_not_found(objects.patch(name, &PatchParams::default(), &patch).await)?;
         ignore_not_found(objects.delete(name, &DeleteParams::default()).await)?;
         deleted.extend(patched.map(|object| (name, object.uid())));
