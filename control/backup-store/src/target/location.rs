@@ -38,8 +38,6 @@ pub(super) struct Export {
     pub port: u16,
     /// The absolute path, percent-encoded.
     pub path: String,
-    /// The protocol versions, in the order in which they are tried.
-    pub versions: &'static [&'static str],
     /// Whether the client tries to connect from a port below 1024.
     pub reserved_port: bool,
 }
@@ -122,15 +120,15 @@ pub(super) fn is_name(text: &str) -> bool {
 
 fn parse_export(url: &Url, host: &str, path: String) -> Result<Export, String> {
     let port = url.port().unwrap_or(2049);
-    let mut export = Export { host: host.into(), port, path, versions: &["4.1", "4.2"], reserved_port: true };
+    let mut export = Export { host: host.into(), port, path, reserved_port: true };
     for (_, options) in url.query_pairs() {
         for option in options.split(',') {
             let refuse = |allowed: &str| format!("the NFS option {option:?} is not supported; use {allowed}");
             match option.split_once('=').unwrap_or((option, "")) {
                 ("port", "0") | ("nfsvers" | "vers", "4") | ("sec", "sys") | ("xprtsec", "none") => {}
                 ("port", port) => export.port = port.parse().map_err(|_| refuse("a port from 1 to 65535"))?,
-                ("nfsvers" | "vers", "4.1") | ("minorversion", "1") => export.versions = &["4.1"],
-                ("nfsvers" | "vers", "4.2") | ("minorversion", "2") => export.versions = &["4.2"],
+                // Version 4.2 only adds operations that Addax does not use, so the client always speaks 4.1.
+                ("nfsvers" | "vers", "4.1" | "4.2") | ("minorversion", "1" | "2") => {}
                 ("nfsvers" | "vers" | "minorversion", _) => {
                     return Err(refuse("nfsvers=4.1 or 4.2, or mount the export and use vfs:///DIRECTORY"));
                 }
@@ -252,7 +250,7 @@ mod tests {
         assert_eq!(export("nfs://server/opt/backups/?nfsOptions=soft,timeo=330,retrans=3"), plain);
         let tuned = export("nfs://[fd00::1]:/?nfsOptions=nfsvers%3D4.2%2Cport%3D99&nfsOptions=noresvport");
         assert_eq!((&*tuned.host, tuned.port, &*tuned.path), ("[fd00::1]", 99, "/"));
-        assert_eq!((tuned.versions, tuned.reserved_port), (&["4.2"][..], false));
+        assert!(!tuned.reserved_port);
     }
 
     #[test]

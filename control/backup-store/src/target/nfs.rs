@@ -144,7 +144,7 @@ impl Nfs {
             }
             Some(Ok(Ok(Err(error)))) => Err(classify(&error, self.describe(verb, key, cause(&error)))),
             Some(Ok(Err(error))) => {
-                let advice = "check that the server exports the directory to this host with NFSv4.1 or NFSv4.2";
+                let advice = "check that the server exports the directory to this host with NFSv4.1";
                 let text = format!("the mount failed: {}; {advice}", cause(&error));
                 Err(classify(&error, self.describe(verb, key, &text)))
             }
@@ -214,25 +214,19 @@ impl Target for Nfs {
     }
 }
 
-/// Mounts the export with the first version that the server supports.
+/// Mounts the export with NFSv4.1.
 async fn mount(export: &Export) -> nfs_rs::Result<Arc<dyn Mount>> {
     let Export { host, port, path, .. } = export;
-    let attempt = |version: &str, reserved_port: bool| {
+    let attempt = |reserved_port: bool| {
         // Longhorn's directories are accessible only to root, and all of Addax's processes must share one identity.
-        let url = format!("nfs://{host}:{port}{path}?version={version}&uid=0&gid=0&noresvport={}", !reserved_port);
+        let url = format!("nfs://{host}:{port}{path}?version=4.1&uid=0&gid=0&noresvport={}", !reserved_port);
         async move { nfs_rs::parse_url_and_mount(&url).await }
     };
     let negotiate = async {
-        let mut result = Err(NfsError::Nfs4(Code::NFS4ERR_MINOR_VERS_MISMATCH));
-        for version in export.versions {
-            result = attempt(version, export.reserved_port).await;
-            // Binding a reserved port needs a capability. Exports with the `insecure` option accept any port.
-            if result.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) {
-                result = attempt(version, false).await;
-            }
-            if !result.as_ref().is_err_and(|error| code(error) == Some(Code::NFS4ERR_MINOR_VERS_MISMATCH)) {
-                break;
-            }
+        let mut result = attempt(export.reserved_port).await;
+        // Binding a reserved port needs a capability. Exports with the `insecure` option accept any port.
+        if result.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) {
+            result = attempt(false).await;
         }
         result.map(Arc::from)
     };

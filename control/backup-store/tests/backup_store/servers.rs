@@ -336,11 +336,14 @@ async fn nfs_meets_the_contract() -> Outcome {
     check_round_trip(target(&url, &none), target(&format!("{url},noresvport"), &none)).await?;
     assert_all_fail(&*target(&url.replace("/backups", "/backups/missing"), &none), "Unavailable", "mount").await;
 
-    // The listing needs several replies, and the client has to negotiate the version.
+    ganesha.restart_with("Access_Type = RW;", "2");
+    assert_all_fail(&*target(&url, &none), "Unavailable", "NFSv4.1").await;
+
+    // The listing needs several replies.
     let many = ganesha.directory().join("many");
     std::fs::create_dir(&many)?;
     (0..6000).try_for_each(|index| std::fs::write(many.join(format!("{index:0200}")), ""))?;
-    ganesha.restart_with("Access_Type = RO; PrivilegedPort = true;", "2");
+    ganesha.restart_with("Access_Type = RO; PrivilegedPort = true;", "1");
     let reader = target(&url, &none);
     assert_eq!(reader.list("many").await?.objects.len(), 6000);
     let key = format!("many/{:0200}", 0);
