@@ -7,6 +7,7 @@ SECONDS ?= 60
 PROFILE ?= release
 BUILDER ?= podman
 REGISTRY ?= localhost
+COMMA = ,
 VERSION = $(shell sed -n 's/^appVersion: //p' deploy/Chart.yaml)
 TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
 
@@ -14,9 +15,10 @@ TARGET = $(abspath $(or $(CARGO_TARGET_DIR),target))
 # therefore selects the whole workspace, and names only targets. Optimized builds exclude the test harness and its test features.
 DEBUG = $(CARGO) build --workspace
 RELEASE = $(CARGO) build --locked --profile $(PROFILE) --workspace --exclude e2e --exclude bench
+SPDK = $(CARGO) build --locked --profile $(PROFILE) --package addax-spdk --features link
 OPTIMIZED = $(TARGET)/$(PROFILE)
 
-.PHONY: help setup build programs images deb generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
+.PHONY: help setup build spdk programs images images-spdk deb deb-spdk generated demo test test-all guest k8s csi-sanity sim fuzz coverage soak \
 	bench bench-control bench-backup lint fmt docs
 
 help: ## List the targets
@@ -33,6 +35,10 @@ else
 	$(RELEASE) --bin addax --bin addax-engine --bin addax-perf
 endif
 
+# bindgen changes the features of build dependencies, so this selection has its own artifacts in any case.
+spdk: ## Build addax-spdk into target/release from SPDK_DIR, a built SPDK 26.05 to 26.09 (needs libclang)
+	$(SPDK)
+
 # Naming a test makes Cargo use the same features as `make test`.
 programs: ## Build all binaries into target/debug
 	$(DEBUG) --bins --test schema
@@ -44,17 +50,26 @@ images: ## Build the two container images as REGISTRY=localhost/NAME:VERSION wit
 deb: build ## Build the Debian package into target/debian
 	deploy/debian/package.sh $(OPTIMIZED) $(TARGET)/debian
 
+images-spdk: build spdk ## Build the container image addax-spdk from SPDK_DIR and the libraries of this Debian machine
+	rm -rf $(TARGET)/image-spdk
+	deploy/images/roots.sh $(OPTIMIZED) $(TARGET)/image-spdk "$(SPDK_DIR)"
+	$(BUILDER) build -f deploy/images/Containerfile.spdk -t $(REGISTRY)/addax-spdk:$(VERSION) $(TARGET)/image-spdk/addax-spdk
+
+deb-spdk: deb spdk ## Build the Debian packages addax and, from SPDK_DIR, addax-spdk into target/debian
+	deploy/debian/package-spdk.sh $(OPTIMIZED) $(TARGET)/debian "$(SPDK_DIR)"
+
 generated: programs ## Regenerate deploy/manifests.yaml and docs/reference
 	ADDAX_RECORD=1 $(CARGO) test --workspace --test release generated::
 
-demo: build ## Run a replicated volume through failures on a temporary local cluster
-	$(OPTIMIZED)/addax demo
+demo: build $(if $(filter spdk,$(subst $(COMMA), ,$(DATA_PLANE))),spdk) ## Run a replicated volume through failures on a temporary local cluster (DATA_PLANE=spdk or spdk,builtin,spdk)
+	$(OPTIMIZED)/addax demo $(DATA_PLANE:%=--data-plane %)
 
 test: ## Run the fast tier, or TIER='cluster faults'; FILTER and SKIP select tests by parts of their names
 	@mkdir -p $(TARGET)
 	$(DEBUG) --bins --tests --message-format json-render-diagnostics >$(TARGET)/test-binaries.json
 	$(if $(filter all simulation,$(TIER)),$(RELEASE) --bin mirror-sim --bin dataplane-sim --bin io-cost)
 	$(if $(filter all guest-latest kubelet,$(TIER)),$(MAKE) build)
+	$(if $(and $(SPDK_DIR),$(filter all spdk,$(TIER))),$(SPDK) && ln -sf $(OPTIMIZED)/addax-spdk $(TARGET)/debug/)
 	$(TARGET)/debug/test-runner $(TARGET)/test-binaries.json $(TIER:all=--all) --jobs $(JOBS) $(FILTER:%=--filter %) $(SKIP:%=--skip %)
 
 test-all: setup ## Run every tier except the manual one
@@ -104,9 +119,9 @@ coverage: ## Measure the planner's line coverage, and fail below 95 % (LLVM_BIN:
 soak: setup programs ## Inject random faults into a cluster under verified I/O (SOAK_MINUTES=30, SOAK_VOLUMES=10, SOAK_SEED)
 	$(TARGET)/debug/soak
 
-bench: ## Benchmark the data plane into target/bench (BENCH=--help); SUITE=pauses, rebuilds, node_loss, attach_times, qos, backups or attack
+bench: ## Benchmark the data plane into target/bench (BENCH=--help); SUITE=pauses, rebuilds, node_loss, attach_times, qos, backups, spdk_mirror or attack
 ifdef SUITE
-	$(MAKE) programs build
+	$(MAKE) programs build $(if $(SPDK_DIR),spdk)
 	ADDAX_BIN_DIR=$(OPTIMIZED) $(TARGET)/debug/$(SUITE)
 else
 	$(RELEASE) --bin addax-engine --bin addax-perf
@@ -126,6 +141,7 @@ bench-backup: ## Compare backup and restore with Longhorn's library in target/be
 lint: ## Check formatting, Clippy, licenses, dependency sources and the generated CRDs
 	$(CARGO) fmt --all -- --check
 	$(CARGO) clippy --workspace --all-targets --target-dir $(TARGET)/clippy -- -D warnings
+	$(if $(SPDK_DIR),$(CARGO) clippy --package addax-spdk --features link --target-dir $(TARGET)/clippy -- -D warnings)
 	$(CARGO) deny --log-level error check bans licenses sources
 	$(CARGO) test --workspace --test schema
 

@@ -1,0 +1,99 @@
+//! Checks the version of the SPDK in `SPDK_DIR`, links its libraries and generates the bindings.
+
+fn main() {
+    println!("cargo::rerun-if-changed=build.rs");
+    #[cfg(feature = "link")]
+    if let Err(error) = link::run() {
+        println!("cargo::error={}", error.to_string().replace('\n', " "));
+    }
+}
+
+#[cfg(feature = "link")]
+mod link {
+    use std::collections::HashSet;
+    use std::path::Path;
+    use std::process::Command;
+    use std::{env, fs};
+
+    type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+    /// The supported releases, as year and month. Earlier ones cannot prevent ghost writes of hosts (rule 17).
+    const VERSIONS: std::ops::RangeInclusive<(u32, u32)> = (26, 5)..=(26, 9);
+
+    pub fn run() -> Result<()> {
+        println!("cargo::rerun-if-env-changed=SPDK_DIR");
+        let dir = env::var("SPDK_DIR").map_err(|_| "SPDK_DIR is not set; set it to the path of a built SPDK tree")?;
+        println!("cargo::rerun-if-changed={dir}/build/lib");
+        check_version(&dir)?;
+        link(&dir)?;
+        generate(&dir)
+    }
+
+    fn check_version(dir: &str) -> Result<()> {
+        let path = format!("{dir}/build/include/spdk/version.h");
+        let header = fs::read_to_string(&path)
+            .map_err(|error| format!("cannot read {path}: {error}; set SPDK_DIR to the path of a built SPDK tree"))?;
+        let number = |part: &str| {
+            let name = format!("#define SPDK_VERSION_{part}");
+            let value = header.lines().find_map(|line| line.strip_prefix(&name)?.trim().parse().ok());
+            value.ok_or_else(|| format!("{path} does not define SPDK_VERSION_{part}"))
+        };
+        let version = (number("MAJOR")?, number("MINOR")?);
+        if VERSIONS.contains(&version) {
+            return Ok(());
+        }
+        let [found, first, last] =
+            [&version, VERSIONS.start(), VERSIONS.end()].map(|(year, month)| format!("{year}.{month:02}"));
+        Err(format!("SPDK {found} in {dir} is not supported; use a version from {first} to {last}").into())
+    }
+
+    fn link(dir: &str) -> Result<()> {
+        let output = Command::new("pkg-config")
+            .env("PKG_CONFIG_PATH", format!("{dir}/build/lib/pkgconfig"))
+            .args(["--libs", "spdk_event", "spdk_event_nvmf", "spdk_keyring_file", "spdk_env_dpdk", "spdk_syslibs"])
+            .output()
+            .map_err(|error| format!("cannot run pkg-config: {error}"))?;
+        if !output.status.success() {
+            return Err(format!("SPDK in {dir} is not fully built: {}", String::from_utf8_lossy(&output.stderr)).into());
+        }
+        let (flags, mut seen) = (String::from_utf8(output.stdout)?, HashSet::new());
+        for flag in flags.split_whitespace().filter(|flag| seen.insert(*flag)) {
+            if let Some(path) = flag.strip_prefix("-L") {
+                println!("cargo::rustc-link-search=native={path}");
+            } else if let Some(name) = flag.strip_prefix("-l") {
+                // SPDK and DPDK register their modules in constructors, which only whole archives keep.
+                let is_whole = name.starts_with("spdk_") || name.starts_with("rte_");
+                let kind = if is_whole { "static:+whole-archive,-bundle" } else { "dylib" };
+                println!("cargo::rustc-link-lib={kind}={name}");
+            } else if let Some((path, name)) = flag.strip_suffix(".a").and_then(|path| path.rsplit_once("/lib")) {
+                println!("cargo::rustc-link-search=native={path}");
+                println!("cargo::rustc-link-lib=static:-bundle={name}");
+            }
+        }
+        Ok(())
+    }
+
+    fn generate(dir: &str) -> Result<()> {
+        let headers = ["bdev_module", "config", "env", "event", "nvmf_transport", "thread"];
+        let includes = headers.map(|name| format!("#include <spdk/{name}.h>\n")).concat();
+        let rdma = "#ifdef SPDK_CONFIG_RDMA\nconst bool HAS_RDMA = 1;\n#else\nconst bool HAS_RDMA = 0;\n#endif\n";
+        bindgen::Builder::default()
+            .header_contents("addax.h", &(includes + rdma))
+            .clang_arg(format!("-I{dir}/build/include"))
+            .allowlist_function("spdk_(app|bdev|thread|poller|interrupt|io_device|io_channel|dma|mem)_.*")
+            .allowlist_function("spdk_(get|put|set)_(io_channel|thread)|spdk_cpuset_set_cpu")
+            .allowlist_function("spdk_nvmf_(get_first_tgt|qpair_disconnect|request_get_bdev|ns_get_bdev)")
+            .allowlist_function("spdk_nvmf_subsystem_get_(first|next)(_ns)?")
+            .allowlist_var("HAS_RDMA")
+            // Rust cannot express the layout of the first two, and the others are only passed by pointer.
+            .opaque_type("spdk_bdev_ext_io_opts|spdk_nvme_feat_async_event_configuration.*")
+            .opaque_type("spdk_nvmf_(request|transport|transport_poll_group)")
+            .layout_tests(true)
+            .prepend_enum_name(false)
+            .generate_comments(false)
+            .derive_debug(false)
+            .generate()?
+            .write_to_file(Path::new(&env::var("OUT_DIR")?).join("spdk.rs"))?;
+        Ok(())
+    }
+}

@@ -1,0 +1,216 @@
+//! The upper adapter: an Addax bdev, normally a mirror, as an SPDK bdev that SPDK's target serves to hosts.
+//!
+//! Each reactor has a [`Port`] that submits requests to its own core's channel. The payload is not copied. The
+//! target's buffer is already private, which satisfies single capture (rule 4), and the request completes only when
+//! no leg refers to the buffer any more. A dropped leg releases its buffers when its connection is closed.
+//!
+//! *States.* serving → (the Addax bdev is removed) → detached → ([`unexport`]) → gone.
+//!
+//! *Invariants.* SPDK's bdev outlives the Addax bdev and its own subsystem, so a host never sees its namespace
+//! disappear. A request to a detached export closes the host's connection.
+//!
+//! *Bounds.* SPDK's pool of requests bounds all tables and queues.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use addax_engine::app::App;
+use addax_engine::bdev::registry::{Access, BdevEvent, Desc, UNREGISTER_DEADLINE_NS};
+use addax_engine::bdev::{Chan, Io, IoSink, IoStatus};
+use addax_engine::reactor::Core;
+use addax_engine::reactor::driver::{NANOS_PER_MS, Nanos};
+use addax_hugepages::Loan;
+use futures::future::{FutureExt, join_all};
+use futures::lock::Mutex;
+use nvme_wire::Status;
+use slab::Slab;
+
+use crate::cores;
+use crate::spdk::app;
+use crate::spdk::module::{self, Request};
+
+/// The tag of the notification that requests have arrived.
+const ARRIVED: u64 = u64::MAX;
+/// The interval at which a finished request checks whether its buffers have been released.
+const RELEASE_POLL_NS: Nanos = 100_000;
+
+/// The exports, on the control core. The lock serializes RPC calls, and is not on the I/O path.
+#[derive(Default)]
+struct Exports(Mutex<Slab<Rc<Export>>>);
+
+struct Export {
+    name: String,
+    key: usize,
+    /// `None` once the export is detached.
+    desc: RefCell<Option<Desc>>,
+}
+
+thread_local! {
+    /// The ports of this reactor, by the key of their export.
+    static PORTS: RefCell<Vec<Option<Rc<Port>>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Registers the Addax bdev `name` with SPDK under the same name, unless that has already been done.
+///
+/// # Errors
+/// Fails if the bdev is missing or claimed, or if the export of an earlier bdev with this name still exists.
+pub async fn export(app: &App, name: &str) -> io::Result<()> {
+    let exports = app.module(Exports::default);
+    let mut exports = exports.0.lock().await;
+    if let Some((_, existing)) = exports.iter().find(|(_, export)| export.name == name) {
+        let stale = || io::Error::other("an earlier bdev with this name is still exported; unexport it first");
+        return existing.desc.borrow().as_ref().map(drop).ok_or_else(stale);
+    }
+    let key = exports.vacant_key();
+    let export = Rc::new(Export { name: name.to_owned(), key, desc: RefCell::default() });
+    let (weak, core) = (Rc::downgrade(&export), app.core().clone());
+    let listener = move |event| match (weak.upgrade(), event) {
+        (Some(export), BdevEvent::Removing) => core.spawn(export.detach(&core)),
+        (Some(export), BdevEvent::Resized) => export.resize(),
+        (None, _) => {}
+    };
+    let desc = app.registry().open(name, Access::WriteOne("spdk"), listener).map_err(io::Error::other)?;
+    let entry = Arc::clone(desc.entry());
+    export.desc.replace(Some(desc));
+    // All messages are sent before the first wait, so that those of a removal follow them.
+    let opened = join_all(app.core().data_cores().into_iter().map(|core| {
+        let entry = Arc::clone(&entry);
+        app.core().call(core, move |core| entry.open(core).map(|chan| Port::open(key, chan)))
+    }));
+    let register = async {
+        opened.await.into_iter().flatten().collect::<Result<(), _>>().map_err(io::Error::other)?;
+        let mut info = entry.bdev.info();
+        name.clone_into(&mut info.name);
+        app::call(move |spdk| module::register(spdk, &info, key, receive)).await
+    };
+    register.await.inspect_err(|_| app.core().spawn(export.detach(app.core())))?;
+    exports.insert(export);
+    Ok(())
+}
+
+/// Unregisters SPDK's bdev `name`, and releases the Addax bdev if it still exists.
+///
+/// # Errors
+/// Fails if there is no such export, if it is still a namespace, or if its I/O does not complete in time.
+pub async fn unexport(app: &App, name: &str) -> io::Result<()> {
+    let exports = app.module(Exports::default);
+    let mut exports = exports.0.lock().await;
+    let found = exports.iter().find(|(_, export)| export.name == name);
+    let (key, name) = (found.ok_or(io::Error::from_raw_os_error(libc::ENODEV))?.0, name.to_owned());
+    match app::call(move |spdk| module::unregister(spdk, &name)).await {
+        Ok(freed) => drop(app.core().timeout(UNREGISTER_DEADLINE_NS, freed).await.ok_or(io::ErrorKind::TimedOut)?),
+        // An earlier call has timed out, and SPDK has finished since.
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {}
+        Err(error) => return Err(error),
+    }
+    exports.remove(key).detach(app.core()).await;
+    Ok(())
+}
+
+/// Detaches all exports for a graceful shutdown, so that hosts wait for the next process.
+pub async fn detach_all(app: App) {
+    let exports = app.module(Exports::default);
+    let detached = join_all(exports.0.lock().await.iter().map(|(_, export)| export.detach(app.core())));
+    app.core().timeout(UNREGISTER_DEADLINE_NS, detached).await;
+}
+
+impl Export {
+    /// Closes the ports. The future releases the Addax bdev once their I/O has completed.
+    fn detach(&self, core: &Core) -> impl Future<Output = ()> + use<> {
+        let (desc, key) = (self.desc.take(), self.key);
+        let close = |on| core.call_async(on, move |core| Port::close(core, key)).boxed_local();
+        let cores = if desc.is_some() { core.data_cores() } else { Vec::new() };
+        join_all(cores.into_iter().map(close)).map(move |_| drop(desc))
+    }
+
+    fn resize(&self) {
+        let Some(blocks) = self.desc.borrow().as_ref().map(|desc| desc.entry().bdev.num_blocks()) else { return };
+        let name = self.name.clone();
+        app::post(move |spdk| {
+            if let Err(error) = module::resize(spdk, &name, blocks) {
+                tracing::warn!(bdev = name, %error, "cannot resize SPDK's bdev");
+            }
+        });
+    }
+}
+
+/// The requests of one export on one reactor.
+struct Port {
+    chan: Chan,
+    is_closed: Cell<bool>,
+    arrived: RefCell<VecDeque<Request>>,
+    submitted: RefCell<Slab<Request>>,
+    spare_loans: RefCell<Vec<Loan>>,
+}
+
+fn receive(key: usize, request: Request) {
+    let Some(port) = PORTS.with_borrow(|ports| ports.get(key).cloned().flatten()) else {
+        // Nothing was lent, so the completion cannot fail.
+        return drop(request.complete(Status::INTERNAL_PATH_ERROR));
+    };
+    port.arrived.borrow_mut().push_back(request);
+    if port.arrived.borrow().len() == 1 {
+        cores::queue(|core| core.notify(port, ARRIVED));
+    }
+}
+
+impl Port {
+    fn open(key: usize, chan: Chan) {
+        let (is_closed, arrived, submitted, spare_loans) = Default::default();
+        PORTS.with_borrow_mut(|ports| {
+            ports.resize(ports.len().max(key + 1), None);
+            ports[key] = Some(Rc::new(Self { chan, is_closed, arrived, submitted, spare_loans }));
+        });
+    }
+
+    fn close(core: &Core, key: usize) -> impl Future<Output = ()> + use<> {
+        let port = PORTS.with_borrow_mut(|ports| ports.get_mut(key).and_then(Option::take));
+        let port = port.as_ref().map(|port| {
+            port.submit_arrived(core);
+            port.is_closed.set(true);
+            port.chan.close(core);
+            Rc::downgrade(port)
+        });
+        let core = core.clone();
+        async move {
+            // Every outstanding request holds a reference to its port.
+            while port.as_ref().is_some_and(|port| port.strong_count() > 0) {
+                core.sleep(NANOS_PER_MS).await;
+            }
+        }
+    }
+
+    fn submit_arrived(self: &Rc<Self>, core: &Core) {
+        loop {
+            let Some(mut request) = self.arrived.borrow_mut().pop_front() else { return };
+            let ((op, lba, blocks), bufs) = (request.command(), request.lend(&mut self.spare_loans.borrow_mut()));
+            let tag = self.submitted.borrow_mut().insert(request) as u64;
+            self.chan.submit(core, Io::new(op, lba, blocks, bufs, Rc::clone(self) as _, tag));
+        }
+    }
+
+    fn complete(self: Rc<Self>, core: &Core, request: Request, status: IoStatus) {
+        match request.complete(status) {
+            Ok(loan) => self.spare_loans.borrow_mut().extend(loan),
+            Err(request) => {
+                let later = core.clone();
+                core.spawn(core.sleep(RELEASE_POLL_NS).map(move |()| self.complete(&later, request, status)));
+            }
+        }
+    }
+}
+
+impl IoSink for Port {
+    fn io_done(self: Rc<Self>, core: &Core, tag: u64, status: IoStatus) {
+        if tag == ARRIVED {
+            return self.submit_arrived(core);
+        }
+        let Some(request) = self.submitted.borrow_mut().try_remove(tag as usize) else { return };
+        // An error during the removal says nothing about the volume, so the host must retry on the next engine.
+        let status = if self.is_closed.get() && !status.is_success() { Status::INTERNAL_PATH_ERROR } else { status };
+        self.complete(core, request, status);
+    }
+}

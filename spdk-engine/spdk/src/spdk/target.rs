@@ -1,0 +1,70 @@
+//! The two operations on SPDK's NVMe-oF target that its RPC methods do not offer.
+
+use std::ffi::CStr;
+use std::iter::successors;
+use std::ptr::NonNull;
+
+use spdk_sys as sys;
+
+use super::AppThread;
+
+/// Iterates over one of SPDK's linked lists.
+fn list<T>(first: *mut T, next: impl Fn(*mut T) -> *mut T) -> impl Iterator<Item = *mut T> {
+    successors(NonNull::new(first), move |item| NonNull::new(next(item.as_ptr()))).map(NonNull::as_ptr)
+}
+
+/// Whether `bdev` is a namespace of `subsystem`.
+///
+/// # Safety
+/// The subsystem exists, and its namespaces do not change during the call.
+unsafe fn contains(subsystem: *mut sys::spdk_nvmf_subsystem, bdev: *mut sys::spdk_bdev) -> bool {
+    // SAFETY: the caller's guarantee covers all three calls.
+    unsafe {
+        let next = |namespace| sys::spdk_nvmf_subsystem_get_next_ns(subsystem, namespace);
+        list(sys::spdk_nvmf_subsystem_get_first_ns(subsystem), next).any(|ns| sys::spdk_nvmf_ns_get_bdev(ns) == bdev)
+    }
+}
+
+/// Whether `bdev` is a namespace of any subsystem.
+pub(super) fn serves(_: &AppThread, bdev: *mut sys::spdk_bdev) -> bool {
+    // SAFETY: only the application thread changes the target's subsystems and namespaces.
+    unsafe {
+        let target = sys::spdk_nvmf_get_first_tgt();
+        let next = |subsystem| sys::spdk_nvmf_subsystem_get_next(subsystem);
+        !target.is_null() && list(sys::spdk_nvmf_subsystem_get_first(target), next).any(|found| contains(found, bdev))
+    }
+}
+
+/// Disconnects this thread's I/O queues that have a command for `bdev` outstanding. The target sends no further
+/// response on such a queue, and closes it when its commands have completed.
+///
+/// # Safety
+/// The current SPDK thread has an I/O outstanding on `bdev`.
+pub(super) unsafe fn disconnect_queues(bdev: *mut sys::spdk_bdev) {
+    // SAFETY: the outstanding I/O keeps this thread's poll group, which is its channel of the target, alive. Only this
+    // thread changes the group's lists. A queue with outstanding commands stays in the list when it is disconnected, and
+    // an outstanding command keeps its own namespace from being removed.
+    unsafe {
+        let name = CStr::from_ptr(sys::spdk_thread_get_name(sys::spdk_get_thread()));
+        if !name.to_bytes().starts_with(b"nvmf_tgt_poll_group") {
+            return;
+        }
+        let Some(channel) = NonNull::new(sys::spdk_get_io_channel(sys::spdk_nvmf_get_first_tgt().cast())) else {
+            return;
+        };
+        let group = sys::spdk_io_channel_get_ctx(channel.as_ptr()).cast::<sys::spdk_nvmf_poll_group>();
+        for queue in list((*group).qpairs.tqh_first, |queue| (*queue).link.tqe_next) {
+            let command = (*queue).outstanding.tqh_first;
+            if (*queue).qid == 0 || (*queue).ctrlr.is_null() || command.is_null() {
+                continue;
+            }
+            let (mut found, mut descriptor, mut own) = Default::default();
+            // A volume is the only namespace of its subsystem.
+            let code = sys::spdk_nvmf_request_get_bdev(1, command, &raw mut found, &raw mut descriptor, &raw mut own);
+            if code == 0 && found == bdev {
+                sys::spdk_nvmf_qpair_disconnect(queue);
+            }
+        }
+        sys::spdk_put_io_channel(channel.as_ptr());
+    }
+}
