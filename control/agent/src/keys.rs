@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 pub use nvme_auth::Key;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -147,7 +148,7 @@ impl Plane {
         self.check_can_enforce(keys)?;
         let params = json!({"nqn": nqn, "host": host});
         let mut calls = vec![("nvmf_subsystem_set_keys", Keys { psk: None, ..keys.clone() })];
-        if self.is_own() {
+        if self.can(Capability::Tls) {
             // Add new requirements before dropping old ones, so that the host NQN alone never grants access between the
             // two calls.
             let at = usize::from(keys.psk.is_none());
@@ -182,7 +183,7 @@ impl Plane {
     /// [`AgentError::Forbidden`] for a PSK on upstream SPDK. Its ports serve either TLS or plain connections, never
     /// both, so it would accept the key but still admit the host without it.
     pub fn check_can_enforce(&self, keys: &Keys) -> Result<(), AgentError> {
-        match keys.psk.is_some() && !self.is_own() {
+        match keys.psk.is_some() && !self.can(Capability::Tls) {
             true => Err(AgentError::Forbidden(format!("the data plane ({}) cannot enforce TLS", self.version))),
             false => Ok(()),
         }
@@ -207,7 +208,7 @@ impl Plane {
             Ok(self.client.call(method, params, deadline).await?)
         };
         let answer = call.await;
-        if self.is_own() {
+        if self.can(Capability::CachedKeys) {
             for guard in &guards {
                 self.remove_key(&guard.name).await;
             }

@@ -10,6 +10,7 @@ use addax_credentials::tls::{TlsError, TlsFiles};
 use addax_listener::http::serve_connection;
 use addax_proto::engine_v1 as pb;
 use axum::middleware::from_fn_with_state;
+use engine_rpc::Capability;
 use pb::event::Object;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -359,7 +360,8 @@ fn describe(node: &str, status: &PlaneStatus, rebuild_limit: u64, images: &[pb::
         data_plane: plane.map(|plane| plane.version.clone()).unwrap_or_default(),
         data_plane_incarnation: plane.map(|plane| plane.instance.clone()).unwrap_or_default(),
         data_plane_restarts: status.restarts,
-        has_mirror: plane.is_some_and(|plane| plane.has_mirror()),
+        has_mirror: plane.is_some_and(|plane| plane.can(Capability::Mirror)),
+        capabilities: plane.iter().flat_map(|plane| &plane.capabilities).map(ToString::to_string).collect(),
         rebuild_limit,
         image_state: status.program.clone(),
         images: images.to_vec(),

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use addax_backup_store::nbd;
+use engine_rpc::Capability;
 
 use crate::error::AgentError;
 use crate::supervise::Plane;
@@ -25,12 +26,7 @@ pub(crate) struct JobExport {
 impl JobExport {
     /// Names an export without creating it. Fails on upstream SPDK.
     pub(crate) fn new(plane: Arc<Plane>, name: String) -> Result<Self, AgentError> {
-        if !plane.is_own() {
-            return Err(AgentError::Forbidden(format!(
-                "the data plane ({}) does not support backups and restores; use a node that runs addax-engine",
-                plane.version
-            )));
-        }
+        plane.require(Capability::LocalFrontends)?;
         // The path is no longer than that of the RPC socket, so it fits into a socket address.
         let socket = std::path::absolute(&plane.socket).unwrap_or_else(|_| plane.socket.clone()).with_extension("job");
         Ok(Self { plane, socket: socket.display().to_string(), name })

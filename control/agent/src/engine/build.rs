@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use addax_api::nqn::{engine_host_nqn, volume_nqn};
+use engine_rpc::Capability;
 use uuid::Uuid;
 
 use super::{Peers, device};
@@ -110,7 +111,7 @@ pub(super) async fn attach(
     let client = &plane.client;
     let name = controller_name(identity, &member.replica);
     client.bdev_nvme_detach_controller(&name).await?;
-    let (loss, delay) = match (plane.has_mirror(), is_upstream(plane_instance)) {
+    let (loss, delay) = match (plane.can(Capability::Mirror), is_upstream(plane_instance)) {
         (true, false) => (-1, 1),
         (true, true) => (0, 0),
         // An array has no grace period, so it drops a device that does not return quickly.
@@ -130,7 +131,7 @@ pub(super) async fn attach(
         fast_io_fail_timeout_sec: 0,
         // The mirror replays the I/O that it still needs. A second replay by the controller would be a ghost write: a
         // stale write that may overwrite newer data.
-        addax_no_replay: plane.has_mirror(),
+        addax_no_replay: plane.can(Capability::Mirror),
     };
     let keys = identity.keys.towards(peers.is_local(&member.replica));
     let devices = plane.attach(&params, &keys, ATTACH_DEADLINE).await?;
@@ -171,7 +172,11 @@ pub(super) async fn sweep(plane: &Plane, volume: &str) -> Result<(), RpcError> {
     let client = &plane.client;
     // Delete the device first, because host I/O stuck in it would keep the hosts' sessions from ending.
     device::sweep(plane, volume).await?;
-    client.nvmf_delete_subsystem(&volume_nqn(volume)).await?;
+    plane.host_target().client.nvmf_delete_subsystem(&volume_nqn(volume)).await?;
+    if let Some(spdk) = &plane.spdk {
+        client.addax_spdk_unexport_bdev(&mirror_name(volume)).await?;
+        spdk.sweep_keys().await;
+    }
     detach_others(client, volume, |_, _| false).await
 }
 

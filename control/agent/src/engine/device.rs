@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_rpc::Capability;
 use mirror_core::RecordError;
 
 use super::Signals;
@@ -34,7 +35,7 @@ impl Device {
         signals: Arc<Signals>,
     ) -> Result<Self, AgentError> {
         let client = plane.client.clone();
-        if plane.has_mirror() {
+        if plane.can(Capability::Mirror) {
             client.addax_mirror_create(params).await?;
             return Ok(Self::Mirror { client, name: params.name.clone() });
         }
@@ -49,7 +50,7 @@ impl Device {
         signals: Arc<Signals>,
     ) -> Result<Option<(Self, MirrorStatus)>, AgentError> {
         let (client, name) = (plane.client.clone(), mirror_name(&desired.volume));
-        let device = if plane.has_mirror() {
+        let device = if plane.can(Capability::Mirror) {
             Self::Mirror { client, name }
         } else {
             let record = match membership_store.read(&desired.volume).await {
@@ -172,7 +173,7 @@ impl Device {
 
 /// Removes a volume's device, whatever state it is in.
 pub(super) async fn sweep(plane: &Plane, volume: &str) -> Result<(), RpcError> {
-    match plane.has_mirror() {
+    match plane.can(Capability::Mirror) {
         true => plane.client.addax_mirror_delete(&mirror_name(volume)).await,
         false => raid::sweep(&plane.client, volume).await,
     }

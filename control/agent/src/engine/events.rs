@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_rpc::Capability;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run(engines: Engines, mut status: watch::Receiver<PlaneStatus>, shutdown: CancellationToken) {
     loop {
-        let plane = status.borrow_and_update().plane.clone().filter(|plane| plane.has_mirror());
+        let plane = status.borrow_and_update().plane.clone().filter(|plane| plane.can(Capability::Mirror));
         let pump = async {
             match plane {
                 Some(plane) => pump(&engines, &plane).await,

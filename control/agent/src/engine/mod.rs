@@ -497,10 +497,11 @@ fn parse_desired(request: pb::StartEngineRequest) -> Result<DesiredEngine, Agent
     check_hosts(&request.allowed_hosts)?;
     let frontend = match pb::Frontend::try_from(request.frontend) {
         Ok(pb::Frontend::Nvmf) => Frontend::Nvmf,
+        Ok(pb::Frontend::Rdma) => Frontend::Rdma,
         Ok(pb::Frontend::Nbd) => Frontend::Nbd,
         Ok(pb::Frontend::Ublk) => Frontend::Ublk,
         Ok(pb::Frontend::Vhost) => Frontend::Vhost,
-        Err(_) => return Err(invalid("frontend", request.frontend, "nvmf, nbd, ublk and vhost are allowed")),
+        Err(_) => return Err(invalid("frontend", request.frontend, "nvmf, rdma, nbd, ublk and vhost are allowed")),
     };
     let mut members = BTreeMap::new();
     for member in request.replicas {

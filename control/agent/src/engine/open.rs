@@ -34,6 +34,7 @@ use addax_api::volume::Rollback;
 use addax_proto::engine_v1 as pb;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use engine_rpc::Capability;
 use engine_rpc::RequestConfig;
 use engine_rpc::request::CreateOptions;
 use futures::future::BoxFuture;
@@ -364,7 +365,7 @@ async fn promote_and_attach(
     let member = attempt.member(replica).ok_or(PromoteError::Unreachable)?;
     // The check for an emptied replica is skipped in two cases. In epoch 1, no replica can have held data yet. With a
     // confirmed checkpoint, a mirror's opener detects the rollback itself (rule 24).
-    let opener_verifies = confirmed.is_some() && attempt.plane.has_mirror();
+    let opener_verifies = confirmed.is_some() && attempt.plane.can(Capability::Mirror);
     if identity.epoch > 1 && members.iter().any(|name| name == replica) && !opener_verifies {
         check_not_emptied(attempt, &member, members, known).await?;
     }
@@ -378,7 +379,7 @@ async fn promote_and_attach(
         PromoteError::Unreachable
     })?;
     lock(known).planes.insert(replica.to_owned(), plane);
-    Ok(ReplicaFacts { meta: has_meta && attempt.plane.has_mirror(), volatile, instance })
+    Ok(ReplicaFacts { meta: has_meta && attempt.plane.can(Capability::Mirror), volatile, instance })
 }
 
 /// Returns the boot ID to report to the mirror for a replica. It is empty if the disk has no volatile cache (rule 1).
@@ -470,7 +471,7 @@ async fn create(attempt: &Attempt, params: &OpenParams, known: &Known) -> Result
             ..CreateOptions::default()
         },
     };
-    if !attempt.plane.has_mirror()
+    if !attempt.plane.can(Capability::Mirror)
         && let Some(source) = mirror.resync_from.take()
     {
         let next = rebuild_all_but_source(config, &source);

@@ -31,6 +31,7 @@ use addax_api::Time;
 use addax_api::name;
 use addax_api::recovery::{self as api, RecordSummary, RecoveryAction, RecoveryHistoryEntry, RecoveryOutcome};
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 use futures::future::join_all;
 use jiff::Timestamp;
 use mirror_core::format::{ReplicaState, SUPERBLOCK_SLOTS, Superblock, newest_superblock};
@@ -189,7 +190,7 @@ async fn run(context: &EngineContext, request: &Request) -> Result<String, Agent
     request.check_time()?;
     let plane = context.plane.borrow().plane.clone();
     let plane = plane.ok_or_else(|| AgentError::Unavailable("the data plane of this node is down".to_owned()))?;
-    if !plane.has_mirror() {
+    if !plane.can(Capability::Mirror) {
         let text = format!(
             "the data plane of this node ({}) cannot read superblocks; use a node that runs addax-engine",
             plane.version

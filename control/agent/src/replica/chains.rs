@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 use uuid::Uuid;
 
 use super::copies::{Copier, Copy, CopyRequest, PAUSE};
@@ -217,7 +218,7 @@ impl Owner {
     /// Queues a rebase of the other children of `base` onto the copied snapshot. This makes the chain linear again,
     /// which matters because a snapshot with more than one child cannot be deleted.
     async fn queue_rebases(&mut self, disk: &ReadyDisk, base: &str, copy: Option<&str>) -> Result<(), AgentError> {
-        if !disk.plane.has_mirror() {
+        if !disk.plane.can(Capability::Mirror) {
             return Ok(());
         }
         let record = self.known_record()?;

@@ -33,6 +33,7 @@ use std::time::Duration;
 use addax_api::description::DESCRIPTION_BYTES_MAX;
 use addax_api::{name, nqn};
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 use mirror_core::{HeadId, SnapshotId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -400,7 +401,7 @@ impl Replicas {
         let handle = self.owner(name)?;
         let Located { disk, lvol, base } =
             call_owner(&handle, |reply| Command::Locate { snapshot, base, reply }).await?;
-        if !disk.plane.has_mirror() {
+        if !disk.plane.can(Capability::Mirror) {
             return Err(AgentError::Forbidden(format!(
                 "replica '{name}' is on upstream SPDK, which cannot compare snapshots"
             )));

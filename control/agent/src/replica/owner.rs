@@ -613,9 +613,9 @@ impl Owner {
         self.disks.ledger(&self.disk)
     }
 
-    /// Returns the NVMe/TCP listen address of the data plane.
+    /// Returns the NVMe/TCP address at which the data plane serves replicas.
     pub(super) fn data_address(&self) -> std::net::SocketAddr {
-        self.context.data_address
+        self.context.plane.borrow().replica_address(self.context.data_address)
     }
 
     fn check_promotion(&self, promotion: &Promotion) -> Result<ReplicaRecord, AgentError> {
@@ -704,7 +704,7 @@ impl Owner {
         let host = host_nqn(&record.volume, record.activated_epoch, &record.activated_incarnation);
         let keep = (!record.is_fresh()).then_some(host.as_str());
         let made = match self.ensure_lvols(&disk, record).await {
-            Ok(lvols) => export::make(&disk.plane, record, lvols, self.context.data_address, keep).await,
+            Ok(lvols) => export::make(&disk.plane, record, lvols, self.data_address(), keep).await,
             Err(error) => Err(error),
         };
         match made {
@@ -856,8 +856,8 @@ impl Owner {
             Export::Damaged(reason) => (pb::State::Error, reason.clone(), String::new()),
         };
         let address = pb::Address {
-            traddr: self.context.data_address.ip().to_string(),
-            trsvcid: u32::from(self.context.data_address.port()),
+            traddr: self.data_address().ip().to_string(),
+            trsvcid: u32::from(self.data_address().port()),
             nqn: replica_nqn(&self.name),
         };
         let (record, usage) = (self.record.as_ref(), self.disk_usage.borrow().clone());

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use addax_api::VolumeConfig;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 use mirror_core::format::{SUPERBLOCK_SLOTS, Superblock, newest_superblock};
 use mirror_core::opener::recover::{ReplicaView, Report, may_delete};
 use mirror_core::{Config, ConfigNumber, Epoch, Lineage, ReplicaId};
@@ -111,7 +112,7 @@ pub(super) async fn read_superblock(
     replica: &ReplicaRecord,
 ) -> Result<Option<Superblock>, AgentError> {
     let plane = &disk.plane;
-    let lvol = replica.meta_lvol().filter(|_| plane.has_mirror());
+    let lvol = replica.meta_lvol().filter(|_| plane.can(Capability::Mirror));
     let Some(lvol) = lvol else { return Ok(None) };
     let found = plane.client.find_bdev(&disk.lvol_alias(&meta_lvol_name(&replica.replica))).await?;
     if found.is_none_or(|bdev| bdev.uuid != lvol.to_string()) {

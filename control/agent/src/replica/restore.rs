@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use addax_api::description::{SnapshotDescription, VolumeDescription};
 use addax_api::name;
+use engine_rpc::Capability;
 use uuid::Uuid;
 
 use super::permit::superblock_of;
@@ -75,7 +76,7 @@ fn is_outdated(record: &ReplicaRecord, lvols: &[Lvol], was_opened: bool) -> bool
 /// Fails if the meta lvol cannot be read.
 pub(super) async fn was_opened(disk: &ReadyDisk, meta: &Lvol) -> Result<bool, AgentError> {
     // On `addax-engine`, a meta lvol is preallocated, so only a superblock shows that an engine has written to it.
-    if meta.num_allocated_clusters == 0 || !disk.plane.has_mirror() {
+    if meta.num_allocated_clusters == 0 || !disk.plane.can(Capability::Mirror) {
         return Ok(meta.num_allocated_clusters > 0);
     }
     Ok(superblock_of(disk, meta.uuid).await?.is_some())

@@ -14,6 +14,7 @@
 use std::time::Duration;
 
 use addax_api::volume::Rollback;
+use engine_rpc::Capability;
 use mirror_core::{Checkpoint, RecordError, ReplicaId};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -31,7 +32,7 @@ impl Owner {
     /// Starts the comparison for a disk that has just been opened.
     pub(super) fn start_check(&self) -> Option<Check> {
         let (record, disk) = (self.record.clone()?, self.require_disk().ok()?);
-        let id = ReplicaId::new(&self.name).ok().filter(|_| disk.plane.has_mirror())?;
+        let id = ReplicaId::new(&self.name).ok().filter(|_| disk.plane.can(Capability::Mirror))?;
         let membership_store = self.context.membership_store.clone();
         Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use addax_api::access::Reservations;
+use addax_api::access::{Reservations, Transport};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -58,7 +58,7 @@ impl Bdev {
 /// An address where a subsystem listens.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// Transport: `TCP`.
+    /// Transport: `TCP` or `RDMA`.
     pub trtype: String,
     /// Address family: `IPv4` or `IPv6`.
     pub adrfam: String,
@@ -71,8 +71,13 @@ pub struct Listener {
 impl Listener {
     /// An NVMe/TCP listener.
     pub fn tcp(address: std::net::SocketAddr) -> Self {
+        Self::new(Transport::Tcp, address)
+    }
+
+    /// A listener of any transport.
+    pub fn new(transport: Transport, address: std::net::SocketAddr) -> Self {
         Self {
-            trtype: "TCP".to_owned(),
+            trtype: transport.as_str().to_ascii_uppercase(),
             adrfam: if address.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned(),
             traddr: address.ip().to_string(),
             trsvcid: address.port().to_string(),
@@ -313,12 +318,37 @@ impl Client {
     /// # Errors
     /// See [`RpcError`].
     pub async fn ensure_tcp_transport(&self) -> Result<(), RpcError> {
+        self.ensure_transport("TCP", json!({})).await
+    }
+
+    /// Makes sure that the SPDK inside `addax-spdk` has a transport.
+    pub(crate) async fn ensure_host_transport(&self, transport: Transport) -> Result<(), RpcError> {
+        // By default, the first transport caches so many buffers that a second one cannot start.
+        let mut options = json!({"iobuf_small_cache_size": 32, "iobuf_large_cache_size": 8});
+        if transport == Transport::Rdma {
+            options["max_srq_depth"] = 1024.into();
+        }
+        self.ensure_transport(transport.as_str(), options).await
+    }
+
+    async fn ensure_transport(&self, name: &str, mut options: Value) -> Result<(), RpcError> {
         let transports: Vec<Value> = self.call_as("nvmf_get_transports", Value::Null, CALL_DEADLINE).await?;
-        let is_tcp = |t: &Value| t["trtype"].as_str().is_some_and(|name| name.eq_ignore_ascii_case("tcp"));
-        if transports.iter().any(is_tcp) {
+        if transports.iter().filter_map(|found| found["trtype"].as_str()).any(|found| found.eq_ignore_ascii_case(name))
+        {
             return Ok(());
         }
-        self.call("nvmf_create_transport", json!({"trtype": "TCP"}), CALL_DEADLINE).await.map(drop)
+        options["trtype"] = name.into();
+        self.call("nvmf_create_transport", options, CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Registers a bdev of `addax-spdk` with its SPDK, under the same name.
+    pub(crate) async fn addax_spdk_export_bdev(&self, name: &str) -> Result<(), RpcError> {
+        self.call("addax_spdk_export_bdev", json!({"name": name}), CALL_DEADLINE).await.map(drop)
+    }
+
+    /// Undoes [`Self::addax_spdk_export_bdev`], if the bdev is exported. Its subsystem must have been deleted.
+    pub(crate) async fn addax_spdk_unexport_bdev(&self, name: &str) -> Result<(), RpcError> {
+        ignore_not_found(self.call("addax_spdk_unexport_bdev", json!({"name": name}), CALL_DEADLINE).await)
     }
 
     /// Returns the named bdev, if it exists.

@@ -25,9 +25,9 @@ pub(super) struct ImageChoice {
     failures: u32,
     /// The image that is running, or that ran last.
     pub(super) running: String,
-    /// Whether the running process is upstream SPDK.
+    /// Whether the running process is SPDK or `addax-spdk`, which no image can replace.
     #[serde(rename = "is_stock")]
-    pub(super) is_upstream: bool,
+    pub(super) ignores_images: bool,
 }
 
 impl ImageChoice {
@@ -74,8 +74,8 @@ impl ImageChoice {
     }
 
     pub(super) fn to_message(&self) -> Option<pb::ImageState> {
-        let Self { wanted, proven, error, running, is_upstream, .. } = self.clone();
-        (!is_upstream).then_some(pb::ImageState { desired: wanted, running, error, last_known_good: proven })
+        let Self { wanted, proven, error, running, ignores_images, .. } = self.clone();
+        (!ignores_images).then_some(pb::ImageState { desired: wanted, running, error, last_known_good: proven })
     }
 }
 

@@ -33,11 +33,14 @@ pub mod isolated;
 pub mod process;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use addax_api::access::Transport;
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 use nix::sys::signal::Signal;
 use tokio::net::UnixStream;
 use tokio::process::Child;
@@ -45,6 +48,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::error::AgentError;
 use crate::keys::KeysInUse;
 use crate::rpc::{Client, RpcError};
 use choice::ImageChoice;
@@ -57,8 +61,8 @@ const TRIAL: Duration = Duration::from_secs(10);
 /// Configuration of the supervisor.
 #[derive(Clone, Debug)]
 pub struct Supervision {
-    /// The binary: `addax-engine` or `spdk_tgt`. If `None`, the process is managed externally and only used through its
-    /// socket.
+    /// The binary: `addax-engine`, `addax-spdk` or `spdk_tgt`. If `None`, the process is managed externally and only
+    /// used through its socket.
     pub program: Option<PathBuf>,
     /// Directory of the engine images.
     pub images: PathBuf,
@@ -120,6 +124,10 @@ pub struct Plane {
     pub version: String,
     /// The process.
     pub process: ProcessId,
+    /// The features that the process has reported. Upstream SPDK reports none.
+    pub capabilities: Vec<Capability>,
+    /// In `addax-spdk`, the embedded SPDK, which is controlled like upstream SPDK through a socket of its own.
+    pub spdk: Option<Arc<Plane>>,
     /// The directory of its pid file, in or below the agent's state directory.
     pub(crate) runtime_dir: PathBuf,
     methods: BTreeSet<String>,
@@ -132,9 +140,37 @@ impl Plane {
         self.methods.contains(method)
     }
 
-    /// Whether its engines have the mirror's guarantees.
-    pub fn has_mirror(&self) -> bool {
-        self.has("addax_mirror_create") && self.has("addax_wait_events")
+    /// Whether the data plane has reported a capability.
+    pub fn can(&self, capability: Capability) -> bool {
+        self.capabilities.contains(&capability)
+    }
+
+    /// Checks that the data plane has a capability.
+    ///
+    /// # Errors
+    /// [`AgentError::Forbidden`], with the missing feature and the data planes that have it.
+    pub fn require(&self, capability: Capability) -> Result<(), AgentError> {
+        if self.can(capability) {
+            return Ok(());
+        }
+        let (feature, alternative) = match capability {
+            Capability::Rdma => ("NVMe/RDMA", "addax-spdk, built from an SPDK with RDMA support"),
+            Capability::Pci => ("PCIe disks", "addax-spdk with hugepages (see `addax doctor`)"),
+            Capability::Reservations => ("reservations that survive a move of the engine", "addax-engine"),
+            Capability::LocalFrontends => {
+                ("backups, restores or the nbd, ublk and vhost frontends", "addax-engine or addax-spdk")
+            }
+            _ => ("this operation", "addax-engine"),
+        };
+        Err(AgentError::Forbidden(format!(
+            "the data plane ({}) does not support {feature} (capability '{capability}'); use a node that runs {alternative}",
+            self.version
+        )))
+    }
+
+    /// Returns the part of the process whose NVMe-oF target serves hosts.
+    pub fn host_target(&self) -> &Self {
+        self.spdk.as_deref().unwrap_or(self)
     }
 
     /// Whether it can store replica labels on a disk.
@@ -144,24 +180,19 @@ impl Plane {
 
     /// Returns whether this data plane can run engines, either with the mirror or, as best effort, with `raid1`.
     pub fn can_serve(&self) -> bool {
-        self.has_mirror() || self.has("bdev_raid_create")
-    }
-
-    /// Returns whether this is the bundled data plane, `addax-engine`.
-    pub fn is_own(&self) -> bool {
-        self.has("addax_get_info")
+        self.can(Capability::Mirror) || self.has("bdev_raid_create")
     }
 
     /// Returns whether files are opened with io_uring instead of Linux AIO. SPDK's io_uring bdev cannot punch holes in
     /// a file.
     pub fn has_uring(&self) -> bool {
-        self.is_own() && self.has("bdev_uring_create")
+        self.can(Capability::Lvstore) && self.has("bdev_uring_create")
     }
 
     /// Returns whether a write that finds no free cluster is reported as out of space. SPDK reports a device error
     /// instead.
     pub fn reports_out_of_space(&self) -> bool {
-        self.is_own()
+        self.can(Capability::Lvstore)
     }
 }
 
@@ -179,6 +210,16 @@ pub struct PlaneStatus {
     pub restarts: u32,
     /// Engine image status. `None` for upstream SPDK or an externally managed process.
     pub program: Option<pb::ImageState>,
+    /// Whether the current or most recent process is `addax-spdk`.
+    pub embeds_spdk: bool,
+}
+
+impl PlaneStatus {
+    /// Returns the address of the replicas on a node whose hosts connect to `data_address`. In `addax-spdk`, SPDK's
+    /// target has that port, and Addax's target the one below it.
+    pub fn replica_address(&self, data_address: SocketAddr) -> SocketAddr {
+        SocketAddr::new(data_address.ip(), data_address.port().saturating_sub(self.embeds_spdk.into()))
+    }
 }
 
 /// Why a data plane did not come up.
@@ -227,8 +268,14 @@ pub enum SuperviseError {
 }
 
 /// Starts the supervisor. It runs until `shutdown`, and then leaves the process running.
-pub fn start(config: Supervision, shutdown: CancellationToken) -> watch::Receiver<PlaneStatus> {
-    let (status, receiver) = watch::channel(PlaneStatus { reason: "starting".to_owned(), ..PlaneStatus::default() });
+pub fn start(mut config: Supervision, shutdown: CancellationToken) -> watch::Receiver<PlaneStatus> {
+    let embeds_spdk = config.program.as_ref().is_some_and(|program| program.ends_with("addax-spdk"));
+    if embeds_spdk {
+        // An image contains `addax-engine`, so starting one would change the node's data plane.
+        config.image = watch::channel(String::new()).1;
+    }
+    let (status, receiver) =
+        watch::channel(PlaneStatus { reason: "starting".to_owned(), embeds_spdk, ..PlaneStatus::default() });
     let choice = ImageChoice::read(&config.runtime_dir);
     let supervisor = Supervisor { config, status, child: None, last: None, starts: 0, choice };
     tokio::spawn(supervisor.run(shutdown));
@@ -285,7 +332,8 @@ impl Supervisor {
         let restarts = self.starts.saturating_sub(1);
         let ended = plane.is_none() && self.has_ended();
         let program = self.choice.to_message().filter(|_| self.config.program.is_some());
-        self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program });
+        let embeds_spdk = plane.as_ref().map_or(self.status.borrow().embeds_spdk, |plane| plane.spdk.is_some());
+        self.status.send_replace(PlaneStatus { plane, reason, ended, restarts, program, embeds_spdk });
     }
 
     /// Returns whether no data-plane process is left. An externally managed process counts as exited only if this
@@ -316,7 +364,7 @@ impl Supervisor {
             }
         };
         self.choice.running = images::image_of(&self.config.images, &plane.process);
-        self.choice.is_upstream = !plane.is_own();
+        self.choice.ignores_images = !plane.can(Capability::EngineImages);
         tracing::info!(instance = %plane.instance, version = %plane.version, pid = plane.process.pid, "the data plane is up");
         let mut wanted = self.config.image.clone();
         while self.config.program.is_none() || self.choice.next() == self.choice.running {
@@ -446,10 +494,12 @@ impl Supervisor {
             client.ensure_tcp_transport().await?;
             let mut version = client.spdk_get_version(self.config.ping_deadline).await?;
             let mut instance = format!("pid-{}-{}", process.pid, process.start_time);
+            let (mut capabilities, mut embeds_spdk) = (Vec::new(), false);
             if !is_upstream {
                 let info = client.addax_get_info().await?;
                 instance = info.engine_incarnation;
-                version = format!("addax-engine {}", info.version);
+                version = format!("{} {}", info.data_plane.name, info.version);
+                (capabilities, embeds_spdk) = (info.data_plane.capabilities, info.data_plane.embeds_spdk);
             } else {
                 tracing::warn!(%version, "this data plane has no mirror: its engines use raid1, as best effort");
                 // The options are missing if the process predates this agent or was started externally.
@@ -463,8 +513,12 @@ impl Supervisor {
             }
             let socket = self.config.socket.clone();
             let runtime_dir = self.config.runtime_dir.clone();
-            let plane =
-                Plane { client, socket, instance, version, process, runtime_dir, methods, lent: KeysInUse::default() };
+            let (spdk, lent) = (None, KeysInUse::default());
+            let mut plane =
+                Plane { client, socket, instance, version, process, capabilities, spdk, runtime_dir, methods, lent };
+            if embeds_spdk {
+                plane.spdk = Some(Arc::new(connect_embedded_spdk(&plane).await?));
+            }
             plane.sweep_keys().await;
             Ok(plane)
         };
@@ -510,6 +564,7 @@ impl Supervisor {
         loop {
             tokio::select! {
                 () = plane.client.closed() => return self.ended(plane).await,
+                () = plane.host_target().client.closed() => return self.ended(plane).await,
                 () = sleep(self.config.ping_interval) => {}
             }
             match self.ping(&plane.socket, &mut pings).await {
@@ -547,6 +602,17 @@ impl Supervisor {
             None => format!("pid {pid} ended"),
         }
     }
+}
+
+/// Connects to the SPDK inside `addax-spdk`, and creates its TCP transport.
+async fn connect_embedded_spdk(plane: &Plane) -> Result<Plane, RpcError> {
+    let socket = engine_rpc::spdk_socket(&plane.socket);
+    let client = Client::connect(&socket).await?;
+    client.ensure_host_transport(Transport::Tcp).await?;
+    let methods = client.rpc_get_methods().await?;
+    let spdk = Plane { client, socket, methods, capabilities: Vec::new(), ..plane.clone() };
+    spdk.sweep_keys().await;
+    Ok(spdk)
 }
 
 /// Connects to the socket and identifies the process that listens on it.

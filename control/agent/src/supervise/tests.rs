@@ -110,7 +110,7 @@ async fn a_killed_or_hung_data_plane_is_restarted_and_a_living_one_adopted() {
     let shutdown = CancellationToken::new();
     let mut status = start(supervision(dir.path()), shutdown.clone());
     let first = up(&mut status, "").await;
-    assert!(first.has_mirror() && first.has_uring());
+    assert!(first.can(Capability::Mirror) && first.has_uring());
     assert_eq!(status.borrow().restarts, 0);
 
     first.process.signal(Signal::SIGKILL);

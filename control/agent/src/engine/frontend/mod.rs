@@ -1,4 +1,4 @@
-//! Host access to an open volume: an NVMe/TCP subsystem or a node-local frontend (NBD, ublk or vhost-user-blk), and QoS
+//! Host access to an open volume: an NVMe-oF subsystem or a node-local frontend (NBD, ublk or vhost-user-blk), and QoS
 //! limits.
 //!
 //! *Invariants.* Limits apply before any host is admitted. A node-local frontend exists only while
@@ -13,11 +13,27 @@ pub(super) mod reservations;
 
 use std::net::SocketAddr;
 
+use addax_api::access::Frontend;
+use engine_rpc::Capability;
+
 use super::EngineContext;
 use super::build::mirror_name;
 use crate::error::AgentError;
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
+
+/// Checks that the data plane has the capabilities that the volume's frontend needs.
+pub(super) fn check_supported(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
+    let needs = [
+        (desired.frontend.is_local(), Capability::LocalFrontends),
+        (desired.frontend == Frontend::Rdma, Capability::Rdma),
+        (
+            desired.reservations && !desired.frontend.is_local() && !desired.admitted_hosts().is_empty(),
+            Capability::Reservations,
+        ),
+    ];
+    needs.into_iter().filter(|(is_needed, _)| *is_needed).try_for_each(|(_, capability)| plane.require(capability))
+}
 
 /// Creates the frontend of an open mirror. Returns the path of a node-local frontend, or an empty string.
 pub(super) async fn export(
@@ -29,12 +45,15 @@ pub(super) async fn export(
     if desired.frontend.is_local() {
         return admit(plane, desired).await;
     }
+    check_supported(plane, desired)?;
     limit(plane, desired).await?;
     nvmf::export(plane, desired, epoch, context).await.map(|()| String::new())
 }
 
 /// Applies the allow-list and access policy to an existing frontend. Returns the same as [`export`].
 pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<String, AgentError> {
+    // A volume that was opened for maintenance can get its first host here.
+    check_supported(plane, desired)?;
     limit(plane, desired).await?;
     match desired.frontend.is_local() {
         true => local::admit(plane, desired).await,
@@ -45,7 +64,7 @@ pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<Stri
 /// Makes hosts queue their commands before a mirror is closed, because the volume may reappear on another node.
 pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: SocketAddr) {
     if !desired.frontend.is_local() {
-        nvmf::leave(&plane.client, &desired.volume, address).await;
+        nvmf::leave(plane, desired, address).await;
     }
 }
 
@@ -53,22 +72,20 @@ pub(super) use local::withdraw;
 
 /// Describes the parts of the access policy that this data plane cannot enforce.
 pub(super) fn problems(plane: &Plane, desired: &DesiredEngine) -> Vec<String> {
-    let refused = |(host, keys)| Some(format!("{}; host {host} is denied", plane.check_can_enforce(&keys).err()?));
+    let refused =
+        |(host, keys)| Some(format!("{}; host {host} is denied", plane.host_target().check_can_enforce(&keys).err()?));
     let mut problems: Vec<String> = desired.admitted_hosts().into_iter().filter_map(refused).collect();
     let limits = &desired.access_policy.limits;
-    if !plane.is_own() && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
+    if !plane.can(Capability::Qos) && [limits.read_iops, limits.write_iops, limits.burst_seconds] != [0; 3] {
         problems
             .push(format!("the data plane ({}) does not enforce readIops, writeIops and burstSeconds", plane.version));
-    }
-    if !plane.is_own() && desired.reservations {
-        problems.push(format!("the data plane ({}) loses reservations when the engine moves", plane.version));
     }
     problems
 }
 
 async fn limit(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
     let (client, device, limits) = (&plane.client, mirror_name(&desired.volume), &desired.access_policy.limits);
-    match plane.is_own() {
+    match plane.can(Capability::Qos) {
         true => Ok(client.addax_set_qos(&device, limits).await?),
         false => Ok(client.bdev_set_qos_limit(&device, limits).await?),
     }

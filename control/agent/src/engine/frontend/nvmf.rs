@@ -1,4 +1,4 @@
-//! A volume's NVMe/TCP subsystem.
+//! A volume's NVMe-oF subsystem. In `addax-spdk`, it belongs to SPDK's target.
 //!
 //! *Paths.* To a host, an engine is one path to the volume. All engines of a volume use the same NQN, serial number and
 //! namespace, on any node. Successive engines use disjoint controller ID ranges, because a host that still has a path
@@ -11,14 +11,16 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
+use addax_api::access::Transport;
 use addax_api::nqn::volume_nqn;
+use engine_rpc::Capability;
 
 use crate::engine::EngineContext;
 use crate::engine::build::mirror_name;
 use crate::error::AgentError;
 use crate::keys::Keys;
 use crate::replica::{DRAIN_DEADLINE, serial};
-use crate::rpc::{AnaState, Client, Listener, NewSubsystem, Subsystem};
+use crate::rpc::{AnaState, Listener, NewSubsystem, RpcError, Subsystem};
 use crate::state::DesiredEngine;
 use crate::supervise::Plane;
 
@@ -42,7 +44,18 @@ pub(super) async fn export(
     epoch: u64,
     context: &EngineContext,
 ) -> Result<(), AgentError> {
-    let (client, nqn) = (&plane.client, volume_nqn(&desired.volume));
+    let (client, nqn) = (&plane.host_target().client, volume_nqn(&desired.volume));
+    let (transport, address) = (desired.frontend.transport().unwrap_or_default(), context.data_address);
+    let cannot_listen = |error: RpcError| match transport {
+        Transport::Tcp => error.into(),
+        Transport::Rdma => AgentError::Unavailable(format!(
+            "cannot listen for NVMe/RDMA at {address}: {error}; check with `addax doctor` that an RDMA device has this address"
+        )),
+    };
+    if plane.spdk.is_some() {
+        client.ensure_host_transport(transport).await.map_err(cannot_listen)?;
+        plane.client.addax_spdk_export_bdev(&mirror_name(&desired.volume)).await?;
+    }
     if client.find_subsystem(&nqn).await?.is_none() {
         let (serial, path) = (serial(&desired.uuid), Some(controller_numbers(epoch)));
         let new = NewSubsystem { nqn: &nqn, serial: &serial, model: "Addax Volume", max_namespaces: 1, path };
@@ -52,7 +65,7 @@ pub(super) async fn export(
     let found =
         found.ok_or_else(|| AgentError::Internal(format!("subsystem {nqn} was not found after it was created")))?;
     if found.namespaces.is_empty() {
-        let kept = match desired.reservations && plane.is_own() {
+        let kept = match desired.reservations && plane.can(Capability::Reservations) {
             true => Some(context.membership_store.reservations(&desired.volume).await),
             false => None,
         };
@@ -61,21 +74,23 @@ pub(super) async fn export(
             .map_err(|error| AgentError::Unavailable(format!("cannot read the volume's reservations: {error}")))?;
         client.add_namespace(&nqn, 1, &mirror_name(&desired.volume), desired.uuid, kept).await?;
     }
-    set_hosts(plane, &found, desired.admitted_hosts()).await?;
-    let listener = Listener::tcp(context.data_address);
+    set_hosts(plane.host_target(), &found, desired.admitted_hosts()).await?;
+    let listener = Listener::new(transport, address);
     if found.listens(&listener) {
         // A failed close may have left the path inaccessible.
         client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Optimized).await?;
     } else {
-        client.nvmf_subsystem_add_listener(&nqn, &listener).await?;
+        client.nvmf_subsystem_add_listener(&nqn, &listener).await.map_err(cannot_listen)?;
     }
     Ok(())
 }
 
 /// Marks this path inaccessible, so that hosts queue their commands. On failure, hosts find out through an I/O error
 /// instead.
-pub(super) async fn leave(client: &Client, volume: &str, address: SocketAddr) {
-    let (nqn, listener) = (volume_nqn(volume), Listener::tcp(address));
+pub(super) async fn leave(plane: &Plane, desired: &DesiredEngine, address: SocketAddr) {
+    let (client, volume) = (&plane.host_target().client, &desired.volume);
+    let (nqn, listener) =
+        (volume_nqn(volume), Listener::new(desired.frontend.transport().unwrap_or_default(), address));
     if let Err(error) = client.nvmf_subsystem_listener_set_ana_state(&nqn, &listener, AnaState::Inaccessible).await {
         tracing::warn!(volume, %error, "cannot mark the path as inaccessible");
     }
@@ -83,6 +98,7 @@ pub(super) async fn leave(client: &Client, volume: &str, address: SocketAddr) {
 
 /// Reconciles the volume's allow-list. Sessions of removed hosts are closed and drained.
 pub(super) async fn admit(plane: &Plane, desired: &DesiredEngine) -> Result<(), AgentError> {
+    let plane = plane.host_target();
     let found = plane.client.find_subsystem(&volume_nqn(&desired.volume)).await?;
     let found =
         found.ok_or_else(|| AgentError::Unavailable(format!("volume '{}' is not exported now", desired.volume)))?;

@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use addax_proto::engine_v1 as pb;
+use engine_rpc::Capability;
 use tokio::time::Instant;
 
 use super::status::is_named;
@@ -195,7 +196,8 @@ impl Owner {
         let (client, identity) = (open.plane.client.clone(), open.identity.clone());
         let has_leg = open.legs.iter().any(|leg| leg.replica == replica);
         // A rebuild target can be removed without reconnecting it.
-        let is_rebuild_target = open.plane.has_mirror() && open.config.rebuilding.iter().any(|name| name == replica);
+        let is_rebuild_target =
+            open.plane.can(Capability::Mirror) && open.config.rebuilding.iter().any(|name| name == replica);
         if has_leg || is_rebuild_target {
             open.device.remove_leg(replica, REMOVE_DEADLINE).await?;
             self.wait_until_removed(replica).await?;

@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use engine_rpc::Capability;
 use engine_rpc::MirrorState;
 use mirror_core::{OpenError, RecordError};
 use tokio::sync::watch;
@@ -87,7 +88,7 @@ impl Owner {
             self.phase = Phase::Lost(format!("the data plane ({}) cannot serve volumes", plane.version));
             return;
         }
-        if self.desired.options.write_through && !plane.has_mirror() {
+        if self.desired.options.write_through && !plane.can(Capability::Mirror) {
             self.phase =
                 Phase::Lost(format!("the data plane ({}) cannot serve a volume with writeThrough", plane.version));
             return;
@@ -96,6 +97,9 @@ impl Owner {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => return self.retry_open_later(error.to_string()),
+        }
+        if let Err(error) = frontend::check_supported(&plane, &self.desired) {
+            return self.retry_open_later(error.to_string());
         }
         if !self.asked {
             match self.is_record_ours().await {
@@ -261,7 +265,7 @@ impl Owner {
             signals: self.signals.clone(),
             stop: stop_swaps.clone(),
         };
-        if self.desired.reservations && opened.plane.is_own() {
+        if self.desired.reservations && opened.plane.can(Capability::Reservations) {
             let (client, membership_store) = (server.client.clone(), server.membership_store.clone());
             let keep =
                 frontend::reservations::keep(client, membership_store, opened.identity.clone(), self.signals.clone());

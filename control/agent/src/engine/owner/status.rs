@@ -41,7 +41,12 @@ impl Owner {
     }
 
     pub(super) fn describe(&self) -> pb::Engine {
+        let plane = self.context.plane.borrow().plane.clone();
+        let is_waiting = matches!(self.phase, Phase::Waiting { .. }) && !self.stopping;
+        let unsupported =
+            plane.filter(|_| is_waiting).and_then(|plane| frontend::check_supported(&plane, &self.desired).err());
         let (state, message) = match &self.phase {
+            _ if let Some(error) = &unsupported => (pb::State::Starting, error.to_string()),
             _ if self.stopping => (pb::State::Stopping, String::new()),
             Phase::Waiting { reason, .. } => (pb::State::Starting, reason.clone()),
             Phase::Opening(opening) if opening.progress.borrow().waits_for_lease => {
@@ -89,6 +94,7 @@ impl Owner {
                 open.legs.iter().any(|leg| is_in_sync(&leg.replica) && mirror_core::ignores_flushes(&leg.boot_id))
             }),
             stale_record: self.stale_record,
+            unsupported: unsupported.is_some(),
             rollbacks: self
                 .rollbacks
                 .iter()
