@@ -60,6 +60,11 @@ pub struct LocalCluster {
     _turn: File,
 }
 
+/// The data plane of a cluster whose test chooses none. The SPDK tier repeats tests with another one.
+fn default_data_plane() -> String {
+    std::env::var("ADDAX_DATA_PLANE").unwrap_or_else(|_| "builtin".to_owned())
+}
+
 /// Acquires the machine-wide lock for starting nodes. It is held until the file is dropped.
 ///
 /// # Errors
@@ -156,7 +161,7 @@ impl LocalCluster {
     fn lay_out(&self) -> Result<()> {
         let node = |number: u32| -> Result<Value> {
             let name = format!("node-{number}");
-            Ok(json!({"address": netns::address(&name)?, "name": name}))
+            Ok(json!({"address": netns::address(&name)?, "name": name, "dataPlane": default_data_plane()}))
         };
         let nodes = (1..=self.nodes).map(node).collect::<Result<Vec<_>>>()?;
         let plan =
@@ -331,7 +336,11 @@ impl LocalCluster {
     /// # Errors
     /// When there is not exactly one.
     pub fn engine(&self, node: &str) -> Result<Pid> {
-        let is_engine = |pid: &Pid| arguments(*pid).first().is_some_and(|program| program.ends_with("addax-engine"));
+        let binary = if default_data_plane() == "spdk" { "addax-spdk" } else { "addax-engine" };
+        let was_chosen =
+            |program: &String| program.ends_with("addax-spdk") && self.up.iter().any(|arg| arg == "--data-plane");
+        let is_engine =
+            |pid: &Pid| arguments(*pid).first().is_some_and(|program| program.ends_with(binary) || was_chosen(program));
         let found: Vec<Pid> = self.node_processes(node).into_iter().filter(is_engine).collect();
         match found[..] {
             [pid] => Ok(pid),

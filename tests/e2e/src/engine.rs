@@ -1,4 +1,4 @@
-//! One `addax-engine` process, driven by its RPC socket.
+//! One `addax-engine` or `addax-spdk` process, driven by its RPC socket.
 
 use std::fs::Permissions;
 use std::io::{Read, Write};
@@ -25,8 +25,9 @@ pub struct Engine {
     directory: TempDir,
     process: Option<DataPlane>,
     args: Vec<String>,
-    /// File of the network namespace in which it runs.
-    namespace: Option<PathBuf>,
+    binary: &'static str,
+    /// A shell command that runs the binary, such as `nsenter`.
+    wrapper: Option<String>,
 }
 
 impl Engine {
@@ -35,7 +36,7 @@ impl Engine {
     /// # Errors
     /// It is not built or does not respond. The error includes its log.
     pub fn start(args: &[&str]) -> Result<Self> {
-        Self::begin(None, args)
+        Self::start_binary("addax-engine", None, args)
     }
 
     /// As [`Engine::start`], in the network namespace with the given file.
@@ -43,12 +44,16 @@ impl Engine {
     /// # Errors
     /// As [`Engine::start`].
     pub fn start_in(namespace: &Path, args: &[&str]) -> Result<Self> {
-        Self::begin(Some(namespace.to_owned()), args)
+        Self::start_binary("addax-engine", Some(format!("nsenter --net='{}' --", namespace.display())), args)
     }
 
-    fn begin(namespace: Option<PathBuf>, args: &[&str]) -> Result<Self> {
+    /// As [`Engine::start`], for either data plane, and optionally under the shell command `wrapper`.
+    ///
+    /// # Errors
+    /// As [`Engine::start`].
+    pub fn start_binary(binary: &'static str, wrapper: Option<String>, args: &[&str]) -> Result<Self> {
         let args = args.iter().map(|a| (*a).to_owned()).collect();
-        let mut engine = Self { directory: tempfile::tempdir()?, process: None, args, namespace };
+        let mut engine = Self { directory: tempfile::tempdir()?, process: None, args, binary, wrapper };
         engine.restart()?;
         Ok(engine)
     }
@@ -102,14 +107,12 @@ impl Engine {
         Ok(())
     }
 
-    /// The engine, or a script that starts it in its namespace.
+    /// The engine, or a script that starts it under its wrapper.
     fn program(&self) -> Result<PathBuf> {
-        let (engine, Some(namespace)) = (program("addax-engine")?, &self.namespace) else {
-            return program("addax-engine");
-        };
+        let engine = program(self.binary)?;
+        let Some(wrapper) = &self.wrapper else { return Ok(engine) };
         let script = self.directory.path().join("start");
-        let text =
-            format!("#!/bin/sh\nexec nsenter --net='{}' -- '{}' \"$@\"\n", namespace.display(), engine.display());
+        let text = format!("#!/bin/sh\nexec {wrapper} '{}' \"$@\"\n", engine.display());
         std::fs::write(&script, text)?;
         std::fs::set_permissions(&script, Permissions::from_mode(0o755))?;
         Ok(script)
@@ -129,6 +132,27 @@ impl Engine {
     /// As [`rpc_at`].
     pub fn rpc(&self, method: &str, params: Value) -> Result<Value> {
         rpc_at(&self.socket(), method, params)
+    }
+
+    /// Calls a method of the SPDK inside `addax-spdk`.
+    ///
+    /// # Errors
+    /// As [`rpc_at`].
+    pub fn spdk(&self, method: &str, params: Value) -> Result<Value> {
+        rpc_at(&self.socket().with_added_extension("spdk"), method, params)
+    }
+
+    /// Creates a mirror of `bytes` over `legs`, whose replicas are named after their bdevs.
+    ///
+    /// # Errors
+    /// An RPC fails.
+    pub fn mirror(&self, name: &str, legs: &[&str], bytes: u64) -> Result<()> {
+        let config = json!({"lineage": "l", "epoch": 1, "engine_incarnation": "e", "config_number": 1, "in_sync": legs,
+            "rebuilding": [], "min_in_sync": 1, "size": bytes});
+        let legs: Vec<_> = legs.iter().map(|leg| json!({"replica": leg, "bdev_name": leg, "local": true})).collect();
+        let request = json!({"name": name, "uuid": "5c0a2f8e-8d6e-4b8e-9a52-3e1f6a7b9c02", "volume": "v",
+            "block_size": 4096, "size_bytes": bytes, "config": config, "legs": legs});
+        self.rpc("addax_mirror_create", request).map(drop)
     }
 
     /// Sends raw bytes, shuts down the write side, and returns the whole response.
@@ -171,20 +195,24 @@ impl Engine {
         self.export_at(bdev, nqn, SocketAddr::from(([127, 0, 0, 1], port)))
     }
 
-    /// Exports a device as `nqn` to any host at an address, and returns the address.
+    /// Exports a device as `nqn` to any host at an address, and returns the address. In `addax-spdk`, the device and the
+    /// target are SPDK's.
     ///
     /// # Errors
     /// An RPC fails.
     pub fn export_at(&self, bdev: &str, nqn: &str, at: SocketAddr) -> Result<SocketAddr> {
-        let transports = self.rpc("nvmf_get_transports", Value::Null)?;
+        let call = |method, params| {
+            if self.binary == "addax-spdk" { self.spdk(method, params) } else { self.rpc(method, params) }
+        };
+        let transports = call("nvmf_get_transports", Value::Null)?;
         if transports.as_array().is_none_or(Vec::is_empty) {
-            self.rpc("nvmf_create_transport", json!({"trtype": "TCP"}))?;
+            call("nvmf_create_transport", json!({"trtype": "TCP"}))?;
         }
-        self.rpc("nvmf_create_subsystem", json!({"nqn": nqn, "serial_number": "ADDAX-TEST", "allow_any_host": true}))?;
-        self.rpc("nvmf_subsystem_add_ns", json!({"nqn": nqn, "namespace": {"bdev_name": bdev}}))?;
+        call("nvmf_create_subsystem", json!({"nqn": nqn, "serial_number": "ADDAX-TEST", "allow_any_host": true}))?;
+        call("nvmf_subsystem_add_ns", json!({"nqn": nqn, "namespace": {"bdev_name": bdev}}))?;
         let (traddr, trsvcid) = (at.ip().to_string(), at.port().to_string());
         let address = json!({"trtype": "TCP", "adrfam": "IPv4", "traddr": traddr, "trsvcid": trsvcid});
-        self.rpc("nvmf_subsystem_add_listener", json!({"nqn": nqn, "listen_address": address}))?;
+        call("nvmf_subsystem_add_listener", json!({"nqn": nqn, "listen_address": address}))?;
         Ok(at)
     }
 }

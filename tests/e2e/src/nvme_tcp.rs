@@ -28,6 +28,8 @@ pub struct Namespace {
     nsid: u32,
     block_size: usize,
     blocks: u64,
+    /// Whether writes have the Force Unit Access flag.
+    pub fua: bool,
 }
 
 /// The error status with which the controller completed a command.
@@ -60,7 +62,7 @@ impl Namespace {
         let found = NamespaceData::parse(&data)?;
         let block_size = found.block_size().context("the namespace has no block size")?;
         ensure!(found.nsze > 0, "namespace {nsid} is not active");
-        Ok(Self { admin, io, nsid, block_size: usize::try_from(block_size)?, blocks: found.nsze })
+        Ok(Self { admin, io, nsid, block_size: usize::try_from(block_size)?, blocks: found.nsze, fua: false })
     }
 
     /// Bytes of a block.
@@ -98,7 +100,7 @@ impl Namespace {
         let mut at = first;
         for part in bytes.chunks(MAX_TRANSFER_BYTES) {
             let blocks = u32::try_from(part.len() / self.block_size)?;
-            let command = IoCommand::Write(BlockRange::new(at, blocks));
+            let command = IoCommand::Write(BlockRange { fua: self.fua, ..BlockRange::new(at, blocks) });
             let sqe = command.to_sqe(1, self.nsid, Sgl::transport(u32::try_from(part.len())?));
             self.io.exchange(sqe, part, &mut [])?;
             at += u64::from(blocks);

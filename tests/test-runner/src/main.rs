@@ -21,12 +21,15 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 
 use discover::Binary;
-use tiers::{LONGEST, Tier, classify};
+use tiers::{LONGEST, REPEATED_ON_SPDK, Tier, classify};
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// After this long without a finished job, the runner prints which jobs are running.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(120);
+
+/// The suffix of the jobs in [`REPEATED_ON_SPDK`].
+const ON_SPDK: &str = "@addax-spdk";
 
 /// Run tiers of tests
 #[derive(Parser)]
@@ -118,10 +121,14 @@ fn plan(args: &Args, binaries: &[Binary], target: &Path) -> Result<Vec<Job>> {
                 if path.starts_with("controllers::embedded::") { 3 } else { 1 + usize::from(binary.is_end_to_end) };
             let name: Vec<_> = path.split("::").take(depth).collect();
             groups.entry((tier, name.join("::"))).or_default().insert(test);
+            if ignored.is_none() && REPEATED_ON_SPDK.iter().any(|prefix| path.starts_with(prefix)) {
+                groups.entry((Tier::Spdk, name.join("::") + ON_SPDK)).or_default().insert(test);
+            }
         }
         for ((tier, name), tests) in groups {
             let mut job = Job::new(&name, tier, &binary.executable, target);
             job.command.current_dir(&binary.package).arg("--include-ignored");
+            job.command.envs(name.ends_with(ON_SPDK).then_some(("ADDAX_DATA_PLANE", "spdk")));
             job.command.args(binary.select(|test| tests.contains(test)));
             // The clusters of one module would use the same addresses.
             job.command.args(binary.is_end_to_end.then_some("--test-threads=1"));

@@ -113,6 +113,20 @@ const PREFIXES: &[(&str, Tier)] = &[
     ("step::", Simulation),
 ];
 
+/// Prefixes of the tests that the SPDK tier repeats with `addax-spdk` on every node.
+pub const REPEATED_ON_SPDK: &[&str] = &[
+    "cluster::access::limits_",
+    "cluster::backup_data::",
+    "cluster::clone::",
+    "cluster::expand::",
+    "cluster::integrity::",
+    "cluster::rollback::",
+    "cluster::snapshots::",
+    "faults::crash_table::",
+    "faults::fencing::",
+    "faults::power::",
+];
+
 /// Prefixes of the jobs that start first, longest first, so that none of them runs alone at the end.
 pub const LONGEST: &[&str] = &[
     "faults::crash_table",

@@ -220,3 +220,34 @@ fn limits_follow_the_volume_and_frontends_of_the_node_follow_its_attachment() {
     }
     cluster.cli(&["volume", "detach", "v"]).unwrap();
 }
+
+#[test]
+#[ignore = "needs SPDK_DIR"]
+fn addax_spdk_authenticates_hosts_and_rejects_what_its_target_cannot_enforce() {
+    let cluster = LocalCluster::up_with(1, &["--data-plane", "spdk"]).unwrap();
+    let cli = |line: &str| cluster.json(&line.split(' ').collect::<Vec<_>>());
+    let run = |line: &str| cluster.cli(&line.split(' ').collect::<Vec<_>>()).unwrap();
+    let attach = format!("volume attach v --node node-1 --host-nqn {HOST} --host-secret");
+    run("volume create v --size 16MiB --replicas 1");
+    run("host-secret create s");
+    let host = Host { endpoint: cli(&format!("{attach} s")).unwrap()[0].take(), engine: Engine::start(&[]).unwrap() };
+    host.fetch(&cluster, "old");
+    assert!(host.connects("a", Some("old"), None));
+    host.leave("a");
+    run("host-secret rotate s");
+    host.fetch(&cluster, "new");
+    wait(|| host.connects("b", Some("new"), None), |is_in| *is_in);
+    host.leave("b");
+    assert!(!host.connects("c", None, None) && !host.connects("c", Some("old"), None));
+    run("volume detach v");
+    let files = || std::fs::read_dir(cluster.dir().join("run")).unwrap().flatten().map(|file| file.file_name());
+    wait(|| files().filter(|name| name.to_string_lossy().contains("key")).count(), |count| *count == 0);
+
+    run("host-secret create tls --tls");
+    let error = cli(&format!("{attach} tls --timeout 20")).unwrap_err().to_string();
+    assert!(error.contains("cannot enforce TLS"), "{error}");
+    run("volume detach v");
+    run("volume create r --size 16MiB --replicas 1 --reservations");
+    let error = cluster.attach("r", "node-1", 60).unwrap_err().to_string();
+    assert!(error.contains("capability 'reservations'"), "{error}");
+}
