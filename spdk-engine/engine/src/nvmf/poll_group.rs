@@ -233,7 +233,7 @@ pub fn remove_namespace(core: &Core, subsystem: u64, nsid: u32) -> impl Future<O
 }
 
 /// Aborts a command. Returns true if the command was stopped and completed within `limit`; it then has no further
-/// effect.
+/// effect. A command whose data does not arrive within `limit` is not aborted, and executes normally.
 pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
     let Some(queue) = group(&core).queues.borrow().get(&key).cloned() else { return false };
     let found = queue.conn.session().abort(cid);
@@ -253,7 +253,9 @@ pub async fn abort(core: Core, key: QueueKey, cid: u16, limit: Nanos) -> bool {
         // Yield, so that the command's response is sent at the end of this poll iteration, before the Abort's response.
         core.sleep(0).await;
     };
-    stopped && core.timeout(limit, answered).await.is_some()
+    let completed = stopped && core.timeout(limit, answered).await.is_some();
+    // The data may have arrived between the last check and the timeout, in which case the command was aborted.
+    completed || found == Abort::Cancelled && !queue.conn.session().revoke_abort(cid)
 }
 
 /// Executes all commands received on a queue. Resolves when they have completed.

@@ -14,7 +14,7 @@ use super::slots::Stage;
 use super::{Queue, Session};
 
 /// The placeholder status of a valid half that is waiting for its partner.
-const WAITS: Status = Status::SUCCESS;
+pub(super) const WAITS: Status = Status::SUCCESS;
 
 impl Session {
     /// Handles a command that is fused, or that follows a first half.

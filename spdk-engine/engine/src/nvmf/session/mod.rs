@@ -117,9 +117,9 @@ pub enum Reason {
 /// The outcome of an attempt to abort a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Abort {
-    /// No such command is outstanding.
+    /// No such command is outstanding, or it has already failed.
     Unknown,
-    /// The command will never execute. It completes now, or when its data has arrived.
+    /// The command completes as aborted, now or when its data has arrived (but see [`Session::revoke_abort`]).
     Cancelled,
     /// The command in this slot was already dispatched.
     Executing(u16),
@@ -799,6 +799,10 @@ impl Session {
         if executes(index) || self.slots.get(index).partner.is_some_and(executes) {
             return Abort::Executing(index);
         }
+        // Keep an earlier failure, such as a digest error, so that revoking the abort cannot erase it.
+        if self.slots.get(index).early_status.is_some_and(|status| status != fused::WAITS) {
+            return Abort::Unknown;
+        }
         self.fail_undispatched(index, Status::ABORTED_BY_REQUEST);
         Abort::Cancelled
     }
@@ -807,6 +811,14 @@ impl Session {
     #[must_use]
     pub fn is_abort_pending(&self, cid: u16) -> bool {
         self.find(cid).is_some_and(|index| self.slots.get(index).early_status == Some(Status::ABORTED_BY_REQUEST))
+    }
+
+    /// Lets an aborted command that still waits for its data execute normally. Returns whether there was one.
+    pub fn revoke_abort(&mut self, cid: u16) -> bool {
+        let Some(index) = self.find(cid).filter(|_| self.is_abort_pending(cid)) else { return false };
+        let slot = self.slots.get_mut(index);
+        slot.early_status = (slot.sqe.fuse() != Fuse::Normal).then_some(fused::WAITS);
+        true
     }
 
     fn find(&self, cid: u16) -> Option<u16> {

@@ -76,7 +76,7 @@ fn a_write_that_may_still_land_is_not_aborted() {
 }
 
 #[test]
-fn a_write_whose_data_is_late_is_never_executed() {
+fn a_write_whose_data_is_late_is_reported_as_not_aborted_and_succeeds() {
     let engine = Engine::with_namespace();
     let mut controller = Controller::connect(engine.addr);
     let mut queue = controller.io_queue(1);
@@ -84,8 +84,26 @@ fn a_write_whose_data_is_late_is_never_executed() {
     let Pdu::R2t(r2t) = queue.pdu().unwrap().0 else { panic!("no R2T") };
     assert!(!aborts(&mut controller, cid), "it has not been answered");
     queue.answer(&r2t);
-    assert_eq!(next(&mut queue), (cid, Status::ABORTED_BY_REQUEST));
-    assert!(is_untouched(&mut queue, 0));
+    assert_eq!(next(&mut queue), (cid, Status::SUCCESS));
+    assert!(!is_untouched(&mut queue, 0));
+}
+
+#[test]
+fn a_write_whose_data_arrives_during_the_abort_has_the_reported_outcome() {
+    let engine = Engine::with_namespace();
+    let mut controller = Controller::connect(engine.addr);
+    let mut queue = controller.io_queue(1);
+    let cid = queue.send(Sqe { dptr: Sgl::transport(512).encode(), ..write(0) }, &[1; 512]);
+    let Pdu::R2t(r2t) = queue.pdu().unwrap().0 else { panic!("no R2T") };
+    // The second Abort finds the first one pending and completes immediately.
+    for _ in 0..2 {
+        controller.admin.send(AdminCommand::Abort { sqid: 1, cid }.to_sqe(0, 0, Sgl::NONE), &[]);
+    }
+    assert_eq!(controller.admin.wait().unwrap().0.dw0.get(), 1);
+    queue.answer(&r2t);
+    let aborted = controller.admin.wait().unwrap().0.dw0.get() == 0;
+    assert_eq!(next(&mut queue), (cid, if aborted { Status::ABORTED_BY_REQUEST } else { Status::SUCCESS }));
+    assert_eq!(is_untouched(&mut queue, 0), aborted);
 }
 
 #[test]
