@@ -315,19 +315,17 @@ impl PathQueue {
     }
 
     fn end(self: &Rc<Self>, core: &Core, key: usize, status: Status) {
+        let takes_back = |retry_context: &RetryContext| retry_context.takes_back(status);
         let retry = {
             let tasks = self.tasks.borrow();
             let Some(task) = tasks.get(key) else { return };
-            task.retries != 0 && is_transient(status) && !(status.is_path_error() && task.can_reroute())
+            task.retries != 0 && is_transient(status) && !task.retry_context.as_ref().is_some_and(takes_back)
         };
         if retry {
             return self.park(core, key, status);
         }
         let task = self.tasks.borrow_mut().remove(key);
-        match task
-            .retry_context
-            .filter(|retry_context| status.is_path_error() && !status.dnr() && retry_context.can_reroute())
-        {
+        match task.retry_context.filter(takes_back) {
             Some(retry_context) => retry_context.refused(task.io, self.shared.id, status),
             None => core.complete(task.io, status),
         }

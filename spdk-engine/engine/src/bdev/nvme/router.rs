@@ -5,7 +5,7 @@
 //! a path error.
 //!
 //! *Invariants.* An I/O is on one path at a time, and moves to another only after it has completed or its socket has
-//! been closed. A bdev that has never had a second path leaves all error handling to its queue.
+//! been closed. A bdev that has never had a second path leaves all errors except ANA states to its queue.
 //!
 //! *Failures.* A path that returned a path error is avoided for [`PATH_BACKOFF_NS`], and its ANA states are reread. I/O without
 //! a usable path waits: for a reconnecting controller as long as the reconnect may take, and for an ANA transition
@@ -154,6 +154,15 @@ impl RetryContext {
         self.router.routes.borrow().is_multi
     }
 
+    /// Whether the router takes back an I/O that completed with `status`. With only one path, it does so to wait for
+    /// the end of a temporary ANA state.
+    #[must_use]
+    pub fn takes_back(&self, status: Status) -> bool {
+        status.is_path_error()
+            && !status.dnr()
+            && (self.can_reroute() || status.is(Status::ANA_INACCESSIBLE) || status.is(Status::ANA_TRANSITION))
+    }
+
     /// Reroutes an I/O whose connection was closed.
     pub fn lost(self, io: Io) {
         Rc::clone(&self.router).route(io, self);
@@ -243,7 +252,8 @@ impl Router {
 
     fn route(self: &Rc<Self>, io: Io, mut retry_context: RetryContext) {
         let (routes, paths) = (self.routes.borrow(), self.paths.borrow());
-        let Some(index) = (if routes.is_multi { self.choose(&routes, &paths) } else { Some(0) }) else {
+        let must_choose = routes.is_multi || retry_context.since.is_some();
+        let Some(index) = (if must_choose { self.choose(&routes, &paths) } else { Some(0) }) else {
             let comes_back = paths.iter().any(|path| path.queue.is_expected());
             if !comes_back && (retry_context.has_timed_out() || !paths.iter().any(|path| path.queue.is_up())) {
                 return self.core.complete(io, NO_PATH);

@@ -232,3 +232,28 @@ fn io_fails_when_every_path_has_and_a_mirrors_leg_has_only_one() {
         assert_eq!(engine.on_channel("Pn1", write).await, Status::HOST_PATHING_ERROR);
     });
 }
+
+#[test]
+fn io_waits_while_its_only_path_is_inaccessible_but_a_mirrors_leg_fails() {
+    engine(|engine| async move {
+        // Without retries, a write that does not wait fails at its first completion.
+        engine.ok("bdev_nvme_set_options", json!({ "bdev_retry_count": 0 })).await;
+        let paths = engine.own_paths().await;
+        paths.attach(0, "multipath").await;
+        let mut leg = paths.params(0, "multipath");
+        (leg["name"], leg["hostnqn"], leg["addax_no_replay"]) = (json!("L"), json!(HOST), json!(true));
+        engine.ok("bdev_nvme_attach_controller", leg).await;
+        paths.ana(["inaccessible"; 2]).await;
+        let write = |core, chan| async move { put(&core, &chan, 0, &[1; 512], 512).await };
+        assert_eq!(engine.on_channel("Ln1", write).await, Status::ANA_INACCESSIBLE);
+        let restore = async {
+            let completed = |group: &Value| group["completed_nvme_io"].as_u64().unwrap();
+            let total = |stats: Value| stats["poll_groups"].as_array().unwrap().iter().map(completed).sum::<u64>();
+            while total(engine.ok("nvmf_get_stats", json!({})).await) < 2 {
+                engine.app.core().sleep(NANOS_PER_MS).await;
+            }
+            paths.ana(["optimized"; 2]).await;
+        };
+        assert_eq!(futures::future::join(engine.on_channel("Pn1", write), restore).await.0, Status::SUCCESS);
+    });
+}
