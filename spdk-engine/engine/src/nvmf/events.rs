@@ -42,9 +42,11 @@ impl Events {
         Self::new(AsyncEventConfig::target_default(ana))
     }
 
-    /// Events of a discovery controller, which only a persistent connection gets.
+    /// Events of a discovery controller, with SPDK's defaults: change notices are enabled as on an I/O controller, and
+    /// a persistent connection also gets those of the discovery log page.
     pub fn for_discovery(persistent: bool) -> Self {
-        Self::new(if persistent { AsyncEventConfig::DISCOVERY_CHANGE } else { AsyncEventConfig::default() })
+        let config = AsyncEventConfig::target_default(false);
+        Self::new(if persistent { config.with(AsyncEventConfig::DISCOVERY_CHANGE) } else { config })
     }
 
     pub fn config(&self) -> AsyncEventConfig {

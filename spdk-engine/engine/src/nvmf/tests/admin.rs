@@ -238,3 +238,19 @@ fn refused_calls_have_spdks_texts() {
     let again = json!({ "nqn": SUBSYSTEM, "listen_address": engine.address() });
     assert_eq!(text("nvmf_subsystem_add_listener", again), "Invalid parameters");
 }
+
+#[test]
+fn a_discovery_controller_enables_change_events_by_default() {
+    let engine = Engine::start();
+    let [_, mut persistent] = [(0, 0x100), (120_000, 0x8000_0100)].map(|(kato_ms, expected)| {
+        let mut admin = Queue::open(engine.addr, false);
+        assert_eq!(admin.connect_as(HOST, DISCOVERY_NQN, 0, CNTLID_DYNAMIC, kato_ms).status(), Status::SUCCESS);
+        admin.set_property(offset::CC, Configuration::enabled().raw().into());
+        let get = GetFeatures { fid: fid::ASYNC_EVENT_CONFIG, ..Default::default() };
+        assert_eq!(admin.admin(AdminCommand::GetFeatures(get), 0, 0).0.dw0.get(), expected);
+        admin
+    });
+    engine.ok("nvmf_subsystem_add_host", json!({ "nqn": SUBSYSTEM, "host": HOST }));
+    let event = persistent.admin(AdminCommand::AsyncEventRequest, 0, 0).0;
+    assert_eq!(AsyncEvent::from_dw0(event.dw0.get()), AsyncEvent::DiscoveryChange);
+}
