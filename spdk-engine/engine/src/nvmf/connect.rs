@@ -330,6 +330,7 @@ impl PendingConn {
             key: queue.key,
             subsystem: subsystem.id,
             host: uuid::Uuid::from_bytes(controller.hostid()),
+            host_nqn: controller.host().to_owned(),
             keys: keys.clone(),
             channel_mode: *channel_mode,
             namespaces: subsystem.namespace_uses(),

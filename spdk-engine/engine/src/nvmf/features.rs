@@ -13,6 +13,7 @@ use nvme_wire::{Sqe, Status};
 
 use super::admin::Answer;
 use super::controller::Controller;
+use super::reservation::ReservationManager;
 use super::session::Completion;
 use crate::reactor::Core;
 
@@ -74,7 +75,7 @@ pub fn get(controller: &Controller, nsid: u32, get: &GetFeatures) -> Result<Answ
     if controller.is_discovery() && !matches!(get.fid, fid::ASYNC_EVENT_CONFIG | fid::KEEP_ALIVE_TIMER) {
         return Err(Status::INVALID_FIELD);
     }
-    let reservation_manager = || controller.subsystem.reservation_manager(nsid).ok_or(Status::INVALID_FIELD);
+    let reservation_manager = || reservation_manager(controller, nsid).ok_or(Status::INVALID_FIELD);
     let dw0 = match get.fid {
         fid::ARBITRATION => features.arbitration.get(),
         fid::POWER_MANAGEMENT => features.power.get(),
@@ -143,6 +144,10 @@ pub fn set(
     Ok(Answer::Done(Completion::dw0(0)))
 }
 
+fn reservation_manager(controller: &Controller, nsid: u32) -> Option<Rc<ReservationManager>> {
+    controller.with_namespace(nsid, |namespace| namespace.reservation_manager.clone())?
+}
+
 fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
     let max = controller.subsystem.config.max_namespaces;
     match nsid {
@@ -153,10 +158,10 @@ fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
 }
 
 fn set_mask(controller: &Controller, nsid: u32, mask: u32) -> Result<Answer, Status> {
-    if nsid != NSID_ALL && controller.subsystem.reservation_manager(nsid).is_none() {
+    if nsid != NSID_ALL && reservation_manager(controller, nsid).is_none() {
         return Err(Status::INVALID_FIELD);
     }
-    controller.subsystem.with_namespaces(|all| {
+    controller.with_namespaces(|all| {
         let meant = all.keys().filter(|one| [**one, NSID_ALL].contains(&nsid));
         controller.inbox.borrow_mut().masks.extend(meant.map(|one| (*one, mask)));
     });

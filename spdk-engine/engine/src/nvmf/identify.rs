@@ -100,10 +100,6 @@ fn io_controller(controller: &Controller) -> Result<Answer, Status> {
     Ok(Answer::data(data.encode()))
 }
 
-fn with_namespace<T>(controller: &Controller, nsid: u32, look: impl FnOnce(&Namespace) -> T) -> Option<T> {
-    controller.subsystem.with_namespaces(|all| all.get(&nsid).map(look))
-}
-
 fn check_nsid(controller: &Controller, nsid: u32) -> Result<(), Status> {
     match nsid {
         0 | NSID_ALL => Err(Status::INVALID_NAMESPACE),
@@ -122,7 +118,7 @@ fn ana_group(controller: &Controller, namespace: &Namespace) -> u32 {
 
 fn namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
-    let built = with_namespace(controller, nsid, |namespace| {
+    let built = controller.with_namespace(nsid, |namespace| {
         let info = namespace.info();
         let anagrpid = ana_group(controller, namespace);
         let mut data = NamespaceBuilder {
@@ -152,14 +148,13 @@ fn active(controller: &Controller, after: u32) -> Result<Answer, Status> {
     if after >= NSID_LIST_END {
         return Err(Status::INVALID_NAMESPACE);
     }
-    let list = controller
-        .subsystem
-        .with_namespaces(|all| encode_namespace_list(all.keys().copied().filter(|nsid| *nsid > after)));
+    let list =
+        controller.with_namespaces(|all| encode_namespace_list(all.keys().copied().filter(|nsid| *nsid > after)));
     Ok(Answer::data(list))
 }
 
 fn descriptors(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
-    let ids = with_namespace(controller, nsid, |namespace| NamespaceIds {
+    let ids = controller.with_namespace(nsid, |namespace| NamespaceIds {
         eui64: Some(namespace.eui64),
         nguid: Some(namespace.nguid),
         uuid: Some(namespace.uuid),
@@ -170,7 +165,8 @@ fn descriptors(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
 
 fn command_set_namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
-    with_namespace(controller, nsid, |_| Answer::data(NvmNamespaceData::default().encode()))
+    controller
+        .with_namespace(nsid, |_| Answer::data(NvmNamespaceData::default().encode()))
         .ok_or(Status::INVALID_NAMESPACE)
 }
 
@@ -187,7 +183,7 @@ fn command_set_controller(controller: &Controller) -> Answer {
 
 fn independent_namespace(controller: &Controller, nsid: u32) -> Result<Answer, Status> {
     check_nsid(controller, nsid)?;
-    let built = with_namespace(controller, nsid, |namespace| {
+    let built = controller.with_namespace(nsid, |namespace| {
         let (nmic, anagrpid) = (nvme_wire::namespace::NMIC_SHARED, ana_group(controller, namespace));
         IndependentNamespaceData { nmic, anagrpid, rescap: rescap(namespace), nstat: NSTAT_READY, ..Default::default() }
             .encode()

@@ -73,12 +73,13 @@ fn supported(controller: &Controller) -> Vec<u8> {
     supported_log_pages(ids.into_iter().chain(ana)).to_vec()
 }
 
-/// Builds the health log from the I/O statistics of all namespaces.
+/// Builds the health log from the I/O statistics of the visible namespaces.
 fn health(controller: &Controller) -> HealthLog {
     const DATA_UNIT_BYTES: u64 = 512 * 1000;
     let mut log =
         HealthLog { available_spare: 100, error_entries: controller.errors.count().into(), ..HealthLog::default() };
-    for counts in controller.subsystem.namespace_uses().iter().map(|namespace| namespace.entry.stats.total()) {
+    let totals: Vec<_> = controller.with_namespaces(|all| all.values().map(|n| n.desc.entry().stats.total()).collect());
+    for counts in totals {
         log.data_units_read += u128::from(counts.read.bytes.div_ceil(DATA_UNIT_BYTES));
         log.data_units_written += u128::from(counts.write.bytes.div_ceil(DATA_UNIT_BYTES));
         log.host_reads += u128::from(counts.read.ops);
@@ -95,7 +96,7 @@ fn firmware_slots() -> Vec<u8> {
 
 fn ana(controller: &Controller, groups_only: bool) -> Vec<u8> {
     let mut groups: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
-    controller.subsystem.with_namespaces(|all| {
+    controller.with_namespaces(|all| {
         for namespace in all.values() {
             groups.entry(namespace.ana_group).or_default().push(namespace.nsid);
         }

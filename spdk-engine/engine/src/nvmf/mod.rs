@@ -10,7 +10,7 @@
 //! | [`poll_group`], [`io`], `sequences`, `fused`, `range_lock` | I/O queues | data |
 //! | [`session`] | the sans-I/O PDU state machine | both |
 //! | [`auth`] | DH-HMAC-CHAP on every queue | both |
-//! | [`reservation`] | namespace reservations | both |
+//! | [`reservation`], [`masking`] | namespace reservations; per-host visibility | both |
 //! | [`conn`] | a socket and its session | both |
 //! | [`queues`], [`ana`], [`errors`], [`log_limit`] | state shared by control and data cores | both |
 //! | [`rpc`] | `nvmf_*` methods, saved configuration | control |
@@ -45,6 +45,7 @@ pub mod io;
 pub mod limits;
 pub mod log_limit;
 pub mod logs;
+pub mod masking;
 pub mod options;
 pub mod poll_group;
 pub mod queues;

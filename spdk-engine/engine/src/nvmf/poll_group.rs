@@ -24,6 +24,7 @@ use super::ana::AnaStates;
 use super::auth::{ChannelMode, Gate};
 use super::conn::{Conn, Owner};
 use super::errors::ErrorLog;
+use super::masking::Visibility;
 use super::queues::{self, QueueKey};
 use super::reservation::Reservations;
 use super::sequences::SequenceLimiter;
@@ -49,6 +50,7 @@ pub struct NamespaceUse {
     pub nsid: u32,
     pub entry: Arc<Entry>,
     pub ana_group: u32,
+    pub visibility: Visibility,
     pub reservations: Option<Arc<Reservations>>,
 }
 
@@ -60,6 +62,7 @@ pub struct Adoption {
     pub keys: HostKeys,
     pub channel_mode: ChannelMode,
     pub host: Uuid,
+    pub host_nqn: String,
     pub namespaces: Vec<NamespaceUse>,
     pub ana: Option<Arc<AnaStates>>,
     pub stream: Box<dyn Stream>,
@@ -96,6 +99,7 @@ pub struct OpenNamespace {
     pub chan: Chan,
     pub block_shift: u32,
     pub ana_group: Cell<u32>,
+    pub visibility: RefCell<Visibility>,
     pub(super) sequences: SequenceLimiter,
     pub reservations: RefCell<Option<Arc<Reservations>>>,
     /// Whether any range of the namespace is locked (see `range_lock`).
@@ -119,6 +123,7 @@ impl OpenNamespace {
             chan,
             block_shift,
             ana_group,
+            visibility: namespace.visibility.clone().into(),
             sequences: SequenceLimiter::default(),
             reservations: namespace.reservations.clone().into(),
             has_range_lock: Cell::new(false),
@@ -157,6 +162,7 @@ pub fn adopt(core: &Core, adoption: Adoption) {
         qid: adoption.qid,
         errors: adoption.errors,
         host: adoption.host,
+        host_nqn: adoption.host_nqn,
         gate: Gate::open(&conn, adoption.keys, adoption.channel_mode),
         conn: Rc::clone(&conn),
         table,
@@ -197,6 +203,21 @@ pub fn set_ana_group(core: &Core, subsystem: u64, nsid: u32, group: u32) {
     if let Some(namespace) = table.and_then(|table| table.get(nsid)) {
         namespace.ana_group.set(group);
     }
+}
+
+/// Sets the hosts that can use a namespace. Resolves when the I/O of all other hosts to it has completed on this core.
+pub fn set_visibility(
+    core: &Core,
+    subsystem: u64,
+    nsid: u32,
+    visibility: Visibility,
+) -> impl Future<Output = ()> + use<> {
+    let excluded = queues_of(core, subsystem).into_iter().filter(|queue| !visibility.includes(&queue.host_nqn));
+    let running: Vec<_> = excluded.filter_map(|queue| queue.when_ended(|sqe| sqe.nsid.get() == nsid)).collect();
+    if let Some(namespace) = group(core).tables.borrow().get(&subsystem).and_then(|table| table.get(nsid)) {
+        namespace.visibility.replace(visibility);
+    }
+    async move { drop(futures::future::join_all(running).await) }
 }
 
 /// Sets the reservation state that this core checks a namespace's commands against.
@@ -315,6 +336,7 @@ pub struct IoQueue {
     errors: ErrorLog,
     /// The host's identifier.
     pub host: Uuid,
+    pub host_nqn: String,
     pub conn: Rc<Conn>,
     pub gate: Rc<Gate>,
     pub table: Rc<NamespaceTable>,

@@ -26,6 +26,7 @@ use uuid::Uuid;
 use super::address::Address;
 use super::ana::AnaStates;
 use super::controller::Controller;
+use super::masking::Visibility;
 use super::poll_group::{self, NamespaceUse};
 use super::reservation::{ReservationManager, ReservationStore};
 use crate::bdev::registry::{Access, BdevEvent, Desc, Registry};
@@ -84,6 +85,7 @@ pub struct Namespace {
     pub eui64: [u8; 8],
     pub uuid: Uuid,
     pub ana_group: u32,
+    pub visibility: Visibility,
     pub reservation_manager: Option<Rc<ReservationManager>>,
 }
 
@@ -105,6 +107,7 @@ impl Namespace {
             nsid: self.nsid,
             entry: Arc::clone(self.desc.entry()),
             ana_group: self.ana_group,
+            visibility: self.visibility.clone(),
             reservations: self.reservation_manager.as_deref().and_then(ReservationManager::in_force),
         }
     }
@@ -120,6 +123,7 @@ pub struct NamespaceParams {
     pub eui64: Option<[u8; 8]>,
     pub uuid: Option<Uuid>,
     pub ana_group: Option<u32>,
+    pub visibility: Visibility,
     pub reservations: ReservationStore,
 }
 
@@ -136,6 +140,8 @@ pub enum SubsystemError {
     NamespacesFull(u32),
     #[error("no namespace {0}")]
     NoNamespace(u32),
+    #[error("namespace {0} is visible to all hosts; add it with no_auto_visible to select its hosts")]
+    NotMasked(u32),
     #[error("anagrpid {group}: 1 to {max} are allowed")]
     AnaGroup { group: u32, max: u32 },
     #[error("ANA is not reported by this subsystem")]
@@ -388,6 +394,7 @@ impl Subsystem {
             eui64: params.eui64.unwrap_or_default(),
             uuid,
             ana_group,
+            visibility: params.visibility,
             desc,
         };
         let using = namespace.to_use();
@@ -412,9 +419,9 @@ impl Subsystem {
 
     /// Removes a namespace. Resolves when all its I/O has completed on every core and its device is closed.
     pub async fn remove_namespace(self: &Rc<Self>, core: &Core, nsid: u32) -> Result<(), SubsystemError> {
+        self.namespace_changed(core, nsid);
         let removed = self.namespaces.borrow_mut().remove(&nsid);
         let namespace = removed.ok_or(SubsystemError::NoNamespace(nsid))?;
-        self.namespace_changed(core, nsid);
         let id = self.id;
         let drain = |to| core.call_async(to, move |core| poll_group::remove_namespace(core, id, nsid));
         // Sent before the first await, so that later messages to these cores find the namespace removed.
@@ -442,9 +449,9 @@ impl Subsystem {
         }
     }
 
-    /// Notifies all controllers that a namespace was added, removed or changed.
+    /// Notifies the controllers to which a namespace is visible that it was added, was changed or is being removed.
     pub fn namespace_changed(&self, core: &Core, nsid: u32) {
-        for controller in self.controllers() {
+        for controller in self.controllers().iter().filter(|c| c.with_namespace(nsid, |_| ()).is_some()) {
             controller.namespace_changed(core, nsid);
         }
     }

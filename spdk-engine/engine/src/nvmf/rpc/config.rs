@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::subsystems::hex_upper;
 use crate::nvmf::limits::ConnectionLimits;
+use crate::nvmf::masking::Visibility;
 use crate::nvmf::reservation::ReservationStore;
 use crate::nvmf::subsystem::{Namespace, Subsystem};
 use crate::nvmf::target::{Target, target};
@@ -71,7 +72,13 @@ fn save_subsystem(subsystem: &Subsystem, entries: &mut Vec<Entry>) {
     }
     subsystem.with_namespaces(|all| {
         let ana = subsystem.config.ana_reporting;
-        entries.extend(all.values().map(|n| entry("nvmf_subsystem_add_ns", namespace_params(nqn, n, ana))));
+        for (nsid, namespace) in all {
+            entries.push(entry("nvmf_subsystem_add_ns", namespace_params(nqn, namespace, ana)));
+            if let Visibility::Hosts(hosts) = &namespace.visibility {
+                let add = |host| entry("nvmf_ns_add_host", json!({ "nqn": nqn, "nsid": nsid, "host": host }));
+                entries.extend(hosts.iter().map(add));
+            }
+        }
     });
 }
 
@@ -102,6 +109,9 @@ fn namespace_params(nqn: &str, namespace: &Namespace, ana: bool) -> Value {
         namespace.reservation_manager.as_ref().map(|reservation_manager| &reservation_manager.storage)
     {
         inner["ptpl_file"] = json!(file.display().to_string());
+    }
+    if matches!(namespace.visibility, Visibility::Hosts(_)) {
+        inner["no_auto_visible"] = json!(true);
     }
     if ana {
         inner["anagrpid"] = json!(namespace.ana_group);

@@ -1,10 +1,14 @@
 //! Namespaces of subsystems.
 
+use std::sync::Arc;
+
+use nvme_wire::Nqn;
 use serde::Deserialize;
 use serde_json::json;
 use uuid::Uuid;
 
 use super::{named_subsystem, named_target, refused};
+use crate::nvmf::masking::Visibility;
 use crate::nvmf::reservation::outside::ReservationsJson;
 use crate::nvmf::reservation::{ReservationStore, Reservations};
 use crate::nvmf::subsystem::NamespaceParams;
@@ -61,15 +65,20 @@ struct SetGroup {
     anagrpid: u32,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SetVisible {
+    nqn: String,
+    tgt_name: Option<String>,
+    nsid: u32,
+    host: String,
+}
+
 pub fn register(methods: &mut Methods) {
     methods.add("nvmf_subsystem_add_ns", When::Runtime, |app, params| async move {
         let Add { nqn, tgt_name, namespace } = decode_relaxed(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
         let subsystem = named_subsystem(&target, &nqn)?;
-        if namespace.no_auto_visible {
-            tracing::warn!("cannot add namespace: per-host visibility is not supported");
-            return Err(invalid_parameters());
-        }
         let params = NamespaceParams {
             nsid: namespace.nsid,
             bdev_name: namespace.bdev_name,
@@ -77,6 +86,7 @@ pub fn register(methods: &mut Methods) {
             eui64: identifier(namespace.eui64.as_deref(), "eui64")?,
             uuid: namespace.uuid,
             ana_group: namespace.anagrpid,
+            visibility: if namespace.no_auto_visible { Visibility::Hosts(Arc::default()) } else { Visibility::All },
             reservations: match (namespace.ptpl_file, namespace.addax_reservations) {
                 (None, None) => ReservationStore::Nowhere,
                 (Some(file), None) => ReservationStore::File(file.into()),
@@ -103,6 +113,16 @@ pub fn register(methods: &mut Methods) {
         subsystem.set_ana_group(app.core(), nsid, anagrpid).await.map_err(|e| refused(&e))?;
         Ok(json!(true))
     });
+    for (method, visible) in [("nvmf_ns_add_host", true), ("nvmf_ns_remove_host", false)] {
+        methods.add(method, When::Runtime, move |app, params| async move {
+            let SetVisible { nqn, tgt_name, nsid, host } = decode(params, invalid_parameters)?;
+            let subsystem = named_subsystem(&*named_target(&app, tgt_name.as_deref())?, &nqn)?;
+            let host =
+                host.parse::<Nqn>().map_err(|error| RpcError::invalid_params(format!("host {host:?}: {error}")))?;
+            subsystem.set_visible(app.core(), nsid, &host, visible).await.map_err(|e| refused(&e))?;
+            Ok(json!(true))
+        });
+    }
     methods.add("addax_nvmf_get_reservations", When::Runtime, |app, params| async move {
         let Named { nqn, tgt_name, nsid } = decode(params, invalid_parameters)?;
         let target = named_target(&app, tgt_name.as_deref())?;
