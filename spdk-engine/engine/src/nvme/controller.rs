@@ -20,12 +20,13 @@ use addax_hugepages::Buf;
 use nvme_auth::psk::Psk;
 use nvme_auth::{Concatenation, Terms};
 use nvme_wire::admin::{AdminCommand, cns, csi};
+use nvme_wire::discovery::DiscoveryLog;
 use nvme_wire::fabrics::{CNTLID_DYNAMIC, Connect, ConnectData, ConnectResponse, FabricsCommand, PropertySize, cattr};
 use nvme_wire::features::AsyncEvent;
 use nvme_wire::identify::{ControllerData, IDENTIFY_SIZE, NvmControllerData};
 use nvme_wire::namespace::{NamespaceData, NamespaceIds, parse_namespace_list};
 use nvme_wire::property::{Capabilities, Configuration, offset};
-use nvme_wire::{Cqe, NulPadded, Sgl, Status};
+use nvme_wire::{Cqe, DISCOVERY_NQN, NulPadded, Sgl, Status};
 
 use super::admin::{Admin, parse};
 use super::auth::secure;
@@ -162,7 +163,7 @@ impl Controller {
         let version = admin.property(offset::VS, PropertySize::Four).await? as u32;
         let data = parse(&admin.identify(0, cns::CONTROLLER).await?, ControllerData::parse)?;
         let nvm = admin.nvm_limits(version).await?;
-        let io_queues = admin.io_queues(params.io_queues).await?;
+        let io_queues = if params.subnqn == DISCOVERY_NQN { 0 } else { admin.io_queues(params.io_queues).await? };
         admin.request_events(&data).await?;
         let keep_alive_ms = admin.keep_alive_timeout(params.keep_alive_ms).await?;
         guard.conn = None;
@@ -294,6 +295,14 @@ impl Controller {
             tracing::warn!(nsid, "skipping a namespace with metadata or an unsupported block size");
         }
         Ok(info)
+    }
+
+    /// Reads the log page of a discovery controller.
+    ///
+    /// # Errors
+    /// Fails if a command fails, or if the page is too large or keeps changing.
+    pub async fn discovery_log(&self, core: &Core) -> Result<DiscoveryLog, HostError> {
+        self.admin(core).discovery_log().await
     }
 
     /// Describes the I/O queue `qid`, 1 to [`Self::io_queues`].

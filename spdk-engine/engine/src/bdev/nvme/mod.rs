@@ -7,6 +7,7 @@
 //! | [`queue`], [`task`] | A controller's per-core I/O queue and its I/O | data |
 //! | [`router`], [`policy`], `multipath` | Multipath: path selection and its RPC methods | both |
 //! | [`device`], [`shared`] | The bdev; controller state shared by all cores | both |
+//! | `discovery` | Services that attach the subsystems of a discovery log page | control |
 //! | [`options`], [`rpc`], `keys` | Options, `bdev_nvme_*` methods, saved configuration | control |
 //!
 //! *Invariants.* Depending on the attach options, the I/O of a lost session is either replayed on the next session,
@@ -17,6 +18,7 @@
 
 pub mod ctrl;
 pub mod device;
+mod discovery;
 mod keys;
 mod multipath;
 pub mod options;
@@ -36,5 +38,6 @@ use crate::rpc::Methods;
 pub fn register(methods: &mut Methods) {
     rpc::register(methods);
     multipath::register(methods);
+    discovery::register(methods);
     keys::register(methods);
 }

@@ -232,6 +232,9 @@ pub struct Attach {
     /// Use secure channel concatenation: encrypt each association with a PSK that DH-HMAC-CHAP generates.
     #[serde(default)]
     pub addax_concatenate: bool,
+    /// Whether the request comes from a discovery service, which is then saved instead of the controller.
+    #[serde(skip)]
+    pub is_discovered: bool,
 }
 
 fn connect_timeout_us() -> u64 {

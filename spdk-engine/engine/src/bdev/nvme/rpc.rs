@@ -35,7 +35,7 @@ pub fn register(m: &mut Methods) {
         let table = Controllers::of(app.core());
         let options = serde_json::to_value(&*table.options.borrow()).unwrap_or_default();
         let mut entries = vec![("bdev_nvme_set_options".to_owned(), options)];
-        for ctrl in table.all().iter().filter(|c| c.is_attached()) {
+        for ctrl in table.all().iter().filter(|c| c.is_attached() && !c.attach.is_discovered) {
             for address in ctrl.addresses() {
                 let (traddr, trsvcid) = (address.ip().to_string(), Some(address.port().to_string()));
                 let params = Attach { traddr, trsvcid, ..ctrl.attach.clone() }.to_config(ctrl.timeouts);
@@ -43,6 +43,7 @@ pub fn register(m: &mut Methods) {
                 entries.push(("bdev_nvme_attach_controller".to_owned(), params));
             }
         }
+        entries.extend(super::discovery::saved(app));
         entries.extend(super::multipath::saved(&table));
         entries
     });
@@ -131,7 +132,11 @@ fn check_nqn(field: &str, nqn: &str) -> Result<(), RpcError> {
     Ok(())
 }
 
-fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
+/// Validates an attach request.
+pub(super) fn plan(app: &App, request: Attach) -> Result<Plan, RpcError> {
+    if request.name.is_empty() {
+        return Err(invalid("name \"\": at least one character is needed".to_owned()));
+    }
     let table = Controllers::of(app.core());
     let options: Options = table.options.borrow().clone();
     let (address, from) = (address(&request)?, source(&request)?);
@@ -205,10 +210,11 @@ fn check_additional_path(existing: &Ctrl, plan: &Plan) -> Result<(), RpcError> {
 }
 
 async fn attach(app: &App, params: Option<Value>) -> RpcResult {
-    let request: Attach = decode(params, decode_failed)?;
-    if request.name.is_empty() {
-        return Err(invalid("name \"\": at least one character is needed".to_owned()));
-    }
+    Ok(json!(attach_path(app, decode(params, decode_failed)?).await?.device_names()))
+}
+
+/// Attaches a controller, or adds a path to the controller with the same name.
+pub(super) async fn attach_path(app: &App, request: Attach) -> Result<Rc<Ctrl>, RpcError> {
     let plan = plan(app, request)?;
     let name = plan.attach.name.clone();
     let existing = Controllers::of(app.core()).paths(&name);
@@ -224,7 +230,7 @@ async fn attach(app: &App, params: Option<Value>) -> RpcResult {
             if !ctrl.attach.addax_no_replay {
                 crate::bdev::examine::settled(app).await;
             }
-            Ok(json!(ctrl.device_names()))
+            Ok(ctrl)
         }
         Err(error) => {
             tracing::error!(controller = name, %error, "cannot attach the NVMe controller");

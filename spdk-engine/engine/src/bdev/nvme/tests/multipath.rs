@@ -257,3 +257,46 @@ fn io_waits_while_its_only_path_is_inaccessible_but_a_mirrors_leg_fails() {
         assert_eq!(futures::future::join(engine.on_channel("Pn1", write), restore).await.0, Status::SUCCESS);
     });
 }
+
+#[test]
+fn a_discovery_service_follows_the_log_page() {
+    const START: &str = "bdev_nvme_start_discovery";
+    engine(|engine| async move {
+        let paths = engine.own_paths().await;
+        let until_paths = async |bdev: &str, count: usize| {
+            let driver = || engine.app.registry().find(bdev).map(|entry| entry.bdev.driver_specific());
+            engine.until(|| driver().map_or(0, |driver| driver["nvme"].as_array().unwrap().len()) == count).await;
+        };
+        let mut start = json!({ "name": "D", "trtype": "tcp", "traddr": "127.0.0.1", "hostnqn": PLAIN_HOST,
+            "trsvcid": engine.port.to_string(), "attach_timeout_ms": 1 });
+        assert_eq!(engine.rpc(START, start.clone()).await.unwrap_err().code, -110);
+        let listener = json!({ "nqn": nvme_wire::DISCOVERY_NQN, "listen_address": engine.listen_address() });
+        engine.ok("nvmf_subsystem_add_listener", listener.clone()).await;
+        // The referrals make the page longer than one read.
+        for port in 1..=5 {
+            let address = json!({ "trtype": "TCP", "traddr": "127.0.0.9", "trsvcid": port.to_string() });
+            engine.ok("nvmf_discovery_add_referral", json!({ "address": address })).await;
+        }
+        start["attach_timeout_ms"] = json!(60_000);
+        engine.ok(START, start.clone()).await;
+        assert_eq!(engine.rpc(START, start.clone()).await.unwrap_err().code, -17);
+        let info = engine.ok("bdev_nvme_get_discovery_info", json!({})).await;
+        assert_eq!(info[0]["referrals"][5]["trid"]["trsvcid"], "5");
+        until_paths("D0n1", 2).await;
+        assert_eq!(engine.saved_of_initiator(), [(START.to_owned(), start)]);
+        paths.listener(0, "remove_listener", json!({})).await;
+        until_paths("D0n1", 1).await;
+
+        // The service finds a change that happened while the discovery controller was unreachable.
+        engine.ok("nvmf_subsystem_remove_listener", listener.clone()).await;
+        paths.listener(0, "add_listener", json!({})).await;
+        engine.ok("nvmf_subsystem_add_listener", listener).await;
+        until_paths("D0n1", 2).await;
+
+        engine.ok("bdev_nvme_stop_discovery", json!({ "name": "D" })).await;
+        assert!(engine.app.registry().find("D0n1").is_none());
+        for method in ["bdev_nvme_get_controllers", "bdev_nvme_get_discovery_info"] {
+            assert_eq!(engine.ok(method, json!({})).await, json!([]));
+        }
+    });
+}
