@@ -19,7 +19,7 @@ use super::malloc::Malloc;
 use super::null::Null;
 use super::registry::{Access, BdevEvent, Desc, Entry};
 use super::uring::{FileBdev, FileParams, Flavour};
-use super::{Bdev, BdevInfo, IoTypes};
+use super::{Bdev, BdevError, BdevInfo, IoTypes};
 use crate::app::App;
 use crate::rpc::params::{decode, decode_failed, invalid_parameters};
 use crate::rpc::{Methods, RpcError, RpcResult, When};
@@ -249,17 +249,17 @@ struct NullResize {
 
 fn null_resize(app: &App, params: Option<Value>) -> RpcResult {
     let request: NullResize = decode(params, decode_failed)?;
-    with::<Null, _>(app, &request.name, |null| {
-        let blocks = request.new_size.checked_mul(1 << 20).map(|b| b / u64::from(null.info().block_size));
-        match blocks {
-            Some(blocks) if blocks > 0 => {
-                null.resize(blocks);
-                Ok(())
-            }
-            _ => Err(RpcError::errno(libc::EINVAL)),
-        }
-    })??;
-    app.registry().resized(&request.name);
+    let info = with::<Null, _>(app, &request.name, Null::info)?;
+    let blocks = request.new_size.checked_mul(1 << 20).map(|bytes| bytes / u64::from(info.block_size));
+    let blocks = blocks.filter(|blocks| *blocks >= info.num_blocks).ok_or_else(|| BdevError::Invalid {
+        field: "new_size",
+        value: request.new_size.to_string(),
+        allowed: "the size in MiB must be at least the current size and less than 16 EiB",
+    })?;
+    if blocks > info.num_blocks {
+        with::<Null, _>(app, &info.name, |null| null.resize(blocks))?;
+        app.registry().resized(&info.name);
+    }
     Ok(json!(true))
 }
 

@@ -102,10 +102,20 @@ impl FileBdev {
         })
     }
 
-    /// Rereads the file size and returns whether it has changed. The caller must notify the registry.
+    /// Rereads the file size and returns whether it has grown. The caller must notify the registry.
+    ///
+    /// # Errors
+    /// EBUSY if the file has shrunk. The device keeps its size, because its users may have data beyond the new end.
     pub fn rescan(&self) -> Result<bool, BdevError> {
         let bytes = self.file.current_size().map_err(|e| BdevError::io("rescan", &e))?;
         let blocks = blocks_of(whole_blocks(bytes, self.info.block_size), self.info.block_size)?;
+        if blocks < self.num_blocks() {
+            return Err(BdevError::Io {
+                what: format!("cannot rescan {}", self.path.display()),
+                errno: libc::EBUSY,
+                source_text: format!("the file has shrunk to {bytes} bytes; restore its size or recreate the bdev"),
+            });
+        }
         Ok(self.num_blocks.swap(blocks, Ordering::Relaxed) != blocks)
     }
 
