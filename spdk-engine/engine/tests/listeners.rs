@@ -325,3 +325,14 @@ fn a_peer_cannot_forge_log_lines_or_send_terminal_escapes() {
     assert!(log.lines().any(|line| line.contains("peer") && line.contains("forged")), "{log}");
     assert!(!log.contains(['\r', '\x1b']), "{log}");
 }
+
+#[test]
+fn the_rpc_socket_of_a_killed_engine_refuses_connections_immediately() {
+    for _ in 0..5 {
+        let mut engine = Engine::start();
+        engine.process.kill().unwrap();
+        engine.process.wait().unwrap();
+        let error = std::os::unix::net::UnixStream::connect(engine.path("rpc")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    }
+}

@@ -19,11 +19,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use serde_json::{Value, json};
 
 use super::{Methods, RpcError, RpcResult};
@@ -55,6 +57,7 @@ pub struct Server {
     inner: Rc<Inner>,
     watch: WatchId,
     path: PathBuf,
+    _epoll: Epoll,
     _lock: Flock<File>,
 }
 
@@ -86,19 +89,23 @@ impl Server {
             Ok(_) => return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket")),
             Err(_) => {}
         }
-        let listener: Box<dyn Listener> = Box::new(bind_private(path)?);
-        let fd = listener.raw();
+        let listener = bind_private(path)?;
+        // An io_uring poll keeps its file open until the kernel has torn down the ring, some time after the process was
+        // killed. Clients would connect to the dead socket and be reset. An epoll instance holds no such reference.
+        let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
+        epoll.add(&listener, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
+        let fd = epoll.0.as_raw_fd();
         let core = app.core().clone();
         let inner = Rc::new(Inner {
             app,
             methods,
-            listener: RefCell::new(listener),
+            listener: RefCell::new(Box::new(listener)),
             is_paused: Cell::new(false),
             pending: Pool::new(KIND, PENDING_MAX),
             open: Rc::default(),
         });
         let watch = core.watch(fd, Rc::clone(&inner) as Rc<dyn OnReady>);
-        Ok(Self { inner, watch, path: path.to_owned(), _lock: lock })
+        Ok(Self { inner, watch, path: path.to_owned(), _epoll: epoll, _lock: lock })
     }
 }
 
